@@ -61,14 +61,15 @@ down: ## Stop it and keep its data; DATA=delete deletes them
 demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
 	@exec deploy/demo.sh
 
-bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd, ranges, contention, life, distance or bounds
-	@[[ "$(PART)" =~ ^(|etcd|ranges|contention|life|distance|bounds)$$ ]] || { echo "PART must be etcd, ranges, contention, life, distance or bounds" >&2; exit 2; }
-	@[[ "$(PART)" =~ ranges|contention|life|distance|bounds ]] || deploy/setup.sh bench
-	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="ranges nodes failover"; \
-		[[ ! "$(PART)" =~ contention|life ]] || export RANGEDB_BENCH_PARTS=$(PART); \
+bench_parts := scale|contention|failover|overload|idle|life
+bench: setup-test ## Measure speed, then run the tests that have bounds on it; PART=scale, contention, failover, overload, idle, life, etcd (those six), ranges, distance or bounds
+	@[[ "$(PART)" =~ ^(|$(bench_parts)|etcd|ranges|distance|bounds)$$ ]] || { echo "PART must be one of $(bench_parts)|etcd|ranges|distance|bounds" >&2; exit 2; }
+	@[[ "$(PART)" =~ distance|bounds ]] || deploy/setup.sh bench
+	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="contention failover" RANGEDB_BENCH_CONTENTION_MANY_RANGES=10000; \
+		[[ ! "$(PART)" =~ $(bench_parts) ]] || export RANGEDB_BENCH_PARTS=$(PART); \
 		[[ "$(PART)" =~ distance|bounds ]] || deploy/bench.sh
 	@[[ ! "$(PART)" =~ ^(|distance)$$ ]] || deploy/bench.sh distance $(ARGS) || [[ $$? = 77 && -z "$(PART)" ]]
-	@[[ "$(PART)" =~ etcd|ranges|contention|life|distance ]] || $(RUN_TESTS) speed
+	@[[ ! "$(PART)" =~ ^(|bounds)$$ ]] || $(RUN_TESTS) speed
 
 package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package

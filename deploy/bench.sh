@@ -3,7 +3,7 @@
 #   bench.sh [run]    build, measure, print the tables
 #   bench.sh serve    build, start the systems with their keys, print addresses and pids, and wait for a signal
 #   bench.sh show     print the tables of the stored results
-#   bench.sh page     as run, with what docs/reference/benchmarks.md shows
+#   bench.sh page     as run, with the sizes that docs/reference/benchmarks.md shows
 #   bench.sh docs     write the tables of that page and of the README
 #   bench.sh distance [PART…]   build, and measure over links with a delay; exits with 77 if that is not possible here
 set -euo pipefail
@@ -11,14 +11,13 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 if [ "${1:-}" = page ]; then
-    for setting in PARTS=contention,failover,overload,life SYSTEMS=server,etcd,postgres ROUNDS=3 SECONDS=2 \
-        CONTENTION_MANY_RANGES=10000 OVERLOAD=batches LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
+    for setting in CONTENTION_MANY_RANGES=10000 LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
         name=RANGEDB_BENCH_${setting%=*}
         export "$name=${!name:-${setting#*=}}"
     done
 fi
-# These need no program but rangedb-cli.
-[[ ${1:-} != page && ${1:-} != distance && ${RANGEDB_BENCH_PARTS:-} != life ]] || servers=()
+# Only this part needs other programs than rangedb-cli.
+[[ ${RANGEDB_BENCH_PARTS:-} == *many-ranges* ]] || servers=()
 case ${1:-run} in
     run | page | serve) build local ;;
     distance)

@@ -61,7 +61,7 @@ if [ "$purpose" = test ] || [ "$purpose" = model ]; then
     command -v spin >/dev/null 2>&1 || missing+=(spin)
 fi
 if [ "$purpose" = bench ]; then
-    command -v valgrind >/dev/null 2>&1 || missing+=(valgrind)
+    command -v ss >/dev/null 2>&1 || missing+=(iproute2)
 fi
 if [ "$purpose" = package ]; then
     command -v xz >/dev/null 2>&1 || missing+=(xz-utils)

@@ -7,19 +7,26 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from statistics import mean
 
 import postgres
-import ranges
-import rates
 import splits
 from postgres import Postgres
 from processes import processors
-from results import Record, Results
+from results import Record, Results, uncertainty
 from settings import Settings, say
-from systems import System, etcd_version, started
+from systems import System, etcd_version, started, wait_until_quiet
 
 PART = "contention"
-FIGURES = ("operations", "conflicts", "errors", "ops_per_second", "start_ops_per_second", "end_ops_per_second")
+RANGES = [1, 50]
+SECONDS = 3
+# A row is repeated until the ratios between its systems have at most this standard error.
+UNCERTAINTY_MAX = 0.05
+ROUNDS_MIN, ROUNDS_MAX = 4, 12
+COUNTS = ("operations", "conflicts", "errors")
+RATES = ("ops_per_second", "start_ops_per_second", "end_ops_per_second")
+# Between the ports of two clusters.
+PORT_DISTANCE = 600
 # The rounds are short, and so is the wait for the compactions of the previous one.
 QUIET_SECONDS_MAX = 0.3
 BALANCE_BYTES = 8
@@ -53,9 +60,9 @@ class Row:
     key_set: KeySet
 
 
-ACCOUNTS = KeySet("accounts", rates.KEYS, "transfer")
+ACCOUNTS = KeySet("accounts", splits.KEYS, "transfer")
 HOT = KeySet("hot", 10, "transfer")
-PLAIN = KeySet("plain", rates.KEYS, "get")
+PLAIN = KeySet("plain", splits.KEYS, "get")
 # Each measurement fills a new queue. It is not split, because its keys move on.
 JOBS = KeySet("queue", 100, "queue")
 ROWS = [
@@ -71,7 +78,7 @@ MANY_RANGES_ROWS = ("plain-get", "plain-put", "plain-scan")
 
 
 def run(settings: Settings, results: Results) -> None:
-    settings = replace(ranges.with_fixed_ranges(settings), seconds=settings.contention_seconds)
+    settings = replace(settings, seconds=settings.seconds or SECONDS)
     rows = [row for row in ROWS if row.name in settings.rows] or ROWS
     key_sets = [it for it in (ACCOUNTS, HOT, PLAIN) if any(row.key_set == it for row in rows)]
     with ExitStack() as stack:
@@ -87,21 +94,21 @@ def run(settings: Settings, results: Results) -> None:
 
 
 def has_many_ranges(system: System | Postgres) -> bool:
-    return system.name == ranges.name_of(system.settings.contention_many_ranges)
+    return system.name == splits.name_of(system.settings.contention_many_ranges)
 
 
 def chosen_systems(settings: Settings, key_sets: list[KeySet]) -> dict[str, AbstractContextManager[System | Postgres]]:
     chosen: dict[str, AbstractContextManager[System | Postgres]] = {}
-    clusters = dict.fromkeys(settings.contention_ranges, key_sets)
+    clusters = dict.fromkeys(settings.ranges or RANGES, key_sets)
     if settings.contention_many_ranges:
         clusters[settings.contention_many_ranges] = [PLAIN]
     for index, count in enumerate(clusters if "server" in settings.systems else []):
-        offset = settings.port_offset + index * ranges.PORT_DISTANCE
+        offset = settings.port_offset + index * PORT_DISTANCE
         own = replace(settings, folder=settings.folder / f"{PART}-{count}", port_offset=offset)
-        chosen[ranges.name_of(count)] = started_servers(own, count, clusters[count])
+        chosen[splits.name_of(count)] = started_servers(own, count, clusters[count])
     if "etcd" in settings.systems:
         chosen["etcd"] = started("etcd", settings)
-    if settings.has_postgres:
+    if "postgres" in settings.systems:
         chosen[Postgres.name] = postgres.started(settings)
     return chosen
 
@@ -111,18 +118,13 @@ def started_servers(settings: Settings, count: int, key_sets: list[KeySet]) -> I
     """Each set lies in `count` ranges, or has one for each key. Fails at the end if the ranges have changed."""
     split_keys = sorted(key for it in key_sets for key in it.split_keys(count)) if count > 1 else []
     with started("server", settings) as system:
-        rates.fix_ranges(system)
+        splits.fix_ranges(system)
         if settings.gc_retention:
             system.cli("admin", "config", "set", "gc_retention", settings.gc_retention)
         if split_keys:
             splits.split_at(system, split_keys)
-            splits.wait_until_even(system)
-        if split_keys and HOT in key_sets:
-            # Even nodes could still leave the few hot keys with one leader.
-            system.processes.wait_until(
-                "the nodes lead the hot keys in turn", lambda: rates.deal_out_leaders(system, f"/{HOT.name}/")
-            )
-        yield replace(system, name=ranges.name_of(count))
+            splits.wait_until_leaders_rest(system)
+        yield replace(system, name=splits.name_of(count))
         splits.check_count(system, len(split_keys) + 1)
 
 
@@ -137,16 +139,24 @@ def fill(system: System | Postgres, key_set: KeySet) -> None:
 def measure_rounds(rows: list[Row], systems: list[System | Postgres], settings: Settings, results: Results) -> None:
     conditions = {"seconds": settings.seconds, "processors": processors()}
     columns = {system.name: (place, heading(system)) for place, system in enumerate(systems)}
-    for number in range(settings.contention_rounds):
+    for number in range(settings.rounds or ROUNDS_MAX):
         for row in rows:
             able = [it for it in systems if row.name in MANY_RANGES_ROWS or not has_many_ranges(it)]
-            for system in rates.rotated(able, number):
+            first = number % max(1, len(able))
+            for system in able[first:] + able[:first]:
                 with results.attempt(f"{row.name} of {system.name}"):
-                    rates.wait_until_quiet([it for it in systems if isinstance(it, System)], QUIET_SECONDS_MAX)
-                    figures = measure(row, system, number) | conditions
+                    wait_until_quiet([it for it in systems if isinstance(it, System)], QUIET_SECONDS_MAX)
+                    figures = measure(row, system) | conditions
                     system.processes.check_running()
                     results.add(PART, row.name, system.name, round=number + 1, column=columns[system.name], **figures)
                     say(f"round {number + 1}, {row.name}, {system.name}: {figures['ops_per_second']:,.0f}/s")
+        if number + 1 >= ROUNDS_MIN:
+            rows = [row for row in rows if needs_more_rounds(row, results)]
+
+
+def needs_more_rounds(row: Row, results: Results) -> bool:
+    records = [it for it in results.records if (it["run"], it["row"]) == (results.run, row.name)]
+    return bool(records) and uncertainty(records) > UNCERTAINTY_MAX
 
 
 def heading(system: System | Postgres) -> str:
@@ -155,25 +165,29 @@ def heading(system: System | Postgres) -> str:
     return f"etcd {etcd_version(system.settings)}" if system.speaks_etcd else system.name
 
 
-def measure(row: Row, system: System | Postgres, round_number: int) -> Record:
+def measure(row: Row, system: System | Postgres) -> Record:
     before = sum(system.processes.cpu_seconds().values())
-    report = bench(row, system, round_number)
-    figures = {name: report[name] for name in FIGURES}
-    figures |= {f"{it}_ms": report["latency_us"][it] / 1000 for it in ("p50", "p99")}
+    reports = bench(row, system)
+    figures = {name: sum(it[name] for it in reports) for name in COUNTS}
+    figures |= {name: mean(it[name] for it in reports) for name in RATES}
+    figures |= {f"{name}_ms": mean(it["latency_us"][name] for it in reports) / 1000 for name in ("p50", "p99")}
     # PostgreSQL works in child processes, whose time is not counted.
     if isinstance(system, System):
         used = sum(system.processes.cpu_seconds().values()) - before
-        figures["servers_cpu_us"] = used * 1e6 / max(1, report["operations"] + report.get("unmeasured_operations", 0))
+        operations = figures["operations"] + sum(it["unmeasured_operations"] for it in reports)
+        figures["servers_cpu_us"] = used * 1e6 / max(1, operations)
     return figures
 
 
-def bench(row: Row, system: System | Postgres, round_number: int) -> Record:
+def bench(row: Row, system: System | Postgres) -> list[Record]:
     settings, key_set = system.settings, row.key_set
     if isinstance(system, Postgres):
         if key_set == JOBS:
             fill(system, key_set)
-        return system.bench(row.work, row.clients, key_set.name, key_set.keys)
-    # A single client uses only the first address, which should not be the leader's in all rounds or in none.
-    system = replace(system, endpoints=rates.rotated(system.endpoints, round_number))
-    load = ["--clients", row.clients, "--seconds", settings.seconds, "--warmup", min(1, settings.seconds / 5)]
-    return system.bench(row.work, *key_set.flags(settings), *load, *([] if key_set == JOBS else ["--no-fill"]))
+        return [system.bench(row.work, row.clients, key_set.name, key_set.keys)]
+    # A single client is much faster at the leader's server, so it spends a part of each round at every server.
+    turns = [replace(system, endpoints=[it]) for it in system.endpoints] if row.clients == 1 else [system]
+    seconds = settings.seconds / len(turns)
+    load = ["--clients", row.clients, "--seconds", seconds, "--warmup", min(1, seconds / 5)]
+    load += [] if key_set == JOBS else ["--no-fill"]
+    return [it.bench(row.work, *key_set.flags(settings), *load) for it in turns]

@@ -1,108 +1,102 @@
-"""The longest time without a write when the node of a range's leader is killed, paused or cut off.
-
-Separate nodes and members are behind proxies, which can hold back the data between two processes. A `server` has no
-proxy, and is only killed and paused."""
+"""The time until all ranges take writes again, after the `server` with placement's leader is killed or paused."""
 
 from __future__ import annotations
 
-import http.client
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager
+from dataclasses import replace
 
-import rates
 import splits
-from links import Links
-from ranges import add_figure, name_of, with_fixed_ranges
+from processes import Processes
 from results import Results
-from settings import BenchError, Settings
-from systems import Layout, System, http_address, server_addresses, started, wait_until_ready
+from settings import BenchError, Settings, say
+from systems import FOUNDERS, System, server_addresses, started, wait_until_ready
 
-RANGES = 50
-# Behind all other keys, so that it is in the last range.
-KEY = "written"
-# One client writes for this time before a fault, and after the first write that succeeds again.
-STEADY_SECONDS = 1
-GAP_SECONDS_MAX = 30
-
-
-@contextmanager
-def killed(system: System, links: Links, name: str) -> Iterator[None]:
-    with system.processes.killed(name):
-        yield
-    links.pids[name] = system.processes.running[name].pid
+PART = "failover"
+RANGES = [50, 10_000]
+ROUNDS = 3
+# Before and after a fault, so many ranges get a write every second, until placement has moved their leaders to its own.
+WRITTEN_RANGES = 50
+PACKING_SECONDS_MAX = 60
+WRITES_IN_FLIGHT = 256
 
 
 @contextmanager
-def paused(system: System, _: Links, name: str) -> Iterator[None]:
-    system.processes.running[name].send_signal(signal.SIGSTOP)
+def paused(processes: Processes, name: str) -> Iterator[None]:
+    processes.running[name].send_signal(signal.SIGSTOP)
     yield
-    system.processes.running[name].send_signal(signal.SIGCONT)
+    processes.running[name].send_signal(signal.SIGCONT)
 
 
-@contextmanager
-def cut_off(system: System, links: Links, name: str) -> Iterator[None]:
-    links.cut = {frozenset((name, other)) for other in system.processes.running}
-    yield
-    links.cut = set()
-
-
-FAULTS = {"killed": killed, "paused": paused, "cut off": cut_off}
-
-
-def title(what: str) -> str:
-    return f"longest time without a write when the leader's node is {what}, with {name_of(RANGES)}, s"
+FAULTS = {"killed": Processes.killed, "paused": paused}
 
 
 def run(settings: Settings, results: Results) -> None:
-    settings, links = with_fixed_ranges(settings), Links()
-    layout = Layout(start_proxy=links.start_proxy, pids=links.pids)
-    for name in settings.rangedb_systems or ["separate"]:
-        with results.attempt(f"the failovers of {name}"), started(name, settings, layout=layout) as system:
-            rates.fix_ranges(system)
-            splits.split(system, RANGES, rates.KEYS)
-            splits.wait_until_even(system)
-            for what in FAULTS if name == "separate" else ("killed", "paused"):
-                gaps = [longest_gap(system, links, what) for _ in range((settings.rounds + 1) // 2)]
-                add_figure(results, title(what), max(gaps), name)
+    for count in settings.ranges or RANGES:
+        own = replace(settings, folder=settings.folder / f"{PART}-{count}")
+        with results.attempt(f"the failovers of {splits.name_of(count)}"), started("server", own) as system:
+            splits.fix_ranges(system)
+            splits.split(system, count, count)
+            for fault in [it for it in FAULTS if it in settings.rows] or FAULTS:
+                for _ in range(settings.rounds or ROUNDS):
+                    for title, figure in fail_over(system, count, fault).items():
+                        results.add_figure(PART, title, f"{fault}, {splits.name_of(count)}", figure)
 
 
-def longest_gap(system: System, links: Links, what: str) -> float:
-    addresses = http_addresses(system)
-    gateways = [it for it in addresses if it.startswith(("gateway", "server"))]
-    write(addresses[gateways[0]])
-    name = leader(system)
-    gateway = next(addresses[it] for it in gateways if it != name)
-    times = write(gateway, 0)[-1:]
-    with FAULTS[what](system, links, name):
-        times += write(gateway)
-    wait_until_ready(system.processes, list(addresses.values()))
-    return max(later - earlier for earlier, later in zip(times, times[1:]))
-
-
-def http_addresses(system: System) -> dict[str, str]:
-    if system.name == "server":
-        return {it: server_addresses(system.settings, it).http for it in system.processes.running}
-    return {it: http_address(system.settings, it) for it in system.processes.running}
-
-
-def leader(system: System) -> str:
-    """The name of the process that leads the last range."""
-    node_id = system.cli("admin", "ranges", "list")["items"][-1]["leader_node_id"]
-    address = next(node["address"] for node in splits.nodes(system) if node["node_id"] == node_id)
-    return next(name for name, process in system.processes.running.items() if address in process.args)
-
-
-def write(gateway: str, seconds: float = STEADY_SECONDS) -> list[float]:
-    """The times at which writes were acknowledged, from now until `seconds` after the first of them."""
-    times: list[float] = []
+def fail_over(system: System, count: int, fault: str) -> dict[str, float]:
+    # Among few ranges, the written ones make the servers uneven on purpose.
+    if count > 20 * WRITTEN_RANGES:
+        splits.wait_until_even(system)
+    usual_seconds, packed_before = write(system, count), write_until_packed(system, count)
+    name, starts = placement_leader(system)
+    addresses = {it: server_addresses(system.settings, it) for it in FOUNDERS}
+    survivors = replace(system, endpoints=[addresses[it].client for it in FOUNDERS if it != name])
     began = time.monotonic()
-    while not times or times[-1] < times[0] + seconds:
-        if time.monotonic() > began + GAP_SECONDS_MAX:
-            raise BenchError(f"writes have not succeeded again within {GAP_SECONDS_MAX} s")
-        with suppress(OSError), closing(http.client.HTTPConnection(gateway, timeout=GAP_SECONDS_MAX)) as connection:
-            connection.request("PUT", f"/keys/{KEY}", b"value")
-            if connection.getresponse().status < 300:
-                times.append(time.monotonic())
-    return times
+    with FAULTS[fault](system.processes, name):
+        write(survivors, count)
+        seconds = time.monotonic() - began
+        packed_after = write_until_packed(survivors, count)
+    wait_until_ready(system.processes, [it.http for it in addresses.values()])
+    return {
+        "until every range has taken a write, s": seconds,
+        "the same without a fault, s": usual_seconds,
+        "ranges that the server led": len(starts),
+        "written ranges that are led beside placement's leader before, %": packed_before,
+        "the same afterwards, %": packed_after,
+    }
+
+
+def placement_leader(system: System) -> tuple[str, set[str]]:
+    """Its server, and the first keys of the ranges that this one leads."""
+    members = system.cli("admin", "cluster", "status")["placement"]
+    address = next(it["address"] for it in members if it["role"] == "leader")
+    node_id = next(it["node_id"] for it in splits.nodes(system) if it["address"] == address)
+    ranges = system.cli("admin", "ranges", "list")["items"]
+    name = next(it for it in FOUNDERS if server_addresses(system.settings, it).peer == address)
+    return name, {it["start"] or splits.key(0) for it in ranges if it["leader_node_id"] == node_id}
+
+
+def write_until_packed(system: System, count: int) -> float:
+    """Returns the percentage of the written ranges whose leader is beside placement's."""
+    written, began = {splits.key(it) for it in range(min(count, WRITTEN_RANGES))}, time.monotonic()
+    while True:
+        # Listing thousands of ranges every second would be no light use.
+        for _ in range(3):
+            write(system, len(written))
+            time.sleep(1)
+        packed, seconds = written & placement_leader(system)[1], time.monotonic() - began
+        if packed == written or seconds >= min(PACKING_SECONDS_MAX, system.settings.settle_seconds_max):
+            say(f"{len(packed)} of {len(written)} leaders are beside placement's after {seconds:.0f} s")
+            return 100 * len(packed) / len(written)
+
+
+def write(system: System, count: int) -> float:
+    """Puts a key into each of the first ranges with the Rust client, which retries. Returns the seconds."""
+    path, began = system.processes.data / "written.tsv", time.monotonic()
+    path.write_text("".join(f"{splits.key(number)}\t{began}\n" for number in range(count)))
+    report = system.cli("import", path, "--format", "tsv", "--header", "no", "--in-flight", WRITES_IN_FLIGHT)
+    if report["records"] != count:
+        raise BenchError(f"not all of {count:,} keys were written: {report}")
+    return time.monotonic() - began

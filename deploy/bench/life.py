@@ -13,9 +13,9 @@ from dataclasses import replace
 from urllib.parse import quote
 
 import splits
-from bulk import PATIENT, check_count
 from life_meter import OTHER_THREADS, get, measure
 from processes import COMMAND_SECONDS_MAX, processors
+from records import PATIENT, check_count
 from results import Record, Results
 from settings import BenchError, Settings, say
 from systems import System, server_addresses, start_one_server, started, wait_until_ready

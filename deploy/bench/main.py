@@ -6,70 +6,55 @@ import signal
 import sys
 from contextlib import ExitStack
 
-import bulk
 import contention
-import defaults
-import etcd_api
 import failover
-import growth
-import instructions
 import life
 import many_ranges
-import nodes
 import overload
 import page
-import queries
-import ranges
-import rates
 import replication
+import scale
+import splits
 import storage
 import tables
 from results import Results
 from settings import BenchError, Settings, check_known, say
+from systems import started
 
 PARTS = {
-    "rates": rates.run,
-    "ranges": ranges.run,
+    "scale": scale.run,
     "contention": contention.run,
-    "nodes": nodes.run,
     "failover": failover.run,
-    "many-ranges": many_ranges.run,
-    "etcd-api": etcd_api.run,
-    "defaults": defaults.run,
-    "bulk": bulk.run,
     "overload": overload.run,
-    "instructions": instructions.run,
-    "storage": storage.run,
-    "growth": growth.run,
-    "queries": queries.run,
-    "replication": replication.run,
     "life": life.run,
+    "many-ranges": many_ranges.run,
+    "storage": storage.run,
+    "replication": replication.run,
 }
 
 
 def run(settings: Settings, results: Results) -> None:
-    rows = [*rates.usual_rows(settings), *rates.YCSB, *ranges.ROWS, *etcd_api.ROWS, etcd_api.WATCH, *defaults.ROWS]
-    check_known("ROWS", settings.rows, [row.name for row in rows] + [row.name for row in contention.ROWS])
+    rows = [row.name for row in scale.ROWS] + [row.name for row in contention.ROWS]
+    check_known("ROWS", settings.rows, [*rows, *failover.FAULTS])
     for part in settings.parts:
         PARTS[part](settings, results)
     show(settings, results)
     say(f"every measurement is in {results.path}")
 
 
-def serve(settings: Settings, results: Results) -> None:
+def serve(settings: Settings, _: Results) -> None:
     with ExitStack() as stack:
-        systems = rates.start_all(settings.systems, settings, results, stack)
-        for system in systems:
+        for name in [it for it in settings.systems if it != "postgres"]:
+            system = stack.enter_context(started(name, settings))
+            system.bench("get", "--keys", splits.KEYS, "--value-size", settings.value_bytes, "--seconds", 0.2)
             pids = " ".join(f"{name}={process.pid}" for name, process in system.processes.running.items())
-            print(f"{system.name}: --endpoints {','.join(system.endpoints)} --keys {rates.KEYS}; {pids}", flush=True)
-        if systems:
-            say("serving until Ctrl-C or SIGTERM")
-            signal.pause()
+            print(f"{name}: --endpoints {','.join(system.endpoints)} --keys {splits.KEYS}; {pids}", flush=True)
+        say("serving until Ctrl-C or SIGTERM")
+        signal.pause()
 
 
-def show(_: Settings, results: Results) -> None:
-    sections = [tables.markdown(results), tables.ranges_markdown(results), tables.contention_markdown(results)]
-    print("\n\n".join(filter(None, [*sections, tables.life_markdown(results)])))
+def show(settings: Settings, results: Results) -> None:
+    print("\n\n".join(filter(None, (tables.of_part(results, part) for part in settings.parts))))
 
 
 def docs(_: Settings, results: Results) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 
 import time
 
-import rates
 import splits
-from growth import idle_processors
-from ranges import add_figure, name_of
 from results import Results
 from settings import BenchError, Settings, say
-from systems import Layout, System, http_address, started, wait_until_ready
+from splits import name_of
+from systems import System, http_address, started, wait_until_ready
 
+PART = "many-ranges"
+IDLE_SECONDS = 5
 MEMORY_LIMIT_BYTES = 4 << 30
 NODES = ("node-1", "node-2", "node-3")
 WAIT_SECONDS_MAX = 600
@@ -20,14 +20,14 @@ PATIENT = ("--timeout", f"{WAIT_SECONDS_MAX}s")
 
 
 def run(settings: Settings, results: Results) -> None:
-    count, layout = settings.many_ranges, Layout(node_settings=f'memory_limit = "{MEMORY_LIMIT_BYTES >> 20}MiB"')
+    count, node_settings = settings.many_ranges, f'memory_limit = "{MEMORY_LIMIT_BYTES >> 20}MiB"'
 
     def add(title: str, figure: float) -> None:
-        add_figure(results, f"{name_of(count)}: {title}", figure)
+        results.add_figure(PART, title, name_of(count), figure)
 
-    with results.attempt(name_of(count)), started("separate", settings, layout=layout) as system:
+    with results.attempt(name_of(count)), started("separate", settings, node_settings=node_settings) as system:
         processes = system.processes
-        rates.fix_ranges(system)
+        splits.fix_ranges(system)
         write_all(system, count, "before the splits")
         empty = sum(processes.memory_bytes(name, "VmRSS") for name in NODES)
         add("splits a second", splits.split(system, count, count))
@@ -67,6 +67,13 @@ def run(settings: Settings, results: Results) -> None:
         add("most memory of a node, MiB", max(peaks) / (1 << 20))
         if max(peaks) > MEMORY_LIMIT_BYTES:
             raise BenchError(f"a node has used more than its memory_limit of {MEMORY_LIMIT_BYTES >> 20:,} MiB")
+
+
+def idle_processors(system: System) -> float:
+    time.sleep(IDLE_SECONDS)
+    before = sum(system.processes.cpu_seconds().values())
+    time.sleep(IDLE_SECONDS)
+    return (sum(system.processes.cpu_seconds().values()) - before) / IDLE_SECONDS
 
 
 def records(count: int, text: str) -> str:

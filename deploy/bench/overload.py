@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from bulk import add
 from processes import halves, on_processors
-from rates import KEYS, fix_ranges
 from results import Record, Results
 from settings import Settings
+from splits import KEYS, fix_ranges
 from systems import System, started
 
+PART = "overload"
 # With smaller values the load generator and the gateway are the limit, not the nodes.
 PUTS = "put --value-size 8KiB"
 ETCD_PUTS = "etcd's puts"
@@ -19,14 +19,14 @@ CLIENTS = 256
 def run(settings: Settings, results: Results) -> None:
     """The generator has processors of its own. Otherwise its further calls would take capacity from the servers."""
     of_generator, of_servers = halves()
-    for name in settings.rangedb_systems * settings.bulk_rounds:
+    for _ in range(settings.rounds or 1):
         for chosen in settings.overload_work:
             is_etcd = chosen == "etcd"
             work = ETCD_PUTS if is_etcd else chosen
             with (
-                results.attempt(f"the overload of {name} by {work}"),
+                results.attempt(f"the overload by {work}"),
                 on_processors(of_servers),
-                started(name, settings, is_etcd) as system,
+                started("server", settings, is_etcd) as system,
                 on_processors(of_generator),
             ):
                 # A split would change the capacity in the middle of the run.
@@ -57,7 +57,7 @@ def overload(system: System, work: str, results: Results) -> None:
         ("calls that the generator could not send", percent(counts["unsent"], counts["offered"]), "%"),
         ("rate afterwards, of the capacity", percent(after, capacity), "%"),
     ]:
-        add(results, system, f"{work} at twice the capacity for {seconds:g} s: {title}", figure, unit)
+        results.add_figure(PART, f"{title}, {unit}", f"{work} for {seconds:g} s", figure)
 
 
 def percent(part: float, whole: float) -> float:

@@ -50,7 +50,8 @@ def on_processors(chosen: list[int]) -> Iterator[None]:
 def cli(settings: Settings, endpoints: Sequence[str], *arguments: object) -> Record:
     """Runs `rangedb-cli`, and returns the last JSON document that it prints. A list is the field `items`."""
     words = [str(argument) for argument in arguments]
-    command = [str(settings.programs / "rangedb-cli"), "--output", "json", "--endpoints", ",".join(endpoints), *words]
+    program = settings.load_program if words[0] == "bench" else settings.programs / "rangedb-cli"
+    command = [str(program), "--output", "json", "--endpoints", ",".join(endpoints), *words]
     # The load generator shares the processors with the servers. With fewer threads, it spends less on waking them.
     threads = max(1, processors() // 2) if words[0] == "bench" else None
     try:

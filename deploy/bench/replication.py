@@ -13,14 +13,15 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 
-from bulk import PATIENT, RECORD_VALUE_BYTES, check_count, import_records
 from processes import halves, on_processors
-from rates import KEYS, fix_ranges, wait_until_quiet
+from records import PATIENT, RECORD_VALUE_BYTES, check_count, import_records
 from results import Record, Results
 from settings import BenchError, Settings, say
-from systems import System, started
+from splits import KEYS, fix_ranges
+from systems import System, started, wait_until_quiet
 
 PART = "replication"
+ROUNDS = 5
 LINK, PREFIX = "bench", "/replicated/"
 MARKER_PATH = f"/keys/{PREFIX}marker"
 PORT_DISTANCE = 100
@@ -137,7 +138,7 @@ def load(pair: Pair) -> None:
         rate = max(1, round(put("--clients", 256)["ops_per_second"] / 2))
     pair.add("half of the source's peak rate, puts a second", rate)
     lags, latencies = [], {"paused": [], "following": []}
-    for _ in range((settings.rounds + 1) // 2):
+    for _ in range(settings.rounds or ROUNDS):
         with paused():
             latencies["paused"].append(put("--rate", rate)["latency_us"]["p99"] / 1000)
         with ThreadPoolExecutor() as pool:
@@ -151,7 +152,7 @@ def load(pair: Pair) -> None:
 
 def switch_back_and_forth(pair: Pair) -> None:
     gaps, (source, standby) = [], (pair.source, pair.standby)
-    for _ in range((source.settings.rounds + 1) // 2):
+    for _ in range(source.settings.rounds or ROUNDS):
         delay(Pair(source, standby, pair.results))
         with ThreadPoolExecutor() as pool:
             flags = ["--reverse-from", ",".join(standby.endpoints)]

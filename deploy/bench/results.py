@@ -1,14 +1,12 @@
-"""The stored results: one JSON object a line, appended as soon as it is measured.
-
-A run replaces the earlier measurements of the rows and systems that it repeats, and leaves the others."""
+"""The stored results: one JSON object a line, appended as soon as it is measured."""
 
 from __future__ import annotations
 
 import json
+import math
 import statistics
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -33,6 +31,10 @@ class Results:
         with self.path.open("a") as file:
             file.write(json.dumps(record) + "\n")
 
+    def add_figure(self, part: str, title: str, column: str, figure: float) -> None:
+        self.add(part, title, column, figure=figure)
+        say(f"{column}: {title}: {figure:,.2f}")
+
     @contextmanager
     def attempt(self, what: str) -> Iterator[None]:
         """Notes a failure of the block, so that the run goes on."""
@@ -42,39 +44,25 @@ class Results:
             self.failures.append(f"{what}: {error if isinstance(error, BenchError) else repr(error)}")
             say(self.failures[-1])
 
-    def rows(self, part: str) -> list[str]:
-        return list(dict.fromkeys(record["row"] for record in self.records if record["part"] == part))
-
     def last_run(self, part: str) -> list[Record]:
         found = [record for record in self.records if record["part"] == part]
         return [record for record in found if record["run"] == found[-1]["run"]]
 
-    def rounds(self, row: str, system: str, run: str | None = None) -> list[Record]:
-        """The measurements of one run; by default of the last one that has any."""
-        found = [record for record in self.records if (record["row"], record["system"]) == (row, system)]
-        return [record for record in found if record["run"] == (run or found[-1]["run"])]
+
+def select(records: list[Record], row: str, system: str) -> list[Record]:
+    return [it for it in records if (it["row"], it["system"]) == (row, system)]
 
 
-@dataclass(frozen=True)
-class Ratio:
-    """The median and the quartiles of the ratios of single rounds. A slow minute hardly changes those."""
-
-    low: float
-    median: float
-    high: float
-
-    @staticmethod
-    def of(rounds: list[Record], base: list[Record], figure: Callable[[Record], float]) -> Ratio | None:
-        """None if no round of a run has both measurements."""
-
-        def by_round(records: list[Record]) -> dict[tuple[str, int], float]:
-            return {(it["run"], it.get("round", place)): figure(it) for place, it in enumerate(records, 1)}
-
-        divisors = by_round(base)
-        ratios = [value / divisors[key] for key, value in by_round(rounds).items() if divisors.get(key)]
-        if not ratios:
-            return None
-        return Ratio(*(statistics.quantiles(ratios, method="inclusive") if len(ratios) > 1 else ratios * 3))
+def uncertainty(records: list[Record]) -> float:
+    """Of the rounds of one row: the largest relative standard error of a system's rate divided by the first system's.
+    The ratios are those of single rounds, which a slow minute hardly changes."""
+    rates: dict[str, dict[int, float]] = {}
+    for it in records:
+        rates.setdefault(it["system"], {})[it["round"]] = math.log(max(1, it["ops_per_second"]))
+    first, *others = rates.values()
+    ratios = [[other[number] - first[number] for number in other.keys() & first] for other in others]
+    series = ratios or [list(first.values())]
+    return max(statistics.stdev(it) / math.sqrt(len(it)) if len(it) > 1 else math.inf for it in series)
 
 
 def median(rounds: list[Record], figure: str) -> float:

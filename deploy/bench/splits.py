@@ -9,15 +9,28 @@ from settings import BenchError, say
 from systems import System
 
 PREFIX = "/bench/"
+KEYS = 20_000
 SPLIT_SECONDS_MAX = 1200
 # The nodes are even if none has more replicas or leaders than this multiple of the mean, and one.
 EVEN_FACTOR = 1.2
 EVEN_SECONDS_MAX = 60
+REST_SECONDS = 5
+
+
+def name_of(count: int) -> str:
+    return "1 range" if count == 1 else f"{count:,} ranges"
 
 
 def key(number: int) -> str:
     """As `rangedb-cli bench` names its keys."""
     return f"{PREFIX}{number:010}"
+
+
+def fix_ranges(system: System) -> None:
+    """Turns merges off, and splits by load."""
+    system.cli("admin", "config", "set", "range_merge_size", "0B")
+    system.cli("admin", "config", "set", "range_split_requests_per_second", 0)
+    system.cli("admin", "config", "set", "range_split_bytes_per_second", "0B")
 
 
 def count_ranges(system: System) -> int:
@@ -61,6 +74,17 @@ def split_at(system: System, keys: list[str]) -> float:
         SPLIT_SECONDS_MAX,
     )
     return time.monotonic() - began
+
+
+def wait_until_leaders_rest(system: System) -> None:
+    """Placement may pack or spread them."""
+
+    def is_at_rest() -> bool:
+        before = [node["leaders"] for node in nodes(system)]
+        time.sleep(REST_SECONDS)
+        return before == [node["leaders"] for node in nodes(system)]
+
+    system.processes.wait_until("the leaders stay where they are", is_at_rest)
 
 
 def wait_until_even(system: System, seconds_max: int = EVEN_SECONDS_MAX) -> None:

@@ -1,68 +1,21 @@
-"""Markdown tables of the medians of stored results, for the terminal."""
+"""Markdown tables of stored results. A part without results has an empty one."""
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Callable, Collection
-from dataclasses import dataclass
-from operator import itemgetter
+from collections.abc import Callable, Iterable
 
 import contention
-import defaults
-import etcd_api
-import growth
 import life
-import nodes
-import ranges
-import replication
-from rates import CEILINGS, ROWS
-from results import Ratio, Record, Results, median
-from settings import STORAGE_CONFIGURATIONS
+import scale
+from postgres import Postgres
+from results import Record, Results, median, select, uncertainty
 
-COLUMNS = {"separate": "separate processes", "server": "three `server`"}
-# The columns of the processor time: the system, and the kind of process.
-KINDS = {
-    "placement": ("separate", "placement"),
-    "nodes": ("separate", "node"),
-    "gateway": ("separate", "gateway"),
-    "client": ("separate", "client"),
-    "three `server`": ("server", "server"),
-    "etcd": ("etcd", "etcd"),
-    "client of etcd": ("etcd", "client"),
-}
 NOTHING = "-"
-
-
-@dataclass(frozen=True)
-class Comparison:
-    """One row of the rates. Only systems that were measured are keys."""
-
-    title: str
-    clients: int
-    rounds: dict[str, list[Record]]
-    # Relative to etcd in the same run.
-    ratios: dict[str, Ratio]
-
-
-def comparisons(results: Results, part: str = "rates", columns: Collection[str] = COLUMNS) -> list[Comparison]:
-    usual = [row.name for row in ROWS + etcd_api.ROWS + defaults.ROWS + ranges.ROWS]
-    others = {"watch", etcd_api.WATCH.name, *(row.name for row in CEILINGS)}
-    stored = [name for name in results.rows(part) if name not in others]
-    found = []
-    for name in sorted(stored, key=lambda name: usual.index(name) if name in usual else len(usual)):
-        rounds = {system: results.rounds(name, system) for system in (*columns, "etcd")}
-        rounds = {system: records for system, records in rounds.items() if records}
-        if not rounds:
-            continue
-        ratios = {}
-        for system in rounds.keys() & columns:
-            last = rounds[system][-1]
-            etcd = results.rounds(last["etcd_row"], "etcd", last["run"])
-            if ratio := Ratio.of(rounds[system], etcd, itemgetter("ops_per_second")):
-                ratios[system] = ratio
-        last = next(iter(rounds.values()))[-1]
-        found.append(Comparison(last["title"], last["clients"], rounds, ratios))
-    return found
+RIVALS = ("etcd", Postgres.name)
+ROWS = {row.name: row for row in contention.ROWS}
+README_ROWS = ("plain-get", "plain-put", "plain-batch", "plain-scan", "transfer-64", "transfer-1")
+RATE_ROWS = (*README_ROWS, "hot-64", "hot-16", "hot-1", "queue")
+LATENCY_ROWS = ("plain-get", "plain-put", "transfer-1", "hot-64")
 
 
 def table(head: list[str], rows: list[list[str]]) -> str:
@@ -79,230 +32,130 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
-def ratio_text(ratio: float) -> str:
-    """A loss is never rounded up to 1."""
-    return number(min(ratio, 0.99) if ratio < 1 else ratio)
+def rate_text(rate: float, errors: int) -> str:
+    return f"{rate:,.0f}, {errors:,} errors" if errors else f"{rate:,.0f}"
 
 
-def with_spread(ratio: Ratio, emphasis: str = "") -> str:
-    return f" ({emphasis}{ratio_text(ratio.median)}{emphasis}, {ratio_text(ratio.low)} to {ratio_text(ratio.high)})"
+def with_captions(tables: dict[str, str]) -> str:
+    return "\n\n".join(f"{caption}\n\n{body}" for caption, body in tables.items() if body)
 
 
-def rate(row: Comparison, system: str) -> str:
-    rounds = row.rounds.get(system)
-    if not rounds:
-        return NOTHING
-    text = f"{median(rounds, 'ops_per_second'):,.0f}"
-    if system in row.ratios:
-        ratio = row.ratios[system]
-        text += with_spread(ratio, "**" if ratio.median < 1 else "")
-    errors = sum(record["errors"] for record in rounds)
-    return f"{text}, {errors:,} errors" if errors else text
+def of_part(results: Results, part: str) -> str:
+    if part == contention.PART:
+        return Comparison(results).markdown()
+    if part == scale.PART:
+        return with_captions({"Operations a second:": scale_rates(results), "In detail:": scale_costs(results)})
+    return life_markdown(results) if part == life.PART else medians(results.last_run(part))
 
 
-def latency(rounds: list[Record] | None) -> str:
-    return f"{number(median(rounds, 'p50_ms'))} and {number(median(rounds, 'p99_ms'))}" if rounds else NOTHING
+def medians(records: list[Record]) -> str:
+    rows, columns = (list(dict.fromkeys(it[name] for it in records)) for name in ("row", "system"))
 
-
-def processor_time(row: Comparison, system: str, kind: str) -> str:
-    rounds = row.rounds.get(system)
-    return number(statistics.median(record["cpu_us"][kind] for record in rounds)) if rounds else NOTHING
-
-
-def method(rows: list[Comparison]) -> str:
-    def distinct(values: list[object]) -> str:
-        return " or ".join(str(value) for value in dict.fromkeys(values) if value is not None)
-
-    groups = [rounds for row in rows for rounds in row.rounds.values()]
-    figures = {
-        name: distinct([rounds[-1][name] for rounds in groups])
-        for name in ("seconds", "value_bytes", "processors", "etcd_version")
-    }
-    text = (
-        f"Medians of {distinct([len(rounds) for rounds in groups])} rounds of {figures['seconds']} s on "
-        f"{figures['processors']} processors, with values of {figures['value_bytes']} bytes"
-    )
-    text += ", and with splits by load" if any(rounds[-1]["split_by_load"] for rounds in groups) else ""
-    return f"{text}, beside etcd {figures['etcd_version']}." if figures["etcd_version"] else f"{text}."
-
-
-def other_work(results: Results) -> str:
-    rows = []
-    watches = [latency(results.rounds("watch", system)) for system in (*COLUMNS, "etcd")]
-    if any(cell != NOTHING for cell in watches):
-        rows.append(["from a write's answer to its event, median and 99th percentile, ms", *watches])
-    for title in results.rows("other"):
-        groups = [results.rounds(title, system) for system in COLUMNS]
-        cells = [f"{number(median(it, 'figure'))} {it[-1]['unit']}" if it else NOTHING for it in groups]
-        rows.append([title, *cells, NOTHING])
-    return table(["work", *COLUMNS.values(), "etcd"], rows)
-
-
-def figure_rows(results: Results, part: str, columns: Collection[str]) -> list[list[str]]:
     def cell(rounds: list[Record]) -> str:
         return number(median(rounds, "figure")) if rounds else NOTHING
 
-    return [[row, *(cell(results.rounds(row, it)) for it in columns)] for row in results.rows(part)]
+    return table(["what", *columns], [[row, *(cell(select(records, row, it)) for it in columns)] for row in rows])
 
 
-def growth_section(results: Results) -> dict[str, str]:
-    rows = figure_rows(results, growth.PART, growth.FACTORS)
-    return {"Growth, with separate processes:": table(["size and work", *growth.FACTORS], rows)}
+def scale_best(results: Results) -> dict[str, dict[int, Record]]:
+    """For each workload and size, the better number of clients in the last run of that workload."""
+    best = {}
+    for work in scale.ROWS:
+        if found := [it for it in results.records if (it["part"], it["row"]) == (scale.PART, work.name)]:
+            last = [it for it in found if it["run"] == found[-1]["run"]]
+            last.sort(key=lambda it: (it["servers"], it["ops_per_second"]))
+            best[work.title] = {it["servers"]: it for it in last}
+    return best
 
 
-def storage(results: Results) -> str:
-    rows = figure_rows(results, "storage", STORAGE_CONFIGURATIONS)
-    rows.sort(key=lambda row: int(row[0].partition(" ")[0].replace(",", "")))
-    return table(["work", *(f"`{name}`" for name in STORAGE_CONFIGURATIONS)], rows)
+def scale_rates(results: Results) -> str:
+    def cell(by_size: dict[int, Record], size: int) -> str:
+        if size not in by_size:
+            return NOTHING
+        rate, smallest = by_size[size]["ops_per_second"], min(by_size)
+        factor = f" ({rate / max(1, by_size[smallest]['ops_per_second']):.2f} ×)" if size > smallest else ""
+        return rate_text(rate, by_size[size]["errors"]) + factor
+
+    best = scale_best(results)
+    sizes = sorted({size for it in best.values() for size in it})
+    lines = [[title, *(cell(by_size, it) for it in sizes)] for title, by_size in best.items()]
+    return table(["work", *(f"{it} servers" for it in sizes)], lines)
 
 
-def queries_section(results: Results) -> dict[str, str]:
-    def rows(columns: list[str]) -> list[list[str]]:
-        groups = {title: [results.rounds(title, it) for it in columns] for title in results.rows("queries")}
+def scale_costs(results: Results) -> str:
+    def cells(it: Record) -> list[str]:
+        costs = it["servers_cpu_us"], it["client_frames"] + it["peer_frames"], it["syncs"], it["wakeups"]
         return [
-            [title, *(number(median(it, "figure")) if it else NOTHING for it in rounds)]
-            for title, rounds in groups.items()
-            if any(rounds)
+            f"{len(it['busy_servers'])} of {it['servers']}",
+            str(len(it["ranges"])),
+            "no" if it["settled_seconds"] is None else f"{it['settled_seconds']:.0f}",
+            str(it["clients"]),
+            f"{min(it['uses'])} to {max(it['uses'])}",
+            *map(number, costs),
         ]
 
-    measured = {record["system"] for record in results.records if record["part"] == "queries"}
-    sizes = sorted(measured - {"puts"}, key=lambda size: (len(size), size))
-    return {
-        "Queries on one `server`, with JSON values of about 100 bytes:": table(["work", *sizes], rows(sizes)),
-        "Puts of such values into that `server`:": table(["work", "figure"], rows(["puts"])),
-    }
+    head = ["work", "busy servers", "ranges", "settled, s", "clients", "use, %", "µs", "frames", "syncs", "wake-ups"]
+    return table(head, [[title, *cells(it)] for title, sizes in scale_best(results).items() for it in sizes.values()])
 
 
-def replication_section(results: Results) -> dict[str, str]:
-    rows = [[it, number(median(results.rounds(it, "server"), "figure"))] for it in results.rows(replication.PART)]
-    caption = "Replication between two clusters of three `server`, each on half of the processors:"
-    return {caption: table(["what", "result"], rows)}
+class Comparison:
+    """Only the last run of the part `contention`, because the figures of different runs cannot be compared."""
+
+    def __init__(self, results: Results) -> None:
+        self.records = results.last_run(contention.PART)
+        columns = sorted({(*it["column"], it["system"]) for it in self.records})
+        self.headings = {system: text if system in RIVALS else f"RangeDB, {text}" for _, text, system in columns}
+
+    def is_complete(self) -> bool:
+        return all(select(self.records, row, system) for row in RATE_ROWS for system in ("1 range", *RIVALS))
+
+    def of_rivals(self, own: Record, figure: str) -> list[float]:
+        """Empty for a rival itself."""
+        groups = [select(self.records, own["row"], it) for it in RIVALS if own["system"] not in RIVALS]
+        return [median(rounds, figure) for rounds in groups if rounds]
+
+    def rate(self, rounds: list[Record]) -> str:
+        rate = median(rounds, "ops_per_second")
+        is_loss = any(it > rate for it in self.of_rivals(rounds[0], "ops_per_second"))
+        return bold_if(is_loss, rate_text(rate, sum(it["errors"] for it in rounds)))
+
+    def latency(self, rounds: list[Record]) -> str:
+        def cell(figure: str) -> str:
+            own = median(rounds, figure)
+            return bold_if(any(it < own for it in self.of_rivals(rounds[0], figure)), number(own))
+
+        return f"{cell('p50_ms')} and {cell('p99_ms')}"
+
+    def processor_time(self, rounds: list[Record]) -> str:
+        return number(median(rounds, "servers_cpu_us")) if "servers_cpu_us" in rounds[0] else NOTHING
+
+    def table(self, rows: Iterable[str], cell: Callable[[list[Record]], str], shows_rounds: bool = False) -> str:
+        lines = []
+        for row in rows:
+            groups = [select(self.records, row, it) for it in self.headings]
+            if count := max(map(len, groups), default=0):
+                error = uncertainty([it for rounds in groups for it in rounds])
+                last = f"{count}, ± {100 * error:.0f} %" if shows_rounds and count > 1 else NOTHING
+                cells = [cell(it) if it else NOTHING for it in groups]
+                lines.append([ROWS[row].title, str(ROWS[row].clients), *cells, last])
+        return table(["work", "clients", *self.headings.values(), "rounds"], lines)
+
+    def markdown(self) -> str:
+        if not self.records:
+            return ""
+        rates = f"Operations a second, as medians of rounds of {self.records[-1]['seconds']:g} s"
+        latencies = "Median and 99th percentile of the latency, in ms, with all attempts of a transfer:"
+        return with_captions(
+            {
+                f"{rates}, and the standard error of their ratios:": self.table(RATE_ROWS, self.rate, True),
+                latencies: self.table(LATENCY_ROWS, self.latency),
+                "Processor time of all servers for an operation, in µs:": self.table(README_ROWS, self.processor_time),
+            }
+        )
 
 
-def etcd_api_section(results: Results) -> dict[str, str]:
-    rows, systems = comparisons(results, etcd_api.PART), ("etcd", *COLUMNS)
-    cells = [[row.title, str(row.clients), *(rate(row, system) for system in systems)] for row in rows]
-    delays = [latency(results.rounds(etcd_api.WATCH.name, system)) for system in systems]
-    if any(cell != NOTHING for cell in delays):
-        cells.append([f"{etcd_api.WATCH.title}, median and 99th percentile, ms", "1", *delays])
-    caption = f"Through etcd's API, with one client for all systems. {method(rows)}\nOperations a second:"
-    return {caption: table(["work", "clients", "etcd", *COLUMNS.values()], cells)}
-
-
-def defaults_section(results: Results) -> dict[str, str]:
-    rows, systems = comparisons(results, defaults.PART), ("etcd", *COLUMNS)
-    cells = [[row.title, str(row.clients), *(rate(row, system) for system in systems)] for row in rows]
-    caption = f"With the default settings of all systems. {method(rows)}\nOperations a second:"
-    return {caption: table(["work", "clients", "etcd", *COLUMNS.values()], cells)}
-
-
-def range_columns(results: Results) -> list[str]:
-    """The numbers of ranges in the last run."""
-    records = [record for record in results.records if record["part"] == ranges.PART and record["ranges"]]
-    counts = {record["ranges"] for record in records if record["run"] == records[-1]["run"]}
-    return [ranges.name_of(count) for count in sorted(counts)]
-
-
-def growing(groups: list[list[Record]], figure: Callable[[Record], float]) -> list[str]:
-    """The median of each group, and in brackets relative to that of the group before it in the same run."""
-    cells = [number(statistics.median(map(figure, rounds))) if rounds else NOTHING for rounds in groups]
-    for index, (before, rounds) in enumerate(zip(groups, groups[1:]), 1):
-        if ratio := Ratio.of(rounds, before, figure):
-            cells[index] += with_spread(ratio)
-    for index, rounds in enumerate(groups):
-        errors = sum(record["errors"] for record in rounds)
-        cells[index] += f", {errors:,} errors" if errors else ""
-    return cells
-
-
-def ranges_markdown(results: Results) -> str:
-    columns = range_columns(results)
-    rows = comparisons(results, ranges.PART, columns)
-
-    def cells(row: Comparison, figure: Callable[[Record], float]) -> list[str]:
-        return growing([row.rounds.get(it, []) for it in columns], figure)
-
-    rates = [[it.title, str(it.clients), rate(it, "etcd"), *cells(it, itemgetter("ops_per_second"))] for it in rows]
-    times = [[it.title, str(it.clients), *cells(it, lambda record: record["cpu_us"]["node"])] for it in rows]
-    busiest = []
-    for row in nodes.ROWS:
-        groups = [results.rounds(row.name, name) for name in nodes.FACTORS]
-        for kind in ("node", "gateway", "placement") if any(groups) else ():
-            busiest.append([row.title, kind, *growing(groups, lambda it, kind=kind: it["busiest_cpu_us"][kind])])
-    return sections_text(
-        {
-            f"{method(rows)}\nOperations a second, and in brackets relative to the next smaller number of ranges:": (
-                table(["work", "clients", "etcd", *columns], rates)
-            ),
-            "Processor time of all nodes for each operation, in µs:": table(["work", "clients", *columns], times),
-            "Processor time of the busiest process of each kind for each operation, in µs. Three times the nodes have "
-            "three times the gateways and clients:": table(["work", "process", *nodes.FACTORS], busiest),
-            "Splits, failovers and idle ranges:": (
-                table(["what", *COLUMNS.values()], figure_rows(results, ranges.FIGURES, COLUMNS))
-            ),
-        }
-    )
-
-
-def sections_text(sections: dict[str, str]) -> str:
-    return "\n\n".join(f"{caption}\n\n{body}" for caption, body in sections.items() if body)
-
-
-def markdown(results: Results) -> str:
-    rows, systems = comparisons(results), ("etcd", *COLUMNS)
-    head = ["work", "clients", "etcd", *COLUMNS.values()]
-    rates = [[row.title, str(row.clients), *(rate(row, system) for system in systems)] for row in rows]
-    latencies = [[row.title, str(row.clients), *(latency(row.rounds.get(it)) for it in systems)] for row in rows]
-    times = [[row.title, str(row.clients), *(processor_time(row, *it) for it in KINDS.values())] for row in rows]
-    ceilings = [(row.title, results.rounds(row.name, "echo")) for row in CEILINGS]
-    ceilings_rows = [[title, number(median(rounds, "ops_per_second"))] for title, rounds in ceilings if rounds]
-    counts = [[it, number(median(results.rounds(it, "dev"), "figure"))] for it in results.rows("instructions")]
-    sections = {
-        f"{method(rows)}\nOperations a second, and in brackets relative to etcd; losses are bold:": table(head, rates),
-        "The ceilings of the machine:": table(["what", "a second"], ceilings_rows),
-        "Median and 99th percentile of the latency, in ms:": table(head, latencies),
-        "Processor time for each operation, in µs:": table(["work", "clients", *KINDS], times),
-        **etcd_api_section(results),
-        **defaults_section(results),
-        "Other work:": other_work(results),
-        "One `server` with each way to store data, and values of 100 bytes:": storage(results),
-        **growth_section(results),
-        **queries_section(results),
-        **replication_section(results),
-        "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
-    }
-    return sections_text(sections)
-
-
-def contention_markdown(results: Results) -> str:
-    """Only the last run, because the figures of different runs cannot be compared."""
-    records = results.last_run(contention.PART)
-    if not records:
-        return ""
-    last = records[-1]
-    columns = sorted({(*it["column"], it["system"]) for it in records})
-    lines = []
-    for row in contention.ROWS:
-        measured = [results.rounds(row.name, system, last["run"]) for _, _, system in columns]
-        if any(measured):
-            lines.append([row.title, str(row.clients), *(contention_cell(row, rounds) for rounds in measured)])
-    return (
-        f"Medians of {last['round']} rounds of {last['seconds']} s on {last['processors']} processors.\n"
-        "Operations a second, and in brackets the lost attempts for each commit:\n\n"
-        + table(["work", "clients", *(heading for _, heading, _ in columns)], lines)
-    )
-
-
-def contention_cell(row: contention.Row, rounds: list[Record]) -> str:
-    if not rounds:
-        return NOTHING
-    operations, conflicts, errors = (sum(it[name] for it in rounds) for name in ("operations", "conflicts", "errors"))
-    text = f"{median(rounds, 'ops_per_second'):,.0f}"
-    if row.work == "queue":
-        text = f"first {median(rounds, 'start_ops_per_second'):,.0f}, last {median(rounds, 'end_ops_per_second'):,.0f}"
-    if row.work == "transfer" and row.clients > 1 and operations:
-        text += f" ({number(conflicts / operations)})"
-    return f"{text}, {errors:,} errors" if errors else text
+def bold_if(is_loss: bool, text: str) -> str:
+    return f"**{text}**" if is_loss else text
 
 
 def life_markdown(results: Results) -> str:

@@ -1,0 +1,262 @@
+"""Three saturated `server`s with equal quotas and default settings, and more that join under load.
+
+Each workload and each larger size has a new cluster, which begins with three servers and gets no command."""
+
+from __future__ import annotations
+
+import json
+import math
+import statistics
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+
+import costs
+import quotas
+import splits
+from processes import environment, processors
+from results import Record, Results
+from settings import BenchError, Settings, say
+from splits import KEYS
+from systems import FOUNDERS, System, server_addresses, start_one_server, started, wait_until_ready
+
+PART = "scale"
+CLIENTS = [144, 432]
+ROUNDS = 5
+SECONDS = 4
+# For each `--api`. The Rust client needs time to adapt its choice of gateways to their load.
+WARMUP_SECONDS = {"client": 10, "unary": 2}
+PROGRESS_SECONDS = 5
+# A range is busy if it has this part of the requests that each server would get in an even cluster.
+BUSY_SHARE = 0.25
+# Placement gets this many times longer for its next step while a server has no busy replica.
+PATIENCE = 3
+
+
+@dataclass(frozen=True)
+class Work:
+    name: str
+    title: str
+    arguments: str
+    # The call that ends an operation.
+    method: str
+    may_split: bool = True
+
+
+ROWS = [
+    Work("put", "put", "put", "put"),
+    Work("get", "get", "get", "get"),
+    Work("neighbours", "transfer between neighbouring keys", "transfer --neighbours", "commit"),
+    Work("any", "transfer between any keys", "transfer", "commit"),
+    Work("unsplit", "the same with splits turned off", "transfer", "commit", may_split=False),
+]
+
+
+@dataclass(frozen=True)
+class Placement:
+    # For each range its id and the numbers of its servers, the leader first.
+    ranges: list[str]
+    busy_servers: list[int]
+    placement_leader: int
+    has_operators: bool
+
+    def __str__(self) -> str:
+        return (
+            f"ranges {' '.join(self.ranges)}{' (moving)' if self.has_operators else ''}; "
+            f"busy replicas on {len(self.busy_servers)} servers; placement on {self.placement_leader}"
+        )
+
+
+class Cluster:
+    def __init__(self, system: System, groups: quotas.Quotas) -> None:
+        self.system, self.settings, self.groups = system, system.settings, groups
+        self.servers = system.processes.running
+        for name, process in self.servers.items():
+            groups.add(name, process.pid)
+
+    def limit(self, quota: float) -> None:
+        for name in self.servers:
+            self.groups.limit(name, quota)
+
+    def fill(self, work: Work) -> None:
+        """Without the quotas, which saves time."""
+        self.limit(0)
+        briefly = ["--clients", 1, "--seconds", 0.2, "--warmup", 0.01]
+        self.system.bench("transfer" if work.method == "commit" else "get", *self.key_flags(work), *briefly)
+        self.limit(self.settings.quota)
+
+    def key_flags(self, work: Work) -> list[object]:
+        size = [] if work.method == "commit" else ["--value-size", self.settings.value_bytes]
+        return ["--prefix", splits.PREFIX, "--keys", KEYS, *size]
+
+    def grow(self, size: int) -> None:
+        joining = [f"server-{number + 1}" for number in range(len(self.servers), size)]
+        for name in joining:
+            start_one_server(self.settings, self.system.processes, name)
+            self.groups.add(name, self.servers[name].pid)
+        for name in joining:
+            addresses = server_addresses(self.settings, name)
+            wait_until_ready(self.system.processes, [addresses.http])
+            self.groups.limit(name, self.settings.quota)
+            self.system.endpoints.append(addresses.client)
+
+    @contextmanager
+    def load(self, work: Work, clients: int, seconds: float = 86_400) -> Iterator[subprocess.Popen[bytes]]:
+        settings, endpoints = self.settings, self.system.endpoints
+        command = [settings.load_program, "--output", "json", "--endpoints", ",".join(endpoints), "bench"]
+        flags = [*work.arguments.split(), *self.key_flags(work), "--no-fill", "--clients", clients]
+        flags += ["--api", settings.api, "--channels", len(endpoints)]
+        flags += ["--warmup", settings.warmup or WARMUP_SECONDS[settings.api], "--seconds", seconds]
+        words, variables = [str(it) for it in command + flags], environment(max(1, processors() // 2))
+        with subprocess.Popen(words, stdout=subprocess.PIPE, env=variables) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    def placement(self) -> Placement:
+        numbers = {server_addresses(self.settings, name).peer: place for place, name in enumerate(self.servers, 1)}
+        status, ranges = (self.system.cli("admin", *it) for it in (("cluster", "status"), ("ranges", "list")))
+        of_node = {node["node_id"]: numbers[node["address"]] for node in splits.nodes(self.system)}
+        requests = [it["reads_per_second"] + it["writes_per_second"] for it in ranges["items"]]
+        texts, busy = [], set()
+        for one, count in zip(ranges["items"], requests):
+            leader = of_node.get(one["leader_node_id"], 0)
+            voters = {of_node[it["node_id"]] for it in one["replicas"] if it["role"] == "voter"}
+            texts.append(f"{one['range_id']}:{leader}+{','.join(map(str, sorted(voters - {leader})))}")
+            if count > BUSY_SHARE * sum(requests) / max(len(numbers), len(requests)):
+                busy |= voters
+        leader = next((numbers[it["address"]] for it in status["placement"] if it["role"] == "leader"), 0)
+        return Placement(texts, sorted(busy), leader, bool(status["operators"]))
+
+    def uses(self, before: costs.Counters, after: costs.Counters) -> list[int]:
+        """For each server the percentage of its quota, or without one of a processor."""
+        return [round(100 * it / (self.settings.quota or 1)) for it in after.rates_since(before).values()]
+
+    def follow(self, work: Work, load: subprocess.Popen[bytes], began: float) -> Iterator[Placement]:
+        """Prints a line of progress before each item."""
+        series = f'rangedb_gateway_requests_total{{code="ok",method="{work.method}"}}'
+
+        def read() -> tuple[costs.Counters, costs.Counters]:
+            self.system.processes.check_running()
+            return costs.now(self.system.processes.cpu_seconds()), costs.metric(self.system, series)
+
+        cpu, calls = read()
+        while load.poll() is None:
+            time.sleep(PROGRESS_SECONDS)
+            cpu_before, calls_before, (cpu, calls), placement = cpu, calls, read(), self.placement()
+            rate, uses = sum(calls.rates_since(calls_before).values()), self.uses(cpu_before, cpu)
+            say(f"{work.name}, {time.monotonic() - began:3.0f} s: {rate:,.0f}/s; use {uses} %; {placement}")
+            yield placement
+        raise BenchError(f"the load has ended with {load.returncode}")
+
+    def settle(self, work: Work, clients: int, began: float) -> float | None:
+        """The seconds from `began` to the last change of the ranges. None if they still changed near the limit."""
+        changed, ranges = began, self.placement().ranges
+        with self.load(work, clients) as load:
+            for placement in self.follow(work, load, began):
+                now = time.monotonic()
+                if placement.has_operators or placement.ranges != ranges:
+                    changed, ranges = now, placement.ranges
+                is_spread = len(placement.busy_servers) == len(self.servers) or not work.may_split
+                quiet = self.settings.quiet_seconds * (1 if is_spread else PATIENCE)
+                if now >= min(changed + quiet, began + self.settings.settle_seconds_max):
+                    break
+        return changed - began if now >= changed + self.settings.quiet_seconds else None
+
+    def measure(self, work: Work, clients: int, seconds: float) -> Record:
+        # A request for metrics takes a part of the quota, so it stays outside the measured time.
+        syncs = sum(costs.metric(self.system, costs.SYNCS).values.values())
+        with self.load(work, clients, seconds) as load:
+            # The connections of the load must still be open at the second reading.
+            time.sleep(self.settings.warmup or WARMUP_SECONDS[self.settings.api])
+            last = time.monotonic() + seconds - 0.3
+            before = costs.read(self.system)
+            time.sleep(max(0, last - time.monotonic()))
+            after = costs.read(self.system)
+            output = load.communicate()[0]
+        self.system.processes.check_running()
+        if load.returncode:
+            raise BenchError(f"the load has ended with {load.returncode}")
+        report = json.loads(output)
+        if not report["operations"]:
+            raise BenchError("no operation has ended in the time of a round")
+        syncs = sum(costs.metric(self.system, costs.SYNCS).values.values()) - syncs
+        spent = {name: sum(it.rates_since(before[name]).values()) for name, it in after.items()}
+        return {
+            **{name: report[name] for name in ("ops_per_second", "clients", "seconds", "errors", "conflicts")},
+            **{name: spent[name] / report["ops_per_second"] for name in ("client_frames", "peer_frames", "wakeups")},
+            "servers_cpu_us": spent["cpu"] * 1e6 / report["ops_per_second"],
+            "syncs": syncs / (report["operations"] + report["unmeasured_operations"]),
+            "each_second": report.get("ops_in_each_second"),
+            "p99_ms": report["latency_us"]["p99"] / 1000,
+            "uses": self.uses(before["cpu"], after["cpu"]),
+            "load_processors": report["client_cpu_seconds"] / seconds,
+            "idle_processors": spent["idle"] / 100,
+        }
+
+
+def summary(figures: Record) -> str:
+    return (
+        "{clients} clients: {ops_per_second:,.0f}/s, p99 {p99_ms:.0f} ms, {errors} errors, {conflicts} conflicts; "
+        "each {servers_cpu_us:.0f} µs, {client_frames:.2f} + {peer_frames:.2f} frames (clients + peers), "
+        "{syncs:.2f} syncs, {wakeups:.1f} wake-ups; use {uses} %; "
+        "processors: load {load_processors:.2f}, idle {idle_processors:.2f}"
+    ).format(**figures)
+
+
+@contextmanager
+def founded(settings: Settings) -> Iterator[Cluster]:
+    with quotas.created() as groups, started("server", settings) as system:
+        yield Cluster(system, groups)
+
+
+def run(settings: Settings, results: Results) -> None:
+    founders = len(FOUNDERS)
+    if min(settings.servers) < founders:
+        raise BenchError(f"RANGEDB_BENCH_SERVERS must be at least {founders}")
+    if settings.api not in WARMUP_SECONDS:
+        raise BenchError(f"RANGEDB_BENCH_API must be {' or '.join(WARMUP_SECONDS)}")
+    if len(settings.parts) > 1 and not quotas.are_available():
+        return say(f"SKIPPED: the part `{PART}` needs the right to write to {quotas.ROOT}")
+    sizes = sorted(set(settings.servers) - {founders}, reverse=True) or [founders]
+    for work in [it for it in ROWS if it.name in settings.rows] or ROWS:
+        for size in sizes if work.may_split else sizes[:1]:
+            own = replace(settings, folder=settings.folder / f"{PART}-{work.name}-{size}")
+            with results.attempt(f"{work.name} on {size} servers"), founded(own) as cluster:
+                if not work.may_split:
+                    splits.fix_ranges(cluster.system)
+                cluster.fill(work)
+                if size == founders or (size == sizes[0] and founders in settings.servers and work.may_split):
+                    settle_and_measure(cluster, work, time.monotonic(), results)
+                if size > founders:
+                    with cluster.load(work, max(settings.clients or CLIENTS)) as load:
+                        next(cluster.follow(work, load, time.monotonic()))
+                        began = time.monotonic()
+                        cluster.grow(size)
+                    settle_and_measure(cluster, work, began, results)
+
+
+def settle_and_measure(cluster: Cluster, work: Work, began: float, results: Results) -> None:
+    settings, size = cluster.settings, len(cluster.servers)
+    settled = cluster.settle(work, max(settings.clients or CLIENTS), began)
+    placement, name = cluster.placement(), f"{size} servers"
+    say(f"{work.name}, {name}: {'NOT settled' if settled is None else f'settled after {settled:.0f} s'}; {placement}")
+    state = {"servers": size, "quota": settings.quota, "settled_seconds": settled, **vars(placement)}
+    rounds, seconds = settings.rounds or ROUNDS, math.ceil(settings.seconds or SECONDS)
+    for clients in sorted(settings.clients or CLIENTS, reverse=True):
+        # The rounds follow each other in one load, so that they share its warm-up.
+        figures = cluster.measure(work, clients, rounds * seconds)
+        say(f"{work.name}, {name}, {summary(figures)}")
+        if not (each := figures.pop("each_second")):
+            raise BenchError("the load's program is too old; RANGEDB_BENCH_LOAD can name another")
+        rates = [round(statistics.mean(each[it : it + seconds])) for it in range(0, len(each), seconds)]
+        figures["ops_per_second"] = statistics.median(rates)
+        results.add(PART, work.name, name, rounds=rates, **state, **figures)
+        say(f"the median of the rounds {rates} is {figures['ops_per_second']:,.0f}")
+    if (later := cluster.placement()).ranges != placement.ranges:
+        say(f"{work.name}, {name}: the ranges have CHANGED during the rounds; {later}")
+    if not work.may_split:
+        splits.check_count(cluster.system, 1)
