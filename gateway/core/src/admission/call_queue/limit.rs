@@ -1,7 +1,7 @@
 //! How many calls may run at a time. There is no limit until over three quarters of the answers are late. Only a queue
 //! that nearly all calls pass has that effect; a hot key or one slow range does not.
 //!
-//! An answer is late if it takes twice as long as with few running calls, so a long link or a slow disk is no overload.
+//! An answer is late if it takes much longer than with few running calls, so a long link or a slow disk is no overload.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) struct RunningLimit {
     /// A late answer adds one, and another subtracts three.
     late_score: u32,
     held_answers: usize,
-    /// The moving average of the latencies, and its lowest value since few calls were running.
+    /// The moving averages of all latencies, and of those with few running calls. The second never exceeds the first.
     mean: Duration,
     unloaded: Duration,
 }
@@ -32,14 +32,19 @@ const fn floor(is_overloaded: bool) -> usize {
     if is_overloaded { OVERLOADED_RUNNING_MIN } else { RUNNING_MIN }
 }
 
+fn smoothed(mean: Duration, latency: Duration) -> Duration {
+    if mean.is_zero() { latency } else { (mean * 15 + latency) / 16 }
+}
+
 impl RunningLimit {
     pub(super) fn get(&self, is_overloaded: bool) -> usize {
         self.quarters.map_or(usize::MAX, |it| (it / 4).max(floor(is_overloaded)))
     }
 
-    /// The latency above which an answer is late.
-    pub(super) fn target(&self) -> Duration {
-        TARGET_MIN.max(2 * self.unloaded)
+    /// The latency above which an answer is late. Under overload, `unloaded` contains the queue that other gateways
+    /// cause, and with a wide margin they would raise each other's targets without end.
+    pub(super) fn target(&self, is_overloaded: bool) -> Duration {
+        TARGET_MIN.max(if is_overloaded { self.unloaded * 5 / 4 } else { self.unloaded * 2 })
     }
 
     pub(super) const fn lift(&mut self) {
@@ -48,23 +53,26 @@ impl RunningLimit {
 
     /// Records the answer to a call that began as one of `running` calls.
     pub(super) fn record(&mut self, latency: Duration, running: usize, is_overloaded: bool) {
-        self.mean = if self.mean.is_zero() { latency } else { (15 * self.mean + latency) / 16 };
+        self.mean = smoothed(self.mean, latency);
         let is_held = !is_overloaded && running >= RUNNING_MIN && self.get(false) == RUNNING_MIN;
         self.held_answers = if is_held { self.held_answers + 1 } else { 0 };
         let is_unloaded = running <= OVERLOADED_RUNNING_MIN || self.held_answers > HELD_ANSWERS_MAX;
-        if is_unloaded || self.unloaded.is_zero() || self.mean < self.unloaded {
-            self.unloaded = self.mean;
+        if is_unloaded || self.unloaded.is_zero() {
+            self.unloaded = smoothed(self.unloaded, latency);
         }
-        let target = self.target();
+        self.unloaded = self.unloaded.min(self.mean);
+        let target = self.target(is_overloaded);
         let score =
             if latency > target { self.late_score + 1 } else { self.late_score.saturating_sub(3) };
         self.late_score = score.min(LATE_SCORE_MAX);
         // While all running calls are answered once, the limit halves, doubles, or near the target grows by a quarter.
         if self.late_score > LATE_SCORE_MAX / 2 {
             let quarters = self.quarters.unwrap_or(usize::MAX).min(4 * running);
-            self.quarters = Some(quarters.saturating_sub(2).max(4 * floor(is_overloaded)));
+            // An answer says nothing about a limit that has halved since its call began.
+            let step = if quarters > 2 * running { 2 } else { 0 };
+            self.quarters = Some((quarters - step).max(4 * floor(is_overloaded)));
         } else if let Some(quarters) = &mut self.quarters {
-            *quarters += if 3 * self.mean < 2 * target { 4 } else { 1 };
+            *quarters += if self.mean * 2 < self.unloaded + target { 4 } else { 1 };
         }
     }
 }

@@ -25,8 +25,8 @@ use tonic::Code;
 const STALL_AFTER: Duration = Duration::from_millis(500);
 /// In a stall, one further call starts per interval: the others may all wait for one node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(32);
-/// An overload ends this long after its last refusal.
-const OVERLOADED_FOR: Duration = Duration::from_secs(1);
+/// An overload ends this many target latencies after its last refusal, which outlasts the swings of the limit.
+const OVERLOADED_TARGETS: u32 = 10;
 /// Ranges share the places of calls that wait for a leader, and callers those of calls that wait for a key.
 const LEADERLESS_CALLS_MAX: usize = 1_024;
 const BLOCKED_CALLS_MAX: usize = 4_096;
@@ -62,7 +62,7 @@ struct QueueState {
     last_tag: u64,
     stalls_at: Option<Instant>,
     probed_at: Option<Instant>,
-    refused_at: Option<Instant>,
+    overloaded_until: Option<Instant>,
 }
 
 /// The call that a task serves, if it is counted. It ends with its last clone. Task-local, like a [`Requester`].
@@ -149,7 +149,7 @@ impl CallQueue {
 
 impl QueueState {
     fn is_overloaded(&self, now: Instant) -> bool {
-        self.refused_at.is_some_and(|at| now < at + OVERLOADED_FOR)
+        self.overloaded_until.is_some_and(|until| now < until)
     }
 
     fn is_stalled(&self, now: Instant) -> bool {
@@ -175,7 +175,7 @@ impl QueueState {
     /// True if a call that waits too long is refused, which begins or prolongs an overload.
     fn try_shed(&mut self, now: Instant) -> bool {
         let sheds = self.is_overloaded(now) || self.running + self.waiting.len() > CALLS_MIN;
-        self.refused_at = sheds.then_some(now);
+        self.overloaded_until = sheds.then(|| now + self.limit.target(true) * OVERLOADED_TARGETS);
         sheds
     }
 
@@ -195,7 +195,7 @@ impl QueueState {
         self.order.push(CallerId::Call(caller), self.last_tag);
         self.waiting.insert(self.last_tag, (caller, start));
         self.start_waiting(now);
-        Ok((self.last_tag, self.limit.target()))
+        Ok((self.last_tag, self.limit.target(self.is_overloaded(now))))
     }
 
     fn start_waiting(&mut self, now: Instant) {
@@ -214,7 +214,7 @@ impl QueueState {
         *self.by_caller.entry(caller).or_default() += 1;
         self.running += 1;
         if self.running >= RUNNING_MIN && self.stalls_at.is_none() {
-            self.stalls_at = Some(now + STALL_AFTER.max(self.limit.target()));
+            self.stalls_at = Some(now + STALL_AFTER.max(self.limit.target(false)));
         }
         self.running
     }

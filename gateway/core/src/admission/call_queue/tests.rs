@@ -83,9 +83,21 @@ async fn at_twice_the_capacity_calls_are_served_in_time_and_a_modest_caller_lose
     let p99 = flood[flood.len() * 99 / 100];
     assert!(p99 < SECOND, "{p99:?}");
     assert!(calls.is_overloaded());
-    pass(OVERLOADED_FOR).await;
+    pass(2 * SECOND).await;
     assert!(!calls.is_overloaded());
     assert_empty(queue);
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateways_do_not_take_the_queue_of_the_others_for_distance() {
+    let (queues, cluster) = ([(); 3].map(|()| OpenCalls::default().writes), backend(10, 20));
+    let overload = || join_all(queues.iter().map(|queue| open_loop(queue, 1, &cluster, 400)));
+    overload().await;
+    overload().await;
+    for served in overload().await {
+        let p99 = served[served.len() * 99 / 100];
+        assert!(served.len() > 1_000 && p99 < SECOND, "{} calls, {p99:?}", served.len());
+    }
 }
 
 #[tokio::test(start_paused = true)]
