@@ -181,6 +181,9 @@ async fn start_server(
         process.direct,
     );
     let timestamps = TimestampClient::start(Arc::clone(&placement), background.cancel.clone());
+    if process.peer_port.is_some() {
+        background.run(Arc::clone(&timestamps).use_offered_stream(Arc::clone(&placement)));
+    }
     let levels = FeatureGate::new(supported, ClusterLevels::default());
     let dispatcher = dispatcher(
         &settings,

@@ -12,11 +12,12 @@ use fetcher::Fetcher;
 use pace::Pace;
 use parking_lot::Mutex;
 use queue::{Batch, Queue, Waiter};
-use rangedb_host::{SystemClock, boxed};
+use rangedb_host::{SystemClock, boxed, poll_pause};
+use rangedb_service::server::DirectOffer;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{MonotonicClock, MonotonicTime, Timestamp};
+use rangedb_types::{ClusterId, MonotonicClock, MonotonicTime, Timestamp};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
@@ -25,9 +26,11 @@ use tokio_util::task::TaskTracker;
 
 /// Maximum number of requests that wait for the next fetch.
 const WAITERS_MAX: usize = 200_000;
+/// How often a gateway checks whether the storage node of its process has started.
+const OFFER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Provides timestamps of the oracle. A request joins the next fetch, never one that is already in flight, because the
-/// oracle may have allocated those timestamps before the request arrived. One client serves the whole process.
+/// oracle may have allocated those timestamps before the request arrived.
 ///
 /// An idle client fetches one timestamp every two minutes, which keeps [`Self::latest_seen`] recent.
 pub struct TimestampClient {
@@ -39,7 +42,20 @@ pub struct TimestampClient {
     pub(crate) clock: Arc<dyn MonotonicClock>,
     /// Updated before a timestamp is handed out.
     pub guarded_jobs: Arc<GuardedJobs>,
+    /// The client whose stream replaces this one's. Set while `queue` is locked, which stays empty from then on.
+    shared: OnceLock<Arc<Self>>,
+    /// Ends the background task.
+    stop_fetcher: CancellationToken,
+    /// Also ends the requests that wait for the stream of `shared`.
+    stop: CancellationToken,
     task: TaskTracker,
+}
+
+/// What [`TimestampClient::offer_stream`] offers.
+#[derive(Clone)]
+struct OfferedStream {
+    client: Arc<TimestampClient>,
+    cluster_id: Option<ClusterId>,
 }
 
 #[derive(Default)]
@@ -90,17 +106,53 @@ impl TimestampClient {
         local: Option<Weak<dyn LocalOracle>>,
         cancel: CancellationToken,
     ) -> Arc<Self> {
-        let this = Self::manual();
+        let this = Self::with_clock(Arc::new(SystemClock::new()), cancel);
+        let cancel = this.stop_fetcher.clone();
         this.task.spawn(boxed(Fetcher { client: this.clone(), placement, local }.run(cancel)));
         this
     }
 
-    /// A client without a background task. Tests take its requests with [`Self::take_requests`] and respond to them.
-    pub fn manual() -> Arc<Self> {
-        Self::with_clock(Arc::new(SystemClock::new()))
+    /// Offers this client's stream to the gateway of the same process, which must stop first. `placement` knows its
+    /// cluster.
+    pub fn offer_stream(self: &Arc<Self>, placement: &PlacementClient, address: &str) -> DirectOffer {
+        let offer = OfferedStream { client: Arc::clone(self), cluster_id: placement.cluster_id() };
+        placement.direct_calls().share(address, offer)
     }
 
-    fn with_clock(clock: Arc<dyn MonotonicClock>) -> Arc<Self> {
+    /// Waits until a working stream of the same cluster is offered, and closes this client's own. Each fetch then serves
+    /// both clients. What this client [observes](Self::observe) stays its own.
+    pub async fn use_offered_stream(self: Arc<Self>, placement: Arc<PlacementClient>) {
+        let is_usable = |it: &OfferedStream| {
+            it.cluster_id == placement.cluster_id() && it.client.newest().is_some()
+        };
+        loop {
+            if let Some(offer) = placement.direct_calls().shared().filter(is_usable) {
+                return self.move_requests_to(offer.client);
+            }
+            poll_pause(OFFER_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// The waiting requests keep their order, and join the next fetch of `other`.
+    fn move_requests_to(&self, other: Arc<Self>) {
+        let mut own = self.queue.lock();
+        let mut queue = self.shared.get_or_init(|| other).queue.lock();
+        queue.waiters.extend(own.drain());
+        Queue::wake_writer(queue);
+        self.stop_fetcher.cancel();
+    }
+
+    /// The client that has the stream.
+    fn source(&self) -> &Self {
+        self.shared.get().map_or(self, Arc::as_ref)
+    }
+
+    /// A client without a background task. Tests take its requests with [`Self::take_requests`] and respond to them.
+    pub fn manual() -> Arc<Self> {
+        Self::with_clock(Arc::new(SystemClock::new()), CancellationToken::new())
+    }
+
+    fn with_clock(clock: Arc<dyn MonotonicClock>, stop: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             clock,
             queue: Mutex::new(Queue::default()),
@@ -108,6 +160,9 @@ impl TimestampClient {
             latest_seen: AtomicU64::new(0),
             fetched: Mutex::default(),
             guarded_jobs: Arc::default(),
+            shared: OnceLock::new(),
+            stop_fetcher: stop.child_token(),
+            stop,
             task: TaskTracker::new(),
         })
     }
@@ -135,8 +190,12 @@ impl TimestampClient {
     ) -> Result<Timestamp, PlacementError> {
         let span = TraceSpan::client("timestamp");
         let answer = {
-            let mut queue = self.queue.lock();
-            if let Some(timestamp) = self.allocate_locally(&mut queue, is_aligned) {
+            let (mut source, mut queue) = (self, self.queue.lock());
+            if let Some(shared) = self.shared.get() {
+                source = shared.as_ref();
+                queue = source.queue.lock();
+            }
+            if let Some(timestamp) = source.allocate_locally(&mut queue, is_aligned) {
                 return Ok(timestamp);
             }
             if queue.is_stopped {
@@ -150,9 +209,9 @@ impl TimestampClient {
             Queue::wake_writer(queue);
             answer
         };
-        match timeout_at(deadline, answer).await {
-            Ok(Ok(timestamp)) => Ok(timestamp),
-            Ok(Err(_)) => Err(PlacementError::Stopped),
+        match timeout_at(deadline, self.stop.run_until_cancelled(answer)).await {
+            Ok(Some(Ok(timestamp))) => Ok(timestamp),
+            Ok(_) => Err(PlacementError::Stopped),
             Err(_) => Err(PlacementError::NoLeader {
                 reason: "no timestamp arrived before the deadline".to_owned(),
             }),
@@ -175,13 +234,14 @@ impl TimestampClient {
 
     /// The greatest timestamp that this process has received; 0 before the first one.
     pub fn latest_seen(&self) -> Timestamp {
-        Timestamp(self.latest_seen.load(Ordering::Acquire))
+        let seen = |client: &Self| Timestamp(client.latest_seen.load(Ordering::Acquire));
+        seen(self).max(seen(self.source()))
     }
 
     /// Resolves at a moment without a stream to the oracle. Every timestamp that [`Self::get`] returns is either at or
     /// below [`Self::latest_seen`] at that moment, or allocated after it.
     pub async fn disconnected(&self) {
-        let mut has_stream = self.has_stream.subscribe();
+        let mut has_stream = self.source().has_stream.subscribe();
         has_stream.wait_for(|has_stream| !has_stream).await.expect("this client is the sender");
     }
 
@@ -197,7 +257,8 @@ impl TimestampClient {
     /// its estimate; the result is not above it.
     pub fn version_ago(&self, age: Duration, now: Timestamp) -> Timestamp {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        let paced_ms = self.fetched.lock().pace.time_ago_ms(age, self.clock.now());
+        let source = self.source();
+        let paced_ms = source.fetched.lock().pace.time_ago_ms(age, source.clock.now());
         let ago_ms = now.physical_ms().saturating_sub(age_ms).max(paced_ms);
         // The writes of that millisecond are included.
         Timestamp::new(ago_ms.min(now.physical_ms()) + 1, 0).min(now)
@@ -205,8 +266,9 @@ impl TimestampClient {
 
     /// The newest fetched timestamp, and how long ago it was requested.
     pub(crate) fn newest(&self) -> Option<(Timestamp, Duration)> {
-        let (fetched, sent) = self.fetched.lock().newest?;
-        Some((fetched, self.clock.now().since(sent)))
+        let source = self.source();
+        let (fetched, sent) = source.fetched.lock().newest?;
+        Some((fetched, source.clock.now().since(sent)))
     }
 
     pub(crate) fn fetched(&self, timestamp: Timestamp, sent: MonotonicTime, job_ids: Vec<u64>) {
@@ -235,12 +297,43 @@ impl TimestampClient {
 mod tests {
     use super::*;
     use rangedb_types::ManualClock;
+    use futures::FutureExt as _;
+    use std::task::Waker;
+
+    #[tokio::test]
+    async fn requests_move_to_a_shared_stream_in_order_and_end_with_their_own_client() {
+        let (gateway, node) = (TimestampClient::manual(), TimestampClient::manual());
+        let request = || {
+            let mut request = gateway.get(Instant::now() + Duration::from_secs(3600)).boxed();
+            assert!((&mut request).now_or_never().is_none());
+            request
+        };
+        let in_flight = request();
+        gateway.queue.lock().open(None);
+        assert!(gateway.queue.lock().poll_fetch(0, Waker::noop(), MonotonicTime::default).is_ready());
+        let waiting = request();
+        gateway.move_requests_to(Arc::clone(&node));
+        let later = request();
+        node.fetched(Timestamp(3), node.clock.now(), Vec::new());
+        for (at, (sender, _)) in (1..).zip(node.take_requests()) {
+            sender.send(Timestamp(at)).unwrap();
+        }
+        let answers = [in_flight, waiting, later].map(|it| it.now_or_never().unwrap().unwrap().0);
+        assert_eq!(answers, [1, 2, 3]);
+        assert!(gateway.latest_seen() == Timestamp(3) && gateway.estimate().is_some());
+        gateway.observe(Timestamp(9));
+        assert_eq!([gateway.latest_seen().0, node.latest_seen().0], [9, 3]);
+
+        let unanswered = request();
+        gateway.stop.cancel();
+        assert!(matches!(unanswered.now_or_never(), Some(Err(PlacementError::Stopped))));
+    }
 
     /// Regression: with `Instant`, which stops during suspension, stale reads exceeded their `max_age`.
     #[test]
     fn the_estimate_includes_suspended_time() {
         let clock = Arc::new(ManualClock::new(0));
-        let client = TimestampClient::with_clock(clock.clone());
+        let client = TimestampClient::with_clock(clock.clone(), CancellationToken::new());
         client.fetched(Timestamp::new(5_000, 0), clock.now(), Vec::new());
         clock.advance(Duration::from_secs(60));
         assert_eq!(client.estimate(), Some(Timestamp::new(65_001, 0)));
