@@ -110,6 +110,8 @@ impl Rounds {
         let (mut running, mut next) = (FuturesUnordered::new(), Instant::now());
         loop {
             let is_kept = self.lease.lock().is_kept(self.clock.now());
+            let renew_at = next + self.lease.lock().spare_time();
+            let is_renewal_due = renew_at <= Instant::now();
             let (is_due, has_room) = (next <= Instant::now(), running.len() < ROUNDS_MAX);
             let may_begin = running.is_empty() || (is_due && has_room);
             let mut callers: Vec<Caller> = Vec::new();
@@ -117,8 +119,9 @@ impl Rounds {
                 biased;
                 Some(()) = running.next() => {}
                 count = queue.recv_many(&mut callers, CALLERS_MAX), if may_begin => if count == 0 { return },
-                () = std::future::ready(()), if is_kept && is_due && has_room => callers.push(None),
-                () = sleep_until(next), if !is_due && (is_kept || !may_begin) => {}
+                () = std::future::ready(()), if is_kept && is_renewal_due && has_room => callers.push(None),
+                () = sleep_until(next), if !is_due && !may_begin => {}
+                () = sleep_until(renew_at), if is_kept && !is_renewal_due => {}
             }
             callers.retain(|caller| caller.as_ref().is_none_or(|caller| !caller.is_closed()));
             if !callers.is_empty() {
@@ -158,6 +161,7 @@ impl Rounds {
         let (mut lease, term) = (self.lease.lock(), Term(vote.leader_id.term));
         lease.record_round(term, stored, self.clock.now());
         if may_lease {
+            lease.set_busy_percent(rangedb_host::busy_percent());
             lease.renew(term, began, self.clock.now());
         }
         Ok(term)

@@ -29,6 +29,10 @@ const RENEW_BEFORE: Duration = Duration::from_millis(100);
 const LONG_ROUND: Duration = Duration::from_millis(20);
 const KEEP_FOR: Duration = Duration::from_secs(2);
 
+/// From this use of its processors on, a member saves rounds by one more [`LEASE_LENGTH`]. Its successor then waits
+/// [`SUCCESSOR_WAIT`] longer.
+const BUSY_PERCENT: u8 = 70;
+
 /// The lease of one member.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
@@ -41,8 +45,10 @@ pub(super) struct Lease {
     length: Duration,
     /// From this time on no member has a lease of more than `length`.
     longer_until: MonotonicTime,
-    /// The durations of the last rounds.
+    /// The lengths that the last rounds asked for.
     rounds: VecDeque<Duration>,
+    /// What a busy member adds to the length that a round needs.
+    extra: Duration,
     is_renewing: bool,
     is_quorum_distant: bool,
     kept_until: MonotonicTime,
@@ -73,8 +79,18 @@ impl Lease {
             self.is_renewing = false;
             self.is_quorum_distant = now.since(began) >= LONG_ROUND;
             self.rounds.truncate(MEASURED_ROUNDS - 1);
-            self.rounds.push_front(now.since(began));
+            self.rounds.push_front(LEASE_LENGTH_MAX.min(length_for(now.since(began)) + self.extra));
         }
+    }
+
+    pub(super) const fn set_busy_percent(&mut self, percent: u8) {
+        self.extra = if percent >= BUSY_PERCENT { LEASE_LENGTH } else { Duration::ZERO };
+    }
+
+    /// How much later than [`ROUND_INTERVAL`] the next overlapping round may begin without leaving a gap.
+    pub(super) fn spare_time(&self) -> Duration {
+        let has_extra = |asked: &Duration| *asked <= self.length && *asked < LEASE_LENGTH_MAX;
+        if self.rounds.front().is_some_and(has_extra) { self.extra } else { Duration::ZERO }
     }
 
     /// The length to commit in place of `stored`, if that is due and safe. A shorter one is used at once.
@@ -91,7 +107,7 @@ impl Lease {
             // A new leader commits its predecessor's length again while it waits.
             return (stored > self.length).then_some(stored);
         }
-        let needed = self.rounds.iter().copied().map(length_for);
+        let needed = self.rounds.iter().copied();
         let wanted = self.length.clamp(needed.clone().min()?, needed.max()?);
         if wanted < self.length {
             (self.length, self.longer_until) = (wanted, self.longer_until.max(self.until));
@@ -261,6 +277,25 @@ mod tests {
         assert_eq!([799, 800].map(|ms| lease.valid_term(at(ms))), [None, Some(Term(1))]);
         let changes = [799, 800].map(|ms| lease.begin_change(Term(1), LONG, at(ms)));
         assert_eq!(changes, [None, Some(LEASE_LENGTH)]);
+    }
+
+    #[test]
+    fn a_busy_member_saves_rounds_once_a_longer_lease_is_committed() {
+        let (mut lease, long) = (Lease::default(), 2 * LEASE_LENGTH);
+        round(&mut lease, 1, 0, 1);
+        lease.set_busy_percent(BUSY_PERCENT);
+        measure(&mut lease, 1_000, 1_030);
+        assert_eq!(lease.begin_change(Term(1), Duration::ZERO, at(1_030)), Some(long));
+        assert_eq!((lease.spare_time(), lease.valid_term(at(1_160))), (Duration::ZERO, None));
+        lease.set_committed_length(Term(1), long);
+        round(&mut lease, 1, 2_000, 2_030);
+        assert_eq!(lease.spare_time(), LEASE_LENGTH);
+        assert_eq!([2_220, 2_221].map(|ms| lease.take_renewal(at(ms))), [false, true]);
+        round(&mut lease, 1, 3_000, 3_150);
+        assert_eq!(lease.spare_time(), Duration::ZERO, "slow rounds need the whole length");
+        lease.set_busy_percent(BUSY_PERCENT - 1);
+        measure(&mut lease, 4_000, 4_001);
+        assert_eq!(lease.begin_change(Term(1), long, at(5_000)), Some(LEASE_LENGTH));
     }
 
     #[test]
