@@ -67,6 +67,7 @@ async fn respond(
         count,
         guarded_job_ids: services.consensus.guarded_job_ids(),
         is_under_lease: leased.is_some(),
+        busy_percent: rangedb_host::busy_percent().into(),
     })
 }
 

@@ -20,8 +20,6 @@ use tracing::{debug, warn};
 
 /// If a fetch takes longer, the stream is considered broken.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two fetches from a distant oracle. It spreads those in flight over the round trip.
-const FETCH_SPACING: Duration = Duration::from_millis(5);
 /// An idle client fetches one timestamp at this interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(120);
 /// After this time without a leader, cancelled waiters are removed before the search continues.
@@ -168,7 +166,7 @@ fn requests(client: Arc<TimestampClient>) -> impl futures::Stream<Item = Timesta
         }
         let mut queue = client.queue.lock();
         let request = ready!(queue.poll_fetch(stream, context.waker(), || client.clock.now()));
-        pause = queue.is_oracle_distant().then(|| Box::pin(sleep(FETCH_SPACING)));
+        pause = queue.spacing().map(|time| Box::pin(sleep(time)));
         Poll::Ready(request)
     })
 }

@@ -28,6 +28,11 @@ const LONG_ROUND_TRIP: Duration = Duration::from_millis(10);
 const DISTANT_AFTER: u8 = 8;
 /// Maximum number of fetches in flight to a distant oracle.
 const FETCHES_MAX: usize = 16;
+/// The pause between two fetches from a distant oracle. It spreads those in flight over the round trip.
+const DISTANT_SPACING: Duration = Duration::from_millis(5);
+/// The same for an oracle that is at least [`BUSY_PERCENT`] busy. A fetch costs it as much for one request as for many.
+const BUSY_SPACING: Duration = Duration::from_millis(2);
+const BUSY_PERCENT: u32 = 85;
 
 /// The oracle of a placement member that runs in the same process as its client.
 pub trait LocalOracle: Send + Sync {
@@ -104,6 +109,7 @@ pub(crate) struct Queue {
     fetches: VecDeque<Fetch>,
     /// How many of the stream's last fetches took long, although the oracle answered at once.
     long_round_trips: u8,
+    is_oracle_busy: bool,
     last_tag: u64,
 }
 
@@ -148,7 +154,15 @@ impl Queue {
         self.is_open && self.fetches.len() < fetches_max && !self.waiters.is_empty()
     }
 
-    pub(crate) const fn is_oracle_distant(&self) -> bool {
+    /// The least time from one fetch to the next.
+    pub(crate) fn spacing(&self) -> Option<Duration> {
+        if self.is_oracle_distant() {
+            return Some(DISTANT_SPACING);
+        }
+        self.is_oracle_busy.then_some(BUSY_SPACING)
+    }
+
+    const fn is_oracle_distant(&self) -> bool {
         self.long_round_trips >= DISTANT_AFTER
     }
 
@@ -214,6 +228,7 @@ impl Queue {
         now: MonotonicTime,
     ) -> Option<Fetch> {
         let sent = self.fetches.front().filter(|fetch| fetch.tag == batch.tag)?.sent;
+        self.is_oracle_busy = batch.busy_percent >= BUSY_PERCENT;
         let is_long = batch.is_under_lease && now.since(sent) >= LONG_ROUND_TRIP;
         self.long_round_trips = if is_long { self.long_round_trips.saturating_add(1) } else { 0 };
         if self.long_round_trips == DISTANT_AFTER {
@@ -265,6 +280,17 @@ mod tests {
         assert_eq!(sent(after_round_trips(&[1; 8], true)), 1);
         assert_eq!(sent(after_round_trips(&[60, 60, 60, 60, 1, 60, 60, 60, 60], true)), 1);
         assert_eq!(sent(after_round_trips(&[60; 8], false)), 1, "each needs a quorum round");
+    }
+
+    #[test]
+    fn fetches_from_a_near_oracle_are_spaced_only_while_it_is_busy() {
+        let mut queue = after_round_trips(&[1], true);
+        for (busy_percent, spacing) in [(100, Some(BUSY_SPACING)), (BUSY_PERCENT - 1, None)] {
+            let tag = send(&mut queue).unwrap();
+            let batch = TimestampBatch { tag, busy_percent, ..TimestampBatch::default() };
+            queue.take_fetch(&batch, MonotonicTime::default()).unwrap();
+            assert_eq!(queue.spacing(), spacing);
+        }
     }
 
     #[test]

@@ -186,6 +186,7 @@ impl Placement for Member {
                     count: fetch.count,
                     guarded_job_ids: Vec::new(),
                     is_under_lease: true,
+                    busy_percent: 0,
                 };
                 if replies.send(Ok(batch)).await.is_err() {
                     return;

@@ -85,6 +85,7 @@ impl Placement for FakePlacement {
                     count: request.count,
                     guarded_job_ids: Vec::new(),
                     is_under_lease: false,
+                    busy_percent: 0,
                 })
             })
             .take_until(self.cancel.clone().cancelled_owned());
