@@ -35,6 +35,7 @@ use rangedb_multiraft::store::consistency_checks::ChecksumResult;
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_server::Node;
+use rangedb_service::server::after_other_tasks;
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,15 +106,17 @@ impl NodeService {
 }
 
 impl Node for NodeService {
-    type DataStream = ResponseStream;
+    type DataStream = BoxStream<'static, Result<wire::DataResponses, Status>>;
     type NotifyChangesStream = BoxStream<'static, Result<wire::ChangedSpans, Status>>;
     type DetectDeadlocksStream = BoxStream<'static, Result<wire::DeadlockFound, Status>>;
 
     async fn data(
         &self,
         request: Request<Streaming<wire::DataRequests>>,
-    ) -> Result<Response<ResponseStream>, Status> {
-        Ok(Response::new(RequestDispatcher::serve(&self.dispatcher, request.into_inner())))
+    ) -> Result<Response<Self::DataStream>, Status> {
+        let answers = RequestDispatcher::serve(&self.dispatcher, request.into_inner());
+        let answers: Self::DataStream = Box::pin(after_other_tasks(answers));
+        Ok(Response::new(answers))
     }
 
     async fn notify_changes(

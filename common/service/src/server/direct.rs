@@ -94,27 +94,24 @@ impl<Q: Send + 'static, A: 'static> DirectMethod<Q, A> {
         let open =
             self.0.ok_or_else(|| Status::unavailable("the server is starting or stopping"))?;
         let metadata = destination.call(Request::new(()))?.into_parts().0;
-        let answers = open(metadata, after_other_tasks(requests)).await?;
+        let answers = open(metadata, after_other_tasks(requests).map(Ok).boxed()).await?;
         tracing::info!(messages = type_name::<Q>(), "opened a stream within the process");
         Ok(answers)
     }
 }
 
-/// Lets the runnable tasks go first whenever a message is due. The runtime would otherwise run the callee right after
-/// the first caller that wakes it, and every message would carry a single request.
-fn after_other_tasks<Q: Send + 'static>(
-    mut requests: impl Stream<Item = Q> + Send + Unpin + 'static,
-) -> Messages<Q> {
+/// Lets the runnable tasks go first whenever a message is due. The runtime would otherwise poll the stream right after
+/// the first task that wakes it, and every message would carry a single request or answer.
+pub fn after_other_tasks<T>(mut messages: impl Stream<Item = T> + Unpin) -> impl Stream<Item = T> {
     let mut has_yielded = false;
-    let polled = stream::poll_fn(move |context| {
+    stream::poll_fn(move |context| {
         has_yielded = !has_yielded;
         if has_yielded {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        requests.poll_next_unpin(context)
-    });
-    polled.map(Ok).boxed()
+        messages.poll_next_unpin(context)
+    })
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ mod ports;
 mod run;
 mod shared_port;
 
-pub use direct::{DirectCalls, DirectMethod, DirectOffer, Messages};
+pub use direct::{DirectCalls, DirectMethod, DirectOffer, Messages, after_other_tasks};
 pub use ports::{GrpcPort, Ports, PortsError};
 pub use run::{ProcessSettings, RunError, Running, main, run};
 pub use shared_port::{CALLEE_METADATA, SharedPort, declined, is_declined};

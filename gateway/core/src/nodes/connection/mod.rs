@@ -34,7 +34,7 @@ use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{DataRequest, DataRequests, DataResponses};
 use rangedb_service::grpc::Endpoint;
-use rangedb_service::server::DirectCalls;
+use rangedb_service::server::{DirectCalls, after_other_tasks};
 use rangedb_types::RangeId;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use std::collections::BTreeSet;
@@ -275,7 +275,8 @@ impl Connection {
             let mut client =
                 NodeClient::with_interceptor(self.observe_parts(channel), to.destination)
                     .max_decoding_message_size(ANSWER_BYTES_MAX);
-            let answers = client.data(self.open()).await.map_err(ConnectionError::Stream)?;
+            let requests = after_other_tasks(self.open());
+            let answers = client.data(requests).await.map_err(ConnectionError::Stream)?;
             Ok(answers.into_inner().boxed())
         });
         let mut answers = match opened.await {
