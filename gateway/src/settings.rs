@@ -131,7 +131,7 @@ pub struct Settings {
     pub auth_staleness_max: Period,
     /// File for the audit log. Without it, events go to the log of the process.
     pub audit_log: Option<PathBuf>,
-    /// Threads of the async runtime; 0 means half the number of processors.
+    /// Threads of the async runtime; 0 means three quarters of the processors.
     pub async_threads: usize,
     pub log: LogSettings,
 }

@@ -45,7 +45,7 @@ pub struct Settings {
     /// The limit for the resident memory of the process. The default is an eighth of the memory of the machine or
     /// container.
     pub memory_limit: Option<Bytes>,
-    /// Threads that serve the network; 0 means half of the machine's processors.
+    /// Threads that serve the network; 0 means three quarters of the processors.
     pub async_threads: usize,
     pub encryption: EncryptionSettings,
     pub log: LogSettings,

@@ -106,7 +106,7 @@ pub struct Settings {
     pub raft_log: RaftLogSettings,
     pub snapshots: SnapshotSettings,
     pub transport: TransportSettings,
-    /// Threads that serve the network; 0: half of the processors.
+    /// Threads that serve the network; 0: three quarters of the processors.
     pub async_threads: usize,
     pub log: LogSettings,
 }

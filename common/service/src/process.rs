@@ -64,11 +64,11 @@ pub fn fatal(reason: &str) -> ! {
 /// many. By default that is one in up to 127: under overload some tasks would wait for seconds while the others run.
 pub const GLOBAL_QUEUE_INTERVAL: u32 = 2;
 
-/// Creates the tokio runtime of a server. `threads` = 0 means half of the machine's processors: fewer threads hand over
-/// work less often, and other threads and processes need the rest. Also raises the limit of open files.
+/// Creates the tokio runtime of a server. `threads` = 0 means three quarters of the processors, rounded down: that is
+/// their share of the work, and more threads hand it over more often. Also raises the limit of open files.
 pub fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let processors = rangedb_host::processors();
-    let threads = if threads == 0 { (processors / 2).max(1) } else { threads };
+    let threads = if threads == 0 { (processors * 3 / 4).max(1) } else { threads };
     crate::open_files::raise_limit();
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)

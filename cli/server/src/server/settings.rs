@@ -42,7 +42,7 @@ pub struct Settings {
     /// Maximum resident memory of the process with all parts. The default is half of the memory of the machine or its
     /// container.
     pub memory_limit: Option<Bytes>,
-    /// Threads that serve the network; 0: half of the processors.
+    /// Threads that serve the network; 0: three quarters of the processors.
     pub async_threads: usize,
     /// If it names keys, it overrides `placement.encryption` and `storage_node.encryption`.
     pub encryption: EncryptionSettings,
