@@ -116,7 +116,10 @@ pub(super) async fn start_parts(
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     let [grpc_stop, heartbeat_stop] = std::array::from_fn(|_| CancellationToken::new());
-    let direct = [offer_data(context, parts.connections.identity, &dispatcher), parts.timestamps.offer_stream(&context.placement, &context.info.address)];
+    let direct = [
+        offer_data(context, parts.connections.identity, &dispatcher),
+        parts.timestamps.offer_stream(&context.placement, &context.info.address),
+    ];
     let services = parts.services(context, dispatcher, &grpc_stop);
     let services = grpc::add_services(services, vec![health_service.into()]);
     let (security, stop) = (context.security.clone(), grpc_stop.clone());

@@ -114,7 +114,11 @@ impl TimestampClient {
 
     /// Offers this client's stream to the gateway of the same process, which must stop first. `placement` knows its
     /// cluster.
-    pub fn offer_stream(self: &Arc<Self>, placement: &PlacementClient, address: &str) -> DirectOffer {
+    pub fn offer_stream(
+        self: &Arc<Self>,
+        placement: &PlacementClient,
+        address: &str,
+    ) -> DirectOffer {
         let offer = OfferedStream { client: Arc::clone(self), cluster_id: placement.cluster_id() };
         placement.direct_calls().share(address, offer)
     }
@@ -296,8 +300,8 @@ impl TimestampClient {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_types::ManualClock;
     use futures::FutureExt as _;
+    use rangedb_types::ManualClock;
     use std::task::Waker;
 
     #[tokio::test]
@@ -310,7 +314,9 @@ mod tests {
         };
         let in_flight = request();
         gateway.queue.lock().open(None);
-        assert!(gateway.queue.lock().poll_fetch(0, Waker::noop(), MonotonicTime::default).is_ready());
+        assert!(
+            gateway.queue.lock().poll_fetch(0, Waker::noop(), MonotonicTime::default).is_ready()
+        );
         let waiting = request();
         gateway.move_requests_to(Arc::clone(&node));
         let later = request();
