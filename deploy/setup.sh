@@ -62,6 +62,7 @@ if [ "$purpose" = test ] || [ "$purpose" = model ]; then
 fi
 if [ "$purpose" = bench ]; then
     command -v ss >/dev/null 2>&1 || missing+=(iproute2)
+    command -v strace >/dev/null 2>&1 || missing+=(strace)
 fi
 if [ "$purpose" = package ]; then
     command -v xz >/dev/null 2>&1 || missing+=(xz-utils)

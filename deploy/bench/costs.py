@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from processes import Processes
 from systems import System, server_addresses
 
 SYNCS = "raft_engine_sync_log_duration_seconds_count"
@@ -36,7 +37,7 @@ def read(system: System) -> dict[str, Counters]:
     return {
         "cpu": now(system.processes.cpu_seconds()),
         "idle": idle_ticks(),
-        "wakeups": wakeups(system),
+        "wakeups": wakeups(system.processes),
         "client_frames": frames([it.client for it in addresses]),
         "peer_frames": frames([it.peer for it in addresses]),
     }
@@ -58,10 +59,10 @@ def idle_ticks() -> Counters:
     return now({"idle": int(fields[4]), "iowait": int(fields[5])})
 
 
-def wakeups(system: System) -> Counters:
+def wakeups(processes: Processes) -> Counters:
     """How often each thread has gone to sleep."""
     counts: dict[str, float] = {}
-    for process in system.processes.running.values():
+    for process in processes.running.values():
         for thread in Path(f"/proc/{process.pid}/task").iterdir():
             with suppress(FileNotFoundError, ProcessLookupError):
                 status = (thread / "status").read_text()

@@ -1,4 +1,4 @@
-"""What an idle server costs: `python3 deploy/bench/idle.py PROGRAM...`, each any `rangedb-cli` or `etcd`.
+"""What an idle server costs, beside a member of etcd.
 
 It needs root and strace. The first server has its own loop device with a journalled ext4, whose writes the kernel
 counts. Its syncs are counted afterwards, because strace slows it down. The other figures are means of all servers.
@@ -6,7 +6,6 @@ counts. Its syncs are counted afterwards, because strace slows it down. The othe
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import subprocess
@@ -14,13 +13,20 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
+from costs import wakeups
 from processes import Processes
-from settings import BenchError
-from systems import wait_until_ready
+from results import Results
+from settings import BenchError, Settings, say
+from systems import address, etcd_program, wait_until_ready
 
+PART = "idle"
+COLUMNS = {"server": "RangeDB", "etcd": "etcd"}
+SERVERS = 3
+PORT = 8600
+SECONDS = 60
 DEVICE_BYTES = 8 << 30
 SECTOR_BYTES = 512
 # Longer than the kernel keeps the dirty pages of the start.
@@ -43,9 +49,9 @@ def journalled_disk(folder: Path) -> Iterator[Path]:
         subprocess.run(["umount", mounted], check=True)
 
 
-def start(processes: Processes, program: Path, disk: Path, servers: int, port: int) -> None:
-    peers, clients, pages = ([f"127.0.0.1:{port + 3 * it + kind}" for it in range(servers)] for kind in range(3))
-    is_etcd = program.name == "etcd"
+def start(processes: Processes, settings: Settings, disk: Path, is_etcd: bool) -> None:
+    peers, clients, pages = ([address(settings, PORT + 3 * it + kind) for it in range(SERVERS)] for kind in range(3))
+    program = etcd_program(settings) if is_etcd else settings.programs / "rangedb-cli"
     for number, (peer, client, page) in enumerate(zip(peers, clients, pages)):
         name = f"server-{number}"
         if is_etcd:
@@ -54,7 +60,7 @@ def start(processes: Processes, program: Path, disk: Path, servers: int, port: i
             flags += ["--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"]
             flags += ["--listen-peer-urls", f"http://{peer}", "--initial-advertise-peer-urls", f"http://{peer}"]
         else:
-            flags = ["server", *(["--join"] if number else ["--cluster-init", "--peers"]), ",".join(peers[:3])]
+            flags = ["server", *(["--join"] if number else ["--cluster-init", "--peers"]), ",".join(peers)]
             flags += ["--peer-address", peer, "--client-address", client, "--http-listen", page]
         processes.start(name, program, *flags, "--data-dir", (disk if name == FIRST else processes.data) / name)
     wait_until_ready(processes, clients if is_etcd else pages, "/health" if is_etcd else "/health/ready")
@@ -66,17 +72,7 @@ def written_bytes(disk: Path) -> int:
     return int(fields[6]) * SECTOR_BYTES
 
 
-def wakeups(processes: Processes) -> Counter[str]:
-    counts: Counter[str] = Counter()
-    for process in processes.running.values():
-        for thread in Path(f"/proc/{process.pid}/task").iterdir():
-            with suppress(FileNotFoundError, ProcessLookupError):
-                status = (thread / "status").read_text()
-                counts[thread.name] = int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
-    return counts
-
-
-def syncs_by_file(pid: int, seconds: int) -> Counter[str]:
+def syncs_by_file(pid: int, seconds: float) -> Counter[str]:
     command = ["timeout", str(seconds), "strace", "-fy", "-e", "trace=fsync,fdatasync", "-p", str(pid)]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode != 124:
@@ -84,34 +80,32 @@ def syncs_by_file(pid: int, seconds: int) -> Counter[str]:
     return Counter(it.rpartition(f"{FIRST}/")[2] for it in re.findall(r"sync\(\d+<([^>]*)>", done.stderr))
 
 
-def measure(processes: Processes, disk: Path, seconds: int) -> None:
+def measure(processes: Processes, disk: Path, seconds: float) -> dict[str, float]:
     written, used, woken = written_bytes(disk), sum(processes.cpu_seconds().values()), wakeups(processes)
     time.sleep(seconds)
     processes.check_running()
-    server_seconds = seconds * len(processes.running)
-    print(f"{(written_bytes(disk) - written) / seconds * 86_400 / 1e9:9.2f} GB a day to the device")
-    print(f"{(sum(processes.cpu_seconds().values()) - used) / server_seconds:9.4f} of a processor")
-    print(f"{sum((wakeups(processes) - woken).values()) / server_seconds:9.0f} wake-ups a second")
+    figures = {
+        "GB a day to the device": (written_bytes(disk) - written) / seconds * 86_400 / 1e9,
+        "% of a processor": 100 * (sum(processes.cpu_seconds().values()) - used) / seconds / SERVERS,
+        "wake-ups a second": sum(wakeups(processes).rates_since(woken).values()) / SERVERS,
+    }
     syncs = syncs_by_file(processes.running[FIRST].pid, seconds)
-    print(f"{sum(syncs.values()) / seconds:9.2f} syncs a second")
     for file, count in syncs.most_common():
-        print(f"{count / seconds:14.2f} {file}")
+        say(f"{count / seconds:.2f} syncs a second: {file}")
+    return figures | {"syncs a second": sum(syncs.values()) / seconds}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("programs", nargs="+", type=Path, metavar="PROGRAM")
-    parser.add_argument("--servers", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=60, help="of each of the two measurements")
-    parser.add_argument("--port", type=int, default=8600, help="the first one; each server takes three")
-    given = parser.parse_args()
-    for program in given.programs:
-        print(f"{program}, one of {given.servers} servers:", flush=True)
-        with tempfile.TemporaryDirectory() as path, journalled_disk(Path(path)) as disk, Processes(Path(path)) as group:
-            start(group, program, disk, given.servers, given.port)
-            time.sleep(SETTLING_SECONDS)
-            measure(group, disk, given.seconds)
-
-
-if __name__ == "__main__":
-    main()
+def run(settings: Settings, results: Results) -> None:
+    if len(settings.parts) > 1 and os.geteuid() != 0:
+        return say(f"SKIPPED: the part `{PART}` needs root")
+    for name in [it for it in COLUMNS if it in settings.systems]:
+        with (
+            results.attempt(f"the idle {name}"),
+            tempfile.TemporaryDirectory() as path,
+            journalled_disk(Path(path)) as disk,
+            Processes(settings.folder / f"{PART}-{name}") as processes,
+        ):
+            start(processes, settings, disk, is_etcd=name == "etcd")
+            time.sleep(min(SETTLING_SECONDS, settings.settle_seconds_max))
+            for title, figure in measure(processes, disk, settings.seconds or SECONDS).items():
+                results.add_figure(PART, title, COLUMNS[name], figure)

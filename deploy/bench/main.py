@@ -8,6 +8,7 @@ from contextlib import ExitStack
 
 import contention
 import failover
+import idle
 import life
 import many_ranges
 import overload
@@ -26,6 +27,7 @@ PARTS = {
     "contention": contention.run,
     "failover": failover.run,
     "overload": overload.run,
+    "idle": idle.run,
     "life": life.run,
     "many-ranges": many_ranges.run,
     "storage": storage.run,

@@ -11,7 +11,7 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rangedb"
 SYSTEMS = ("server", "etcd", "postgres")
-PARTS = ("scale", "contention", "failover", "overload", "life")
+PARTS = ("scale", "contention", "failover", "overload", "idle", "life")
 # Run only if they are chosen.
 FURTHER_PARTS = ("many-ranges", "storage", "replication")
 # Released names of parts.
