@@ -3,28 +3,35 @@
 use crate::cluster::Cluster;
 use crate::plan_builder::PlanBuilder;
 use crate::{
-    ClusterView, Explanation, NodeView, Operator, Policy, RangeView, SplitAt, Step,
+    ClusterView, Explanation, NodeView, Operator, Planner, Policy, RangeView, SplitAt, Step,
     add_needed_steps, under_replication,
 };
 use std::time::Duration;
 
-/// Plans for a view with all nodes, and only the changed ranges with their neighbours. Balances nothing. `None` if they
-/// need a step that depends on the other ranges, as every choice of a node does: then all ranges must be planned.
-pub fn plan_changed(
-    view: &ClusterView,
-    policy: &Policy,
-    seed: u64,
-) -> Option<(Vec<Operator>, Explanation)> {
-    let mut plan = PlanBuilder::new(view, policy, seed);
-    if view.ranges.iter().any(RangeView::is_in_motion) || !plan.merge_pairs.planned().is_empty() {
-        return None;
+impl Planner {
+    /// Plans for a view with all nodes, and only the changed ranges with their neighbours. Balances nothing. `None` if they
+    /// need a step that depends on the other ranges, as every choice of a node does: then all ranges must be planned.
+    pub fn plan_changed(
+        &self,
+        view: &ClusterView,
+        policy: &Policy,
+        seed: u64,
+    ) -> Option<(Vec<Operator>, Explanation)> {
+        let mut plan =
+            PlanBuilder::new(view, policy, Cluster::of(view, seed), self.load.placed_by(view));
+        if self.load.has_goals()
+            || view.ranges.iter().any(RangeView::is_in_motion)
+            || !plan.merge_pairs.planned().is_empty()
+        {
+            return None;
+        }
+        add_needed_steps(&mut plan);
+        under_replication::explain(&mut plan);
+        let is_local = |operator: &Operator| {
+            matches!(operator.step, Step::Split { at: SplitAt::Size | SplitAt::Key(_) })
+        };
+        plan.operators.iter().all(is_local).then_some((plan.operators, plan.explanation))
     }
-    add_needed_steps(&mut plan);
-    under_replication::explain(&mut plan);
-    let is_local = |operator: &Operator| {
-        matches!(operator.step, Step::Split { at: SplitAt::Size | SplitAt::Key(_) })
-    };
-    plan.operators.iter().all(is_local).then_some((plan.operators, plan.explanation))
 }
 
 /// What a plan depends on of the nodes, without the figures that vary all the time. While it stays equal, ranges that

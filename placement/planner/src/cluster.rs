@@ -293,6 +293,14 @@ impl<'a> Cluster<'a> {
         self.is_healthy(range, replica) && self.get(replica.node_id).is_some_and(Node::may_lead)
     }
 
+    /// The share of its leader's node that a range takes; 0 if unknown.
+    pub(crate) fn leader_permille(&self, range: &RangeView) -> u64 {
+        let leader = range.leader.filter(|_| range.load.leader_micros > 0);
+        let capacity =
+            leader.and_then(|it| self.get(it)?.view.load).map_or(0, |it| it.capacity_micros);
+        range.load.leader_micros.saturating_mul(1_000).checked_div(capacity).unwrap_or(0)
+    }
+
     /// Counts a leadership transfer of this plan.
     pub(crate) fn move_leader(&mut self, range: &RangeView, to: NodeId) {
         let requests = range.requests();

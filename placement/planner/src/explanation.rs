@@ -1,4 +1,4 @@
-//! Explains why changes that are needed are not in the plan.
+//! Explains why changes that are needed are not in the plan, and what was decided about load.
 
 /// Maximum number of reasons kept in full; the others are only counted.
 pub const PENDING_MAX: usize = 100;
@@ -45,6 +45,20 @@ impl Explanation {
             pending.push(format!("and {} more", self.omitted));
         }
         pending
+    }
+}
+
+/// A decision about load, with its figures. It names no keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoadDecision {
+    pub text: String,
+    /// Like the decision before, it changes nothing.
+    pub is_repeated: bool,
+}
+
+impl LoadDecision {
+    pub(crate) const fn new(text: String) -> Self {
+        Self { text, is_repeated: false }
     }
 }
 

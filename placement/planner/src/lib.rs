@@ -1,15 +1,16 @@
 //! Plans the next changes of the cluster: takes a view, returns operators and an explanation.
 //!
-//! Every scheduling decision is a pure function over [`ClusterView`]; [`JobPlanner`] makes those for the jobs of
-//! administrators. The caller assigns ids to new replicas, each higher than all ids before. Invariants: the same view,
-//! policy and seed give the same plan; a plan holds at most one operator per range, made for the epoch in the view; a
-//! merge counts as the operator of both its ranges; executed repeatedly, plans converge, and then stay empty until the
-//! view changes. The planner keeps no state between plans, so a new placement leader continues where the previous one
-//! stopped.
+//! Every scheduling decision is a pure function of the [`ClusterView`]s and times that a [`Planner`] was given;
+//! [`JobPlanner`] makes those for the jobs of administrators. The caller assigns ids to new replicas, each higher than
+//! all ids before. Invariants: a plan holds at most one operator per range, made for the epoch in the view; a merge
+//! counts as the operator of both its ranges; executed repeatedly, plans converge, and then stay empty until the view
+//! changes. Only placement by load keeps state between plans. A new placement leader measures the load again, and
+//! continues all else where the previous one stopped.
 //!
 //! Urgent work comes first and uses the budget for moves first: joint configurations are left, replicas repaired,
 //! nodes drained, started merges completed, ranges split, leaders moved to the preferred region, ranges merged, replicas
-//! spread over zones and racks and moved to their tier, and last the load is balanced within each tier.
+//! spread over zones and racks and moved to their tier, busy ranges placed, written ones led beside
+//! placement, and last the numbers of replicas and leaders are balanced within each tier.
 
 mod balance;
 mod budget;
@@ -18,6 +19,8 @@ mod checks;
 mod cluster;
 mod drain;
 mod explanation;
+mod goal;
+mod load;
 mod measures;
 mod membership;
 mod merge;
@@ -37,27 +40,65 @@ mod unreached;
 mod view;
 mod wanted;
 
-pub use changed::{NodeConditions, plan_changed};
+pub use changed::NodeConditions;
 pub use checks::{DrainRefusal, MoveRefusal, TransferRefusal, can_drain, can_move, can_transfer};
-pub use explanation::{Explanation, Misplaced, PENDING_MAX};
+pub use explanation::{Explanation, LoadDecision, Misplaced, PENDING_MAX};
 pub use measures::{NodeLoad, RangeLoad, SplitKey};
 pub use operator::{Operator, SplitAt, Step};
-pub use view::{
-    BUSY_REQUESTS_MIN, ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView,
-};
+pub use view::{ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView};
 pub use wanted::{JobPlanner, NextStep, Wanted};
 
+use cluster::Cluster;
+use load::packing::Packing;
+use load::{Inputs, LoadPlacement};
 use plan_builder::PlanBuilder;
+use rangedb_types::MonotonicTime;
 
-/// Plans the next step for each range, and explains which needed changes cannot start yet.
-///
-/// `seed` only breaks ties between equally good nodes; it must stay the same for one cluster.
+/// Makes the plans of one leader of placement.
+#[derive(Default)]
+pub struct Planner {
+    load: LoadPlacement,
+    packing: Packing,
+    decisions: Vec<LoadDecision>,
+}
+
+impl Planner {
+    /// Plans the next step for each range, and explains which needed changes cannot start yet.
+    ///
+    /// `seed` only breaks ties between equally good nodes; it must stay the same for one cluster.
+    pub fn plan(
+        &mut self,
+        view: &ClusterView,
+        policy: &Policy,
+        seed: u64,
+        now: MonotonicTime,
+    ) -> (Vec<Operator>, Explanation) {
+        let cluster = Cluster::of(view, seed);
+        let inputs = Inputs { view, cluster: &cluster, policy, packed: &self.packing.packed, now };
+        self.decisions = Vec::from_iter(self.load.update(inputs));
+        let mut plan = PlanBuilder::new(view, policy, cluster, self.load.placed_by(view));
+        add_needed_steps(&mut plan);
+        self.load.add_steps(&mut plan);
+        self.decisions.extend(self.packing.add_steps(&mut plan, now));
+        balance::balance(&mut plan);
+        under_replication::explain(&mut plan);
+        (plan.operators, plan.explanation)
+    }
+
+    /// What the last plan of all ranges has decided about load.
+    pub fn decisions(&self) -> &[LoadDecision] {
+        &self.decisions
+    }
+
+    /// True if all ranges must be planned again within seconds, even if none of them changes.
+    pub fn is_watching_load(&self) -> bool {
+        self.load.is_active() || self.packing.is_active()
+    }
+}
+
+/// The first plan of a new [`Planner`].
 pub fn plan(view: &ClusterView, policy: &Policy, seed: u64) -> (Vec<Operator>, Explanation) {
-    let mut plan = PlanBuilder::new(view, policy, seed);
-    add_needed_steps(&mut plan);
-    balance::balance(&mut plan);
-    under_replication::explain(&mut plan);
-    (plan.operators, plan.explanation)
+    Planner::default().plan(view, policy, seed, MonotonicTime::default())
 }
 
 /// Everything but balancing.

@@ -1,13 +1,13 @@
 //! Classifies the replicas of a range: which stay, and which are removed. Derived from the descriptor alone.
 //!
 //! A move adds a learner, waits until it has caught up, changes the voters in a joint configuration, and removes
-//! the old replica. The planner keeps no state between plans, so it distinguishes a new learner from a demoted
+//! the old replica. A move outlasts a leader of placement, so a plan distinguishes a new learner from a demoted
 //! voter by the replica ids: ids only grow, so a new learner has a higher id than every voter, and a demoted voter
 //! has a lower id than the voter that replaced it.
 
+use crate::RangeView;
 use crate::cluster::{Cluster, LocalityOverlap, Node};
-use crate::{BUSY_REQUESTS_MIN, RangeView};
-use rangedb_types::{NodeId, RangeDescriptor, Replica, ReplicaId, ReplicaRole};
+use rangedb_types::{NodeId, Replica, ReplicaId, ReplicaRole};
 use std::cmp::Reverse;
 
 /// The replicas of a range, by what the plan does with them.
@@ -53,15 +53,15 @@ struct RemovalScore {
     /// A voter that the leader does not reach: it is removed before a live one.
     unreachable: bool,
     draining: bool,
-    /// Not on a node of the range that this one is to be merged into.
-    outside_merge_target: bool,
+    /// Not on one of the nodes that the range moves to, for a merge or for load.
+    outside_destination: bool,
     overlap: LocalityOverlap,
     /// Not in the tier of the range.
     misplaced: bool,
     disk_low: bool,
     /// False for the only replica in the preferred region.
     is_dispensable: bool,
-    /// False for the newest replica of a busy range: it may have been added for load, whatever the counts are.
+    /// False for the newest replica after a change of leader, which may have been a step of its move.
     is_counted: bool,
     replicas_on_node: usize,
     older: Reverse<ReplicaId>,
@@ -75,12 +75,12 @@ pub(crate) fn select_removals(
     range: &RangeView,
     mut members: Vec<Replica>,
     count: usize,
-    merge_target: Option<&RangeDescriptor>,
+    destination: Option<&[NodeId]>,
 ) -> Vec<Replica> {
     let mut removals = Vec::with_capacity(count);
     while removals.len() < count {
         let worst = (0..members.len())
-            .max_by_key(|index| removal_score(cluster, range, &members, *index, merge_target));
+            .max_by_key(|index| removal_score(cluster, range, &members, *index, destination));
         let Some(worst) = worst else { break };
         removals.push(members.swap_remove(worst));
     }
@@ -92,25 +92,22 @@ fn removal_score(
     range: &RangeView,
     members: &[Replica],
     index: usize,
-    merge_target: Option<&RangeDescriptor>,
+    destination: Option<&[NodeId]>,
 ) -> RemovalScore {
     let member = &members[index];
     let node = cluster.get(member.node_id);
     let is_newest = members.iter().all(|other| other.replica_id <= member.replica_id);
-    // Half of the load that starts a move keeps it going, and a new leader has not measured its load yet.
-    let is_busy = range.requests() >= BUSY_REQUESTS_MIN / 2 || range.leader_cooldown;
     let is_preferred = |replica: &&Replica| cluster.is_preferred(replica.node_id);
     RemovalScore {
         lost: cluster.is_lost(member.node_id),
         unreachable: member.role == ReplicaRole::Voter && range.down.contains(&member.replica_id),
         draining: node.is_some_and(|node| node.view.draining),
-        outside_merge_target: merge_target
-            .is_some_and(|left| left.replica_on(member.node_id).is_none()),
+        outside_destination: destination.is_some_and(|nodes| !nodes.contains(&member.node_id)),
         overlap: locality_overlap(cluster, members, member.node_id, Some(index)),
         misplaced: node.is_some_and(|node| cluster.is_misplaced(range, node)),
         disk_low: !is_newest && node.is_some_and(Node::is_low_on_space),
         is_dispensable: !is_preferred(&member) || members.iter().filter(is_preferred).count() > 1,
-        is_counted: !(is_newest && is_busy),
+        is_counted: !(is_newest && range.leader_cooldown),
         replicas_on_node: node
             .map_or(0, |node| node.replicas.saturating_sub(usize::from(is_newest))),
         older: Reverse(member.replica_id),

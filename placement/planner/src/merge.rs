@@ -151,7 +151,7 @@ fn prepare_merge(plan: &mut PlanBuilder<'_>, left: usize, right: usize) {
             plan.transfer_leader(right, to, why);
         }
         MergeStage::Merge => {
-            let why = format!("it and range {right_id} are small and have low load");
+            let why = format!("it and range {right_id} are small, and their load needs no bound");
             add_merge(plan, left, right, why);
         }
     }

@@ -1,12 +1,15 @@
 //! Selects neighbouring ranges to merge, and finds the merges that have started.
 
 use crate::cluster::Cluster;
+use crate::goal::PlacedBy;
 use crate::{ClusterView, Policy, RangeView};
 use rangedb_types::{NodeId, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The combined load of both ranges must be below the split threshold divided by this.
 const LOAD_DIVISOR: u64 = 4;
+/// Together they must also take less than this share of a node, far less than a range that is split for its work.
+const USE_PERMILLE_MAX: u64 = 100;
 
 /// Pairs of neighbours, as indices into the view. No range is in two of them.
 #[derive(Default)]
@@ -20,7 +23,12 @@ pub(crate) struct MergePairs {
 }
 
 impl MergePairs {
-    pub(crate) fn of(view: &ClusterView, cluster: &Cluster<'_>, policy: &Policy) -> Self {
+    pub(crate) fn of(
+        view: &ClusterView,
+        cluster: &Cluster<'_>,
+        policy: &Policy,
+        placed_by: &[PlacedBy<'_>],
+    ) -> Self {
         let mut pairs = Self::default();
         for (index, range) in view.ranges.iter().enumerate() {
             let Some(intent) = range.merging else { continue };
@@ -38,7 +46,13 @@ impl MergePairs {
             let right = left + 1;
             let free =
                 !pairs.merging_ranges.contains(&left) && !pairs.merging_ranges.contains(&right);
-            if free && should_merge(&view.ranges[left], &view.ranges[right], cluster, policy) {
+            let (first, second) = (&view.ranges[left], &view.ranges[right]);
+            let is_wanted = || match (placed_by[left], placed_by[right]) {
+                (PlacedBy::Count, PlacedBy::Count) => have_low_load(first, second, cluster, policy),
+                (PlacedBy::Goal(goal), _) => goal.is_met_by(first) && goal.is_met_by(second),
+                _ => false,
+            };
+            if free && may_join(first, second, cluster, policy) && is_wanted() {
                 pairs.left_of.insert(right, left);
                 left += 1;
             }
@@ -81,7 +95,8 @@ pub(crate) fn awaits_report(view: &ClusterView, policy: &Policy, index: usize) -
     })
 }
 
-fn should_merge(
+/// True if nothing but their load could keep two ranges apart.
+pub(crate) fn may_join(
     left: &RangeView,
     right: &RangeView,
     cluster: &Cluster<'_>,
@@ -93,7 +108,6 @@ fn should_merge(
         && right.leader.is_some()
         && left.descriptor.span.end == right.descriptor.span.start
         && !left.descriptor.span.end.is_empty()
-        && have_low_load(left, right, policy)
         && share_tier(left, right, cluster)
         && can_be_colocated(left, right, cluster)
 }
@@ -117,10 +131,19 @@ fn are_small(left: &RangeView, right: &RangeView, policy: &Policy) -> bool {
         && left.saturating_add(right) <= policy.split_size_bytes / 2
 }
 
-fn have_low_load(left: &RangeView, right: &RangeView, policy: &Policy) -> bool {
+fn have_low_load(
+    left: &RangeView,
+    right: &RangeView,
+    cluster: &Cluster<'_>,
+    policy: &Policy,
+) -> bool {
     let is_low =
         |load: u64, threshold: u64| threshold == 0 || load < threshold.div_ceil(LOAD_DIVISOR);
-    is_low(left.requests().saturating_add(right.requests()), policy.split_requests_per_second)
+    cluster.leader_permille(left).saturating_add(cluster.leader_permille(right)) < USE_PERMILLE_MAX
+        && is_low(
+            left.requests().saturating_add(right.requests()),
+            policy.split_requests_per_second,
+        )
         && is_low(
             left.bytes_written_per_second.saturating_add(right.bytes_written_per_second),
             policy.split_bytes_per_second,

@@ -2,11 +2,12 @@
 
 use crate::budget::Budget;
 use crate::cluster::Cluster;
+use crate::goal::PlacedBy;
 use crate::membership::{Membership, select_removals};
 use crate::merge_pairs::MergePairs;
 use crate::{ClusterView, Explanation, Operator, Policy, RangeView, Step};
-use rangedb_types::{NodeId, RangeDescriptor, Replica};
-use std::collections::BTreeMap;
+use rangedb_types::{NodeId, Replica};
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) struct PlanBuilder<'a> {
     pub(crate) view: &'a ClusterView,
@@ -14,6 +15,9 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) cluster: Cluster<'a>,
     pub(crate) budget: Budget,
     pub(crate) merge_pairs: MergePairs,
+    pub(crate) placed_by: Vec<PlacedBy<'a>>,
+    /// Ranges whose leaders stay near placement's leader.
+    pub(crate) packed: BTreeSet<usize>,
     /// Ranges with surplus replicas, and the replicas to remove.
     pub(crate) removals: BTreeMap<usize, Vec<Replica>>,
     pub(crate) explanation: Explanation,
@@ -23,16 +27,22 @@ pub(crate) struct PlanBuilder<'a> {
 }
 
 impl<'a> PlanBuilder<'a> {
-    pub(crate) fn new(view: &'a ClusterView, policy: &'a Policy, seed: u64) -> Self {
-        let cluster = Cluster::of(view, seed);
+    pub(crate) fn new(
+        view: &'a ClusterView,
+        policy: &'a Policy,
+        cluster: Cluster<'a>,
+        placed_by: Vec<PlacedBy<'a>>,
+    ) -> Self {
         let budget = Budget::of(view, &cluster, policy);
-        let merge_pairs = MergePairs::of(view, &cluster, policy);
+        let merge_pairs = MergePairs::of(view, &cluster, policy, &placed_by);
         let mut plan = Self {
             view,
             policy,
             cluster,
             budget,
             merge_pairs,
+            placed_by,
+            packed: BTreeSet::new(),
             removals: BTreeMap::new(),
             explanation: Explanation::default(),
             operators: Vec::new(),
@@ -66,8 +76,13 @@ impl<'a> PlanBuilder<'a> {
         for (index, staying) in in_motion {
             let count = staying.len() - wanted;
             let range = self.range(index);
-            let chosen =
-                select_removals(&self.cluster, range, staying, count, self.merge_target(index));
+            let chosen = select_removals(
+                &self.cluster,
+                range,
+                staying,
+                count,
+                self.destination(index).as_deref(),
+            );
             for removed in &chosen {
                 self.cluster.remove_replica(removed.node_id);
             }
@@ -94,9 +109,13 @@ impl<'a> PlanBuilder<'a> {
         &self.view.ranges[index]
     }
 
-    /// The left neighbour that this range is to be merged into: its replicas move to the same nodes.
-    pub(crate) fn merge_target(&self, index: usize) -> Option<&'a RangeDescriptor> {
-        self.merge_pairs.left_of(index).map(|left| &self.view.ranges[left].descriptor)
+    /// The nodes that the range moves to: those of its goal, or of the neighbour that it is to be merged into.
+    fn destination(&self, index: usize) -> Option<Vec<NodeId>> {
+        if let PlacedBy::Goal(goal) = self.placed_by[index] {
+            return Some(goal.nodes.clone());
+        }
+        let left = self.range(self.merge_pairs.left_of(index)?);
+        Some(left.descriptor.replicas.iter().map(|replica| replica.node_id).collect())
     }
 
     pub(crate) fn is_busy(&self, index: usize) -> bool {

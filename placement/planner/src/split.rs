@@ -1,4 +1,4 @@
-//! Splits ranges that are too large, have too much load, or contain a required bound.
+//! Splits ranges that are too large, exceed a set limit of load, or contain a required bound.
 
 use crate::plan_builder::PlanBuilder;
 use crate::{Policy, RangeView, SplitAt, Step};
@@ -75,7 +75,7 @@ fn other_node_can_take_load(plan: &PlanBuilder<'_>, range: &RangeView) -> bool {
 }
 
 /// True if no other change is in progress, and every learner has its data.
-fn can_split(plan: &PlanBuilder<'_>, index: usize) -> bool {
+pub(crate) fn can_split(plan: &PlanBuilder<'_>, index: usize) -> bool {
     let range = plan.range(index);
     range.leader.is_some()
         && range.merging.is_none()

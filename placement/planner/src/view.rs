@@ -5,9 +5,6 @@ use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId, Repl
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A range is busy while it serves at least this many requests a second.
-pub const BUSY_REQUESTS_MIN: u64 = 100;
-
 /// Whether a node sends heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Liveness {
@@ -122,8 +119,6 @@ pub struct RangeView {
     pub load: RangeLoad,
     /// A client has written to it in the last minutes, under whichever leader.
     pub is_recently_written: bool,
-    /// How long it has been busy without a break, under its present leader.
-    pub busy_for: Duration,
     /// The leader has found a key that splits the load in half.
     pub load_splittable: bool,
     /// Set while the range is frozen for a merge into its left neighbour.
@@ -168,7 +163,6 @@ impl RangeView {
                 split_keys: Vec::new(),
             },
             is_recently_written: false,
-            busy_for: Duration::ZERO,
             load_splittable: false,
             merging: None,
             frozen_for: Duration::ZERO,

@@ -13,9 +13,7 @@ use crate::metrics;
 use crate::state::{Command, NodeState, RANGES_PER_REPORT_MAX, RangeJob, Response, State};
 use parking_lot::Mutex;
 use rangedb_host::blocking;
-use rangedb_planner::{
-    ClusterView, Explanation, Liveness, Operator, Policy, RangeView, plan, plan_changed,
-};
+use rangedb_planner::{ClusterView, Explanation, Liveness, Operator, Planner, Policy, RangeView};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{ClusterLevels, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::HashMap;
@@ -33,6 +31,8 @@ const PAUSE_FACTOR_BUSY: u32 = 3;
 const PAUSE_FACTOR_IDLE: u32 = 30;
 /// How often leadership is confirmed even without requests, so that a leader without a quorum stops serving.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two plans while the planner watches the load, and no range changes.
+const LOAD_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node may take to report the first range before the command to create it is sent again.
 const BOOTSTRAP_RESEND_AFTER: Duration = Duration::from_secs(2);
@@ -57,6 +57,7 @@ struct ControlLoop<'a> {
     /// How long the plan of the last round took.
     plan_duration: Duration,
     scope: PlanScope,
+    planner: Planner,
     drains: Drains,
     last_rejection: Mutex<Option<String>>,
 }
@@ -69,6 +70,7 @@ pub(super) async fn run(leader: &Arc<LeaderState>) {
         confirmed_at: Instant::now(),
         plan_duration: Duration::ZERO,
         scope: PlanScope::default(),
+        planner: Planner::default(),
         drains: Drains::default(),
         last_rejection: Mutex::default(),
     };
@@ -230,14 +232,17 @@ impl ControlLoop<'_> {
             return Ok(());
         }
         let started = Instant::now();
-        let mut planning =
-            Planning { leader: Arc::clone(leader), scope: std::mem::take(&mut self.scope) };
+        let mut planning = Planning {
+            leader: Arc::clone(leader),
+            scope: std::mem::take(&mut self.scope),
+            planner: std::mem::take(&mut self.planner),
+        };
         let planned = blocking(move || {
             let changed = (scope == Scope::Changed).then(|| planning.plan_changed(&inputs.policy));
-            (changed.flatten().unwrap_or_else(|| planning.plan_all(inputs)), planning.scope)
+            (changed.flatten().unwrap_or_else(|| planning.plan_all(inputs)), planning)
         });
-        let (PlanResult { missing_ids, finished_jobs, .. }, scope) = planned.await;
-        self.scope = scope;
+        let (PlanResult { missing_ids, finished_jobs, .. }, planning) = planned.await;
+        (self.scope, self.planner) = (planning.scope, planning.planner);
         self.plan_duration = started.elapsed();
         if missing_ids > 0 && !leader.consensus.read(State::is_recovering) {
             let count = u32::try_from(missing_ids).unwrap_or(u32::MAX);
@@ -328,6 +333,7 @@ impl ControlLoop<'_> {
 struct Planning {
     leader: Arc<LeaderState>,
     scope: PlanScope,
+    planner: Planner,
 }
 
 impl Planning {
@@ -336,7 +342,7 @@ impl Planning {
         let mut view = self.leader.partial_view(self.scope.changed());
         self.protect_results_of_jobs(&[], &mut view, policy);
         let timer = metrics::PLAN_SECONDS.start_timer();
-        let (operators, explanation) = plan_changed(&view, policy, self.seed())?;
+        let (operators, explanation) = self.planner.plan_changed(&view, policy, self.seed())?;
         timer.observe_duration();
         let result = self.adopt(&view, operators, explanation);
         self.scope.record_changed(result.outcome);
@@ -357,8 +363,12 @@ impl Planning {
         let mut view = leader.cluster_view();
         self.protect_results_of_jobs(&jobs, &mut view, policy);
         let timer = metrics::PLAN_SECONDS.start_timer();
-        let (mut operators, explanation) = plan(&view, policy, self.seed());
-        let now = leader.now();
+        let (seed, now) = (self.seed(), leader.now());
+        let (mut operators, explanation) = self.planner.plan(&view, policy, seed, now);
+        self.log_decisions();
+        let next_sample =
+            self.planner.is_watching_load().then(|| MonotonicTime(now.0 + LOAD_INTERVAL));
+        let next_timer = next_timer.into_iter().chain(next_sample).min();
         let finished_jobs =
             leader.range_jobs.lock().update_plan(&jobs, &view, policy, &mut operators, now);
         timer.observe_duration();
@@ -367,6 +377,17 @@ impl Planning {
         let (ranges, ended_at) = (view.ranges.len(), leader.now());
         self.scope.record_full(FullPlan { inputs, outcome, ranges, ended_at, next_timer });
         PlanResult { finished_jobs, ..result }
+    }
+
+    fn log_decisions(&self) {
+        for decision in self.planner.decisions() {
+            let figures = decision.text.as_str();
+            if decision.is_repeated {
+                tracing::debug!(figures, "placement by load");
+            } else {
+                tracing::info!(figures, "placement by load");
+            }
+        }
     }
 
     fn seed(&self) -> u64 {

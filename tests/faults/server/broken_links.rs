@@ -47,6 +47,8 @@ impl Cluster {
         }
         let client = Client::connect(endpoints(&servers)).await?;
         admin::wait_until_replicated(&client, 3).await?;
+        // Only a leader that an administrator has moved stays away from placement's leader.
+        admin::transfer_leader_of_first_range(&client).await?;
         let index_of = |peer: &str| servers.iter().position(|server| server.peer == peer);
         let (placement_leader, range_leader) =
             wait::until("two servers have the two leaderships", READY_LIMIT, async || {

@@ -69,6 +69,8 @@ async fn a_killed_server_of_four_is_one_finding_and_one_line() -> Result<()> {
     let client = Client::connect(endpoints(&servers)).await?;
     admin::wait_until_replicated(&client, 3).await?;
 
+    // Only a leader that an administrator has moved stays away from placement's leader.
+    admin::transfer_leader_of_first_range(&client).await?;
     // The last heartbeat of the killed node must count a leadership, and placement must keep that heartbeat.
     let placement_leader = admin::placement_leader(&client).await?;
     let at = wait::until("another server leads the range", READY_LIMIT, async || {

@@ -3,6 +3,7 @@
 
 use super::EvenSpread;
 use crate::cluster::{LeaderGroup, Node};
+use crate::goal::PlacedBy;
 use crate::plan_builder::PlanBuilder;
 use rangedb_types::{Replica, ReplicaRole};
 use std::cmp::Reverse;
@@ -67,7 +68,7 @@ fn transfer(plan: &mut PlanBuilder<'_>, index: usize, from: usize, (to, node): (
 }
 
 /// Ranges by the index of the node that leads them.
-pub(super) fn led_ranges(plan: &PlanBuilder<'_>) -> Vec<Vec<usize>> {
+fn led_ranges(plan: &PlanBuilder<'_>) -> Vec<Vec<usize>> {
     let mut led = vec![Vec::new(); plan.cluster.nodes.len()];
     for (index, range) in plan.view.ranges.iter().enumerate() {
         if let Some(node) = range.leader.and_then(|leader| plan.cluster.index(leader)) {
@@ -153,9 +154,11 @@ fn transfer_each_on_path(
 
 /// Voters in the leader's group that could lead instead, with the indices of their nodes; none if the range must not
 /// change its leader now.
-pub(super) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Replica, usize)> {
+pub(crate) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Replica, usize)> {
     let range = plan.range(index);
     let is_fixed = plan.is_busy(index)
+        || plan.placed_by[index] != PlacedBy::Count
+        || plan.packed.contains(&index)
         || range.keeps_leader()
         || range.merging.is_some()
         || range.descriptor.is_joint()

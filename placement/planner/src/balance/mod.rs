@@ -1,10 +1,10 @@
-//! Balances healthy ranges within each tier: the counts of replicas and of leaders, then the load. Leaders and
-//! load are balanced inside and outside the preferred region separately.
+//! Balances the numbers of replicas and of leaders within each tier, with the healthy ranges that are not placed by
+//! load. Leaders are balanced inside and outside the preferred region separately.
 
-mod busy_replicas;
 mod leaders;
-mod load;
 mod replicas;
+
+pub(crate) use leaders::possible_leaders;
 
 use crate::cluster::LeaderGroup;
 use crate::plan_builder::PlanBuilder;
@@ -16,7 +16,7 @@ const TOLERANCE_DIVISOR: u64 = 20;
 /// Maximum number of leaderships that one plan takes from, or gives to, one node for balancing.
 const TRANSFERS_PER_NODE_MAX: usize = 8;
 
-/// The same where the number of leaders is changed, which grows with that number: 1 in 64, and 256 at most.
+/// That maximum grows with the number of leaders: 1 in 64, and 256 at most.
 pub(crate) fn transfers_max(leaders_per_node: usize) -> usize {
     (leaders_per_node / 64).clamp(TRANSFERS_PER_NODE_MAX, 256)
 }
@@ -73,7 +73,6 @@ pub(crate) fn balance(plan: &mut PlanBuilder<'_>) {
         replicas::balance(plan, tier);
         for group in [true, false].map(|preferred| LeaderGroup { tier, preferred }) {
             leaders::balance(plan, group);
-            load::balance(plan, group);
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use super::EvenSpread;
 use crate::cluster::{Locality, Node};
+use crate::goal::PlacedBy;
 use crate::membership::select_removals;
 use crate::merge_pairs::awaits_report;
 use crate::plan_builder::PlanBuilder;
@@ -149,6 +150,7 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
             if self.plan.is_busy(index)
                 || !self.plan.budget.may_send(self.plan.range(index))
                 || !self.plan.is_healthy(index)
+                || self.stays_for_load(index, from)
                 || awaits_report(self.plan.view, self.plan.policy, index)
             {
                 continue;
@@ -164,6 +166,17 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
         // A replica that cannot cross the mean may still move on one side of it.
         self.ranges[from] = ranges;
         moved
+    }
+
+    /// Disk space comes before load, and load before even counts.
+    fn stays_for_load(&self, index: usize, from: usize) -> bool {
+        let node = &self.plan.cluster.nodes[from];
+        let is_placed = match self.plan.placed_by[index] {
+            PlacedBy::Count => false,
+            PlacedBy::LeaderLoad => self.plan.range(index).leader == Some(node.view.node_id),
+            PlacedBy::Load | PlacedBy::Goal(_) => true,
+        };
+        is_placed && !node.is_low_on_space()
     }
 
     fn is_target(&self, count: usize, to: usize, wanted: &impl Fn(usize, usize) -> bool) -> bool {

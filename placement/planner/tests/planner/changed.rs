@@ -1,7 +1,7 @@
 //! Plans for changed ranges alone, beside those for all ranges.
 
 use rangedb_planner::{
-    ClusterView, Liveness, NodeConditions, NodeView, Policy, RangeView, Step, plan, plan_changed,
+    ClusterView, Liveness, NodeConditions, NodeView, Planner, Policy, RangeView, Step, plan,
 };
 use rangedb_types::{
     Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
@@ -53,7 +53,11 @@ fn changed_ranges_get_the_plan_of_all_ranges_or_ask_for_it() {
         let part = ClusterView { nodes: all.nodes.clone(), ranges: all.ranges[30..33].to_vec() };
         let whole = plan(&all, &policy, 1);
         assert!(is_local || !whole.0.is_empty(), "change {number}");
-        assert_eq!(plan_changed(&part, &policy, 1), is_local.then_some(whole), "change {number}");
+        assert_eq!(
+            Planner::default().plan_changed(&part, &policy, 1),
+            is_local.then_some(whole),
+            "change {number}"
+        );
     }
 }
 

@@ -174,7 +174,6 @@ impl View {
             reads_per_second: reported.reads_per_second,
             writes_per_second: reported.writes_per_second,
             bytes_written_per_second: reported.bytes_written_per_second,
-            busy_for: reported.busy_since.map(|since| now.since(since)).unwrap_or_default(),
             load_splittable: reported.load_splittable,
             load: reported.load.clone(),
             is_recently_written: reported.is_recently_written,

@@ -28,7 +28,7 @@ use broken_links::BrokenLinks;
 use gateway_reach::GatewayReach;
 use learners::Learners;
 use new_leaders::NewLeaders;
-use rangedb_planner::{BUSY_REQUESTS_MIN, Liveness, NodeLoad, PendingMerge, RangeLoad};
+use rangedb_planner::{Liveness, NodeLoad, PendingMerge, RangeLoad};
 use rangedb_proto::convert::{Malformed, disk_state};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::slow_disk::{MEASURE_INTERVAL, SLOW_SYNC, STALL_MAX};
@@ -137,8 +137,6 @@ pub struct ReportedRange {
     pub reported_at: MonotonicTime,
     /// Since when the range has been frozen for that merge, as far as this placement leader knows.
     pub frozen_since: Option<MonotonicTime>,
-    /// Since when all reports of its present leader have shown it busy.
-    busy_since: Option<MonotonicTime>,
     usage: Usage,
     /// The node that led last, and when leadership moved to it; `None` if no change was observed.
     last_leader: Option<NodeId>,
@@ -165,7 +163,6 @@ impl ReportedRange {
             merging: None,
             reported_at: MonotonicTime::default(),
             frozen_since: None,
-            busy_since: None,
             usage: Usage::default(),
             last_leader: None,
             leader_since: None,
@@ -382,15 +379,11 @@ impl View {
         report.frozen_since = report.merging.map(|_| now);
         report.reported_at = now;
         let requests = report.reads_per_second.saturating_add(report.writes_per_second);
-        report.busy_since = (requests >= BUSY_REQUESTS_MIN).then_some(now);
         let usage = self.ranges.get(&range_id).map(|known| known.usage).unwrap_or_default();
         report.usage = usage.after(requests, self.cold_after, now);
         if let Some(known) = self.ranges.get(&range_id) {
             let same_leader = known.last_leader == report.last_leader;
             report.leader_since = if same_leader { known.leader_since } else { Some(now) };
-            if same_leader && report.busy_since.is_some() {
-                report.busy_since = known.busy_since.or(Some(now));
-            }
             if known.merging == report.merging {
                 report.frozen_since = known.frozen_since;
             }
@@ -532,7 +525,6 @@ fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<Reporte
         }),
         reported_at: MonotonicTime::default(),
         frozen_since: None,
-        busy_since: None,
         usage: Usage::default(),
         last_leader: Some(node_id),
         leader_since: None,

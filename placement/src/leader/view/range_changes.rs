@@ -1,8 +1,8 @@
 //! Which ranges have changed since the last plan, and when one changes next without a report.
 
 use super::health::LEADER_COOLDOWN;
+use super::usage::BUSY_REQUESTS_MIN;
 use super::{ReportedRange, View};
-use rangedb_planner::BUSY_REQUESTS_MIN;
 use rangedb_types::{MonotonicTime, RangeId};
 use std::collections::BTreeSet;
 
@@ -70,7 +70,7 @@ impl View {
 
     /// The first time at which the view of a range that needs nothing changes without a report.
     pub fn next_timer(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        if self.learners.avoids_nodes() || self.ranges.values().any(|it| it.busy_since.is_some()) {
+        if self.learners.avoids_nodes() {
             return Some(now);
         }
         let timers = self.ranges.values().flat_map(|range| {

@@ -177,22 +177,6 @@ fn reports_of_ranges_that_are_gone_are_removed_page_by_page() {
 }
 
 #[test]
-fn a_range_is_busy_since_its_last_break_or_change_of_leader() {
-    let (mut view, mut state) = (View::new(at(0)), State::default());
-    state.apply(&crate::state::Command::ReportRanges(vec![descriptor(RANGE.get(), "", "", 1)]));
-    view.connected(NODE, SessionId(1), at(0));
-    view.connected(NodeId(2), SessionId(2), at(0));
-    let reports = [(1, 1, 100, 0), (1, 5, 900, 4), (1, 6, 99, 0), (1, 7, 100, 0), (2, 9, 100, 0)];
-    for (node, second, reads_per_second, busy_seconds) in reports {
-        let report = wire::RangeReport { reads_per_second, ..report(5, 1) };
-        view.heartbeat(NodeId(node), SessionId(node), &heartbeat(vec![report]), at(second))
-            .unwrap();
-        assert_eq!(first_range(&view, &state, second).busy_for.as_secs(), busy_seconds, "{second}");
-    }
-    assert_eq!(first_range(&view, &state, 70).busy_for.as_secs(), 61);
-}
-
-#[test]
 fn the_leader_cooldown_follows_a_change_and_not_the_first_report() {
     let mut view = View::new(at(0));
     let mut state = State::default();

@@ -3,9 +3,11 @@
 //! Invariant: a decision lasts until the opposite one. So a move is not undone when it changes the range's leader,
 //! which reports no load at first.
 
-use rangedb_planner::BUSY_REQUESTS_MIN;
 use rangedb_types::{MonotonicTime, Tier};
 use std::time::Duration;
+
+/// A range is busy while it serves at least this many requests a second.
+pub(super) const BUSY_REQUESTS_MIN: u64 = 100;
 
 /// How long a range must be busy to become hot, unless `cold_after` is shorter.
 const HOT_AFTER: Duration = Duration::from_secs(60);

@@ -54,8 +54,12 @@ impl Trio {
         for key in 1..COUNT {
             setup::split(&cluster.client(), CheckedKeys::name(key)).await?;
         }
+        if plan.has_whole_servers {
+            // Only leaders that an administrator has really moved stay away from placement's leader.
+            until("the leaders are elsewhere", async || place_leaders(&cluster, 1).await).await?;
+        }
         let groups =
-            until("the leaders are in place", async || place_leaders(&cluster).await).await?;
+            until("the leaders are in place", async || place_leaders(&cluster, 0).await).await?;
         let (keys, mut gateways) = (CheckedKeys::new(COUNT), cluster.servers_of(Role::Gateway));
         let mut clients = Vec::new();
         for _ in 0..gateways.len() {
@@ -68,7 +72,7 @@ impl Trio {
         }
         // The seed decides in which phase of the servers' timers the fault begins.
         sleep(random::millis(2000..=3000)).await;
-        check_leaders(&cluster, &groups)?;
+        check_leaders(&cluster, &groups, 0)?;
         announce("the fault begins");
         Ok(Self { cluster, keys, groups, clients, began: now() })
     }
@@ -163,8 +167,8 @@ impl Trio {
     }
 }
 
-/// Takes one step, and fails unless all leaders are in place.
-async fn place_leaders(cluster: &Cluster) -> Result<Vec<Group>> {
+/// Takes one step, and fails unless all leaders are in place. The node with the index `first` leads the first range.
+async fn place_leaders(cluster: &Cluster, first: usize) -> Result<Vec<Group>> {
     cluster.check_ready()?;
     let members = cluster.servers_of(Role::Member);
     let leader = leaders::latest(Group::Placement).context("placement has no leader")?;
@@ -174,7 +178,7 @@ async fn place_leaders(cluster: &Cluster) -> Result<Vec<Group>> {
         bail!("{other} leads placement");
     }
     let (client, mut groups) = (cluster.client(), vec![Group::Placement]);
-    for (range, node) in admin::ranges(&client).await?.iter().zip(cluster.servers_of(Role::Node)) {
+    for (range, node) in admin::ranges(&client).await?.iter().zip(nodes_from(cluster, first)) {
         let (range_id, to_node_id) = (range.range_id, admin::node_id(&client, &node).await?);
         if range.leader_node_id != to_node_id {
             let request = TransferLeaderRequest { range_id, to_node_id, dry_run: false };
@@ -182,12 +186,18 @@ async fn place_leaders(cluster: &Cluster) -> Result<Vec<Group>> {
         }
         groups.push(Group::Range(range_id));
     }
-    check_leaders(cluster, &groups).map(|()| groups)
+    check_leaders(cluster, &groups, first).map(|()| groups)
 }
 
-fn check_leaders(cluster: &Cluster, groups: &[Group]) -> Result<()> {
+fn nodes_from(cluster: &Cluster, first: usize) -> Vec<Rc<Server>> {
+    let mut nodes = cluster.servers_of(Role::Node);
+    nodes.rotate_left(first);
+    nodes
+}
+
+fn check_leaders(cluster: &Cluster, groups: &[Group], first: usize) -> Result<()> {
     let servers = cluster.servers_of(Role::Member).into_iter().take(1);
-    let wanted = servers.chain(cluster.servers_of(Role::Node)).map(|server| Some(server.machine));
+    let wanted = servers.chain(nodes_from(cluster, first)).map(|server| Some(server.machine));
     let found: Vec<_> = groups.iter().map(|group| leaders::latest(*group)).collect();
     ensure!(wanted.eq(found.iter().copied()), "the leaders of {groups:?} are {found:?}");
     Ok(())

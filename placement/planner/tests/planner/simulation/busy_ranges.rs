@@ -1,9 +1,10 @@
-//! Busy ranges that have all their replicas on the same three nodes, as after the splits of a hot span.
+//! Busy ranges that have all their replicas on the same three nodes, as after the splits of a hot span. The nodes
+//! report only requests.
 
 use super::invariants::{self, even, stability, zones};
 use super::scale::ROUNDS_MAX;
 use super::world::{ROUND, World};
-use rangedb_planner::{Policy, Step, plan};
+use rangedb_planner::Policy;
 use rangedb_types::{NodeId, Random as _};
 use std::collections::BTreeMap;
 
@@ -61,10 +62,9 @@ fn hottest_percent(world: &World) -> u64 {
 fn a_lasting_load_moves_few_replicas_and_then_nothing_moves() {
     super::for_seeds(|seed| {
         let mut world = cluster(seed, [""; NODES]);
-        world.load_since = Some(world.round);
-        run_with_noise(&mut world, MINUTE - 1);
-        assert_eq!(world.copies, 0, "a peak moves only leaders");
-        assert!(hottest_percent(&world) > 150, "transfers alone do not help");
+        run_with_noise(&mut world, MINUTE / 3);
+        assert_eq!(world.copies, 0, "a peak moves no replica");
+        assert!(hottest_percent(&world) > 150);
         run_with_noise(&mut world, MINUTE);
         let (copies, transfers) = (world.copies, world.transfers);
         println!("{copies} copies, {transfers} transfers, {} %", hottest_percent(&world));
@@ -82,32 +82,10 @@ fn moves_for_load_keep_one_replica_in_each_zone() {
         let mut world = cluster(seed, ["a", "b", "c", "a", "b", "c"]);
         stability::converge(&mut world, ROUNDS_MAX).unwrap();
         let before = world.copies;
-        busy().for_each(|index| world.ranges[index].reads = BUSY_READS);
-        world.load_since = Some(0);
+        run_with_noise(&mut world, MINUTE);
         stability::converge(&mut world, ROUNDS_MAX).unwrap();
         stability::check(&mut world).unwrap();
         zones::check(&world).unwrap();
         assert!((1..=6).contains(&(world.copies - before)), "{}", world.copies - before);
     });
-}
-
-#[test]
-fn a_move_for_load_and_what_blocks_it_are_explained() {
-    let mut world = World::new(1, Policy { replication_factor: 1, ..Policy::default() });
-    for _ in 0..3 {
-        world.add_node("");
-    }
-    world.add_ranges(12, 1);
-    (world.ranges[0].reads, world.ranges[3].reads) = (BUSY_READS, BUSY_READS);
-    (world.load_since, world.round) = (Some(0), 1_000);
-    let (operators, _) = plan(&world.view(), &world.policy, 1);
-    let [operator] = &operators[..] else { panic!("{operators:?}") };
-    assert!(matches!(operator.step, Step::AddLearner { .. }));
-    assert!(operator.why.starts_with("node 1 serves 4060 requests a second, the mean is 1406"));
-    // Node 1 cannot spare a replica any more.
-    world.ranges.remove(9);
-    let (operators, explanation) = plan(&world.view(), &world.policy, 1);
-    assert_eq!(operators, []);
-    let pending = explanation.pending();
-    assert!(matches!(&pending[..], [why] if why.contains("uneven")), "{pending:?}");
 }

@@ -136,11 +136,16 @@ impl World {
         }
     }
 
-    fn split(&mut self, index: usize, _at: &SplitAt) {
+    fn split(&mut self, index: usize, at: &SplitAt) {
         if self.ranges.get(index + 1).is_some_and(|right| right.merging.is_some()) {
             return;
         }
-        let middle = between(&self.ranges[index].descriptor.span);
+        let middle = match at {
+            SplitAt::Key(key) => key.clone(),
+            SplitAt::Size | SplitAt::Load => between(&self.ranges[index].descriptor.span),
+        };
+        let span = &self.ranges[index].descriptor.span;
+        assert!(!matches!(at, SplitAt::Key(_)) || (middle > span.start && span.contains(&middle)));
         let ids: Vec<_> =
             (0..self.ranges[index].descriptor.replicas.len()).map(|_| self.new_id()).collect();
         let right_id = RangeId(self.new_id());

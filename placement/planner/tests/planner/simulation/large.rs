@@ -87,6 +87,17 @@ fn a_large_cluster_converges_after_every_change() {
         world.ranges[hot].reads = 40_000;
     }
     settle(&mut world, "20 hot ranges").unwrap();
+    world.policy.merge_size_bytes = 0;
+    let mut loads = std::collections::BTreeMap::<_, u64>::new();
+    for range in &mut world.ranges {
+        *loads.entry(range.leader).or_default() += range.reads;
+        (range.reads, range.writes) = (0, 0);
+    }
+    let mean = loads.values().sum::<u64>() / loads.len() as u64;
+    assert!(loads.values().all(|load| *load <= 2 * mean), "{mean}: {loads:?}");
+    // Load comes before even numbers of leaders, until it has been gone for two minutes.
+    world.round += 240;
+    settle(&mut world, "the load has gone").unwrap();
     even::check(&world).unwrap();
     some_nodes(&mut world, 12, World::fill_disk);
     settle(&mut world, "12 disks full").unwrap();

@@ -8,10 +8,13 @@ mod faults;
 mod injected_bugs;
 mod invariants;
 mod large;
+mod load;
+mod packing;
 mod random_faults;
 mod regions;
 mod scale;
 mod tiers;
+mod traffic;
 mod world;
 
 const SEEDS: u64 = 20;

@@ -26,7 +26,6 @@ fn run_with_faults_and_recover(seed: u64, bug: InjectedBug) -> Result<World, Str
     world.add_ranges(ranges, 3);
     world.policy.moves_per_node_max = 1 + world.random.below(4) as usize;
     world.faulty = true;
-    world.load_since = Some(0);
     for _ in 0..FAULT_ROUNDS {
         world.inject_faults();
         world.step();

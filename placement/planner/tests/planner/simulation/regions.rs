@@ -51,7 +51,6 @@ fn leaders_are_even_within_the_region_and_spread_again_without_the_preference() 
 #[test]
 fn each_leader_moves_once_whatever_the_load_and_a_new_node_gets_its_share() {
     let mut world = world(1, [3, 3], 30);
-    world.load_since = Some(0);
     world.ranges.iter_mut().for_each(|range| range.reads = 1_000);
     assert_eq!(settle(&mut world), [30, 0, 0]);
     assert_eq!((world.transfers, world.copies), (20, 0));
@@ -93,7 +92,7 @@ fn after_random_faults_and_preferences_the_region_leads_all_ranges() {
     super::for_seeds(|seed| {
         let regions = 2 + seed % 4;
         let mut world = world(seed, [5 + seed % 5, regions], 20);
-        (world.faulty, world.load_since) = (true, Some(0));
+        world.faulty = true;
         for _ in 0..FAULT_ROUNDS {
             if world.one_in(20) {
                 let region = format!("r{}", world.random.below(regions + 1));

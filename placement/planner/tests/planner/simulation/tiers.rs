@@ -46,7 +46,7 @@ fn replicas(world: &World, tier: Tier) -> usize {
 
 fn run_with_faults(seed: u64, bug: InjectedBug) -> CheckResult {
     let mut world = world(seed, [3 + seed % 3, 1 + seed % 5, 1 + seed % 4], 20);
-    (world.bug, world.faulty, world.load_since) = (bug, true, Some(0));
+    (world.bug, world.faulty) = (bug, true);
     for _ in 0..FAULT_ROUNDS {
         if world.one_in(3) {
             let index = world.random.below(world.ranges.len() as u64) as usize;

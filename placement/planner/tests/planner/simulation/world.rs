@@ -1,13 +1,14 @@
 //! The simulated cluster: its real state, and the view that the planner gets.
 
 use super::invariants::sound_plans;
+use super::traffic::Traffic;
 use rangedb_planner::{
-    BUSY_REQUESTS_MIN, ClusterView, Explanation, Liveness, NodeView, Operator, PendingMerge,
-    Policy, RangeView, Step, plan,
+    ClusterView, Explanation, Liveness, NodeView, Operator, PendingMerge, Planner, Policy,
+    RangeView, Step,
 };
 use rangedb_types::{
-    Epoch, NodeId, Random as _, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole,
-    SeededRandom, Span, Tier,
+    Epoch, MonotonicTime, NodeId, Random as _, RangeDescriptor, RangeId, Replica, ReplicaId,
+    ReplicaRole, SeededRandom, Span, Tier,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _};
@@ -94,8 +95,9 @@ pub struct World {
     /// Commands are lost, delayed and made from old views.
     pub faulty: bool,
     pub bug: InjectedBug,
-    /// The round since which the present load has lasted; `None` if it counts as a short peak.
-    pub load_since: Option<u64>,
+    pub planner: Planner,
+    /// Without it, nodes report only requests, as those of an older release do.
+    pub traffic: Option<Traffic>,
     /// The first violation found in a plan.
     pub unsound: Option<String>,
     /// Hash of all planned steps.
@@ -121,7 +123,8 @@ impl World {
             merges: 0,
             faulty: false,
             bug: InjectedBug::None,
-            load_since: None,
+            planner: Planner::default(),
+            traffic: None,
             unsound: None,
             history: DefaultHasher::new(),
             traced: std::env::var_os("RANGEDB_SIM_TRACE").is_some(),
@@ -245,7 +248,11 @@ impl World {
         if self.bug == InjectedBug::FirstNodeLooksEmpty {
             ranges.retain(|range| range.descriptor.replica_on(NodeId(1)).is_none());
         }
-        ClusterView { nodes: nodes.collect(), ranges }
+        let mut view = ClusterView { nodes: nodes.collect(), ranges };
+        if let Some(traffic) = &self.traffic {
+            traffic.report(&mut view);
+        }
+        view
     }
 
     fn range_view(&self, range: &Range) -> RangeView {
@@ -271,10 +278,6 @@ impl World {
             reads_per_second: range.reads,
             writes_per_second: range.writes,
             bytes_written_per_second: range.writes * 100,
-            busy_for: self
-                .load_since
-                .filter(|_| range.reads + range.writes >= BUSY_REQUESTS_MIN)
-                .map_or(Duration::ZERO, |since| ROUND * (self.round - since) as u32),
             load_splittable: true,
             tier: range.tier,
             merging: range.merging,
@@ -287,10 +290,15 @@ impl World {
 
     /// Makes one plan, and sends its commands.
     pub fn plan(&mut self) -> (Vec<Operator>, Explanation) {
-        let now = self.view();
+        let mut now = self.view();
+        if let Some(traffic) = &mut self.traffic {
+            traffic.run_round(&now);
+            traffic.report(&mut now);
+        }
+        let time = MonotonicTime(ROUND * self.round as u32);
         let stale = if self.faulty && self.one_in(3) { self.old_view.take() } else { None };
         let view = stale.as_ref().unwrap_or(&now);
-        let (mut operators, explanation) = plan(view, &self.policy, self.seed);
+        let (mut operators, explanation) = self.planner.plan(view, &self.policy, self.seed, time);
         if self.bug == InjectedBug::LearnersGoToTheFirstNode {
             for operator in &mut operators {
                 if let Step::AddLearner { node_id } = &mut operator.step {
@@ -330,6 +338,9 @@ impl World {
         for Operator { range_id, epoch, leader, step, why } in operators {
             let (version, conf_version) = (epoch.version, epoch.conf_version);
             println!("  {range_id} ({version}, {conf_version}) on {leader}: {step}, for {why}");
+        }
+        for decision in self.planner.decisions() {
+            println!("  load: {}", decision.text);
         }
         for why in explanation.pending() {
             println!("  waits: {why}");
@@ -414,7 +425,8 @@ impl World {
             for replica in replicas {
                 let empty = !self.ranges[index].filled.contains(&replica.replica_id);
                 if empty && replica.node_id != leader && self.is_online(replica.node_id) {
-                    let n = if self.faulty { 4 } else { 2 };
+                    // Busy nodes take seconds for a copy.
+                    let n = if self.faulty || self.traffic.is_some() { 4 } else { 2 };
                     if self.one_in(n) {
                         self.ranges[index].filled.insert(replica.replica_id);
                     }

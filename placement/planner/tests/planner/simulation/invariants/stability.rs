@@ -5,6 +5,8 @@ use crate::simulation::world::World;
 
 /// The number of consecutive rounds without an operator or a copy in progress that count as converged.
 const IDLE_ROUNDS: usize = 8;
+/// After an idle round so many are skipped, so that the idle ones span the time for which the planner measures load.
+const SKIPPED_ROUNDS: u64 = 20;
 const STABLE_ROUNDS: usize = 20;
 
 /// Runs until the cluster has converged; returns the number of rounds it took.
@@ -15,6 +17,7 @@ pub fn converge(world: &mut World, rounds_max: usize) -> Result<usize, String> {
         super::always(world)?;
         let is_idle = steps == 0 && world.in_flight.is_empty() && !world.is_filling();
         idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
+        world.round += u64::from(is_idle) * SKIPPED_ROUNDS;
         if idle_rounds == IDLE_ROUNDS {
             return Ok(round + 1 - IDLE_ROUNDS);
         }

@@ -1,0 +1,192 @@
+//! Places ranges by how busy nodes are (`docs/internals/scheduling.md`).
+//!
+//! Measurements vary and lag, and the first steps towards a better layout often gain nothing. So this is a cycle:
+//! average the load (`window`), choose a whole layout (`search`), carry it out (`execution`), and wait until the
+//! measurements show it. Invariant: nothing is measured or chosen while a layout is carried out.
+
+mod cuts;
+mod execution;
+mod model;
+mod other_work;
+pub(crate) mod packing;
+mod search;
+mod window;
+
+pub(crate) use model::Inputs;
+
+use crate::explanation::LoadDecision;
+use crate::goal::{Goal, PlacedBy};
+use crate::plan_builder::PlanBuilder;
+use crate::{ClusterView, Policy, RangeView};
+use rangedb_types::{MonotonicTime, NodeId, RangeId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use window::{WARM, Window, own_use, use_by_requests};
+
+/// How long the measurements of nodes take to show a change.
+const LAG: Duration = Duration::from_secs(12);
+/// A layout that has not been reached in this time is given up.
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(180);
+/// After so many layouts in a row the load moves, or the model is wrong: each further one doubles the pause.
+const PROMPT_LAYOUTS: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// The share by which a layout must lower the use of the nodes that it changes.
+const GAIN_MIN: f64 = 0.07;
+/// A range keeps its place for this long after its load has gone, which bridges the pauses of a workload.
+const KEPT_FOR: Duration = Duration::from_secs(120);
+/// The load of a range has gone when its requests have fallen to one in so many.
+const GONE_DIVISOR: u64 = 4;
+/// On a warm node, a range that takes this much of its leader's node is no longer placed by count.
+const KEPT_PERMILLE_MIN: u64 = 10;
+
+/// A range that is placed by load.
+struct Kept {
+    /// Its requests a second when it was placed; `None` until they are measured.
+    requests: Option<u64>,
+    until: MonotonicTime,
+}
+
+#[derive(Default)]
+pub(crate) struct LoadPlacement {
+    /// The usable nodes, each with whether it is preferred, and the policy. A change begins a new cycle.
+    conditions: (Vec<(NodeId, bool)>, Policy),
+    /// The layout that is being carried out, in key order.
+    goals: Vec<Goal>,
+    /// With goals, when they are given up. Without, when the next window may begin.
+    deadline: MonotonicTime,
+    /// Some node is warm.
+    is_warm: bool,
+    window: Option<Window>,
+    /// In the last window, reads caused no work on the nodes of followers.
+    reads_spare_followers: bool,
+    layouts_in_a_row: u32,
+    /// The first gain that was too small since the last layout. A later one must exceed it by [`GAIN_MIN`], or noise
+    /// would lift a gain near the threshold over it sooner or later.
+    declined_gain: Option<f64>,
+    kept: BTreeMap<RangeId, Kept>,
+}
+
+impl LoadPlacement {
+    /// Advances the cycle.
+    pub(crate) fn update(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
+        self.restart_if_changed(inputs);
+        self.keep_loaded_ranges(inputs);
+        if self.goals.is_empty() { self.measure(inputs) } else { self.check_goals(inputs) }
+    }
+
+    /// True if time alone can change a later plan.
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_warm || self.window.is_some() || !self.kept.is_empty()
+    }
+
+    pub(crate) const fn has_goals(&self) -> bool {
+        !self.goals.is_empty()
+    }
+
+    pub(crate) fn placed_by(&self, view: &ClusterView) -> Vec<PlacedBy<'_>> {
+        let of = |range: &RangeView| match execution::overlapping(&self.goals, range).first() {
+            Some(goal) => PlacedBy::Goal(goal),
+            None if !self.kept.contains_key(&range.descriptor.range_id) => PlacedBy::Count,
+            None if self.reads_spare_followers
+                && range.reads_per_second > 0
+                && range.load.follower_micros == 0 =>
+            {
+                PlacedBy::LeaderLoad
+            }
+            None => PlacedBy::Load,
+        };
+        view.ranges.iter().map(of).collect()
+    }
+
+    pub(crate) fn add_steps(&self, plan: &mut PlanBuilder<'_>) {
+        execution::add_steps(plan, &self.goals);
+    }
+
+    fn restart_if_changed(&mut self, Inputs { cluster, policy, now, .. }: Inputs<'_>) {
+        let usable = cluster.nodes.iter().filter(|it| it.is_up() && it.takes_part_in_balancing());
+        let conditions = (usable.map(|it| (it.view.node_id, it.view.preferred)).collect(), *policy);
+        if conditions == self.conditions {
+            return;
+        }
+        // Unless their nodes are still warm, ranges are placed by count again, so that a new node gets its share.
+        let until = MonotonicTime(now.0 + LAG);
+        let expiring = |range_id: &RangeId| (*range_id, Kept { requests: Some(u64::MAX), until });
+        let kept = self.kept.keys().map(expiring).collect();
+        *self = Self { conditions, deadline: until, kept, ..Self::default() };
+    }
+
+    fn keep_loaded_ranges(&mut self, Inputs { view, cluster, packed, now, .. }: Inputs<'_>) {
+        let until = MonotonicTime(now.0 + KEPT_FOR);
+        let is_warm = |node_id| cluster.get(node_id).is_some_and(|node| own_use(node) >= WARM);
+        for range in &view.ranges {
+            let (range_id, requests) = (range.descriptor.range_id, range.requests());
+            if !execution::overlapping(&self.goals, range).is_empty() {
+                self.kept.insert(range_id, Kept { requests: None, until });
+            } else if cluster.leader_permille(range) >= KEPT_PERMILLE_MIN
+                && range.descriptor.replicas.iter().any(|replica| is_warm(replica.node_id))
+                && !packed.contains(&range_id)
+            {
+                self.kept.insert(range_id, Kept { requests: Some(requests), until });
+            } else if let Some(kept) = self.kept.get_mut(&range_id) {
+                if now >= self.deadline {
+                    kept.requests.get_or_insert(requests);
+                }
+                if requests > kept.requests.unwrap_or(0) / GONE_DIVISOR {
+                    kept.until = until;
+                }
+            }
+        }
+        self.kept.retain(|_, kept| now < kept.until);
+    }
+
+    fn check_goals(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
+        let before = self.goals.len();
+        self.goals.retain(|goal| execution::is_possible(goal, inputs));
+        let dropped = before - self.goals.len();
+        let open = self.goals.iter().filter(|goal| !execution::is_reached(goal, inputs)).count();
+        if open > 0 && inputs.now < self.deadline {
+            let text = || format!("{dropped} ranges of the layout can no longer get their nodes");
+            return (dropped > 0).then(text).map(LoadDecision::new);
+        }
+        self.goals.clear();
+        let factor = 2_u32.saturating_pow(self.layouts_in_a_row.saturating_sub(PROMPT_LAYOUTS));
+        self.deadline = MonotonicTime(inputs.now.0 + (LAG * factor).min(PAUSE_MAX));
+        let reached = before - dropped - open;
+        Some(LoadDecision::new(format!("{reached} of {before} ranges of the layout are in place")))
+    }
+
+    fn measure(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
+        let is_warm =
+            |node| own_use(node).max(use_by_requests(node.requests, inputs.policy)) >= WARM;
+        self.is_warm = inputs.cluster.nodes.iter().any(is_warm);
+        if inputs.now < self.deadline {
+            return None;
+        }
+        if self.window.is_none() && !self.is_warm {
+            self.layouts_in_a_row = 0;
+            return None;
+        }
+        self.window.get_or_insert_with(|| Window::new(inputs.now)).add(inputs);
+        let window = self.window.take_if(|window| window.is_complete(inputs.now))?;
+        let needed = GAIN_MIN + self.declined_gain.unwrap_or(0.0);
+        let model = window.into_model(inputs);
+        self.reads_spare_followers = !model.has_busy_gateways;
+        let choice = search::choose(&model, GAIN_MIN);
+        let (verdict, is_repeated) = if choice.gain >= needed {
+            self.goals = choice.goals;
+            self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
+            self.layouts_in_a_row += 1;
+            self.declined_gain = None;
+            ("changes", false)
+        } else {
+            let is_repeated = self.declined_gain.is_some() && choice.gain < GAIN_MIN;
+            self.layouts_in_a_row = 0;
+            self.declined_gain.get_or_insert(choice.gain);
+            ("stays", is_repeated)
+        };
+        let (gain, needed, figures) = (100.0 * choice.gain, 100.0 * needed, choice.figures);
+        let text =
+            format!("the layout {verdict}: gain {gain:.0} %, needed {needed:.0} %; {figures}");
+        Some(LoadDecision { text, is_repeated })
+    }
+}

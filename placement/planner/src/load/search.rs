@@ -1,0 +1,239 @@
+//! Chooses the layout with the lowest predicted use of the fullest nodes.
+//!
+//! For each grain, the parts start where their keys are now. Leaders and replicas then move to emptier nodes while
+//! that is worth a move, so a layout stays close to the present one.
+
+use super::cuts::{self, Grain};
+use super::model::{Model, ModelNode, Part};
+use crate::goal::Goal;
+
+/// Layouts are compared by this norm of the nodes' use. The fullest nodes dominate it. Unlike the maximum it also
+/// counts the work that a split adds on other nodes, and varies little with noise.
+const NORM: i32 = 4;
+/// A layout that frees less than this share of a node gains nothing: the node is busy with something else.
+const RELIEF_MIN: f64 = 0.02;
+/// After a move, the receiver must be emptier than the giver was, by this share of the use of the range's fullest node.
+const TRANSFER_MARGIN: f64 = 0.05;
+const COPY_MARGIN: f64 = 0.15;
+/// A range is not worth a move beside one with so many times its work.
+const DWARFED_FACTOR: f64 = 32.0;
+/// Each pass makes at most one move for each part.
+const PASSES_MAX: usize = 12;
+/// The figures of a decision name so many nodes and ranges.
+const DESCRIBED_MAX: usize = 12;
+
+#[derive(Default)]
+pub(super) struct Choice {
+    /// In key order.
+    pub(super) goals: Vec<Goal>,
+    pub(super) gain: f64,
+    pub(super) figures: String,
+}
+
+/// A later grain must be better than an earlier one by the share `margin`.
+pub(super) fn choose(model: &Model<'_>, margin: f64) -> Choice {
+    let (mut choice, mut best) = (Choice::default(), model.nodes.clone());
+    let mut gains = Vec::new();
+    for grain in Grain::ALL {
+        let mut parts = cuts::parts(model, grain);
+        if !gains.is_empty() && !parts.iter().any(Part::is_changed) {
+            continue;
+        }
+        let nodes = Search::place(model, &mut parts);
+        let own = gain(&model.nodes, &nodes);
+        gains.push(format!("{grain:?} ({} ranges) {:.0}", parts.len(), 100.0 * own));
+        let is_better = if choice.gain < margin {
+            own > choice.gain
+        } else {
+            own >= margin && gain(&best, &nodes) >= margin
+        };
+        if is_better {
+            let changed = parts.into_iter().filter(Part::is_changed);
+            choice.goals = changed.map(|part| goal(model, part)).collect();
+            (choice.gain, best) = (own, nodes);
+        }
+    }
+    choice.figures = format!("gains: {}; {}", gains.join(", "), describe(model, &best));
+    choice
+}
+
+/// Compares only the nodes that differ, so that neither a large cluster nor a hot key elsewhere hides a gain.
+fn gain(before: &[ModelNode], after: &[ModelNode]) -> f64 {
+    let changed =
+        || before.iter().zip(after).filter(|(old, new)| (old.work - new.work).abs() >= 1.0);
+    let power = |node: &ModelNode| node.share(node.work).powi(NORM);
+    let sums =
+        changed().fold([0.0; 2], |sum, (old, new)| [sum[0] + power(old), sum[1] + power(new)]);
+    let [old, new] = sums.map(|sum| sum.powf(1.0 / f64::from(NORM)));
+    let matters = (old - new).abs() >= RELIEF_MIN && changed().any(|(node, _)| node.is_warm);
+    if matters { 1.0 - new / old } else { 0.0 }
+}
+
+fn goal(model: &Model<'_>, part: Part<'_>) -> Goal {
+    let nodes = part.nodes.iter().map(|node| model.inputs.cluster.nodes[*node].view.node_id);
+    Goal { nodes: nodes.collect(), span: part.span }
+}
+
+fn describe(model: &Model<'_>, after: &[ModelNode]) -> String {
+    let id = |node: usize| model.inputs.cluster.nodes[node].view.node_id;
+    let mut nodes: Vec<_> = model.nodes.iter().enumerate().collect();
+    nodes.sort_by(|a, b| b.1.used.total_cmp(&a.1.used));
+    let nodes = nodes.iter().take(DESCRIBED_MAX).map(|(index, node)| {
+        let shares = [node.used, node.share(node.work), node.share(after[*index].work)];
+        let [used, now, then] = shares.map(|share| 100.0 * share.max(0.0));
+        format!("{}: {used:.0}/{now:.0}/{then:.0}", id(*index))
+    });
+    let mut sources: Vec<_> = model.sources.iter().collect();
+    sources.sort_by(|a, b| b.work.leader.total_cmp(&a.work.leader));
+    let ranges = sources.iter().take(DESCRIBED_MAX).map(|it| {
+        let work = [it.work.leader, it.work.follower, it.spanning];
+        let [leader, follower, spanning] = work.map(|work| 100.0 * model.nodes[it.nodes[0]].share(work));
+        let cut = it.split_keys.iter().map(|key| key.cut_permille / 10).max().unwrap_or(0);
+        let (range_id, node_id, keys) = (it.range.descriptor.range_id, id(it.nodes[0]), it.split_keys.len());
+        format!("{range_id} on {node_id}: {leader:.0}/{follower:.0}/{spanning:.0} ({keys} keys cut {cut})")
+    });
+    format!(
+        "nodes, in % of their {} (used/modelled/predicted): {}; ranges (leader/follower/spanning): {}",
+        if model.by_requests { "limit of requests" } else { "own limit" },
+        nodes.collect::<Vec<_>>().join(", "),
+        ranges.collect::<Vec<_>>().join(", "),
+    )
+}
+
+struct Search<'a> {
+    model: &'a Model<'a>,
+    nodes: Vec<ModelNode>,
+}
+
+impl<'a> Search<'a> {
+    /// Moves the parts, and returns the nodes with their predicted work.
+    fn place(model: &'a Model<'a>, parts: &mut [Part<'_>]) -> Vec<ModelNode> {
+        let mut search = Self { model, nodes: model.nodes.clone() };
+        model.sources.iter().for_each(|source| search.remove(&Part::unchanged(source)));
+        parts.iter().for_each(|part| search.add(part));
+        let mut largest = vec![0.0; model.nodes.len()];
+        for (node, work) in parts.iter().flat_map(|part| part.work.on(&part.nodes)) {
+            largest[node] = work.max(largest[node]);
+        }
+        let matters = |(node, work): (usize, f64)| {
+            model.nodes[node].is_warm && work * DWARFED_FACTOR > largest[node]
+        };
+        let mut movable: Vec<_> = parts
+            .iter_mut()
+            .filter(|it| it.is_changed() || it.work.on(&it.nodes).any(matters))
+            .collect();
+        movable.sort_by(|a, b| b.work.leader.total_cmp(&a.work.leader));
+        for _ in 0..PASSES_MAX {
+            let mut has_moved = false;
+            for part in &mut movable {
+                search.remove(part);
+                if let Some(nodes) = search.best_move(part) {
+                    (part.nodes, has_moved) = (nodes, true);
+                }
+                search.add(part);
+            }
+            if !has_moved {
+                break;
+            }
+        }
+        search.nodes
+    }
+
+    fn add(&mut self, part: &Part<'_>) {
+        for (node, work) in part.work.on(&part.nodes) {
+            self.nodes[node].work += work;
+            self.nodes[node].replicas += 1;
+        }
+    }
+
+    fn remove(&mut self, part: &Part<'_>) {
+        for (node, work) in part.work.on(&part.nodes) {
+            self.nodes[node].work -= work;
+            self.nodes[node].replicas -= 1;
+        }
+    }
+
+    fn use_with(&self, node: usize, work: f64) -> f64 {
+        self.nodes[node].share(self.nodes[node].work + work)
+    }
+
+    /// The nodes of a part, which is not counted on any, after its best transfer or copy.
+    fn best_move(&self, part: &Part<'_>) -> Option<Vec<usize>> {
+        // Work is priced at the use of its node, so the sum over all parts is lowest when nodes are equally full.
+        let price = |nodes: &[usize]| -> f64 {
+            part.work.on(nodes).map(|(node, work)| work * self.use_with(node, work / 2.0)).sum()
+        };
+        let uses = part.work.on(&part.nodes).map(|(node, work)| self.use_with(node, work));
+        let fullest = uses.fold(0.0, f64::max);
+        let (mut best, mut lowest) = (None, price(&part.nodes));
+        let mut offer = |member: usize, to: usize, leads: bool, margin: f64| {
+            let mut nodes = part.nodes.clone();
+            nodes[member] = to;
+            if leads {
+                nodes.swap(0, member);
+            }
+            let moved = if leads { part.work.leader } else { part.work.follower };
+            let price = price(&nodes) + moved * margin * fullest;
+            if price < lowest {
+                (best, lowest) = (Some(nodes), price);
+            }
+        };
+        // Of equally good replicas, the one on the node with the most replicas leaves.
+        let mut members: Vec<_> = part.nodes.iter().copied().enumerate().collect();
+        members.sort_by_key(|(_, node)| std::cmp::Reverse(self.nodes[*node].replicas));
+        for (member, node) in members {
+            if member > 0 && self.may_lead(part, node) {
+                offer(member, node, true, TRANSFER_MARGIN);
+            }
+            for leads in [true, false].into_iter().filter(|leads| *leads || member > 0) {
+                if let Some(to) = self.replacement(part, member, leads) {
+                    offer(member, to, leads, COPY_MARGIN);
+                }
+            }
+        }
+        best
+    }
+
+    fn may_lead(&self, part: &Part<'_>, node: usize) -> bool {
+        let (nodes, range) = (&self.model.inputs.cluster.nodes, part.source.range);
+        let replica = range.descriptor.replica_on(nodes[node].view.node_id);
+        self.nodes[node].is_measured()
+            && nodes[node].may_lead()
+            && nodes[node].group() == nodes[part.source.nodes[0]].group()
+            && replica.is_none_or(|replica| !range.down.contains(&replica.replica_id))
+    }
+
+    /// The emptiest node that can take the place of a member, without putting replicas closer together.
+    fn replacement(&self, part: &Part<'_>, member: usize, leads: bool) -> Option<usize> {
+        let work = if leads { part.work.leader } else { part.work.follower };
+        if work == 0.0 || !self.model.is_sound(part.source) {
+            return None;
+        }
+        let (cluster, range) = (self.model.inputs.cluster, part.source.range);
+        let (nodes, from) = (&cluster.nodes, part.nodes[member]);
+        let staying = || part.nodes.iter().filter(|it| **it != from).map(|it| &nodes[*it]);
+        let overlap =
+            |node: usize| nodes[node].locality.overlap_with(staying().map(|it| it.locality));
+        let fits = |to: usize| {
+            let node = &nodes[to];
+            !part.nodes.contains(&to)
+                && self.nodes[to].is_measured()
+                && node.can_receive_replicas()
+                && node.has_room_for_balancing()
+                && !cluster.is_misplaced(range, node)
+                && !range.avoided_nodes.contains_key(&node.view.node_id)
+                && overlap(to) <= overlap(from)
+                && (!nodes[from].view.preferred
+                    || staying().chain([node]).any(|it| it.view.preferred))
+                && (!leads || self.may_lead(part, to))
+        };
+        let (mut best, mut lowest) = (None, f64::INFINITY);
+        for to in 0..nodes.len() {
+            let used = self.use_with(to, work);
+            if used < lowest && fits(to) {
+                (best, lowest) = (Some(to), used);
+            }
+        }
+        best
+    }
+}

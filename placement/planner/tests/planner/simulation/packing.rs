@@ -1,0 +1,94 @@
+//! Leaders of written ranges beside placement's leader.
+
+use super::load::{cluster, for_some_seeds, run, traffic};
+use super::traffic::{Keys, Operation};
+use super::world::World;
+use rangedb_planner::{ClusterView, Planner, Step, plan};
+use rangedb_types::{NodeId, Tier};
+
+const LIGHT_RATE: f64 = 100.0;
+
+fn lightly_used(seed: u64, size: [usize; 2]) -> World {
+    let mut world = cluster(seed, size, Operation::Put, Keys::Uniform);
+    traffic(&mut world).rate_max = LIGHT_RATE;
+    world
+}
+
+fn led_by(world: &World, node: u64) -> usize {
+    world.ranges.iter().filter(|range| range.leader == Some(NodeId(node))).count()
+}
+
+#[test]
+fn written_ranges_follow_the_leader_of_placement_within_a_minute() {
+    for_some_seeds(|seed| {
+        let mut world = lightly_used(seed, [3, 50]);
+        run(&mut world, 60);
+        assert_eq!((led_by(&world, 1), run(&mut world, 120)), (50, 0));
+        world.planner = Planner::default();
+        for (node_id, node) in &mut world.nodes {
+            node.view.is_beside_placement = *node_id == NodeId(2);
+            node.offline_since = (*node_id == NodeId(1)).then_some(world.round);
+        }
+        run(&mut world, 60);
+        assert_eq!(led_by(&world, 2), 50);
+        world.nodes.get_mut(&NodeId(1)).unwrap().offline_since = None;
+        assert_eq!((run(&mut world, 120), world.copies), (0, 0));
+    });
+}
+
+#[test]
+fn a_node_gets_64_leaders_or_its_even_share() {
+    for (ranges, leaders) in [(90, 64), (600, 200)] {
+        let mut world = lightly_used(1, [3, ranges]);
+        assert!(run(&mut world, 90) < 60);
+        assert_eq!(led_by(&world, 1), leaders);
+    }
+}
+
+#[test]
+fn a_range_without_a_voter_beside_placement_is_led_in_its_zone() {
+    let mut world = lightly_used(1, [9, 45]);
+    world.nodes.values_mut().for_each(|it| it.view.is_in_placement_zone = it.view.zone == "z0");
+    assert!(run(&mut world, 120) < 60);
+    assert_eq!(([1, 4, 7].map(|node| led_by(&world, node)), world.copies), ([15; 3], 0));
+}
+
+#[test]
+fn a_node_that_is_busy_or_short_of_cache_sheds_and_waits_ten_minutes() {
+    for (rate_max, has_cache_pressure) in [(1e6, false), (LIGHT_RATE, true)] {
+        let mut world = lightly_used(1, [3, 50]);
+        run(&mut world, 60);
+        traffic(&mut world).rate_max = 2.7 * LIGHT_RATE;
+        assert_eq!(run(&mut world, 120), 0, "half of the node is used");
+        traffic(&mut world).rate_max = rate_max;
+        traffic(&mut world).has_cache_pressure = has_cache_pressure;
+        run(&mut world, 30);
+        assert_eq!(led_by(&world, 1), 17);
+        traffic(&mut world).rate_max = LIGHT_RATE;
+        traffic(&mut world).has_cache_pressure = false;
+        assert_eq!(run(&mut world, 590), 0);
+        run(&mut world, 60);
+        assert_eq!(led_by(&world, 1), 50);
+    }
+}
+
+#[test]
+fn every_other_rule_for_leaders_comes_first() {
+    let mut world = lightly_used(1, [3, 1]);
+    run(&mut world, 20);
+    let moves = |change: fn(&mut ClusterView)| {
+        let mut view = world.view();
+        view.ranges[0].leader = Some(NodeId(2));
+        change(&mut view);
+        let (operators, _) = plan(&view, &world.policy, 1);
+        operators.iter().any(|it| matches!(it.step, Step::TransferLeader { .. }))
+    };
+    assert!(moves(|_| ()));
+    assert!(!moves(|view| view.ranges[0].is_recently_written = false));
+    assert!(!moves(|view| view.ranges[0].leader_pinned = true));
+    assert!(!moves(|view| view.ranges[0].load.leader_micros *= 4));
+    assert!(!moves(|view| view.nodes[1].preferred = true));
+    assert!(!moves(|view| view.nodes[0].tier = Tier::Cold));
+    assert!(!moves(|view| view.nodes[0].unreached_by_gateways = 1));
+    assert!(!moves(|view| view.nodes[0].load = None));
+}
