@@ -57,13 +57,16 @@ pub(super) fn choose(model: &Model<'_>, margin: f64) -> Choice {
     choice
 }
 
-/// Compares only the nodes that differ, so that neither a large cluster nor a hot key elsewhere hides a gain.
+/// Compares the nodes that differ, so that a large cluster does not hide a gain, and the fullest one, so that it is
+/// no gain to even out nodes far below it.
 fn gain(before: &[ModelNode], after: &[ModelNode]) -> f64 {
     let changed =
         || before.iter().zip(after).filter(|(old, new)| (old.work - new.work).abs() >= 1.0);
     let power = |node: &ModelNode| node.share(node.work).powi(NORM);
+let peak = before.iter().map(power).fold(0.0, f64::max);
+let unchanged = if changed().any(|(node, _)| power(node) >= peak) { 0.0 } else { peak };
     let sums =
-        changed().fold([0.0; 2], |sum, (old, new)| [sum[0] + power(old), sum[1] + power(new)]);
+        changed().fold([unchanged; 2], |sum, (old, new)| [sum[0] + power(old), sum[1] + power(new)]);
     let [old, new] = sums.map(|sum| sum.powf(1.0 / f64::from(NORM)));
     let matters = (old - new).abs() >= RELIEF_MIN && changed().any(|(node, _)| node.is_warm);
     if matters { 1.0 - new / old } else { 0.0 }
