@@ -32,6 +32,8 @@ const PROMPT_LAYOUTS: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The share by which a layout must lower the use of the nodes that it changes.
 const GAIN_MIN: f64 = 0.07;
+/// The same once a layout has stayed, or noise would lift a gain near the threshold over it sooner or later.
+const SETTLED_GAIN_MIN: f64 = 0.14;
 /// A range keeps its place for this long after its load has gone, which bridges the pauses of a workload.
 const KEPT_FOR: Duration = Duration::from_secs(120);
 /// The load of a range has gone when its requests have fallen to one in so many.
@@ -60,9 +62,8 @@ pub(crate) struct LoadPlacement {
     /// In the last window, reads caused no work on the nodes of followers.
     reads_spare_followers: bool,
     layouts_in_a_row: u32,
-    /// The first gain that was too small since the last layout. A later one must exceed it by [`GAIN_MIN`], or noise
-    /// would lift a gain near the threshold over it sooner or later.
-    declined_gain: Option<f64>,
+    /// The last window has left the layout as it was.
+    is_settled: bool,
     kept: BTreeMap<RangeId, Kept>,
 }
 
@@ -168,7 +169,7 @@ impl LoadPlacement {
         }
         self.window.get_or_insert_with(|| Window::new(inputs.now)).add(inputs);
         let window = self.window.take_if(|window| window.is_complete(inputs.now))?;
-        let needed = GAIN_MIN + self.declined_gain.unwrap_or(0.0);
+        let needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
         let model = window.into_model(inputs);
         self.reads_spare_followers = !model.has_busy_gateways;
         let choice = search::choose(&model, GAIN_MIN);
@@ -176,12 +177,12 @@ impl LoadPlacement {
             self.goals = choice.goals;
             self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
             self.layouts_in_a_row += 1;
-            self.declined_gain = None;
+            self.is_settled = false;
             ("changes", false)
         } else {
-            let is_repeated = self.declined_gain.is_some() && choice.gain < GAIN_MIN;
+            let is_repeated = self.is_settled;
             self.layouts_in_a_row = 0;
-            self.declined_gain.get_or_insert(choice.gain);
+            self.is_settled = true;
             ("stays", is_repeated)
         };
         let (gain, needed, figures) = (100.0 * choice.gain, 100.0 * needed, choice.figures);

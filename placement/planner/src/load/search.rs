@@ -63,10 +63,10 @@ fn gain(before: &[ModelNode], after: &[ModelNode]) -> f64 {
     let changed =
         || before.iter().zip(after).filter(|(old, new)| (old.work - new.work).abs() >= 1.0);
     let power = |node: &ModelNode| node.share(node.work).powi(NORM);
-let peak = before.iter().map(power).fold(0.0, f64::max);
-let unchanged = if changed().any(|(node, _)| power(node) >= peak) { 0.0 } else { peak };
-    let sums =
-        changed().fold([unchanged; 2], |sum, (old, new)| [sum[0] + power(old), sum[1] + power(new)]);
+    let peak = before.iter().map(power).fold(0.0, f64::max);
+    let unchanged = if changed().any(|(node, _)| power(node) >= peak) { 0.0 } else { peak };
+    let sums = changed()
+        .fold([unchanged; 2], |sum, (old, new)| [sum[0] + power(old), sum[1] + power(new)]);
     let [old, new] = sums.map(|sum| sum.powf(1.0 / f64::from(NORM)));
     let matters = (old - new).abs() >= RELIEF_MIN && changed().any(|(node, _)| node.is_warm);
     if matters { 1.0 - new / old } else { 0.0 }
