@@ -113,5 +113,7 @@ fn total(families: &[MetricFamily], counter: &str) -> u64 {
     };
     let family = families.iter().filter(|family| family.get_name() == name);
     let series = family.flat_map(MetricFamily::get_metric).filter(has_label);
-    series.map(|series| series.get_counter().get_value() as u64).sum()
+    series
+        .map(|series| (series.get_counter().get_value() + series.get_gauge().get_value()) as u64)
+        .sum()
 }

@@ -220,6 +220,11 @@ fn clients_call_the_gateway_beside_the_leader() {
     trace_of("1 --scenario=hop");
 }
 
+#[test]
+fn a_server_has_one_stream_of_timestamps_and_a_busy_oracle_saves_rounds() {
+    trace_of("1 --scenario=busy-oracle");
+}
+
 /// The long tests run all combinations of broken links.
 #[test]
 fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_is_cut() {

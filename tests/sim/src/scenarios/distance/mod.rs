@@ -1,6 +1,7 @@
 //! Three whole servers at three sites. `table` counts the round trips of each of the `rows`, and `far` requires that all of
 //! them succeed over long links.
 
+pub mod busy_oracle;
 pub mod contention;
 mod etcd;
 pub mod far;
