@@ -28,7 +28,7 @@ const LAG: Duration = Duration::from_secs(12);
 /// A layout that has not been reached in this time is given up.
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(180);
 /// After so many layouts in a row the load moves, or the model is wrong: each further one doubles the pause.
-const PROMPT_LAYOUTS: u32 = 3;
+const PROMPT_LAYOUTS: u32 = 6;
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The share by which a layout must lower the use of the nodes that it changes.
 const GAIN_MIN: f64 = 0.07;
