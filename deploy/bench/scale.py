@@ -32,7 +32,7 @@ PROGRESS_SECONDS = 5
 # A range is busy if it has this part of the requests that each server would get in an even cluster.
 BUSY_SHARE = 0.25
 # Placement gets this many times longer for its next step while a server has no busy replica.
-PATIENCE = 3
+PATIENCE = 2
 
 
 @dataclass(frozen=True)

@@ -82,7 +82,7 @@ class Settings:
                 warmup=float(text("WARMUP", "0")),
                 servers=[int(word) for word in words("SERVERS", "3 6 9")],
                 quota=float(text("QUOTA", "0.16")),
-                quiet_seconds=float(text("QUIET_SECONDS", "30")),
+                quiet_seconds=float(text("QUIET_SECONDS", "50")),
                 settle_seconds_max=float(text("SETTLE_SECONDS", "300")),
                 folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),
                 port_offset=int(os.environ.get("RANGEDB_CLUSTER_PORT_OFFSET") or 12000),
