@@ -95,13 +95,14 @@ pub struct Locator {
     /// The calls with a target since `counted_since`, which lies in the future during a pause.
     calls: usize,
     counted_since: Instant,
+    polled_at: Instant,
 }
 
 impl Locator {
     pub fn new(gateways: usize, now: Instant) -> Self {
         let unknown = Candidate { shares: vec![Share::default(); gateways], ..Default::default() };
         let gateways = vec![unknown; gateways];
-        Self { gateways, spans: Spans::default(), calls: 0, counted_since: now }
+        Self { gateways, spans: Spans::default(), calls: 0, counted_since: now, polled_at: now }
     }
 
     /// Counts a call. If a poll is due, begins it and returns its keys.
@@ -167,6 +168,7 @@ impl Locator {
         if !may_have_nodes {
             self.counted_since = now + PAUSE_WITHOUT_NODES;
         }
+        let since_last_poll = now - std::mem::replace(&mut self.polled_at, now);
         let usable = self.gateways.iter().filter_map(|it| it.node_id.and(it.round_trip));
         let nearest = usable.chain(self.gateways[current].round_trip).min().unwrap_or_default();
         let busy: Vec<_> =
@@ -176,7 +178,7 @@ impl Locator {
             for (share, other) in gateway.shares.iter_mut().zip(&busy) {
                 *share = home
                     .zip(*other)
-                    .map(|(home, other)| share.next(home, other))
+                    .map(|(home, other)| share.next(home, other, since_last_poll))
                     .unwrap_or_default();
             }
         }

@@ -3,6 +3,8 @@
 //! A proportional-integral controller moves each share until the two servers are about equally busy. All clients read
 //! the same figures, so their number does not change the gain of the loop.
 
+use std::time::Duration;
+
 /// A server that is less busy keeps all its calls.
 pub const BUSY_PERCENT: i32 = 70;
 /// A call that moves costs a hop, so the other server must be less busy by this much. Between two saturated servers the
@@ -11,9 +13,10 @@ const GAP_PERCENT: i32 = 10;
 const WHOLE: u64 = 1000;
 /// Two followers can take all calls.
 const PERMILLE_MAX: i32 = 500;
-/// Permille for each percent of excess; the integral adds one in each poll. Three permille move the excess by up to one
-/// percent. With larger gains, clients that poll rarely would oscillate.
+/// Permille for each percent of excess; the integral adds one in each poll. It offsets the lag of the servers' figures.
 const PROPORTIONAL_GAIN: i32 = 2;
+/// Polls that are further apart see little of that lag, and the proportional part would make their shares oscillate.
+const LAG: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Share {
@@ -27,12 +30,13 @@ impl Share {
     }
 
     /// The share after a poll that has found the two servers this busy.
-    pub fn next(self, home_percent: i32, other_percent: i32) -> Self {
+    pub fn next(self, home_percent: i32, other_percent: i32, since_last_poll: Duration) -> Self {
         // The threshold counts twice, because a moved call changes the gap at both servers.
         let excess =
             (home_percent - other_percent - GAP_PERCENT).min(2 * (home_percent - BUSY_PERCENT));
         let integral = (self.integral + excess).clamp(0, PERMILLE_MAX);
-        let permille = (integral + PROPORTIONAL_GAIN * excess).clamp(0, PERMILLE_MAX);
+        let gain = if since_last_poll < LAG { PROPORTIONAL_GAIN } else { 0 };
+        let permille = (integral + gain * excess).clamp(0, PERMILLE_MAX);
         Self { integral, permille: permille.unsigned_abs() }
     }
 }

@@ -61,10 +61,12 @@ fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
 /// another gateway. A poll sees the part `seen` of a change: little if polls are frequent, and all if they are rare.
 #[test]
 fn shares_settle_where_the_followers_are_nearly_as_busy_as_the_leader() {
-    for (remote, seen) in [(0.3, 0.3), (0.45, 0.3), (0.3, 1.0), (0.45, 1.0)] {
+    for (remote, seconds, seen) in [(0.3, 1, 0.3), (0.45, 1, 0.3), (0.3, 9, 1.0), (0.45, 9, 1.0)] {
         let (mut locator, mut busy) = (Locator::new(4, Instant::now()), [0.0_f64; 4]);
+        let mut now = Instant::now();
         for number in 0..60 {
-            poll(&mut locator, busy.map(|it| it.round() as u32), [0; 4], Instant::now());
+            now += Duration::from_secs(seconds);
+            poll(&mut locator, busy.map(|it| it.round() as u32), [0; 4], now);
             let mut work = spread(&mut locator, &Target::Leader(KEY)).map(f64::from);
             work[0] += remote * (work[1] + work[2]);
             let most = work.into_iter().fold(0.0, f64::max);

@@ -36,7 +36,7 @@ pub async fn run() -> Result<()> {
     leader.set_busy_percent(100);
     expect_hops(client, 4, 25..=95).await.context("a busy leader")?;
     leader.set_busy_percent(0);
-    expect_hops(client, 6, 0..=0).await.context("a leader that is idle again")?;
+    expect_hops(client, 9, 0..=0).await.context("a leader that is idle again")?;
 
     network::cut(leader, Machine::current());
     let took = timed(client.increment("n", 1)).await?;
