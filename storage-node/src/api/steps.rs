@@ -66,6 +66,10 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
         Kind::CommitSpan(own) => TransactionStep::CommitSpan {
             transaction: transaction(own.transaction)?,
             span: span(&own.start, &own.end)?,
+            parts: match &own.parts[..] {
+                [] => vec![span(&own.start, &own.end)?],
+                parts => spans(parts)?,
+            },
             writes: locked_writes(own.writes)?,
             reads: reads(own.reads)?,
         },

@@ -339,7 +339,7 @@ impl PessimisticCommitter<'_> {
         let span = Span { start: start.clone(), end: end.clone() };
         let inside = self.writes.iter().filter(|write| span.contains(&write.key));
         let writes = inside.map(Write::to_wire).collect();
-        LockedSpan { transaction, start: span.start, end: span.end, reads: None, writes }
+        LockedSpan { transaction, start: span.start, end: span.end, writes, ..Default::default() }
     }
 
     /// One-phase commit, if all spans lie in one range.
@@ -348,7 +348,8 @@ impl PessimisticCommitter<'_> {
         let Some((Span { start, .. }, Span { end, .. })) = spans.first().zip(spans.last()) else {
             return Ok(self.token.id);
         };
-        let own = LockedSpan { reads: reads.map(ReadSet::to_wire), ..self.locked_span(start, end) };
+        let parts = self.state.spans.to_wire();
+        let own = LockedSpan { parts, reads: reads.map(ReadSet::to_wire), ..self.locked_span(start, end) };
         let (first, upper) = (start.clone(), KeyBound::Excluded(end.clone()));
         let (first, upper) = match reads {
             Some(reads) => reads.extend_bounds(first, upper),

@@ -264,11 +264,13 @@ impl TransactionStep {
             Self::PrewriteSpan { transaction, span, writes } => {
                 own_intents(view, transaction, span, writes)
             }
-            Self::CommitSpan { transaction, span, writes, reads } => {
+            Self::CommitSpan { transaction, span, parts, writes, reads } => {
                 let evaluation = own_intents(view, transaction, span, writes)?;
-                let Evaluation::Writes { writes, resume: None, .. } = evaluation else {
+                let Evaluation::Writes { mut writes, resume: None, .. } = evaluation else {
                     return Err(RequestError::TooManyKeys);
                 };
+                // A failed Acquire may have left an intent elsewhere, which is not latched.
+                writes.retain(|write| parts.iter().any(|part| part.contains(write.key())));
                 if writes.iter().all(|write| write.key() != transaction.primary) {
                     // The primary has no intent, so the transaction is already decided. `commit` is called only for its
                     // error, which reports the outcome. Without one, the transaction was aborted.

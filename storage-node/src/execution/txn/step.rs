@@ -125,6 +125,8 @@ pub enum TransactionStep {
     CommitSpan {
         transaction: Transaction,
         span: Span,
+        /// Only these parts of the span are latched and committed, so that writes between them need not wait.
+        parts: Vec<Span>,
         writes: Vec<(Bytes, WriteOp)>,
         reads: ReadSet,
     },
@@ -245,9 +247,13 @@ impl TransactionStep {
         }
     }
 
-    /// The latch of a commit that also checks reads: an exclusive part for its writes, and read parts. `None` for other
-    /// steps.
+    /// The latch of a commit: exclusive parts for its writes, and parts for its reads. `None` if the step latches just
+    /// its scope.
     pub(super) fn latch_parts(&self) -> Option<Vec<Part>> {
+        if let Self::CommitSpan { parts, reads, .. } = self {
+            let exclusive = |part: &Span| Part { scope: Scope::Span(part.clone()), mode: Mode::Exclusive };
+            return Some(parts.iter().map(exclusive).chain(reads.latch_parts()).collect());
+        }
         let reads = self.reads()?;
         let writes = Part { scope: self.scope()?, mode: Mode::Exclusive };
         Some(std::iter::once(writes).chain(reads.latch_parts()).collect())

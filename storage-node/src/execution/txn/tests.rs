@@ -281,6 +281,7 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
         TransactionStep::CommitSpan {
             transaction,
             span: Span::of_key(b"x"),
+            parts: vec![Span::of_key(b"x")],
             writes: Vec::new(),
             reads: ReadSet::default(),
         },
@@ -301,6 +302,33 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
         assert!(matches!(answer, Err(RequestError::NotLeader { .. })), "{action:?}: {answer:?}");
     }
     assert_eq!(node.replica.proposals.load(Ordering::SeqCst), before);
+}
+
+#[tokio::test]
+async fn pessimistic_commits_of_interleaved_keys_do_not_wait_for_each_other() {
+    let (node, mut steps) = (TestNode::start(), Vec::new());
+    for keys in [["c", "m"], ["d", "n"]] {
+        let transaction = transaction(node.oracle.now(), keys[0]);
+        let locks = TransactionStep::Acquire { transaction: transaction.clone(), writes: puts(&keys, "1") };
+        node.execute(locks).await.unwrap();
+        let [first, last] = keys.map(|key| Span::of_key(key.as_bytes()));
+        steps.push(TransactionStep::CommitSpan {
+            transaction,
+            parts: vec![first.clone(), last.clone()],
+            span: first.hull(last),
+            writes: Vec::new(),
+            reads: ReadSet::default(),
+        });
+    }
+    node.replica.hold_proposals();
+    let proposals = || node.replica.proposals.load(Ordering::SeqCst);
+    let before = proposals();
+    let commits = futures::future::try_join_all(steps.into_iter().map(|step| node.execute(step)));
+    let (results, ()) = tokio::join!(commits, async {
+        until("both are proposed", || proposals() == before + 2).await;
+        node.replica.release_proposals();
+    });
+    assert!(matches!(results.unwrap()[..], [StepResult::Committed(_), StepResult::Committed(_)]));
 }
 
 #[tokio::test]

@@ -68,6 +68,7 @@ async fn a_read_only_span_refuses_new_intents_and_commits_of_pessimistic_locks()
         },
         TransactionStep::CommitSpan {
             transaction: locking.clone(),
+            parts: vec![span.clone()],
             span,
             writes: Vec::new(),
             reads,
