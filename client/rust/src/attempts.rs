@@ -256,7 +256,7 @@ impl Attempts {
     /// The error to report if there is no further attempt. An attempt that begins in the last part of the time may fail
     /// only because of that; the previous error is then more useful.
     fn last_reason(&mut self, error: Error) -> Error {
-        let lacked_time = self.attempt_began >= self.unapplied_deadline
+        let lacked_time = self.attempt_began + self.allowance / 2 >= self.unapplied_deadline
             && matches!(error, Error::Unavailable { .. });
         match &self.failed {
             Some(before) if lacked_time => before.clone(),

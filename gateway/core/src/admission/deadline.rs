@@ -37,6 +37,12 @@ pub fn for_steps(metadata: &MetadataMap, default: Duration) -> Result<Instant, F
     within(metadata, default, STEPS_TIMEOUT_MAX)
 }
 
+/// The end of a wait that may well last until the `deadline`. The caller may be as far away as any server, and should
+/// still learn what it has waited for.
+pub fn for_wait(deadline: Instant, longest_round_trip: Duration) -> Instant {
+    deadline - longest_round_trip.min((deadline - Instant::now()) / 4)
+}
+
 fn within(metadata: &MetadataMap, default: Duration, max: Duration) -> Result<Instant, Failure> {
     let Some(header) = metadata.get("grpc-timeout") else {
         return Ok(Instant::now() + default);

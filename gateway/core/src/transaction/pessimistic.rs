@@ -349,7 +349,11 @@ impl PessimisticCommitter<'_> {
             return Ok(self.token.id);
         };
         let parts = self.state.spans.to_wire();
-        let own = LockedSpan { parts, reads: reads.map(ReadSet::to_wire), ..self.locked_span(start, end) };
+        let own = LockedSpan {
+            parts,
+            reads: reads.map(ReadSet::to_wire),
+            ..self.locked_span(start, end)
+        };
         let (first, upper) = (start.clone(), KeyBound::Excluded(end.clone()));
         let (first, upper) = match reads {
             Some(reads) => reads.extend_bounds(first, upper),

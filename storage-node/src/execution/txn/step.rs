@@ -251,7 +251,8 @@ impl TransactionStep {
     /// its scope.
     pub(super) fn latch_parts(&self) -> Option<Vec<Part>> {
         if let Self::CommitSpan { parts, reads, .. } = self {
-            let exclusive = |part: &Span| Part { scope: Scope::Span(part.clone()), mode: Mode::Exclusive };
+            let exclusive =
+                |part: &Span| Part { scope: Scope::Span(part.clone()), mode: Mode::Exclusive };
             return Some(parts.iter().map(exclusive).chain(reads.latch_parts()).collect());
         }
         let reads = self.reads()?;

@@ -309,7 +309,8 @@ async fn pessimistic_commits_of_interleaved_keys_do_not_wait_for_each_other() {
     let (node, mut steps) = (TestNode::start(), Vec::new());
     for keys in [["c", "m"], ["d", "n"]] {
         let transaction = transaction(node.oracle.now(), keys[0]);
-        let locks = TransactionStep::Acquire { transaction: transaction.clone(), writes: puts(&keys, "1") };
+        let locks =
+            TransactionStep::Acquire { transaction: transaction.clone(), writes: puts(&keys, "1") };
         node.execute(locks).await.unwrap();
         let [first, last] = keys.map(|key| Span::of_key(key.as_bytes()));
         steps.push(TransactionStep::CommitSpan {

@@ -160,6 +160,7 @@ impl TransactionsService {
         request: Authorized<AcquireRequest>,
     ) -> Result<AcquireResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let deadline = deadline::for_wait(deadline, self.dispatcher.nodes.longest_round_trip());
         let (caller, request) = request.into_parts();
         let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
         let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };

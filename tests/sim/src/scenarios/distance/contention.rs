@@ -24,15 +24,16 @@ pub async fn run(distances: &Distances) -> Result<()> {
     let round_trip = plan.distances.longest_round_trip();
     let writes = clients.iter().flat_map(|it| [it.put("a", ""), it.put("z", "")]);
     try_join_all(writes).await.context("the first writes")?;
-    let (turns, locks, deadlock, reservation) = futures::join!(
+    let (turns, locks, deadlock, reservation, timeout) = futures::join!(
         Box::pin(take_turns(&clients)),
         Box::pin(lock_in_order(&clients[..4], round_trip)),
         Box::pin(end_a_deadlock(&clients[1], &clients[2])),
         Box::pin(outlast_a_writer(&clients[0], &clients[1])),
+        Box::pin(wait_in_vain(&clients[..3])),
     );
     let (mut summary, mut findings) = (plan.distances.to_string(), Vec::new());
-    let names = ["turns", "locks", "deadlock", "reservation"];
-    for (name, result) in names.into_iter().zip([turns, locks, deadlock, reservation]) {
+    let names = ["turns", "locks", "deadlock", "reservation", "timeout"];
+    for (name, result) in names.into_iter().zip([turns, locks, deadlock, reservation, timeout]) {
         match result {
             Ok(text) => summary += &format!("; {text}"),
             Err(error) => findings.push(format!("{name}: {error:#}")),
@@ -75,6 +76,19 @@ async fn lock_in_order(clients: &[Client], round_trip: Duration) -> Result<Strin
         txn.commit().await.with_context(|| format!("holder {number}"))
     });
     Ok(format!("{} locks in order", try_join_all(waits).await?.len()))
+}
+
+/// A wait that ends with its transaction names the lock, however far the gateway is.
+async fn wait_in_vain(clients: &[Client]) -> Result<String> {
+    let holder = clients[0].begin_pessimistic(TransactionOptions::default()).await?;
+    holder.get_for_update("a/held").await?;
+    let waits = clients.iter().map(|client| async move {
+        let options = TransactionOptions { timeout: Duration::from_secs(5), ..Default::default() };
+        let end = client.begin_pessimistic(options).await?.get_for_update("a/held").await;
+        ensure!(matches!(end, Err(Error::Conflict { .. })), "{end:?}");
+        Ok(())
+    });
+    Ok(format!("{} waits end as conflicts", try_join_all(waits).await?.len()))
 }
 
 async fn end_a_deadlock(one: &Client, other: &Client) -> Result<String> {
