@@ -1,7 +1,7 @@
 //! Injects the faults of the plan. They overlap, and each one undoes itself.
 
-pub mod busy;
-mod folders;
+mod busy;
+pub mod folders;
 pub mod lasting;
 mod machines;
 mod network;
