@@ -36,13 +36,15 @@ const DISTANT_PAUSE: Duration = Duration::from_millis(5);
 const ROUND_REQUESTS_MIN: usize = 3;
 /// The limit of that wait, so that a slow range does not hold up the others.
 const ROUND_WAIT_MAX: Duration = Duration::from_millis(20);
+/// A request leaves its round after this time. Otherwise no round of a node would end while one range does not answer.
+const ROUND_STAY_MAX: Duration = Duration::from_millis(100);
 
 /// The resolvers of one gateway.
 #[derive(Default)]
 pub struct Resolvers {
     /// A range has a queue exactly while a task serves it.
     queues: Mutex<BTreeMap<RangeId, Queue>>,
-    /// For each node, a channel of which every request in flight holds a receiver.
+    /// For each node, a channel of which every request of its round holds a receiver.
     rounds: Mutex<BTreeMap<NodeId, watch::Sender<()>>>,
     mark_delay: Duration,
 }
@@ -156,14 +158,19 @@ impl Dispatcher {
             if let Some(ended) = self.resolvers.hold_marks(range_id) {
                 let _elapsed = timeout(self.resolvers.mark_delay, ended).await;
             }
-            let _in_flight = self.join_round(range_id).await;
+            let round = self.join_round(range_id).await;
             let Some(queue) = self.resolvers.take(range_id) else { return };
             if self.has_distant_replica(&queue) {
+                drop(round);
                 let dispatcher = Arc::clone(&self);
                 self.spawn_background(async move { dispatcher.send_resolutions(queue).await });
                 tokio::time::sleep(DISTANT_PAUSE).await;
             } else {
-                self.send_resolutions(queue).await;
+                let mut answered = std::pin::pin!(self.send_resolutions(queue));
+                if timeout(ROUND_STAY_MAX, &mut answered).await.is_err() {
+                    drop(round);
+                    answered.await;
+                }
             }
         }
     }
