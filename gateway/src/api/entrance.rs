@@ -100,12 +100,12 @@ impl Entrance {
         };
         let (requester, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
-        let counted = match self.queue(request.uri().path()) {
-            None => CountedCall::default(),
-            Some(queue) => match queue.try_start(requester) {
+        let counted = match (self.queue(request.uri().path()), interface.protocol) {
+            (Some(queue), Protocol::Grpc { message_bytes_max: max }) => match queue.try_start(requester) {
                 Some(counted) => counted,
-                None => Box::pin(waiting_call::wait(queue, requester, &mut request)).await?,
+                None => Box::pin(waiting_call::wait(queue, requester, &mut request, max)).await?,
             },
+            _ => CountedCall::default(),
         };
         let of_task = counted.clone();
         // Only known callers can have their calls traced.

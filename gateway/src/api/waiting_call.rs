@@ -8,7 +8,6 @@ use rangedb_gateway_core::admission::{CallQueue, CountedCall, Requester};
 use rangedb_gateway_core::metrics::REFUSED;
 use rangedb_proto::v1::PutRequest;
 use rangedb_service::grpc::parse_timeout;
-use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -26,10 +25,12 @@ pub(super) async fn wait(
     queue: &Arc<CallQueue>,
     requester: Requester,
     request: &mut Request,
+    message_bytes_max: usize,
 ) -> Result<CountedCall, Status> {
     let began = Instant::now();
     let mut frames = std::mem::take(request.body_mut()).into_data_stream();
-    let message = receive(&mut frames).await.map_err(|it| Status::from_error(it.into()))?;
+    let message = receive(&mut frames, message_bytes_max).await;
+    let message = message.map_err(|it| Status::from_error(it.into()))?;
     let is_renewal = request.uri().path() == PUT
         && PutRequest::decode(message.slice(PREFIX_BYTES.min(message.len())..))
             .is_ok_and(|put| put.keep_value && put.condition.is_some());
@@ -52,13 +53,13 @@ pub(super) async fn wait(
 
 /// Receives a request, unless it has too long a message or several. Unread requests would fill the window of their
 /// connection, which running calls need too, and `h2` closes a connection after too many frames for refused calls.
-async fn receive(frames: &mut BodyDataStream) -> Result<Bytes, axum::Error> {
+async fn receive(frames: &mut BodyDataStream, bytes_max: usize) -> Result<Bytes, axum::Error> {
     let mut bytes = Vec::new();
     while let Some(frame) = frames.try_next().await? {
         bytes.extend_from_slice(&frame);
         if let Some(&[_, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() {
             let length = u32::from_be_bytes(length) as usize;
-            if length > MESSAGE_BYTES_MAX || bytes.len() > PREFIX_BYTES + length {
+            if length > bytes_max || bytes.len() > PREFIX_BYTES + length {
                 break;
             }
             bytes.reserve_exact(PREFIX_BYTES + length - bytes.len());
@@ -88,11 +89,11 @@ mod tests {
         let running: Vec<_> = (0..300).map(|_| queue.try_start(requester)).collect();
         advance(Duration::from_secs(1)).await;
         let began = Instant::now();
-        assert!(wait(&queue, requester, &mut put(true).0).await.is_ok());
-        assert!(wait(&queue, requester, &mut put(false).0).await.is_err());
+        assert!(wait(&queue, requester, &mut put(true).0, 100).await.is_ok());
+        assert!(wait(&queue, requester, &mut put(false).0, 100).await.is_err());
         assert_eq!(began.elapsed().as_secs(), 2);
         let (mut request, sent) = put(false);
-        let (started, ()) = tokio::join!(wait(&queue, requester, &mut request), async {
+        let (started, ()) = tokio::join!(wait(&queue, requester, &mut request, 100), async {
             advance(Duration::from_secs(1)).await;
             drop(running);
         });
@@ -103,8 +104,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_for_which_no_memory_is_reserved_is_not_received() {
-        let frames = stream::iter([[255_u8; 5]; 2]).map(|it| Ok::<_, Status>(it.to_vec()));
-        let received = receive(&mut Body::from_stream(frames).into_data_stream()).await;
+        let frames = stream::iter([[0_u8, 0, 0, 0, 101]; 2]).map(|it| Ok::<_, Status>(it.to_vec()));
+        let received = receive(&mut Body::from_stream(frames).into_data_stream(), 100).await;
         assert_eq!(received.unwrap().len(), PREFIX_BYTES);
     }
 }
