@@ -5,6 +5,8 @@ use crate::raw::{self, Raw};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::future::join_all;
+use rangedb_client::proto::PipelineRequest;
+use rangedb_client::proto::key_value_client::KeyValueClient;
 use rangedb_client::{Client, Options};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::MEMORY_LIMIT_BYTES;
@@ -14,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
+use tonic::transport::Channel;
 
 /// The usual limit, which the processes cannot raise here.
 const OPEN_FILES_MAX: u32 = 1_024;
@@ -151,6 +154,28 @@ async fn hostile_clients_do_not_slow_down_other_clients() -> Result<()> {
     ensure!(failures.is_empty(), "{failures:#?}");
     let warned = ["cannot accept connections"];
     cluster.finish(&[PEER_LOST, &warned].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_streams_leave_room_for_calls_without_logins() -> Result<()> {
+    let node_settings = String::new();
+    let topology = Topology { placement: 1, nodes: 1, gateways: 1, node_settings, secure: false };
+    let cluster = ProcessCluster::start(topology).await?;
+    let endpoint = Channel::from_shared(format!("http://{}", cluster.gateways[0].grpc))?;
+    let (mut greedy, mut streams) = (KeyValueClient::new(endpoint.connect().await?), Vec::new());
+    let refusal = loop {
+        match greedy.pipeline(futures::stream::pending::<PipelineRequest>()).await {
+            Ok(stream) => streams.push(stream),
+            Err(status) => break status,
+        }
+    };
+    ensure!(refusal.code() == Code::ResourceExhausted, "{refusal:?}");
+    ensure!(streams.len() > 4_000, "only {} streams were opened", streams.len());
+    let client = cluster.client().await?;
+    client.put("small", "v").await?;
+    ensure!(client.get("small").await?.is_some(), "it was just written");
+    drop(streams);
+    cluster.finish(PEER_LOST).await
 }
 
 /// Sends small messages that request 3 GiB each, with the longest timeout.

@@ -23,12 +23,15 @@ use tonic::{Code, Status};
 
 const KEY_VALUE: &str = "/rangedb.v1.KeyValue";
 const ETCD: &str = "/etcdserverpb.KV";
+const WATCHES: [&str; 4] = ["/rangedb.v1.KeyValue/Watch", "/watch", "/v3/watch", "/v3beta/watch"];
 
 /// Limits of a request that needs no identity.
 const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// One in this many open calls may be without an identity.
 const ANONYMOUS_DIVISOR: usize = 8;
+/// Without logins, the streams of an address leave only one in this many places: it may be the proxy of all clients.
+const STREAMS_DIVISOR: usize = 16;
 
 /// The admission of calls, which all interfaces of a gateway share. Cheap to clone.
 #[derive(Clone)]
@@ -38,7 +41,7 @@ pub struct Entrance {
     /// Only for the etcd port.
     store: Option<StoreAccess>,
     limits: CallLimits,
-    /// Shared out by identity. Only a gateway that requires an identity uses places.
+    /// Shared out by identity. If the gateway requires none, only streams that may idle take a place.
     identified: CallPlaces,
     /// Shared out by address.
     anonymous: CallPlaces,
@@ -56,12 +59,17 @@ impl Entrance {
     pub fn new(auth: Arc<Auth>, limits: CallLimits, dispatcher: &Dispatcher) -> Self {
         let all = limits.memory.calls_max();
         let anonymous = all / ANONYMOUS_DIVISOR;
+        let identified = if auth.records.is_some() {
+            CallPlaces::new(all - anonymous)
+        } else {
+            CallPlaces::leaving_one_in(STREAMS_DIVISOR, all)
+        };
         Self {
             auth,
             cluster: Arc::new(OwnCluster::new(Arc::clone(&dispatcher.cluster.placement))),
             store: None,
             limits,
-            identified: CallPlaces::new(all - anonymous),
+            identified,
             anonymous: CallPlaces::new(anonymous),
             open_calls: dispatcher.open_calls.clone(),
         }
@@ -101,7 +109,9 @@ impl Entrance {
         let (requester, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
         let counted = match (self.queue(request.uri().path()), interface.protocol) {
-            (Some(queue), Protocol::Grpc { message_bytes_max: max }) => match queue.try_start(requester) {
+            (Some(queue), Protocol::Grpc { message_bytes_max: max }) => match queue
+                .try_start(requester)
+            {
                 Some(counted) => counted,
                 None => Box::pin(waiting_call::wait(queue, requester, &mut request, max)).await?,
             },
@@ -179,9 +189,12 @@ impl Entrance {
             priority: Priority::of_call(request.headers()),
             caller: caller.number(address),
         };
-        // Calls of administrators have memory of their own.
-        let is_limited = self.auth.records.is_some()
-            && !(path.starts_with(ADMINISTRATION) && caller.may_administer().is_ok());
+        let is_limited = if self.auth.records.is_some() {
+            // Calls of administrators have memory of their own.
+            !(path.starts_with(ADMINISTRATION) && caller.may_administer().is_ok())
+        } else {
+            self.limits.streams.contains(&path) || WATCHES.contains(&path)
+        };
         let place = is_limited.then(|| self.identified.take(requester.caller));
         let place = place.map(|place| place.ok_or(Failure::Overloaded)).transpose()?;
         request.extensions_mut().insert(caller);

@@ -1,13 +1,10 @@
 //! Limits the open calls of each caller, so that idle or stalled calls cannot use up the memory of all calls.
 //!
-//! Invariant: a caller holds at most three quarters of the places that the others have left.
+//! Invariant: a caller holds at most a fixed share of the places that the others have left.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-
-/// A caller may open another call only while it holds fewer than this many times the places that are still free.
-const HELD_PER_FREE_MAX: usize = 3;
 
 /// A fixed number of places that callers share. Each open call occupies one place. Cheap to clone.
 #[derive(Clone)]
@@ -15,6 +12,8 @@ pub struct CallPlaces(Arc<Mutex<PlacesState>>);
 
 struct PlacesState {
     free: usize,
+    /// A caller may open another call only while it holds fewer than this many times the places that are still free.
+    held_per_free_max: usize,
     /// The number of places that each caller holds. A caller without a place has no entry.
     held: HashMap<u64, usize>,
 }
@@ -26,15 +25,25 @@ pub struct CallPlace {
 }
 
 impl CallPlaces {
+    /// Each caller leaves a quarter to the others.
     pub fn new(count: usize) -> Self {
-        Self(Arc::new(Mutex::new(PlacesState { free: count, held: HashMap::new() })))
+        Self::leaving_one_in(4, count)
+    }
+
+    pub fn leaving_one_in(divisor: usize, count: usize) -> Self {
+        let held_per_free_max = divisor - 1;
+        Self(Arc::new(Mutex::new(PlacesState {
+            free: count,
+            held_per_free_max,
+            held: HashMap::new(),
+        })))
     }
 
     /// Takes a place for one call. Returns `None` if the caller already holds its share of the places.
     pub fn take(&self, caller: u64) -> Option<CallPlace> {
         let mut state = self.0.lock();
         let held = state.held.get(&caller).copied().unwrap_or(0);
-        if held >= HELD_PER_FREE_MAX * state.free {
+        if held >= state.held_per_free_max * state.free {
             return None;
         }
         state.held.insert(caller, held + 1);
