@@ -9,12 +9,13 @@ use std::time::Duration;
 pub const BUSY_PERCENT: i32 = 70;
 /// A call that moves costs a hop, so the other server must be less busy by this much. Between two saturated servers the
 /// share therefore falls.
-const GAP_PERCENT: i32 = 10;
+const GAP_PERCENT: i32 = 5;
 const WHOLE: u64 = 1000;
-/// Two followers can take all calls.
-const PERMILLE_MAX: i32 = 500;
-/// Permille for each percent of excess; the integral adds one in each poll. It offsets the lag of the servers' figures.
-const PROPORTIONAL_GAIN: i32 = 2;
+/// One follower can take all calls, because the other may be busy or far.
+const PERMILLE_MAX: i32 = 1000;
+/// Permille for each percent of excess; the integral adds one in each poll. It offsets the lag of the servers' figures,
+/// which are means over four seconds. With more, the shares of cheap calls oscillate.
+const PROPORTIONAL_GAIN: i32 = 1;
 /// Polls that are further apart see little of that lag, and the proportional part would make their shares oscillate.
 const LAG: Duration = Duration::from_secs(2);
 

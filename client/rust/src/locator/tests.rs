@@ -58,23 +58,35 @@ fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
 }
 
 /// Callers saturate the busiest server. A call costs its gateway one unit, and the leader `remote` if it comes from
-/// another gateway. A poll sees the part `seen` of a change: little if polls are frequent, and all if they are rare.
+/// another gateway. A poll sees the mean of the last `window` intervals.
 #[test]
 fn shares_settle_where_the_followers_are_nearly_as_busy_as_the_leader() {
-    for (remote, seconds, seen) in [(0.3, 1, 0.3), (0.45, 1, 0.3), (0.3, 9, 1.0), (0.45, 9, 1.0)] {
-        let (mut locator, mut busy) = (Locator::new(4, Instant::now()), [0.0_f64; 4]);
+    for (remote, seconds, window) in [(0.3, 1, 4), (0.45, 1, 4), (0.3, 9, 1), (0.45, 9, 1)] {
+        let (mut locator, mut recent) = (Locator::new(4, Instant::now()), vec![[0_u32; 4]; window]);
         let mut now = Instant::now();
         for number in 0..60 {
             now += Duration::from_secs(seconds);
-            poll(&mut locator, busy.map(|it| it.round() as u32), [0; 4], now);
+            let sums = [0, 1, 2, 3].map(|server| recent.iter().map(|it| it[server]).sum::<u32>());
+            poll(&mut locator, sums.map(|it| it / window as u32), [0; 4], now);
             let mut work = spread(&mut locator, &Target::Leader(KEY)).map(f64::from);
             work[0] += remote * (work[1] + work[2]);
             let most = work.into_iter().fold(0.0, f64::max);
-            let used = work.map(|it| 100.0 * it / most);
-            let is_settled =
-                used[0] > 95.0 && used[1..3].iter().all(|it| (82.0..98.0).contains(it));
-            assert!(number < 20 || is_settled, "{remote} {seen}: {used:?} in poll {number}");
-            busy = std::array::from_fn(|it| busy[it] + seen * (used[it] - busy[it]));
+            let used = work.map(|it| (100.0 * it / most).round() as u32);
+            let is_settled = used[0] > 95 && used[1].min(used[2]) > 87;
+            assert!(number < 20 || is_settled, "{remote} {window}: {used:?} in poll {number}");
+            recent[number % window] = used;
+        }
+    }
+}
+
+#[test]
+fn a_leader_that_stays_saturated_keeps_no_call_until_it_is_idle() {
+    for busy in [[100, 60, 60, 0], [100, 60, 100, 0]] {
+        let mut locator = Locator::new(4, Instant::now());
+        for (busy, polls, expected) in [(busy, 30, 0), ([0; 4], 7, 1000)] {
+            (0..polls).for_each(|_| poll(&mut locator, busy, [0; 4], Instant::now()));
+            let calls = spread(&mut locator, &Target::Leader(KEY));
+            assert_eq!((calls[0], calls[CURRENT]), (expected, 0), "{busy:?}");
         }
     }
 }
