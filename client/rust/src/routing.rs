@@ -32,7 +32,7 @@ impl Endpoints {
         let current = self.choice.lock().current();
         let (keys, chosen) = {
             let mut locator = shared.lock();
-            (locator.count_call(now), locator.choose(&target, current, &mut SystemRandom))
+            (locator.count_call(now), locator.choose(&target, &mut SystemRandom))
         };
         if let Some(keys) = keys {
             let gateways = (0..self.len()).map(|index| self.gateway(index)).collect();

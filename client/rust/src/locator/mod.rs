@@ -41,7 +41,7 @@ const PENALTY_MAX: Duration = Duration::from_secs(256);
 /// Where a call is served with the least work.
 #[derive(Debug)]
 pub enum Target {
-    /// At any gateway.
+    /// At any gateway. It follows the last call with a key, so that the shares of those balance it too.
     Anywhere,
     /// Beside the leader of this key.
     Leader(Bytes),
@@ -82,6 +82,10 @@ impl Candidate {
         self.round_trip = Some(self.round_trip.map_or(took, |known| took.min(known + step)));
     }
 
+    fn near_node(&self) -> Option<u64> {
+        self.node_id.filter(|_| self.detour <= MARGIN)
+    }
+
     /// If the delay of a busy leader is distance after all, a call would have had to cross it anyway.
     fn is_near_for_leader(&self) -> bool {
         self.detour <= if self.busy_percent < BUSY_PERCENT { MARGIN } else { MARGIN + BUSY_DELAY }
@@ -92,6 +96,8 @@ impl Candidate {
 pub struct Locator {
     gateways: Vec<Candidate>,
     spans: Spans,
+    /// The choice for the last call with a key.
+    last_chosen: Option<usize>,
     /// The calls with a target since `counted_since`, which lies in the future during a pause.
     calls: usize,
     counted_since: Instant,
@@ -102,7 +108,7 @@ impl Locator {
     pub fn new(gateways: usize, now: Instant) -> Self {
         let unknown = Candidate { shares: vec![Share::default(); gateways], ..Default::default() };
         let gateways = vec![unknown; gateways];
-        Self { gateways, spans: Spans::default(), calls: 0, counted_since: now, polled_at: now }
+        Self { gateways, spans: Spans::default(), last_chosen: None, calls: 0, counted_since: now, polled_at: now }
     }
 
     /// Counts a call. If a poll is due, begins it and returns its keys.
@@ -122,32 +128,26 @@ impl Locator {
     }
 
     /// `None` if nothing speaks against the current gateway.
-    pub fn choose(
-        &mut self,
-        target: &Target,
-        current: usize,
-        random: &mut impl Random,
-    ) -> Option<usize> {
-        let (home, followers) = match target {
-            Target::Anywhere => (current, None),
-            Target::Leader(key) | Target::Commit(key) => {
-                let span = self.spans.find(key)?;
-                let leads = |it: &Candidate| {
-                    it.node_id == Some(span.leader_node_id) && it.is_near_for_leader()
-                };
-                (self.gateways.iter().position(leads)?, Some(&span.follower_node_ids))
+    pub fn choose(&mut self, target: &Target, random: &mut impl Random) -> Option<usize> {
+        self.last_chosen = match target {
+            Target::Anywhere => {
+                return self.last_chosen.filter(|it| self.gateways[*it].near_node().is_some());
+            }
+            Target::Leader(key) => self.beside_replica(key, || random.next_u64()),
+            Target::Commit(key) => {
+                self.beside_replica(key, || BuildHasherDefault::<DefaultHasher>::new().hash_one(key))
             }
         };
-        let helps = |it: &Candidate| {
-            it.detour <= MARGIN
-                && it.node_id.is_some_and(|node| followers.is_none_or(|all| all.contains(&node)))
-        };
+        self.last_chosen
+    }
+
+    fn beside_replica(&mut self, key: &[u8], lot: impl FnOnce() -> u64) -> Option<usize> {
+        let span = self.spans.find(key)?;
+        let leads = |it: &Candidate| it.node_id == Some(span.leader_node_id) && it.is_near_for_leader();
+        let home = self.gateways.iter().position(leads)?;
+        let helps = |it: &Candidate| it.near_node().is_some_and(|node| span.follower_node_ids.contains(&node));
         let shares = self.gateways[home].shares.iter().map(Share::permille).enumerate();
         let shares = shares.filter(|(index, share)| *share > 0 && helps(&self.gateways[*index]));
-        let lot = || match target {
-            Target::Commit(key) => BuildHasherDefault::<DefaultHasher>::new().hash_one(key),
-            Target::Anywhere | Target::Leader(_) => random.next_u64(),
-        };
         Some(shares::draw(shares, lot).unwrap_or(home))
     }
 

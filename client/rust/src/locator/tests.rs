@@ -28,33 +28,43 @@ fn poll(locator: &mut Locator, busy: [u32; 4], round_trips_ms: [u64; 4], now: In
 fn spread(locator: &mut Locator, target: &Target) -> [u32; 4] {
     let (mut calls, mut random) = ([0; 4], SeededRandom::new(1));
     for _ in 0..1000 {
-        calls[locator.choose(target, CURRENT, &mut random).unwrap_or(CURRENT)] += 1;
+        calls[locator.choose(target, &mut random).unwrap_or(CURRENT)] += 1;
     }
     calls
 }
 
 #[test]
 fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
-    let get = &Target::Leader(KEY);
-    for (target, busy, round_trips, expected) in [
-        (get, [60, 0, 0, 0], [0; 4], &[0][..]),
-        (get, [100, 95, 100, 0], [0; 4], &[0]),
-        (get, [100, 20, 20, 0], [0; 4], &[0, 1, 2]),
-        (get, [100, 20, 20, 0], [21, 0, 21, 0], &[0, 1]),
-        (get, [0; 4], [21, 0, 0, 0], &[CURRENT]),
-        (get, [100, 0, 0, 0], [40, 0, 0, 0], &[CURRENT]),
-        (get, [0, 0, 0, 100], [40, 0, 0, 200], &[CURRENT]),
-        (get, [0; 4], [400; 4], &[0]),
-        (&Target::Anywhere, [0, 0, 0, 60], [0; 4], &[CURRENT]),
-        (&Target::Anywhere, [100, 0, 0, 100], [0, 0, 40, 0], &[1, CURRENT]),
+    for (busy, round_trips, expected) in [
+        ([60, 0, 0, 0], [0; 4], &[0][..]),
+        ([100, 95, 100, 0], [0; 4], &[0]),
+        ([100, 20, 20, 0], [0; 4], &[0, 1, 2]),
+        ([100, 20, 20, 0], [21, 0, 21, 0], &[0, 1]),
+        ([0; 4], [21, 0, 0, 0], &[CURRENT]),
+        ([100, 0, 0, 0], [40, 0, 0, 0], &[CURRENT]),
+        ([0, 0, 0, 100], [40, 0, 0, 200], &[CURRENT]),
+        ([0; 4], [400; 4], &[0]),
     ] {
         let mut locator = Locator::new(4, Instant::now());
         poll(&mut locator, busy, round_trips, Instant::now());
-        let calls = spread(&mut locator, target);
+        let calls = spread(&mut locator, &Target::Leader(KEY));
         let used: Vec<_> = (0..4).filter(|it| calls[*it] > 0).collect();
-        assert_eq!(used, expected, "{target:?} {busy:?} {round_trips:?}");
+        assert_eq!(used, expected, "{busy:?} {round_trips:?}");
         assert!(spread(&mut locator, &Target::Commit(KEY)).contains(&1000));
     }
+}
+
+#[test]
+fn a_call_without_a_key_follows_the_last_one_unless_its_gateway_has_failed() {
+    let (mut locator, random) = (Locator::new(4, Instant::now()), &mut SeededRandom::new(1));
+    poll(&mut locator, [100, 20, 20, 0], [0; 4], Instant::now());
+    assert_eq!(locator.choose(&Target::Anywhere, random), None);
+    for _ in 0..100 {
+        let chosen = locator.choose(&Target::Leader(KEY), random).unwrap();
+        assert_eq!(locator.choose(&Target::Anywhere, random), Some(chosen));
+    }
+    (0..CURRENT).for_each(|it| locator.record_failure(it, Instant::now()));
+    assert_eq!(locator.choose(&Target::Anywhere, random), None);
 }
 
 /// Callers saturate the busiest server. A call costs its gateway one unit, and the leader `remote` if it comes from
@@ -99,7 +109,7 @@ fn a_gateway_that_keeps_failing_is_avoided_ever_longer() {
         let chosen_after = (1..1000).find(|_| {
             now += POLL_INTERVAL;
             poll(&mut locator, [0; 4], [0; 4], now);
-            locator.choose(&Target::Leader(KEY), CURRENT, &mut SeededRandom::new(1)) == Some(0)
+            locator.choose(&Target::Leader(KEY), &mut SeededRandom::new(1)) == Some(0)
         });
         assert_eq!(chosen_after, Some(expected));
         (0..3).for_each(|_| locator.record_failure(0, now));
