@@ -27,7 +27,7 @@ CLIENTS = [144, 432]
 ROUNDS = 5
 SECONDS = 4
 # For each `--api`. The Rust client needs time to adapt its choice of gateways to their load.
-WARMUP_SECONDS = {"client": 10, "unary": 2}
+WARMUP_SECONDS = {"client": 15, "unary": 2}
 PROGRESS_SECONDS = 5
 # A range is busy if it has this part of the requests that each server would get in an even cluster.
 BUSY_SHARE = 0.25

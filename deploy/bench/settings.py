@@ -73,6 +73,8 @@ class Settings:
 
     @staticmethod
     def from_environment() -> Settings:
+        if text("SPLIT_BY_LOAD", "no") != "no":
+            raise BenchError("RANGEDB_BENCH_SPLIT_BY_LOAD is not supported; the part `scale` measures splits by load")
         programs = Path(os.environ["RANGEDB_BIN_DIR"]).resolve()
         try:
             return Settings(

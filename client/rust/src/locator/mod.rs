@@ -108,7 +108,14 @@ impl Locator {
     pub fn new(gateways: usize, now: Instant) -> Self {
         let unknown = Candidate { shares: vec![Share::default(); gateways], ..Default::default() };
         let gateways = vec![unknown; gateways];
-        Self { gateways, spans: Spans::default(), last_chosen: None, calls: 0, counted_since: now, polled_at: now }
+        Self {
+            gateways,
+            spans: Spans::default(),
+            last_chosen: None,
+            calls: 0,
+            counted_since: now,
+            polled_at: now,
+        }
     }
 
     /// Counts a call. If a poll is due, begins it and returns its keys.
@@ -134,18 +141,20 @@ impl Locator {
                 return self.last_chosen.filter(|it| self.gateways[*it].near_node().is_some());
             }
             Target::Leader(key) => self.beside_replica(key, || random.next_u64()),
-            Target::Commit(key) => {
-                self.beside_replica(key, || BuildHasherDefault::<DefaultHasher>::new().hash_one(key))
-            }
+            Target::Commit(key) => self
+                .beside_replica(key, || BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
         };
         self.last_chosen
     }
 
     fn beside_replica(&mut self, key: &[u8], lot: impl FnOnce() -> u64) -> Option<usize> {
         let span = self.spans.find(key)?;
-        let leads = |it: &Candidate| it.node_id == Some(span.leader_node_id) && it.is_near_for_leader();
+        let leads =
+            |it: &Candidate| it.node_id == Some(span.leader_node_id) && it.is_near_for_leader();
         let home = self.gateways.iter().position(leads)?;
-        let helps = |it: &Candidate| it.near_node().is_some_and(|node| span.follower_node_ids.contains(&node));
+        let helps = |it: &Candidate| {
+            it.near_node().is_some_and(|node| span.follower_node_ids.contains(&node))
+        };
         let shares = self.gateways[home].shares.iter().map(Share::permille).enumerate();
         let shares = shares.filter(|(index, share)| *share > 0 && helps(&self.gateways[*index]));
         Some(shares::draw(shares, lot).unwrap_or(home))
