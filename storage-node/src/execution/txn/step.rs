@@ -251,8 +251,14 @@ impl TransactionStep {
     /// its scope.
     pub(super) fn latch_parts(&self) -> Option<Vec<Part>> {
         if let Self::CommitSpan { parts, reads, .. } = self {
-            let exclusive =
-                |part: &Span| Part { scope: Scope::Span(part.clone()), mode: Mode::Exclusive };
+            let exclusive = |part: &Span| {
+                // The latch of a key is cheaper than that of a span.
+                let scope = match part.end.strip_suffix(&[0]) {
+                    Some(key) if key == part.start => Scope::Key(Bytes::copy_from_slice(key)),
+                    _ => Scope::Span(part.clone()),
+                };
+                Part { scope, mode: Mode::Exclusive }
+            };
             return Some(parts.iter().map(exclusive).chain(reads.latch_parts()).collect());
         }
         let reads = self.reads()?;
