@@ -107,11 +107,14 @@ impl Node<'_> {
 
     /// True if the node may receive replicas for balancing.
     pub(crate) fn has_room_for_balancing(&self) -> bool {
+        self.has_room_for_load() && self.used_percent() <= BALANCING_FILL_PERCENT_MAX
+    }
+
+    /// True if the disk is not about to give replicas away. The relief of a busy node is worth more space than even counts.
+    pub(crate) fn has_room_for_load(&self) -> bool {
         let space = self.space();
         let line = space.threshold_bytes(DiskState::Low) / 4 * 5;
-        !self.is_low_on_space()
-            && self.used_percent() <= BALANCING_FILL_PERCENT_MAX
-            && (space.size_bytes == 0 || space.free_bytes >= line)
+        !self.is_low_on_space() && (space.size_bytes == 0 || space.free_bytes >= line)
     }
 
     fn space(&self) -> DiskSpace {

@@ -84,7 +84,10 @@ fn describe(model: &Model<'_>, after: &[ModelNode]) -> String {
     let nodes = nodes.iter().take(DESCRIBED_MAX).map(|(index, node)| {
         let shares = [node.used, node.share(node.work), node.share(after[*index].work)];
         let [used, now, then] = shares.map(|share| 100.0 * share.max(0.0));
-        format!("{}: {used:.0}/{now:.0}/{then:.0}", id(*index))
+        let known = &model.inputs.cluster.nodes[*index];
+        let space = if known.has_room_for_load() { "" } else { " (short of disk space)" };
+        let leading = if known.may_lead() { "" } else { " (may not lead)" };
+        format!("{}: {used:.0}/{now:.0}/{then:.0}{space}{leading}", id(*index))
     });
     let mut sources: Vec<_> = model.sources.iter().collect();
     sources.sort_by(|a, b| b.work.leader.total_cmp(&a.work.leader));
@@ -222,7 +225,7 @@ impl<'a> Search<'a> {
             !part.nodes.contains(&to)
                 && self.nodes[to].is_measured()
                 && node.can_receive_replicas()
-                && node.has_room_for_balancing()
+                && node.has_room_for_load()
                 && !cluster.is_misplaced(range, node)
                 && !range.avoided_nodes.contains_key(&node.view.node_id)
                 && overlap(to) <= overlap(from)

@@ -3,7 +3,7 @@
 use super::invariants::{self, tiers, zones};
 use super::traffic::Operation::{AnyTransfer, Get, NearTransfer, Put, Scan};
 use super::traffic::{Keys, Operation, Traffic, key};
-use super::world::World;
+use super::world::{DISK_BYTES, World};
 use rangedb_planner::{Planner, Policy};
 use rangedb_types::{NodeId, Tier};
 use std::collections::BTreeSet;
@@ -191,6 +191,16 @@ fn nothing_is_split_on_exhausted_processors_or_against_the_setting() {
             assert_eq!(run(&mut world, 300), 0);
         }
     });
+}
+
+#[test]
+fn load_moves_to_well_filled_disks_but_not_to_nearly_full_ones() {
+    for (percent, nodes) in [(81, 9), (89, 3)] {
+        let mut world = cluster(1, [9, 1], Put, Keys::Uniform);
+        world.nodes.values_mut().for_each(|node| node.other_bytes = DISK_BYTES / 100 * percent);
+        settle(&mut world);
+        assert_eq!(used_nodes(&world), nodes);
+    }
 }
 
 #[test]
