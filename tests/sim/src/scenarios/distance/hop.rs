@@ -34,7 +34,7 @@ pub async fn run() -> Result<()> {
 
     let leader = servers[second].machine;
     leader.set_busy_percent(100);
-    expect_hops(client, 4, 25..=95).await.context("a busy leader")?;
+    expect_hops(client, 8, 25..=95).await.context("a busy leader")?;
     leader.set_busy_percent(0);
     expect_hops(client, 9, 0..=0).await.context("a leader that is idle again")?;
 
