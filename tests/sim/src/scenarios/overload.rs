@@ -1,9 +1,10 @@
-//! Many writers on a cluster that becomes slow: nodes lower their credit, the gateway refuses calls, and both end.
+//! Many writers on a cluster that becomes slow: nodes lower their credit, and the gateway refuses calls only while
+//! they pile up without an answer.
 
 use super::setup::{self, delay_links};
 use crate::counters;
 use anyhow::{Result, ensure};
-use futures::future::try_join_all;
+use futures::future::{try_join_all, try_join3};
 use rangedb_client::{Client, Error};
 use rangedb_sim_world::now;
 use std::cell::Cell;
@@ -24,18 +25,39 @@ pub async fn run() -> Result<()> {
     write(&client, "before", 16, 20).await?;
     delay_links(|_, _| Duration::from_millis(45));
     let overloaded = write(&client, "slow", WRITERS, 5).await?;
-    let refused = counters::metric(REFUSED);
     let reductions = counters::metric("rangedb_node_credit_reductions_total");
-    println!("{refused} refusals, {reductions} reductions of credit");
-    ensure!(refused > 0 && reductions > 0, "the delay was not noticed");
+    ensure!(reductions > 0, "the delay was not noticed");
     // The links stay slow, as those to a distant region.
     write(&client, "few", 16, 8).await?;
     sleep(Duration::from_secs(3)).await;
     let unlimited = write(&client, "distant", WRITERS, 4).await?;
-    ensure!(counters::metric(REFUSED) == refused, "calls are refused without a queue");
+    ensure!(counters::metric(REFUSED) == 0, "calls are refused without a queue");
     let promised = unlimited * OPEN_WRITES_MIN / WRITERS as f64 * SERVED_SHARE_MIN;
     println!("puts a second: {overloaded:.0} under overload, {unlimited:.0} without a limit");
     ensure!(overloaded >= promised, "fewer than {promised:.0} puts a second were served");
+    stall(&client).await
+}
+
+/// Further writers arrive when the first ones have had no answer for over half a second.
+async fn stall(client: &Client) -> Result<()> {
+    delay_links(|_, _| Duration::from_millis(4));
+    write(client, "near", 16, 20).await?;
+    delay_links(|_, _| Duration::from_millis(200));
+    let further = async {
+        sleep(Duration::from_millis(600)).await;
+        write(client, "further", 100, 1).await
+    };
+    let mend = async {
+        sleep(Duration::from_millis(900)).await;
+        delay_links(|_, _| Duration::from_millis(4));
+        anyhow::Ok(())
+    };
+    try_join3(write(client, "stalled", WRITERS, 1), further, mend).await?;
+    let refused = counters::metric(REFUSED);
+    ensure!(refused > 0, "the stall was not noticed");
+    sleep(Duration::from_secs(3)).await;
+    write(client, "after", WRITERS, 1).await?;
+    ensure!(counters::metric(REFUSED) == refused, "calls are refused after the stall");
     Ok(())
 }
 
