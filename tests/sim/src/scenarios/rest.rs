@@ -19,7 +19,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Two extensions of the oracle's window, two counters of folders, and every five seconds a probe and the recovery floors.
-const SYNCS_PER_SECOND_MAX: f64 = 4.6;
+/// That is 4.4, and a short count may find one more of each.
+const SYNCS_PER_SECOND_MAX: f64 = 4.9;
 /// In this time a node stores the recovery points of its last writes.
 const SETTLING_TIME: Duration = Duration::from_secs(8);
 /// Of the oracle's time, including the duration of a call.
