@@ -15,13 +15,14 @@ use rangedb_service::atomic_file;
 use rangedb_types::planted;
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 pub(crate) const FILE: &str = "INCARNATIONS.counters";
 const FORMAT: u8 = 1;
+const BLOCK_BYTES: usize = 4 << 10;
 /// Whole blocks, so that the slots share none.
-const SLOT_BYTES: usize = 12 << 10;
+const SLOT_BYTES: usize = 3 * BLOCK_BYTES;
 const _: () = assert!(4 + 8 * (1 + FOLDERS_MAX) <= SLOT_BYTES);
 
 /// The only writer of both files of a folder.
@@ -46,12 +47,23 @@ impl CounterWriter {
         } else {
             content.store(folder)?;
             if !path.exists() {
-                atomic_file::replace(&path, &vec![0; 2 * SLOT_BYTES])?;
+                create(&path)?;
             }
         }
         self.stored = Some(incarnations);
         Ok(())
     }
+}
+
+/// Writes block by block. Linux would cache a larger write as one unit, all of which each later write makes dirty.
+fn create(path: &Path) -> io::Result<()> {
+    let next = path.with_added_extension("next");
+    let file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
+    for offset in (0..2 * SLOT_BYTES).step_by(BLOCK_BYTES) {
+        file.write_all_at(&[0; BLOCK_BYTES], offset as u64)?;
+    }
+    atomic_file::replace_through(file, &next, path, &[])
 }
 
 /// Raises the counters of the content of `INCARNATIONS` to the newest stored ones.
