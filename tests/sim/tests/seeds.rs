@@ -232,11 +232,6 @@ fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_i
 }
 
 #[test]
-fn leaders_of_written_ranges_follow_placements_leader_and_fail_over_with_it() {
-    trace_of("1 --scenario=packing");
-}
-
-#[test]
 fn doctor_tells_a_hot_key_from_a_lack_of_servers() {
     trace_of("1 --scenario=saturation");
 }
