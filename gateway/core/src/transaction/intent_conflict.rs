@@ -16,6 +16,7 @@ use crate::admission::CountedCall;
 use crate::backoff::Backoff;
 use crate::dispatch::{Dispatcher, IntentResolver, Operation};
 use crate::errors::Failure;
+use crate::nodes::ATTEMPT_ROUND_TRIPS;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_proto::internal::v1::Intent;
 use rangedb_proto::internal::v1::transaction_step::Kind;
@@ -92,7 +93,7 @@ impl IntentConflicts {
             {
                 return Err(Failure::key_locked(intent));
             }
-            TransactionOutcome::Pending { .. } => return self.wait(intent).await,
+            TransactionOutcome::Pending { .. } => return self.wait(dispatcher, intent).await,
             TransactionOutcome::Committed(version) => Some(version),
             TransactionOutcome::RolledBack => None,
         };
@@ -128,9 +129,16 @@ impl IntentConflicts {
         self.overtaken_by.len() >= OVERTAKEN_MAX
     }
 
-    async fn wait(&mut self, intent: &Intent) -> Result<(), Failure> {
+    /// True if the deadline leaves no time for this pause and [`ATTEMPT_ROUND_TRIPS`].
+    fn lacks_time(&self, dispatcher: &Dispatcher, pause: Duration) -> bool {
+        Instant::now() + pause + ATTEMPT_ROUND_TRIPS * dispatcher.nodes.longest_round_trip()
+            >= self.deadline
+    }
+
+    /// Fails instead of allowing a hurried attempt, whose outcome would be unknown.
+    async fn wait(&mut self, dispatcher: &Dispatcher, intent: &Intent) -> Result<(), Failure> {
         let pause = self.backoff.pause();
-        if Instant::now() + pause >= self.deadline {
+        if self.lacks_time(dispatcher, pause) {
             return Err(Failure::key_locked(intent));
         }
         CountedCall::current().wait_for_key(tokio::time::sleep(pause)).await;
@@ -176,10 +184,16 @@ impl IntentResolver for IntentConflicts {
         intent: &'a Intent,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         let resolved = async move {
+            let is_hurried = self.lacks_time(dispatcher, Duration::ZERO);
             self.try_resolve(dispatcher, operation, intent).await.map_err(|failure| match failure {
                 // Only a step for the blocking transaction has an unknown outcome. This operation was merely blocked,
                 // so it reports the intent.
                 Failure::OutcomeUnknown { .. } => Failure::key_locked(intent),
+                Failure::PlacementUnavailable { .. } | Failure::RangeUnavailable { .. }
+                    if is_hurried =>
+                {
+                    Failure::key_locked(intent)
+                }
                 failure => failure,
             })
         };

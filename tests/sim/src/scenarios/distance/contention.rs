@@ -1,6 +1,7 @@
 //! Transactions that want the same keys make progress over long links, through all gateways and with the client's default
 //! options. The keys that begin with `a` and with `z` lie in two ranges.
 
+use super::table::move_leaders;
 use crate::cluster::Cluster;
 use crate::distances::{self, Distances};
 use crate::scenarios::{conclude, setup};
@@ -19,6 +20,9 @@ pub async fn run(distances: &Distances) -> Result<()> {
     let plan = super::plan(distances.or(Distances { rtt_ms: vec![400], mbit: None }));
     let cluster = Cluster::start_all(&plan).await?.remove(0);
     setup::split(&cluster.client(), "m").await?;
+    // A new leader does not know the order of the waiters. Leaders that an administrator has moved stay.
+    move_leaders(&cluster, 1).await?;
+    move_leaders(&cluster, 2).await?;
     distances::place(Machine::current(), 1);
     let clients: Vec<_> = (0..CONTENDERS).map(|it| cluster.client_of(it % 3)).collect();
     let round_trip = plan.distances.longest_round_trip();
