@@ -31,7 +31,7 @@ pub struct PageSource<'a> {
     pub tombstones: &'a TombstoneSet,
     pub span: &'a Span,
     pub context: ReadContext<'a>,
-    /// True once the time of the page is over.
+    /// Called after each check of an entry. True once the time of the page is over.
     pub is_late: &'a dyn Fn() -> bool,
 }
 
@@ -163,9 +163,6 @@ impl<'a> EntrySkipper<'a> {
         let spans = std::slice::from_ref(span);
         let resolved = ReadContext { committed: &[], ..context };
         let complete = match check_settled(snapshot, tombstones, spans, &resolved) {
-            Err(MvccError::KeyLocked { .. }) if rangedb_types::planted!("tmp-intents") => {
-                context.read_ts
-            }
             Err(MvccError::KeyLocked { .. }) => {
                 check_settled(snapshot, tombstones, spans, &context)?;
                 context

@@ -258,7 +258,7 @@ impl<'a> WalkEntries<'a> {
         reverse: bool,
     ) -> Result<bool> {
         let build = &*self.index.build;
-        let may_record = build.bounds == self.keys || rangedb_types::planted!("tmp-part");
+        let may_record = build.bounds == self.keys;
         self.skipper.skip(iter, UnreadEntries { build, lower, upper, reverse, may_record })
     }
 }

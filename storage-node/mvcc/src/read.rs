@@ -151,7 +151,7 @@ pub fn get_unchanged(
     key: &[u8],
     read_ts: Timestamp,
 ) -> Result<Option<(Timestamp, Option<Bytes>)>> {
-    let mut seek = versioned_key(key, if planted!("tmp-newer") { read_ts } else { Timestamp::MAX });
+    let mut seek = versioned_key(key, Timestamp::MAX);
     // An older snapshot may still have the versions of a key that was collected.
     let Some(newest) = snapshot.first_version(Family::Write, &seek)? else {
         return Ok(Some((read_ts, None)));

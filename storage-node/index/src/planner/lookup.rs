@@ -108,8 +108,7 @@ fn visit_keys(
     } else {
         [&interval.lower, &interval.upper].map(|fields| [&head[..], &fields[..]].concat())
     };
-    let may_record = checks_rows
-        && (interval.is_point || build.bounds == *keys || rangedb_types::planted!("tmp-part"));
+    let may_record = checks_rows && (interval.is_point || build.bounds == *keys);
     let snapshot = skipper.source.snapshot;
     let (mut iter, mut outside) = (snapshot.iterator(FAMILY, &lower, &upper)?, 0);
     iter.seek_to_first()?;

@@ -105,7 +105,7 @@ impl Indexes {
         if lookups.is_empty() {
             Ok(Plan::Scan { reason: why })
         } else {
-            choose(&mut EntrySkipper::new(source), &lookups, first, keys)
+            choose(&mut EntrySkipper::new(source), &lookups, first, keys, !query.is_explain())
         }
     }
 
@@ -145,6 +145,7 @@ fn choose(
     lookups: &[Lookup],
     first: Option<usize>,
     mut rows: KeyCount<'_>,
+    may_repeat: bool,
 ) -> Result<Plan> {
     // A query with a selective index does not pay for the outdated entries of another one.
     if lookups.len() > 1
@@ -158,7 +159,7 @@ fn choose(
     if let Some(count) = first
         && let Some(plan) = farthest(skipper, lookups, count)?
     {
-        return Ok(if skipper.is_worth_repeating() { repetition() } else { plan });
+        return Ok(if may_repeat && skipper.is_worth_repeating() { repetition() } else { plan });
     }
     let mut exceeded = 0;
     for limit in CANDIDATES_MAX {
@@ -166,7 +167,7 @@ fn choose(
             break;
         }
         let best = fewest(skipper, lookups, limit, true)?;
-        if skipper.is_worth_repeating() {
+        if may_repeat && skipper.is_worth_repeating() {
             return Ok(repetition());
         }
         match best {

@@ -9,7 +9,7 @@
 use super::super::metrics;
 use super::super::reader::ReadAt;
 use super::super::view::RangeSnapshot;
-use super::rows::{Rows, invalid, page_source};
+use super::rows::{Rows, invalid, late_after_checks, page_source};
 use crate::execution::error::RequestError;
 use bytes::Bytes;
 use rangedb_index::{Indexes, PageSource, Plan, Walk, WalkProgress};
@@ -84,7 +84,8 @@ pub(super) fn execute(
     let QueryRead { span, options, at, .. } = request;
     let query = parse(options)?;
     let began = Instant::now();
-    let is_late = move || began.elapsed() >= time;
+    let planning_ends_at = began + time;
+    let is_late = late_after_checks(planning_ends_at);
     let plan_span = |span: &Span, first: Option<usize>| {
         plan_page(page_source(view, span, at.context(), &is_late), request, &query, first)
     };
@@ -106,10 +107,15 @@ pub(super) fn execute(
             Plan::Index { resume: Some(next), .. } if *next == rest.start => {
                 break (Some(rest.start), options.walk.clone());
             }
-            Plan::Index { keys, resume, .. } => match (rows.look_up(&rest, keys)?, resume) {
-                (None, Some(next)) if !is_late() => rest.start.clone_from(next),
-                (ended, _) => break (ended.or_else(|| resume.clone()), None),
-            },
+            Plan::Index { keys, resume, .. } => {
+                let end = resume.as_ref().unwrap_or(&rest.end).clone();
+                match (rows.look_up(&Span { start: rest.start.clone(), end }, keys)?, resume) {
+                    (None, Some(next)) if Instant::now() < planning_ends_at => {
+                        rest.start.clone_from(next)
+                    }
+                    (ended, _) => break (ended.or_else(|| resume.clone()), None),
+                }
+            }
         }
         first =
             first.map(|it| it * FIRST_CANDIDATES_GROWTH).filter(|it| *it <= FIRST_CANDIDATES_MAX);

@@ -12,6 +12,7 @@ use rangedb_mvcc::{ReadContext, ScanOptions, Value, get};
 use rangedb_query::{Collector, Progress};
 use rangedb_types::key::{is_system_key, next_key};
 use rangedb_types::{Span, Timestamp};
+use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -25,9 +26,20 @@ const ROW_BYTES: usize = 256;
 const FIRST_CHUNK_ROWS: usize = 64;
 const CHUNK_ROWS_MAX: usize = 2048;
 const CHUNK_BYTES: usize = 1 << 20;
+/// A page checks so many entries of an index however short its time, because each page costs a round trip.
+const ENTRY_CHECKS_MIN: usize = if cfg!(test) { 1 } else { 1_024 };
 
 pub(super) fn invalid(error: impl ToString) -> RequestError {
     RequestError::Invalid(error.to_string())
+}
+
+/// [`PageSource::is_late`] for a page that ends at this time.
+pub(super) fn late_after_checks(ends_at: Instant) -> impl Fn() -> bool {
+    let checks = Cell::new(0);
+    move || {
+        checks.set(checks.get() + 1);
+        checks.get() >= ENTRY_CHECKS_MIN && Instant::now() >= ends_at
+    }
 }
 
 pub(super) fn page_source<'a>(
@@ -142,8 +154,7 @@ impl<'a> Rows<'a> {
         let has_ended = if let Some(index) = &walk.index {
             // Even the intent of a committed transaction blocks the walk, because it has no place in the index's order.
             self.check_intents(&walk.span, &ReadContext { committed: &[], ..self.context })?;
-            let ends_at = self.ends_at;
-            let is_late = || Instant::now() >= ends_at;
+            let is_late = late_after_checks(self.ends_at);
             let source = page_source(self.view, &walk.span, self.context, &is_late);
             self.walk_index(WalkEntries::new(source, walk, index, progress))?
         } else {

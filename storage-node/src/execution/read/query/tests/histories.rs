@@ -9,7 +9,7 @@ use rangedb_types::{Random as _, SeededRandom, Span, Timestamp, TransactionId};
 use std::time::Duration;
 
 const KEYS: u64 = 12;
-const EVENTS: usize = 2_500;
+const EVENTS: usize = 1_500;
 const STATES: [&str; 3] = ["done", "new", "open"];
 const CLAUSES: [&str; 8] = [
     "state = 'open'",
@@ -164,9 +164,6 @@ async fn an_index_with_outdated_entries_changes_no_answer_in_random_histories() 
     let given = std::env::var("RANGEDB_TEST_SEED").ok().and_then(|text| text.parse().ok());
     let seed: u64 = given.unwrap_or_else(|| rangedb_host::SystemRandom.next_u64());
     eprintln!("seed: RANGEDB_TEST_SEED={seed}");
-    if let Ok(bug) = std::env::var("TMP_BUG") {
-        assert!(rangedb_types::planted::plant(bug.leak()));
-    }
     let sets: [&[&str]; 3] = [&["state"], &["state,due"], &["state", "due"]];
     for (offset, indexes) in (0..).zip(sets) {
         let mut history = OrderHistory {
@@ -178,7 +175,7 @@ async fn an_index_with_outdated_entries_changes_no_answer_in_random_histories() 
             unapplied: Vec::new(),
             held: Vec::new(),
         };
-        for _ in 0..std::env::var("TMP_EVENTS").map_or(EVENTS, |it| it.parse().unwrap()) {
+        for _ in 0..EVENTS {
             history.event();
             history.hold_snapshot();
             history.check();

@@ -78,8 +78,6 @@ async fn every_kind_of_plan_skips_outdated_entries() {
         // Scattered keys: new orders arrive among the outdated entries.
         Orders { stride: 618_034, open: 15, ..OPEN },
     ] {
-        orders.assert_at_most_twice(
-            std::env::var("TMP_DONE").map_or(4_000, |it| it.parse().unwrap()),
-        );
+        orders.assert_at_most_twice(4_000);
     }
 }
