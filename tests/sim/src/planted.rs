@@ -96,7 +96,7 @@ pub const BUGS: &[Bug] = &[
         description: "a member cuts extensions of the window from its log before its state has them",
         workload: Workload::Keys,
         checkers: &["server"],
-        flags: "--faults=crash --no-administrator --load=1 --seconds=40",
+        flags: "--scenario=time",
     },
     Bug {
         name: "frames-ignore-window",
