@@ -182,3 +182,22 @@ async fn an_index_with_outdated_entries_changes_no_answer_in_random_histories() 
         }
     }
 }
+
+/// Smaller parts of a build, as in the random histories, are scanned.
+#[tokio::test(start_paused = true)]
+async fn a_query_of_one_range_hides_no_entry_that_another_range_applies_late() {
+    const SPLIT: u64 = 5_000;
+    let mut store = OrderStore::new(&["state,due"]);
+    let (opened, late) = (store.next_version(), store.next_version());
+    store.apply(put(&key(0), &order("open", 0), 0, opened, ID));
+    store.apply((0..SPLIT).flat_map(|it| put(&key(it), &order("done", 0), 0, late, ID)));
+    let before = store.view();
+    store.apply(put(&key(SPLIT), &order("open", 1), 0, late, ID));
+    for clauses in ["state = 'open'", "state = 'open' ORDER BY due LIMIT 1"] {
+        let mut read = store.read(clauses);
+        read.span.end = key(SPLIT);
+        assert!(answer(&before, read, Duration::from_secs(1)).unwrap().is_empty());
+    }
+    let all = answer(&store.view(), store.read("state = 'open'"), Duration::from_secs(1));
+    assert_eq!(all.unwrap().len(), 1);
+}
