@@ -3,7 +3,7 @@
 //! No seeds are recorded, because a change of the product moves the events of a seed. Every search begins anew.
 
 use super::parent::{Launch, Outcome};
-use crate::planted::{BUGS, Bug};
+use crate::planted::{self, Bug};
 use anyhow::Result;
 use clap::builder::PossibleValuesParser;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 #[derive(clap::Args)]
 pub struct Search {
     /// The bugs; without any, all
-    #[arg(value_parser = PossibleValuesParser::new(BUGS.iter().map(|bug| bug.name)))]
+    #[arg(value_parser = PossibleValuesParser::new(planted::all().map(|bug| bug.name)))]
     names: Vec<String>,
     /// The first seed of each search
     #[arg(long, value_name = "SEED", default_value = "1")]
@@ -37,7 +37,7 @@ impl Search {
     /// True if all bugs were found.
     pub async fn run(&self) -> Result<bool> {
         let is_named = |bug: &Bug| self.names.iter().any(|name| name == bug.name);
-        let bugs = BUGS.iter().filter(|bug| self.names.is_empty() || is_named(bug));
+        let bugs = planted::all().filter(|bug| self.names.is_empty() || is_named(bug));
         if self.list {
             bugs.for_each(|bug| println!("{}: {}", bug.name, bug.description));
             return Ok(true);
