@@ -91,11 +91,10 @@ pub(super) async fn start_parts(
     let store = start_store(context, &opened, &connections).await?;
     let timestamps =
         TimestampClient::start(Arc::clone(&context.placement), background.cancel.clone());
+    let pool = ReadPool::start(context.settings.read_threads());
     let parts = SharedParts {
         store,
-        pool: Arc::new(
-            ReadPool::start(context.settings.read_threads()).map_err(StartError::Thread)?,
-        ),
+        pool: Arc::new(pool.map_err(StartError::Thread)?),
         query_pool: Arc::new(query_pool.map_err(StartError::Thread)?),
         states: Arc::new(ExecutionStates::starting(
             Arc::clone(&opened.indexes),
@@ -129,13 +128,8 @@ pub(super) async fn start_parts(
     let (registered, is_registered) = watch::channel(false);
     let heartbeat = parts.heartbeat(context, manager, registered, heartbeat_stop.clone());
     let heartbeat = heartbeat.with_stall(stalled.clone());
-    let heartbeat = folder_check::start(
-        context,
-        &parts.opened,
-        &parts.connections,
-        heartbeat,
-        &parts.background,
-    );
+    let SharedParts { opened, connections, background, .. } = &parts;
+    let heartbeat = folder_check::start(context, opened, connections, heartbeat, background);
     let heartbeat = Some(tokio::spawn(boxed(heartbeat)));
     context.health.set_not_ready("waiting for placement");
     let progress = LocalReplicaProgress {
