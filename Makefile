@@ -65,7 +65,7 @@ bench_parts := scale|contention|failover|overload|idle|life
 bench: setup-test ## Measure speed, then run the tests that have bounds on it; PART=scale, contention, failover, overload, idle, life, etcd (those six), ranges, distance or bounds
 	@[[ "$(PART)" =~ ^(|$(bench_parts)|etcd|ranges|distance|bounds)$$ ]] || { echo "PART must be one of $(bench_parts)|etcd|ranges|distance|bounds" >&2; exit 2; }
 	@[[ "$(PART)" =~ distance|bounds ]] || deploy/setup.sh bench
-	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="contention failover" RANGEDB_BENCH_CONTENTION_MANY_RANGES=10000; \
+	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="ranges nodes failover" RANGEDB_BENCH_SYSTEMS="$${RANGEDB_BENCH_SYSTEMS:-separate server etcd}"; \
 		[[ ! "$(PART)" =~ $(bench_parts) ]] || export RANGEDB_BENCH_PARTS=$(PART); \
 		[[ "$(PART)" =~ distance|bounds ]] || deploy/bench.sh
 	@[[ ! "$(PART)" =~ ^(|distance)$$ ]] || deploy/bench.sh distance $(ARGS) || [[ $$? = 77 && -z "$(PART)" ]]

@@ -16,8 +16,8 @@ if [ "${1:-}" = page ]; then
         export "$name=${!name:-${setting#*=}}"
     done
 fi
-# Only this part needs other programs than rangedb-cli.
-[[ ${RANGEDB_BENCH_PARTS:-} == *many-ranges* ]] || servers=()
+# The usual parts and systems need no program but rangedb-cli.
+[[ "${RANGEDB_BENCH_PARTS:-} ${RANGEDB_BENCH_SYSTEMS:-}" =~ rates|ranges|nodes|etcd-api|defaults|bulk|growth|separate ]] || servers=()
 case ${1:-run} in
     run | page | serve) build local ;;
     distance)

@@ -150,7 +150,7 @@ def measure_rounds(rows: list[Row], systems: list[System | Postgres], settings: 
                     system.processes.check_running()
                     results.add(PART, row.name, system.name, round=number + 1, column=columns[system.name], **figures)
                     say(f"round {number + 1}, {row.name}, {system.name}: {figures['ops_per_second']:,.0f}/s")
-        if number + 1 >= ROUNDS_MIN:
+        if not settings.rounds and number + 1 >= ROUNDS_MIN:
             rows = [row for row in rows if needs_more_rounds(row, results)]
 
 

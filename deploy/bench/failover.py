@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import signal
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 
 import splits
+from further import write_gap
 from processes import Processes
 from results import Results
 from settings import BenchError, Settings, say
@@ -23,17 +21,14 @@ PACKING_SECONDS_MAX = 60
 WRITES_IN_FLIGHT = 256
 
 
-@contextmanager
-def paused(processes: Processes, name: str) -> Iterator[None]:
-    processes.running[name].send_signal(signal.SIGSTOP)
-    yield
-    processes.running[name].send_signal(signal.SIGCONT)
-
-
-FAULTS = {"killed": Processes.killed, "paused": paused}
+FAULTS = {"killed": Processes.killed, "paused": Processes.paused}
 
 
 def run(settings: Settings, results: Results) -> None:
+    if "separate" in settings.systems:
+        write_gap.run(settings, results, PART)
+        if "server" not in settings.systems:
+            return
     for count in settings.ranges or RANGES:
         own = replace(settings, folder=settings.folder / f"{PART}-{count}")
         with results.attempt(f"the failovers of {splits.name_of(count)}"), started("server", own) as system:

@@ -18,9 +18,9 @@ import scale
 import splits
 import storage
 import tables
+from further import bulk, defaults, etcd_api, growth, instructions, nodes, queries, ranges, rates
 from results import Results
-from settings import BenchError, Settings, check_known, say
-from systems import started
+from settings import FURTHER_PARTS, BenchError, Settings, check_known, say
 
 PARTS = {
     "scale": scale.run,
@@ -29,6 +29,15 @@ PARTS = {
     "overload": overload.run,
     "idle": idle.run,
     "life": life.run,
+    "rates": rates.run,
+    "ranges": ranges.run,
+    "nodes": nodes.run,
+    "etcd-api": etcd_api.run,
+    "defaults": defaults.run,
+    "bulk": bulk.run,
+    "instructions": instructions.run,
+    "growth": growth.run,
+    "queries": queries.run,
     "many-ranges": many_ranges.run,
     "storage": storage.run,
     "replication": replication.run,
@@ -36,27 +45,28 @@ PARTS = {
 
 
 def run(settings: Settings, results: Results) -> None:
-    rows = [row.name for row in scale.ROWS] + [row.name for row in contention.ROWS]
+    further = [*rates.usual_rows(settings), *rates.YCSB, *ranges.ROWS, *etcd_api.ROWS, etcd_api.WATCH, *defaults.ROWS]
+    rows = [row.name for group in (scale.ROWS, contention.ROWS, further) for row in group]
     check_known("ROWS", settings.rows, [*rows, *failover.FAULTS])
     for part in settings.parts:
-        PARTS[part](settings, results)
-    show(settings, results)
+        PARTS[part](settings.of_further_parts() if part in FURTHER_PARTS else settings, results)
+    print(tables.of_parts(results, settings.parts))
     say(f"every measurement is in {results.path}")
 
 
-def serve(settings: Settings, _: Results) -> None:
+def serve(settings: Settings, results: Results) -> None:
     with ExitStack() as stack:
-        for name in [it for it in settings.systems if it != "postgres"]:
-            system = stack.enter_context(started(name, settings))
-            system.bench("get", "--keys", splits.KEYS, "--value-size", settings.value_bytes, "--seconds", 0.2)
+        systems = rates.start_all([it for it in settings.systems if it != "postgres"], settings, results, stack)
+        for system in systems:
             pids = " ".join(f"{name}={process.pid}" for name, process in system.processes.running.items())
-            print(f"{name}: --endpoints {','.join(system.endpoints)} --keys {splits.KEYS}; {pids}", flush=True)
-        say("serving until Ctrl-C or SIGTERM")
-        signal.pause()
+            print(f"{system.name}: --endpoints {','.join(system.endpoints)} --keys {splits.KEYS}; {pids}", flush=True)
+        if systems:
+            say("serving until Ctrl-C or SIGTERM")
+            signal.pause()
 
 
-def show(settings: Settings, results: Results) -> None:
-    print("\n\n".join(filter(None, (tables.of_part(results, part) for part in settings.parts))))
+def show(_: Settings, results: Results) -> None:
+    print(tables.of_parts(results, PARTS))
 
 
 def docs(_: Settings, results: Results) -> None:

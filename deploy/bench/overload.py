@@ -19,18 +19,18 @@ CLIENTS = 256
 def run(settings: Settings, results: Results) -> None:
     """The generator has processors of its own. Otherwise its further calls would take capacity from the servers."""
     of_generator, of_servers = halves()
-    for _ in range(settings.rounds or 1):
+    for name in settings.rangedb_systems * settings.bulk_rounds:
         for chosen in settings.overload_work:
             is_etcd = chosen == "etcd"
             work = ETCD_PUTS if is_etcd else chosen
             with (
-                results.attempt(f"the overload by {work}"),
+                results.attempt(f"the overload of {name} by {work}"),
                 on_processors(of_servers),
-                started("server", settings, is_etcd) as system,
+                started(name, settings, is_etcd) as system,
                 on_processors(of_generator),
             ):
                 # A split would change the capacity in the middle of the run.
-                fix_ranges(system)
+                fix_ranges(system, system.settings.split_by_load)
                 system.cli("admin", "config", "set", "range_split_size", "8GiB")
                 overload(system.through_etcd_port() if is_etcd else system, work, results)
 
@@ -57,7 +57,8 @@ def overload(system: System, work: str, results: Results) -> None:
         ("calls that the generator could not send", percent(counts["unsent"], counts["offered"]), "%"),
         ("rate afterwards, of the capacity", percent(after, capacity), "%"),
     ]:
-        results.add_figure(PART, f"{title}, {unit}", f"{work} for {seconds:g} s", figure)
+        column = f"{work} for {seconds:g} s" + (", separate" if system.name == "separate" else "")
+        results.add_figure(PART, f"{title}, {unit}", column, figure)
 
 
 def percent(part: float, whole: float) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -111,6 +112,12 @@ class Processes:
         yield
         (self.folder / f"{name}.log").replace(self.folder / f"{name}.killed")
         self.start(name, *process.args)
+
+    @contextmanager
+    def paused(self, name: str) -> Iterator[None]:
+        self.running[name].send_signal(signal.SIGSTOP)
+        yield
+        self.running[name].send_signal(signal.SIGCONT)
 
     def destroy(self, name: str) -> None:
         """Kills a process for good, and deletes its data."""

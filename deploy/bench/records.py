@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import base64
 import random
+import time
 from pathlib import Path
 
+from results import Record
 from settings import BenchError
-from systems import System
+from systems import System, wait_until_quiet
 
 RECORD_VALUE_BYTES = 256
 # A call that is too slow for the usual timeout is measured too.
@@ -30,8 +32,15 @@ def write_records(path: Path, prefix: str, count: int, value_bytes: int) -> None
             file.write(b"%b%010d\t%b\n" % (prefix.encode(), number, value))
 
 
-def import_records(system: System, prefix: str, count: int, value_bytes: int) -> None:
+def timed(system: System, *arguments: object) -> tuple[Record, float]:
+    wait_until_quiet([system])
+    began = time.monotonic()
+    return system.cli(*arguments), time.monotonic() - began
+
+
+def import_records(system: System, prefix: str, count: int, value_bytes: int) -> float:
     path = system.processes.data / "records.tsv"
     write_records(path, prefix, count, value_bytes)
-    system.cli("import", path, "--format", "tsv")
+    _, seconds = timed(system, "import", path, "--format", "tsv")
     path.unlink()
+    return seconds

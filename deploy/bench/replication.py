@@ -21,7 +21,6 @@ from splits import KEYS, fix_ranges
 from systems import System, started, wait_until_quiet
 
 PART = "replication"
-ROUNDS = 5
 LINK, PREFIX = "bench", "/replicated/"
 MARKER_PATH = f"/keys/{PREFIX}marker"
 PORT_DISTANCE = 100
@@ -63,8 +62,8 @@ def two_clusters(settings: Settings, results: Results) -> Iterator[Pair]:
         on_processors(first),
         started("server", replace(settings, folder=settings.folder / "source")) as source,
     ):
-        fix_ranges(source)
-        fix_ranges(standby)
+        fix_ranges(source, source.settings.split_by_load)
+        fix_ranges(standby, standby.settings.split_by_load)
         yield Pair(source, standby, results)
 
 
@@ -138,7 +137,7 @@ def load(pair: Pair) -> None:
         rate = max(1, round(put("--clients", 256)["ops_per_second"] / 2))
     pair.add("half of the source's peak rate, puts a second", rate)
     lags, latencies = [], {"paused": [], "following": []}
-    for _ in range(settings.rounds or ROUNDS):
+    for _ in range((settings.rounds + 1) // 2):
         with paused():
             latencies["paused"].append(put("--rate", rate)["latency_us"]["p99"] / 1000)
         with ThreadPoolExecutor() as pool:
@@ -152,7 +151,7 @@ def load(pair: Pair) -> None:
 
 def switch_back_and_forth(pair: Pair) -> None:
     gaps, (source, standby) = [], (pair.source, pair.standby)
-    for _ in range(source.settings.rounds or ROUNDS):
+    for _ in range((source.settings.rounds + 1) // 2):
         delay(Pair(source, standby, pair.results))
         with ThreadPoolExecutor() as pool:
             flags = ["--reverse-from", ",".join(standby.endpoints)]

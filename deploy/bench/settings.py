@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -13,10 +13,10 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rang
 SYSTEMS = ("server", "etcd", "postgres")
 PARTS = ("scale", "contention", "failover", "overload", "idle", "life")
 # Run only if they are chosen.
-FURTHER_PARTS = ("many-ranges", "storage", "replication")
-# Released names of parts.
-ALIASES = {"rates": "contention", "ranges": "contention", "nodes": "scale", "bulk": "life"}
+RATE_PARTS = ("rates", "ranges", "nodes", "etcd-api", "defaults")
+FURTHER_PARTS = (*RATE_PARTS, "bulk", "instructions", "growth", "queries", "many-ranges", "storage", "replication")
 STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
+GROWTH_DIMENSIONS = ("clients", "watches", "versions", "ranges")
 LIFE_STAGES = ("rest", "import", "grow", "lose", "backup", "restore")
 
 
@@ -52,6 +52,12 @@ class Settings:
     seconds: float
     warmup: float
     value_bytes: int
+    split_by_load: bool
+    bulk_rounds: int
+    records: list[int]
+    restore_bytes: int
+    growth: list[str]
+    query_rows: list[int]
     life_bytes: int
     life_value_bytes: int
     life_stages: list[str]
@@ -68,13 +74,13 @@ class Settings:
     replication_keys: int
     replication_seconds: float
     etcd: str
+    # If not, all systems run with their default settings.
+    is_tuned: bool = True
     # Empty: the default.
     server_memory_limit: str = ""
 
     @staticmethod
     def from_environment() -> Settings:
-        if text("SPLIT_BY_LOAD", "no") != "no":
-            raise BenchError("RANGEDB_BENCH_SPLIT_BY_LOAD is not supported; the part `scale` measures splits by load")
         programs = Path(os.environ["RANGEDB_BIN_DIR"]).resolve()
         try:
             return Settings(
@@ -88,7 +94,7 @@ class Settings:
                 settle_seconds_max=float(text("SETTLE_SECONDS", "300")),
                 folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),
                 port_offset=int(os.environ.get("RANGEDB_CLUSTER_PORT_OFFSET") or 12000),
-                systems=chosen("SYSTEMS", SYSTEMS),
+                systems=chosen("SYSTEMS", SYSTEMS, ["separate"]),
                 parts=chosen("PARTS", PARTS, FURTHER_PARTS),
                 rows=words("ROWS", ""),
                 clients=[int(word) for word in words("CLIENTS", "")],
@@ -96,6 +102,12 @@ class Settings:
                 rounds=int(text("ROUNDS", "0")),
                 seconds=float(text("SECONDS", "0")),
                 value_bytes=int(text("VALUE", "256")),
+                split_by_load=text("SPLIT_BY_LOAD", "no") != "no",
+                bulk_rounds=int(text("BULK_ROUNDS", "1")),
+                records=[int(word) for word in words("RECORDS", "300000 3000000")],
+                restore_bytes=int(text("RESTORE_MIB", "512")) << 20,
+                growth=chosen("GROWTH", GROWTH_DIMENSIONS),
+                query_rows=[int(word) for word in words("QUERY_ROWS", "1000000 10000000")],
                 life_bytes=int(text("LIFE_MIB", "1024")) << 20,
                 life_value_bytes=int(text("LIFE_VALUE", "1024")),
                 life_stages=chosen("LIFE_STAGES", LIFE_STAGES),
@@ -114,6 +126,16 @@ class Settings:
         except ValueError as error:
             raise BenchError(f"a RANGEDB_BENCH_ variable is not a number: {error}") from None
 
+    @property
+    def rangedb_systems(self) -> list[str]:
+        return [name for name in self.systems if name in ("separate", "server")]
+
+    def of_further_parts(self) -> Settings:
+        """With the defaults that they share."""
+        systems = [it for it in words("SYSTEMS", "separate server etcd") if it != "postgres"]
+        ranges = self.ranges or [1, 50, 10_000]
+        return replace(self, systems=systems, ranges=ranges, rounds=self.rounds or 9, seconds=self.seconds or 3)
+
 
 def text(name: str, default: str) -> str:
     return os.environ.get(f"RANGEDB_BENCH_{name}") or default
@@ -124,7 +146,7 @@ def words(name: str, default: str) -> list[str]:
 
 
 def chosen(name: str, usual: Sequence[str], further: Sequence[str] = ()) -> list[str]:
-    given, known = [ALIASES.get(it, it) for it in words(name, " ".join(usual))], [*usual, *further]
+    given, known = words(name, " ".join(usual)), [*usual, *further]
     check_known(name, given, known)
     return [word for word in known if word in given]
 

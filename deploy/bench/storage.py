@@ -20,7 +20,6 @@ from results import Results
 from settings import BenchError, Settings, say
 from systems import System, address, wait_until_quiet
 
-ROUNDS = 9
 PREFIX = "/bench/"
 VALUE_BYTES = 100
 # So many different values that a block of a table file holds none twice.
@@ -141,9 +140,7 @@ class Server:
             self.add(keys, "puts of one client with `--sync interval`, a second", self.rate(keys, ONE_CLIENT))
 
     def rate(self, keys: int, arguments: str) -> float:
-        return statistics.median(
-            self.rate_of_round(keys, arguments) for _ in range(self.system.settings.rounds or ROUNDS)
-        )
+        return statistics.median(self.rate_of_round(keys, arguments) for _ in range(self.system.settings.rounds))
 
     def rate_of_round(self, keys: int, arguments: str) -> float:
         seconds = self.system.settings.storage_seconds

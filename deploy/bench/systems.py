@@ -5,9 +5,9 @@ from __future__ import annotations
 import http.client
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from processes import READY_SECONDS_MAX, Processes, cli, environment
 from results import Record
@@ -21,9 +21,26 @@ MEMBERS = (1, 2, 3)
 FOUNDERS = [f"server-{number}" for number in MEMBERS]
 # The etcd port of a gateway is this much above its gRPC port.
 ETCD_PORT_DISTANCE = 5
+ETCD_STORE = "etcd/"
+# The same for the proxy of a node or a member.
+PROXY_PORT_DISTANCE = 50
 # Servers are quiet when they use less than this part of a processor for the interval.
 QUIET_SHARE = 0.25
 QUIET_INTERVAL = 0.12
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The separate processes beside three placement members."""
+
+    nodes: int = 3
+    gateways: int = 1
+    # TOML.
+    node_settings: str = ""
+    # Puts a proxy in front of a node or a member. It gets the name, its own port and that of the process.
+    start_proxy: Callable[[str, int, int], None] | None = None
+    # Receives the id of each process as soon as it starts, by which a proxy recognises its callers.
+    pids: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -42,6 +59,8 @@ class System:
 
     def through_etcd_port(self) -> System:
         """RangeDB as clients of etcd see it. A `server` creates its store by itself."""
+        if self.name == "separate":
+            self.cli("admin", "etcd", "create", ETCD_STORE)
         endpoints = [etcd_address(it) for it in self.endpoints]
         wait_until_ready(self.processes, endpoints, "/health")
         self.processes.wait_until("all ranges have three replicas", lambda: is_replicated(self))
@@ -49,15 +68,17 @@ class System:
 
 
 @contextmanager
-def started(name: str, settings: Settings, has_etcd_port: bool = False, node_settings: str = "") -> Iterator[System]:
+def started(
+    name: str, settings: Settings, has_etcd_port: bool = False, layout: Layout | None = None
+) -> Iterator[System]:
     """Starts a system without data, and waits until it serves."""
     with Processes(settings.folder / name) as processes:
         if name == "separate":
-            endpoints = start_separate(settings, processes, node_settings)
+            endpoints = start_separate(settings, processes, has_etcd_port, layout or Layout())
         elif name == "server":
             endpoints = start_server(settings, processes, has_etcd_port)
         else:
-            endpoints = start_etcd(settings, processes)
+            endpoints = (start_etcd if name == "etcd" else start_echo)(settings, processes)
         system = System(name, settings, processes, endpoints, speaks_etcd=name == "etcd")
         if name in ("separate", "server"):
             processes.wait_until("all ranges have three replicas", lambda: is_replicated(system))
@@ -118,27 +139,34 @@ def http_address(settings: Settings, name: str) -> str:
     return address(settings, port_of(name) - 1)
 
 
-def start_separate(settings: Settings, processes: Processes, node_settings: str) -> list[str]:
-    """Three placement members, three storage nodes with these settings in TOML, and a gateway."""
+def start_separate(settings: Settings, processes: Processes, has_etcd_port: bool, layout: Layout) -> list[str]:
+    def advertised(name: str) -> str:
+        return address(settings, port_of(name) + (PROXY_PORT_DISTANCE if layout.start_proxy else 0))
 
     def start(name: str, program: str, *flags: object) -> None:
         listen = ["--listen", address(settings, port_of(name)), "--http-listen", http_address(settings, name)]
-        processes.start(name, settings.programs / program, *listen, *flags)
+        layout.pids[name] = processes.start(name, settings.programs / program, *listen, *flags).pid
 
     def start_with_data(name: str, program: str, *flags: object) -> None:
-        own = address(settings, port_of(name))
-        start(name, program, "--data-dir", processes.data / name, "--advertise", own, *flags)
+        if layout.start_proxy:
+            port = port_of(name) + settings.port_offset
+            layout.start_proxy(name, port + PROXY_PORT_DISTANCE, port)
+        start(name, program, "--data-dir", processes.data / name, "--advertise", advertised(name), *flags)
 
-    placement = [address(settings, port_of(f"placement-{number}")) for number in MEMBERS]
+    placement = [advertised(f"placement-{number}") for number in MEMBERS]
     peers = ",".join(f"{number}={peer}" for number, peer in zip(MEMBERS, placement))
-    joins, config = ["--placement", ",".join(placement)], processes.data / "node.toml"
-    config.write_text(node_settings)
+    joins, node_settings = ["--placement", ",".join(placement)], processes.data / "node.toml"
+    node_settings.write_text(layout.node_settings)
     for number in MEMBERS:
         start_with_data(f"placement-{number}", "rangedb-placement", "--id", number, "--peers", peers)
-        start_with_data(f"node-{number}", "rangedb-storage-node", *joins, "--config", config)
-    start("gateway-1", "rangedb-gateway", *joins)
+    for number in range(1, layout.nodes + 1):
+        start_with_data(f"node-{number}", "rangedb-storage-node", *joins, "--config", node_settings)
+    names = [f"gateway-{number}" for number in range(1, layout.gateways + 1)]
+    gateways = {name: address(settings, port_of(name)) for name in names}
+    for name, endpoint in gateways.items():
+        start(name, "rangedb-gateway", *joins, *etcd_flags(endpoint, has_etcd_port))
     wait_until_ready(processes, [http_address(settings, name) for name in processes.running])
-    return [address(settings, port_of("gateway-1"))]
+    return list(gateways.values())
 
 
 @dataclass(frozen=True)
@@ -181,10 +209,18 @@ def start_etcd(settings: Settings, processes: Processes) -> list[str]:
             *[program, "--name", name, "--data-dir", processes.data / name, "--initial-cluster", cluster],
             *["--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"],
             *["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer],
-            *["--quota-backend-bytes", ETCD_QUOTA_BYTES, "--log-level", "error"],
+            *(["--quota-backend-bytes", ETCD_QUOTA_BYTES, "--log-level", "error"] if settings.is_tuned else []),
         )
     wait_until_ready(processes, clients, "/health")
     return clients
+
+
+def start_echo(settings: Settings, processes: Processes) -> list[str]:
+    endpoints = [address(settings, 8089)]
+    processes.start("echo-1", settings.programs / "rangedb-cli", "bench", "echo-server", "--listen", endpoints[0])
+    probe = ["bench", "echo", "--seconds", 0.1, "--warmup", 0.01]
+    processes.wait_until("the echo answers", lambda: cli(settings, endpoints, *probe)["operations"] > 0)
+    return endpoints
 
 
 def etcd_program(settings: Settings) -> str:

@@ -1,0 +1,1 @@
+"""Parts that run only if they are chosen, and whose figures the benchmarks do not show."""
