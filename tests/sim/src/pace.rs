@@ -9,9 +9,11 @@ use std::time::Duration;
 /// The timeout that `docs/operate/regions.md` advises for contended keys and moving ranges, above this round trip.
 const DISTANT_TIMEOUT: Duration = Duration::from_secs(15);
 const DISTANT_ABOVE: Duration = Duration::from_millis(200);
+/// It also advises this many round trips for each caller that may be ahead on a key. The load is about their number.
+const ROUND_TRIPS_PER_CALLER: u32 = 6;
 
 thread_local! {
-    static IS_DISTANT: Cell<bool> = const { Cell::new(false) };
+    static ROUND_TRIP: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static LOAD: Cell<u64> = const { Cell::new(1) };
     static IS_IMPATIENT: Cell<bool> = const { Cell::new(false) };
 }
@@ -40,12 +42,15 @@ pub fn set_impatient(is_impatient: bool) {
 }
 
 pub fn set_round_trip(longest: Duration) {
-    IS_DISTANT.set(longest > DISTANT_ABOVE);
+    ROUND_TRIP.set(longest);
 }
 
 /// The timeout within which every call must be answered if there is no fault. Scenarios keep the client's default.
 pub fn patient_timeout() -> Duration {
-    if IS_DISTANT.get() { DISTANT_TIMEOUT } else { Options::default().timeout }
+    let round_trip = ROUND_TRIP.get();
+    let usual =
+        if round_trip > DISTANT_ABOVE { DISTANT_TIMEOUT } else { Options::default().timeout };
+    usual.max(round_trip * ROUND_TRIPS_PER_CALLER * load() as u32)
 }
 
 /// The timeout of a new client.
