@@ -5,6 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use rangedb_client::Client;
+use rangedb_client::proto::TransferLeaderRequest;
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
 use rangedb_tests::sync_delays::{HUNG, SyncDelays};
@@ -49,6 +50,7 @@ async fn connect_and_split(endpoints: &[String]) -> Result<Client> {
     let client = Client::connect(endpoints).await?.with_timeout(WRITE_LIMIT);
     admin::wait_until_replicated(&client, 3).await?;
     admin::set_config(&client, "range_merge_size", "0B").await?;
+    admin::set_config(&client, "range_split_requests_per_second", "0").await?;
     admin::split_at(&client, b"m").await?;
     Ok(client)
 }
@@ -58,6 +60,33 @@ async fn leaders(client: &Client) -> Result<(String, Vec<u64>)> {
     let ranges = wait::until("the ranges are listed", LIMIT, async || admin::ranges(client).await);
     let nodes = ranges.await?.iter().map(|range| range.leader_node_id).collect();
     Ok((admin::placement_leader(client).await?, nodes))
+}
+
+/// Moves the leaders of the two ranges to different nodes. Placement would otherwise gather them beside its own leader
+/// once they are written, or move them by load.
+async fn pin_leaders(client: &Client) -> Result<()> {
+    let mut taken = 0;
+    for index in 0..2 {
+        let target = wait::until("a transfer starts", LIMIT, async || {
+            let range = admin::ranges(client).await?.into_iter().nth(index).context("no range")?;
+            let mut nodes = range.replicas.iter().map(|replica| replica.node_id);
+            let other = nodes.find(|id| ![range.leader_node_id, taken].contains(id));
+            let (range_id, to_node_id) = (range.range_id, other.context("no other replica")?);
+            let request = TransferLeaderRequest { range_id, to_node_id, dry_run: false };
+            let plan = client.admin().transfer_leader(request).await?.into_inner();
+            ensure!(!plan.steps.is_empty(), "node {to_node_id} leads already, which pins nothing");
+            Ok(to_node_id)
+        })
+        .await?;
+        wait::until("the leader has moved", LIMIT, async || {
+            let (_, nodes) = leaders(client).await?;
+            ensure!(nodes.get(index) == Some(&target), "the leaders are {nodes:?}");
+            Ok(())
+        })
+        .await?;
+        taken = target;
+    }
+    Ok(())
 }
 
 /// Alternates between a put and a batch over both ranges. Returns the longest time of a write.
@@ -132,6 +161,7 @@ async fn expect_named(endpoint: &str, address: &str, what: &str, count: usize) -
 async fn slow_servers(time: Duration) -> Result<(Vec<Server>, Client, tempfile::TempDir)> {
     let folder = tempfile::tempdir()?;
     let (mut servers, delays, client) = start_servers(folder.path()).await?;
+    pin_leaders(&client).await?;
     for server in &mut servers {
         delays.set(server.child()?.id(), sync_time())?;
     }
@@ -164,6 +194,7 @@ async fn separate_services_write_for_a_minute_with_slow_disks() -> Result<()> {
     let (mut cluster, delays, client) = start_services(3).await?;
     let ids = cluster.servers().map(|it| Ok(it.child()?.id())).collect::<Result<Vec<_>>>()?;
     let set_all = |delay| ids.iter().try_for_each(|id| delays.set(*id, delay));
+    pin_leaders(&client).await?;
     set_all(sync_time())?;
     expect_slow_writes(&cluster.endpoints(), &client, rangedb_tests::seconds(60)).await?;
     set_all(Duration::ZERO)?;
