@@ -47,10 +47,13 @@ pub fn set_round_trip(longest: Duration) {
 
 /// The timeout within which every call must be answered if there is no fault. Scenarios keep the client's default.
 pub fn patient_timeout() -> Duration {
-    let round_trip = ROUND_TRIP.get();
+    patient_timeout_at(ROUND_TRIP.get(), load())
+}
+
+pub fn patient_timeout_at(round_trip: Duration, load: u64) -> Duration {
     let usual =
         if round_trip > DISTANT_ABOVE { DISTANT_TIMEOUT } else { Options::default().timeout };
-    usual.max(round_trip * ROUND_TRIPS_PER_CALLER * load() as u32)
+    usual.max(round_trip * ROUND_TRIPS_PER_CALLER * load as u32)
 }
 
 /// The timeout of a new client.

@@ -2,6 +2,7 @@
 //! what another would find (swarm testing).
 
 use crate::distances::Distances;
+use crate::pace;
 use clap::ValueEnum;
 use rangedb_sim_world::random;
 use rangedb_types::SupportedLevels;
@@ -231,6 +232,9 @@ impl Plan {
         self.distances =
             given.or(if is_distant { Distances::choose() } else { Distances::default() });
         self.is_whole &= *given == Distances::default();
+        // A retry beyond the retention cannot find the outcome of its write.
+        let timeout = pace::patient_timeout_at(self.distances.longest_round_trip(), self.load);
+        self.retention = self.retention.max(Duration::from_secs(timeout.as_secs() + 2));
         let Shape { members, nodes, replicas, .. } = self.shape;
         if overrides.whole || (are_whole && replicas >= 3 && overrides.members.is_none()) {
             // The cluster must be able to do without one of them.
