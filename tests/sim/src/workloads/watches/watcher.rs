@@ -69,6 +69,7 @@ impl Watcher<'_> {
             Resume::ByClient => Duration::ZERO,
             Resume::AtPosition if random::one_in(8) => {
                 random::millis(0..=3 * self.context.plan.retention.as_millis() as u64)
+                    .min(crate::context::HEALING_LIMIT / 4)
             }
             _ => random::millis(0..=1500),
         }
