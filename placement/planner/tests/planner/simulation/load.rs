@@ -28,7 +28,7 @@ pub fn cluster(seed: u64, [nodes, ranges]: [usize; 2], operation: Operation, key
     let mut world =
         World::new(seed, Policy { split_requests_per_second: 25_000, ..Policy::default() });
     grow(&mut world, nodes);
-    world.nodes.get_mut(&NodeId(1)).unwrap().view.is_beside_placement = true;
+    world.nodes.get_mut(&NodeId(1)).expect("there is a node").view.is_beside_placement = true;
     world.add_ranges(ranges, 3);
     for index in 1..ranges {
         let bound = key(index as f64 / ranges as f64);
@@ -49,7 +49,7 @@ fn grow(world: &mut World, nodes: usize) {
 }
 
 pub fn traffic(world: &mut World) -> &mut Traffic {
-    world.traffic.as_mut().unwrap()
+    world.traffic.as_mut().expect("there is traffic")
 }
 
 /// Returns the second of the last operator, or 0.
@@ -58,7 +58,7 @@ pub fn run(world: &mut World, seconds: u64) -> u64 {
     for round in 0..2 * seconds {
         if world.step() > 0 {
             last = round / 2 + 1;
-            invariants::always(world).unwrap();
+            invariants::always(world).expect("the invariants hold");
         }
     }
     last
@@ -73,7 +73,7 @@ fn settle(world: &mut World) -> f64 {
         "{nodes} nodes, {operation:?}, {keys:?}: {rate:.0}/s, {ranges} ranges, {copies} copies, {last} s"
     );
     assert!(last <= 300, "a change after {last} s");
-    zones::check(world).unwrap();
+    zones::check(world).expect("the zones hold");
     rate
 }
 
