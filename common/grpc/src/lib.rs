@@ -34,7 +34,6 @@ mod turn;
 pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 #[cfg(feature = "server")]
 pub use connection::Connection;
-#[cfg(feature = "server")]
 use connector::connector;
 pub use peer::PeerChannel;
 pub use security::{
