@@ -13,6 +13,10 @@ const GAP_PERCENT: i32 = 5;
 const WHOLE: u64 = 1000;
 /// One follower can take all calls, because the other may be busy or far.
 const PERMILLE_MAX: i32 = 1000;
+/// From this excess on, a share is at least an equal one among three replicas. The figure of a saturated server does not
+/// say how much it lacks, and the integral alone would need ten polls.
+const URGENT_EXCESS: i32 = 30;
+const PERMILLE_EQUAL: i32 = 333;
 /// Permille for each percent of excess; the integral adds one in each poll. It offsets the lag of the servers' figures,
 /// which are means over four seconds. With more, the shares of cheap calls oscillate.
 const PROPORTIONAL_GAIN: i32 = 1;
@@ -35,7 +39,8 @@ impl Share {
         // The threshold counts twice, because a moved call changes the gap at both servers.
         let excess =
             (home_percent - other_percent - GAP_PERCENT).min(2 * (home_percent - BUSY_PERCENT));
-        let integral = (self.integral + excess).clamp(0, PERMILLE_MAX);
+        let least = if excess >= URGENT_EXCESS { PERMILLE_EQUAL } else { 0 };
+        let integral = (self.integral + excess).clamp(least, PERMILLE_MAX);
         let gain = if since_last_poll < LAG { PROPORTIONAL_GAIN } else { 0 };
         let permille = (integral + gain * excess).clamp(0, PERMILLE_MAX);
         Self { integral, permille: permille.unsigned_abs() }

@@ -84,6 +84,7 @@ fn shares_settle_where_the_followers_are_nearly_as_busy_as_the_leader() {
             let used = work.map(|it| (100.0 * it / most).round() as u32);
             let is_settled = used[0] > 95 && used[1].min(used[2]) > 87;
             assert!(number < 20 || is_settled, "{remote} {window}: {used:?} in poll {number}");
+            assert!(number < 5 || used[1].min(used[2]) > 70, "{used:?} in poll {number}");
             recent[number % window] = used;
         }
     }
