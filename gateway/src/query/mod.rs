@@ -149,7 +149,7 @@ impl QueryReader {
             self.deadline,
             PageDeadline::Until(deadline) if self.read_began + LAST_MOMENT >= deadline
         );
-        let was_too_long = was_late && examined > 0 && !self.was_interrupted;
+        let was_too_long = was_late && self.report.has_worked && !self.was_interrupted;
         if !(was_too_long && matches!(failure, Failure::RangeUnavailable { .. })) {
             return failure;
         }

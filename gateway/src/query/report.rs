@@ -10,6 +10,8 @@ pub const EXPLAIN_COLUMNS: [&str; 5] = ["plan", "index", "reason", "ranges", "ca
 #[derive(Debug, Default)]
 pub struct QueryReport {
     pub rows_examined: u64,
+    /// A page has examined rows, or has spent its work on outdated entries or deleted keys.
+    pub(super) has_worked: bool,
     pub ranges: u64,
     pub bytes_received: u64,
     pub field_types: FieldTypes,
@@ -29,6 +31,7 @@ impl QueryReport {
     pub(super) fn add(&mut self, page: &NodeQueryResult, begins_range: bool) {
         let range = u64::from(begins_range);
         self.rows_examined += page.rows_examined;
+        self.has_worked |= page.rows_examined > 0 || page.resume.is_some();
         self.field_types.add_page(&page.field_types);
         self.ranges += range;
         self.bytes_received += Self::size(page);
@@ -59,5 +62,19 @@ impl QueryReport {
             vec![text("scan"), null(), text(reason), ranges.to_string(), null()]
         });
         walks.chain(indexes).chain(scans).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_without_rows_is_work_unless_it_ends_its_range() {
+        let (mut report, empty) = (QueryReport::default(), NodeQueryResult::default());
+        report.add(&empty, true);
+        assert!(!report.has_worked);
+        report.add(&NodeQueryResult { resume: Some("o/".into()), ..empty }, true);
+        assert!(report.has_worked);
     }
 }
