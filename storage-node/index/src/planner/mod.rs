@@ -29,6 +29,8 @@ const CANDIDATES_MAX: [usize; 4] = [128, 1_024, 8_192, 50_000];
 const ROWS_PER_CANDIDATE: usize = 5;
 /// So few candidates are read whatever a scan would cost.
 const FEW_CANDIDATES: usize = 16;
+/// The same for a query that may end after fewer. Counting the keys of its span would cost more than its rows.
+const UNCOUNTED_CANDIDATES_MAX: usize = 1_024;
 /// A part of a build with fewer keys is scanned, unless the lookup can skip the entries of all other keys at once.
 const SMALL_PART_KEYS: usize = 5_000;
 /// Counting the keys of a span ends after so many bytes. The rows are then large, and a scan gains little over a lookup.
@@ -60,7 +62,8 @@ pub enum Plan {
 impl Indexes {
     /// Plans the reading of the committed versions of a span in a snapshot. Intents have no entries. Blocks on the engine.
     ///
-    /// With `first`, a lookup whose entries are in key order ends after so many candidates, however many follow.
+    /// With `first`, a lookup whose entries are in key order ends after so many candidates, however many follow. Other
+    /// lookups may end after more.
     pub fn plan(
         &self,
         source: PageSource<'_>,
@@ -161,9 +164,10 @@ fn choose(
     {
         return Ok(if may_repeat && skipper.is_worth_repeating() { repetition() } else { plan });
     }
+    let may_end_early = first.is_some_and(|count| count <= UNCOUNTED_CANDIDATES_MAX);
     let mut exceeded = 0;
     for limit in CANDIDATES_MAX {
-        if !rows.reaches(exceeded * ROWS_PER_CANDIDATE)? {
+        if !may_end_early && !rows.reaches(exceeded * ROWS_PER_CANDIDATE)? {
             break;
         }
         let best = fewest(skipper, lookups, limit, true)?;
@@ -171,6 +175,11 @@ fn choose(
             return Ok(repetition());
         }
         match best {
+            Some((lookup, mut keys)) if may_end_early => {
+                let resume = keys.get(UNCOUNTED_CANDIDATES_MAX).cloned();
+                keys.truncate(UNCOUNTED_CANDIDATES_MAX);
+                return Ok(lookup.plan(keys, resume));
+            }
             Some((lookup, keys)) if rows.favours_lookup(keys.len())? => {
                 return Ok(lookup.plan(keys, None));
             }

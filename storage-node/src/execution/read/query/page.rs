@@ -115,10 +115,10 @@ pub(super) fn execute(
                     }
                     (ended, _) => break (ended.or_else(|| resume.clone()), None),
                 }
+                let grown = first.map(|it| it.max(keys.len()) * FIRST_CANDIDATES_GROWTH);
+                first = grown.filter(|it| *it <= FIRST_CANDIDATES_MAX);
             }
         }
-        first =
-            first.map(|it| it * FIRST_CANDIDATES_GROWTH).filter(|it| *it <= FIRST_CANDIDATES_MAX);
         plan = plan_span(&rest, first)?;
     };
     let by = if matches!(plan, Plan::Scan { .. }) { "scan" } else { "index" };

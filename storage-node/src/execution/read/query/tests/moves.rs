@@ -1,6 +1,7 @@
 //! What a query costs behind outdated entries, in moves of RocksDB's iterators.
 
 use super::{ID, OrderStore, answer, key, order};
+use rangedb_types::Timestamp;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -19,29 +20,50 @@ struct Orders {
 }
 
 impl Orders {
-    fn put(&self, store: &mut OrderStore, arrivals: Range<u64>, state: &str) {
-        let version = store.next_version();
+    fn put(&self, store: &OrderStore, arrivals: Range<u64>, state: &str) {
+        let version = store.now;
         let numbers = arrivals.map(|it| (it + 1) * self.stride % NUMBERS);
         store.apply(
             numbers.flat_map(|it| rangedb_mvcc::put(&key(it), &order(state, it), 0, version, ID)),
         );
     }
 
+    fn store(&self, done: u64) -> OrderStore {
+        let mut store = OrderStore::new(&[self.index]);
+        self.put(&store, 0..done + self.open, "open");
+        store.next_version();
+        self.put(&store, 0..done, "done");
+        store
+    }
+
+    fn assert_equals_scan_at_every_version(&self, store: &OrderStore) {
+        for ms in 1..=store.now.physical_ms() {
+            let [indexed, scanned] = [false, true].map(|no_index| {
+                let mut read = store.read(self.clauses);
+                (read.at.version, read.options.no_index) = (Timestamp::new(ms, 0), no_index);
+                answer(&store.view(), read, Duration::from_secs(1)).unwrap()
+            });
+            assert_eq!(indexed.len(), 10);
+            assert_eq!(indexed, scanned, "{} at {ms}", self.clauses);
+        }
+    }
+
     /// The moves of each run. Writes overtake all of them.
     fn moves_behind(&self, done: u64) -> Vec<u64> {
-        let mut store = OrderStore::new(&[self.index]);
-        self.put(&mut store, 0..done + self.open, "open");
-        self.put(&mut store, 0..done, "done");
+        let mut store = self.store(done);
         let run = |run: u64| {
             let (view, read) = (store.view(), store.read(self.clauses));
             let first = done + run * FINISHING;
-            self.put(&mut store, first..first + FINISHING, "done");
-            self.put(&mut store, first + self.open..first + self.open + FINISHING, "open");
+            store.next_version();
+            self.put(&store, first..first + FINISHING, "done");
+            self.put(&store, first + self.open..first + self.open + FINISHING, "open");
             let before = store.engine.stats().iterator_moves;
             assert_eq!(answer(&view, read, Duration::from_secs(1)).unwrap().len(), 10);
             store.engine.stats().iterator_moves - before
         };
-        (0..RUNS).map(run).collect()
+        let moves = (0..RUNS).map(run).collect();
+        self.assert_equals_scan_at_every_version(&store);
+        moves
     }
 
     fn assert_at_most_twice(&self, done: u64) {
@@ -80,4 +102,16 @@ async fn every_kind_of_plan_skips_outdated_entries() {
     ] {
         orders.assert_at_most_twice(4_000);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_lookup_by_a_part_of_the_fields_counts_no_finished_rows() {
+    Orders { index: "state,due", open: 2_000, ..OPEN }.assert_at_most_twice(10_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_limited_lookup_by_a_part_of_the_fields_continues_after_its_first_batch() {
+    let clauses = "state = 'open' AND due + 1 > 1020 LIMIT 10";
+    let orders = Orders { index: "state,due", clauses, open: 1_100, ..OPEN };
+    orders.assert_equals_scan_at_every_version(&orders.store(2));
 }
