@@ -65,6 +65,8 @@ pub(crate) struct LoadPlacement {
     /// The last window has left the layout as it was.
     is_settled: bool,
     kept: BTreeMap<RangeId, Kept>,
+    /// The requests a second of all ranges for which the last layout was chosen, while any range is kept.
+    layout_requests: Option<u64>,
 }
 
 impl LoadPlacement {
@@ -119,6 +121,10 @@ impl LoadPlacement {
     fn keep_loaded_ranges(&mut self, Inputs { view, cluster, packed, now, .. }: Inputs<'_>) {
         let until = MonotonicTime(now.0 + KEPT_FOR);
         let is_warm = |node_id| cluster.get(node_id).is_some_and(|node| own_use(node) >= WARM);
+        // A range's own requests may have been noted after the load had gone, or while other work warmed a node.
+        let total = view.ranges.iter().map(RangeView::requests).fold(0, u64::saturating_add);
+        let has_load =
+            self.is_warm || self.layout_requests.is_some_and(|then| total > then / GONE_DIVISOR);
         for range in &view.ranges {
             let (range_id, requests) = (range.descriptor.range_id, range.requests());
             if !execution::overlapping(&self.goals, range).is_empty() {
@@ -132,12 +138,15 @@ impl LoadPlacement {
                 if now >= self.deadline {
                     kept.requests.get_or_insert(requests);
                 }
-                if requests > kept.requests.unwrap_or(0) / GONE_DIVISOR {
+                if has_load && requests > kept.requests.unwrap_or(0) / GONE_DIVISOR {
                     kept.until = until;
                 }
             }
         }
         self.kept.retain(|_, kept| now < kept.until);
+        if self.kept.is_empty() {
+            self.layout_requests = None;
+        }
     }
 
     fn check_goals(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
@@ -170,11 +179,13 @@ impl LoadPlacement {
         self.window.get_or_insert_with(|| Window::new(inputs.now)).add(inputs);
         let window = self.window.take_if(|window| window.is_complete(inputs.now))?;
         let needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
+        let requests = window.requests();
         let model = window.into_model(inputs);
         self.reads_spare_followers = !model.has_busy_gateways;
         let choice = search::choose(&model, GAIN_MIN);
         let (verdict, is_repeated) = if choice.gain >= needed {
             self.goals = choice.goals;
+            self.layout_requests = Some(requests);
             self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
             self.layouts_in_a_row += 1;
             self.is_settled = false;

@@ -102,6 +102,11 @@ impl Window {
         }
     }
 
+    /// The mean requests a second of all ranges.
+    pub(super) fn requests(&self) -> u64 {
+        (self.ranges.values().map(|sums| sums.requests).sum::<f64>() / self.samples) as u64
+    }
+
     pub(super) fn into_model(self, inputs: Inputs<'_>) -> Model<'_> {
         let Inputs { view, cluster, policy, .. } = inputs;
         let measured: Vec<_> = cluster.nodes.iter().map(|node| self.measured(node)).collect();

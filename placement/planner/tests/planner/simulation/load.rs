@@ -82,6 +82,11 @@ fn first_rate(world: &mut World) -> f64 {
     traffic(world).rate
 }
 
+fn run_until_split(world: &mut World) {
+    let has_split = (0..240).any(|_| world.step() > 0 && world.splits > 0);
+    assert!(has_split);
+}
+
 fn used_nodes(world: &World) -> usize {
     let replicas = world.ranges.iter().flat_map(|range| &range.descriptor.replicas);
     replicas.map(|replica| replica.node_id).collect::<BTreeSet<_>>().len()
@@ -152,6 +157,17 @@ fn a_steady_load_ends_all_changes_and_ranges_merge_when_it_has_gone() {
                 assert!(has_merged, "{} ranges", world.ranges.len());
             }
         }
+    });
+}
+
+#[test]
+fn ranges_merge_if_the_load_becomes_light_in_the_middle_of_a_layout() {
+    for_some_seeds(|seed| {
+        let mut world = cluster(seed, [9, 1], Put, Keys::Uniform);
+        run_until_split(&mut world);
+        traffic(&mut world).rate_max = 20.0;
+        run(&mut world, 480);
+        assert_eq!(world.ranges.len(), 1);
     });
 }
 
