@@ -37,7 +37,11 @@ pub(super) fn is_possible(goal: &Goal, Inputs { view, cluster, .. }: Inputs<'_>)
                 && !cluster.is_misplaced(range, node)
                 && !range.avoided_nodes.contains_key(&node.view.node_id)
         };
-        !range.leader_pinned && missing.all(|node_id| cluster.get(*node_id).is_some_and(takes))
+        // The goal would remove each learner that another rule adds, and that rule would add it again.
+        let newest = range.descriptor.replicas.iter().max_by_key(|it| it.replica_id);
+        let moves_elsewhere = newest
+            .is_some_and(|it| it.role == ReplicaRole::Learner && !goal.nodes.contains(&it.node_id));
+        !range.leader_pinned && !moves_elsewhere && missing.all(|node_id| cluster.get(*node_id).is_some_and(takes))
     };
     cluster.get(goal.nodes[0]).is_some_and(Node::may_lead) && ranges_of(goal, view).iter().all(fits)
 }

@@ -250,6 +250,18 @@ fn load_never_leaves_its_tier_or_the_preferred_region() {
 }
 
 #[test]
+fn a_move_to_another_tier_does_not_wait_for_a_layout() {
+    for_some_seeds(|seed| {
+        let mut world = cluster(seed, [6, 1], Scan, Keys::Uniform);
+        world.nodes.values_mut().skip(3).for_each(|node| node.view.tier = Tier::Cold);
+        run_until_split(&mut world);
+        world.ranges.iter_mut().for_each(|range| range.tier = Some(Tier::Cold));
+        run(&mut world, 90);
+        tiers::check(&world).unwrap();
+    });
+}
+
+#[test]
 fn a_repair_is_as_fast_in_the_middle_of_a_layout_as_without_load() {
     for_sizes(|seed, nodes| {
         let [idle, busy] = [0.0, 1e6].map(|rate_max| {
