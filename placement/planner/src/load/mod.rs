@@ -18,6 +18,7 @@ use crate::explanation::LoadDecision;
 use crate::goal::{Goal, PlacedBy};
 use crate::plan_builder::PlanBuilder;
 use crate::{ClusterView, Policy, RangeView};
+use cuts::Grain;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,6 +35,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 const GAIN_MIN: f64 = 0.07;
 /// The same once a layout has stayed, or noise would lift a gain near the threshold over it sooner or later.
 const SETTLED_GAIN_MIN: f64 = 0.14;
+/// The same for the first moves after a node has joined or returned. One node among many gains little, but balancing
+/// by count cannot give it the ranges that are placed by load.
+const NEW_NODE_GAIN_MIN: f64 = 0.01;
 /// A range keeps its place for this long after its load has gone, which bridges the pauses of a workload.
 const KEPT_FOR: Duration = Duration::from_secs(120);
 /// The load of a range has gone when its requests have fallen to one in so many.
@@ -52,6 +56,8 @@ struct Kept {
 pub(crate) struct LoadPlacement {
     /// The usable nodes, each with whether it is preferred, and the policy. A change begins a new cycle.
     conditions: (Vec<(NodeId, bool)>, Policy),
+    /// The number of usable nodes at its lowest since the last complete window.
+    nodes_min: Option<usize>,
     /// The layout that is being carried out, in key order.
     goals: Vec<Goal>,
     /// With goals, when they are given up. Without, when the next window may begin.
@@ -107,7 +113,7 @@ impl LoadPlacement {
 
     fn restart_if_changed(&mut self, Inputs { cluster, policy, now, .. }: Inputs<'_>) {
         let usable = cluster.nodes.iter().filter(|it| it.is_up() && it.takes_part_in_balancing());
-        let conditions = (usable.map(|it| (it.view.node_id, it.view.preferred)).collect(), *policy);
+        let conditions: (Vec<_>, _) = (usable.map(|it| (it.view.node_id, it.view.preferred)).collect(), *policy);
         if conditions == self.conditions {
             return;
         }
@@ -115,7 +121,8 @@ impl LoadPlacement {
         let until = MonotonicTime(now.0 + LAG);
         let expiring = |range_id: &RangeId| (*range_id, Kept { requests: Some(u64::MAX), until });
         let kept = self.kept.keys().map(expiring).collect();
-        *self = Self { conditions, deadline: until, kept, ..Self::default() };
+        let nodes_min = Some(conditions.0.len().min(self.nodes_min.unwrap_or(usize::MAX)));
+        *self = Self { conditions, nodes_min, deadline: until, kept, ..Self::default() };
     }
 
     fn keep_loaded_ranges(&mut self, Inputs { view, cluster, packed, now, .. }: Inputs<'_>) {
@@ -178,11 +185,19 @@ impl LoadPlacement {
         }
         self.window.get_or_insert_with(|| Window::new(inputs.now)).add(inputs);
         let window = self.window.take_if(|window| window.is_complete(inputs.now))?;
-        let needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
+        let mut needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
         let requests = window.requests();
         let model = window.into_model(inputs);
         self.reads_spare_followers = !model.has_busy_gateways;
-        let choice = search::choose(&model, GAIN_MIN);
+        let mut choice = search::choose(&model, &Grain::ALL, GAIN_MIN);
+        let nodes = self.conditions.0.len();
+        let has_new_node = self.nodes_min.replace(nodes).is_some_and(|before| before < nodes);
+        if choice.gain < needed && has_new_node && !self.kept.is_empty() {
+            let moves = search::choose(&model, &[Grain::Present], GAIN_MIN);
+            if moves.gain >= NEW_NODE_GAIN_MIN {
+                (choice, needed) = (moves, NEW_NODE_GAIN_MIN);
+            }
+        }
         let (verdict, is_repeated) = if choice.gain >= needed {
             self.goals = choice.goals;
             self.layout_requests = Some(requests);

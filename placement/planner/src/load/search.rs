@@ -31,10 +31,10 @@ pub(super) struct Choice {
 }
 
 /// A later grain must be better than an earlier one by the share `margin`.
-pub(super) fn choose(model: &Model<'_>, margin: f64) -> Choice {
+pub(super) fn choose(model: &Model<'_>, grains: &[Grain], margin: f64) -> Choice {
     let (mut choice, mut best) = (Choice::default(), model.nodes.clone());
     let mut gains = Vec::new();
-    for grain in Grain::ALL {
+    for &grain in grains {
         let mut parts = cuts::parts(model, grain);
         if !gains.is_empty() && !parts.iter().any(Part::is_changed) {
             continue;

@@ -113,6 +113,29 @@ fn nine_nodes_serve_twice_as_much_as_three_whether_they_join_at_once_or_not() {
 }
 
 #[test]
+fn one_more_node_among_many_busy_ones_does_not_stay_empty() {
+    let mut world = cluster(1, [18, 360], Put, Keys::Uniform);
+    run(&mut world, 15);
+    grow(&mut world, 19);
+    run(&mut world, 75);
+    let held = world.ranges.iter().filter_map(|it| it.descriptor.replica_on(NodeId(19))).count();
+    assert!(held >= 15, "{held} replicas");
+}
+
+#[test]
+fn six_nodes_share_all_but_transfers_between_any_keys() {
+    for_some_seeds(|seed| {
+        for (operation, ranges, gain) in [(Put, 2, 1.4), (Get, 2, 1.4), (AnyTransfer, 1, 0.99)] {
+            let mut world = cluster(seed, [3, 1], operation, Keys::Uniform);
+            let three = settle(&mut world);
+            grow(&mut world, 6);
+            assert!(settle(&mut world) >= gain * three);
+            assert_eq!((world.ranges.len(), used_nodes(&world)), (ranges, 3 * ranges));
+        }
+    });
+}
+
+#[test]
 fn each_workload_gets_its_layout_after_any_other() {
     for_some_seeds(|seed| {
         let mut world = cluster(seed, [9, 1], AnyTransfer, Keys::Uniform);
