@@ -41,7 +41,9 @@ pub(super) fn is_possible(goal: &Goal, Inputs { view, cluster, .. }: Inputs<'_>)
         let newest = range.descriptor.replicas.iter().max_by_key(|it| it.replica_id);
         let moves_elsewhere = newest
             .is_some_and(|it| it.role == ReplicaRole::Learner && !goal.nodes.contains(&it.node_id));
-        !range.leader_pinned && !moves_elsewhere && missing.all(|node_id| cluster.get(*node_id).is_some_and(takes))
+        !range.leader_pinned
+            && !moves_elsewhere
+            && missing.all(|node_id| cluster.get(*node_id).is_some_and(takes))
     };
     cluster.get(goal.nodes[0]).is_some_and(Node::may_lead) && ranges_of(goal, view).iter().all(fits)
 }

@@ -113,7 +113,8 @@ impl LoadPlacement {
 
     fn restart_if_changed(&mut self, Inputs { cluster, policy, now, .. }: Inputs<'_>) {
         let usable = cluster.nodes.iter().filter(|it| it.is_up() && it.takes_part_in_balancing());
-        let conditions: (Vec<_>, _) = (usable.map(|it| (it.view.node_id, it.view.preferred)).collect(), *policy);
+        let conditions: (Vec<_>, _) =
+            (usable.map(|it| (it.view.node_id, it.view.preferred)).collect(), *policy);
         if conditions == self.conditions {
             return;
         }

@@ -6,6 +6,7 @@ use super::traffic::{Keys, Operation, Traffic, key};
 use super::world::{DISK_BYTES, World};
 use rangedb_planner::{Planner, Policy};
 use rangedb_types::{NodeId, Tier};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 /// These runs are long: one seed in so many is used.
@@ -286,6 +287,7 @@ fn a_move_to_another_tier_does_not_wait_for_a_layout() {
 
 #[test]
 fn a_repair_is_as_fast_in_the_middle_of_a_layout_as_without_load() {
+    let sums = Cell::new([0, 0]);
     for_sizes(|seed, nodes| {
         let [idle, busy] = [0.0, 1e6].map(|rate_max| {
             let mut world = cluster(seed, [nodes.max(4), 6 * nodes], Scan, Keys::Skewed);
@@ -301,7 +303,11 @@ fn a_repair_is_as_fast_in_the_middle_of_a_layout_as_without_load() {
         });
         // The time of a copy is random, and the slowest of them counts.
         assert!(busy <= idle + 15, "{nodes} nodes: {busy} s against {idle} s");
+        let [idle_sum, busy_sum] = sums.get();
+        sums.set([idle_sum + idle, busy_sum + busy]);
     });
+    let [idle, busy] = sums.get();
+    assert!(10 * busy <= 11 * idle, "all repairs take {busy} s against {idle} s");
 }
 
 #[test]
