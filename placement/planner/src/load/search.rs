@@ -132,17 +132,34 @@ impl<'a> Search<'a> {
         for _ in 0..PASSES_MAX {
             let mut has_moved = false;
             for part in &mut movable {
-                search.remove(part);
-                if let Some(nodes) = search.best_move(part) {
-                    (part.nodes, has_moved) = (nodes, true);
-                }
-                search.add(part);
+                has_moved |= search.improve(part, TRANSFER_MARGIN);
             }
             if !has_moved {
                 break;
             }
         }
+        // Placement's own work grows with the cluster, and all writes wait for its oracle. So among several new parts,
+        // any gain is worth the transfer that makes its node a follower.
+        movable.retain(|part| part.span != part.source.range.descriptor.span);
+        if movable.len() > 1 {
+            for part in movable {
+                if model.inputs.cluster.nodes[part.nodes[0]].view.is_beside_placement {
+                    search.improve(part, 0.0);
+                }
+            }
+        }
         search.nodes
+    }
+
+    /// Makes the best move of a part. False if it has none.
+    fn improve(&mut self, part: &mut Part<'_>, transfer_margin: f64) -> bool {
+        self.remove(part);
+        let best = self.best_move(part, transfer_margin);
+        if let Some(nodes) = &best {
+            part.nodes.clone_from(nodes);
+        }
+        self.add(part);
+        best.is_some()
     }
 
     fn add(&mut self, part: &Part<'_>) {
@@ -164,7 +181,7 @@ impl<'a> Search<'a> {
     }
 
     /// The nodes of a part, which is not counted on any, after its best transfer or copy.
-    fn best_move(&self, part: &Part<'_>) -> Option<Vec<usize>> {
+    fn best_move(&self, part: &Part<'_>, transfer_margin: f64) -> Option<Vec<usize>> {
         // Work is priced at the use of its node, so the sum over all parts is lowest when nodes are equally full.
         let price = |nodes: &[usize]| -> f64 {
             part.work.on(nodes).map(|(node, work)| work * self.use_with(node, work / 2.0)).sum()
@@ -189,7 +206,7 @@ impl<'a> Search<'a> {
         members.sort_by_key(|(_, node)| std::cmp::Reverse(self.nodes[*node].replicas));
         for (member, node) in members {
             if member > 0 && self.may_lead(part, node) {
-                offer(member, node, true, TRANSFER_MARGIN);
+                offer(member, node, true, transfer_margin);
             }
             for leads in [true, false].into_iter().filter(|leads| *leads || member > 0) {
                 if let Some(to) = self.replacement(part, member, leads) {

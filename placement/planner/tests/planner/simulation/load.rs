@@ -108,6 +108,8 @@ fn nine_nodes_serve_twice_as_much_as_three_whether_they_join_at_once_or_not() {
                 assert!(settle(&mut world) >= 2.0 * three);
                 assert_eq!(used_nodes(&world), 9);
                 assert!(first == 8 || world.ranges.len() == ranges);
+                let placement_leads = world.ranges.iter().any(|it| it.leader == Some(NodeId(1)));
+                assert!(first > 3 || placement_leads == (ranges == 9));
             }
         }
     });
