@@ -48,8 +48,15 @@ impl MergePairs {
                 !pairs.merging_ranges.contains(&left) && !pairs.merging_ranges.contains(&right);
             let (first, second) = (&view.ranges[left], &view.ranges[right]);
             let is_wanted = || match (placed_by[left], placed_by[right]) {
-                (PlacedBy::Count, PlacedBy::Count) => have_low_load(first, second, cluster, policy),
                 (PlacedBy::Goal(goal), _) => goal.is_met_by(first) && goal.is_met_by(second),
+                (_, PlacedBy::Goal(_)) => false,
+                // No layout would merge them, and their use is no reason for a bound.
+                _ if policy.split_requests_per_second == 0 => have_low_load(first, second, policy),
+                (PlacedBy::Count, PlacedBy::Count) => {
+                    let [left, right] = [first, second].map(|it| cluster.leader_permille(it));
+                    left.saturating_add(right) < USE_PERMILLE_MAX
+                        && have_low_load(first, second, policy)
+                }
                 _ => false,
             };
             if free && may_join(first, second, cluster, policy) && is_wanted() {
@@ -131,19 +138,10 @@ fn are_small(left: &RangeView, right: &RangeView, policy: &Policy) -> bool {
         && left.saturating_add(right) <= policy.split_size_bytes / 2
 }
 
-fn have_low_load(
-    left: &RangeView,
-    right: &RangeView,
-    cluster: &Cluster<'_>,
-    policy: &Policy,
-) -> bool {
+fn have_low_load(left: &RangeView, right: &RangeView, policy: &Policy) -> bool {
     let is_low =
         |load: u64, threshold: u64| threshold == 0 || load < threshold.div_ceil(LOAD_DIVISOR);
-    cluster.leader_permille(left).saturating_add(cluster.leader_permille(right)) < USE_PERMILLE_MAX
-        && is_low(
-            left.requests().saturating_add(right.requests()),
-            policy.split_requests_per_second,
-        )
+    is_low(left.requests().saturating_add(right.requests()), policy.split_requests_per_second)
         && is_low(
             left.bytes_written_per_second.saturating_add(right.bytes_written_per_second),
             policy.split_bytes_per_second,

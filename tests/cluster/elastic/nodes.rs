@@ -31,6 +31,7 @@ fn is_near(count: usize, mean: f64) -> bool {
 async fn start_load(client: &Client, cluster: &ProcessCluster, wanted: usize) -> Result<Workload> {
     admin::set_config(client, "range_merge_size", "0B").await?;
     admin::set_config(client, "range_split_size", "1MiB").await?;
+    admin::set_config(client, "range_split_requests_per_second", "0").await?;
     admin::set_config(client, "node_dead_after", "4s").await?;
     let keys_per_writer = wanted * 17;
     let profile = Profile {

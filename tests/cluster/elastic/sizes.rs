@@ -23,6 +23,8 @@ async fn ranges_split_and_merge_under_load() -> Result<()> {
     let client = cluster.client().await?;
     admin::set_config(&client, "range_merge_size", "0B").await?;
     admin::set_config(&client, "range_split_size", "1MiB").await?;
+    // Otherwise ranges that take a tenth of a node stay apart.
+    admin::set_config(&client, "range_split_requests_per_second", "0").await?;
     let profile = Profile { keys_per_writer: 800, value_bytes: 4096, ..Profile::new(seed()) };
     let workload = Workload::start(&cluster.endpoints(), profile).await?;
     let begun = Instant::now();

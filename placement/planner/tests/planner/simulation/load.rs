@@ -236,6 +236,16 @@ fn nothing_is_split_on_exhausted_processors_or_against_the_setting() {
 }
 
 #[test]
+fn small_busy_ranges_merge_if_splits_by_load_are_turned_off() {
+    let mut world = cluster(1, [9, 1], Put, Keys::Uniform);
+    run(&mut world, 90);
+    assert_eq!(world.ranges.len(), 3);
+    world.policy.split_requests_per_second = 0;
+    settle(&mut world);
+    assert_eq!(world.ranges.len(), 1);
+}
+
+#[test]
 fn load_moves_to_well_filled_disks_but_not_to_nearly_full_ones() {
     for (percent, nodes) in [(81, 9), (89, 3)] {
         let mut world = cluster(1, [9, 1], Put, Keys::Uniform);
