@@ -109,12 +109,28 @@ impl Entrance {
         let (requester, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
         let counted = match (self.queue(request.uri().path()), interface.protocol) {
-            (Some(queue), Protocol::Grpc { message_bytes_max: max }) => match queue
-                .try_start(requester)
-            {
-                Some(counted) => counted,
-                None => Box::pin(waiting_call::wait(queue, requester, &mut request, max)).await?,
-            },
+            (Some(queue), Protocol::Grpc { message_bytes_max: max }) => {
+                match queue.try_start(requester) {
+                    Some(counted) => counted,
+                    None => {
+                        let waited =
+                            Box::pin(waiting_call::wait(queue, requester, &mut request, max)).await;
+                        match waited {
+                            Ok(counted) => counted,
+                            Err(status) => {
+                                let delay = queue
+                                    .delay_refusal(waiting_call::delay_max(&request))
+                                    .map(Box::pin);
+                                drop((request, call, place));
+                                if let Some(delay) = delay {
+                                    delay.await;
+                                }
+                                return Err(status);
+                            }
+                        }
+                    }
+                }
+            }
             _ => CountedCall::default(),
         };
         let of_task = counted.clone();

@@ -2,13 +2,16 @@
 
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::Request;
+use axum::http::HeaderMap;
+use axum::response::Response;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use rangedb_gateway_core::admission::{CallQueue, CountedCall, Requester};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::REFUSED;
 use rangedb_proto::v1::PutRequest;
 use rangedb_service::grpc::parse_timeout;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -19,6 +22,11 @@ const TIMEOUT_HEADER: &str = "grpc-timeout";
 const PREFIX_BYTES: usize = 5;
 /// A call waits for at most half of its timeout, and at most this long.
 const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Encoded once, because an overloaded gateway may refuse more calls than it serves.
+static REFUSAL: LazyLock<Status> = LazyLock::new(|| Failure::Overloaded.into());
+static REFUSAL_HEADERS: LazyLock<HeaderMap> =
+    LazyLock::new(|| REFUSAL.clone().into_http::<Body>().into_parts().0.headers);
 
 /// Waits until the call may start, and deducts the wait from its timeout. The renewal of a lock starts at once.
 pub(super) async fn wait(
@@ -34,21 +42,42 @@ pub(super) async fn wait(
     let is_renewal = request.uri().path() == PUT
         && PutRequest::decode(message.slice(PREFIX_BYTES.min(message.len())..))
             .is_ok_and(|put| put.keep_value && put.condition.is_some());
-    *request.body_mut() = Body::from_stream(stream::iter([Ok(message)]).chain(frames));
-    if is_renewal {
-        return Ok(CountedCall::default());
-    }
-    let headers = request.headers_mut();
-    let timeout = headers.get(TIMEOUT_HEADER).and_then(|it| parse_timeout(it.to_str().ok()?));
+    let timeout = timeout_of(request);
     let until = began + timeout.map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
-    let counted = queue.wait(requester, until).await;
-    let counted = counted.inspect_err(|_| REFUSED[requester.priority as usize].inc())?;
+    let counted =
+        if is_renewal { Ok(CountedCall::default()) } else { queue.wait(requester, until).await };
+    let Ok(counted) = counted else {
+        REFUSED[requester.priority as usize].inc();
+        return Err(REFUSAL.clone());
+    };
+    *request.body_mut() = Body::from_stream(stream::iter([Ok(message)]).chain(frames));
     if let Some(timeout) = timeout {
         // The header has at most eight digits.
         let millis = timeout.saturating_sub(began.elapsed()).as_millis().min(99_999_999);
-        headers.insert(TIMEOUT_HEADER, format!("{millis}m").parse().expect("it is ASCII"));
+        request
+            .headers_mut()
+            .insert(TIMEOUT_HEADER, format!("{millis}m").parse().expect("it is ASCII"));
     }
     Ok(counted)
+}
+
+/// The longest delay of a refusal. It leaves the client time to try again.
+pub(super) fn delay_max(request: &Request) -> Duration {
+    timeout_of(request).map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 4))
+}
+
+/// Like [`Status::into_http`], but cheaper for a refusal.
+pub(super) fn error_response(status: Status) -> Response {
+    if status.details() != REFUSAL.details() {
+        return status.into_http();
+    }
+    let mut response = Response::new(Body::empty());
+    response.headers_mut().clone_from(&REFUSAL_HEADERS);
+    response
+}
+
+fn timeout_of(request: &Request) -> Option<Duration> {
+    parse_timeout(request.headers().get(TIMEOUT_HEADER)?.to_str().ok()?)
 }
 
 /// Receives a request, unless it has too long a message or several. Unread requests would fill the window of their

@@ -4,7 +4,7 @@
 //! themselves.
 
 use super::KeyValueService;
-use crate::api::{Entrance, Interface};
+use crate::api::{Entrance, Interface, waiting_call};
 use axum::body::Body;
 use axum::http::{Request, Response};
 use futures::FutureExt as _;
@@ -62,7 +62,7 @@ impl PortService for GrpcRouter {
     fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             let served = self.entrance.serve(GRPC, request, (), |it| self.call(it)).await;
-            served.unwrap_or_else(Status::into_http)
+            served.unwrap_or_else(waiting_call::error_response)
         })
     }
 

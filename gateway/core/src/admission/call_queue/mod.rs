@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! 1. A caller that runs less than an equal share of the limit does not wait.
-//! 2. An overload begins only with more than [`CALLS_MIN`] running and waiting calls.
+//! 2. Only more than [`CALLS_MIN`] open calls begin or prolong an overload.
 //! 3. A call that waits for a leader or a key is *parked*, and does not count as running.
 
 mod limit;
@@ -18,15 +18,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 /// Only answers lower the limit. So it also counts as reached if [`RUNNING_MIN`] calls get none for this long.
 const STALL_AFTER: Duration = Duration::from_millis(500);
 /// In a stall, one further call starts per interval: the others may all wait for one node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(32);
-/// An overload ends this many target latencies after its last refusal, which outlasts the swings of the limit.
+/// An overload ends this many target latencies after it was last prolonged, which outlasts the swings of the limit.
 const OVERLOADED_TARGETS: u32 = 10;
+/// Under overload, half as many calls may wait as run, and at least this many, because calls arrive in bursts.
+const OVERLOADED_WAITING_MIN: usize = 64;
 /// Ranges share the places of calls that wait for a leader, and callers those of calls that wait for a key.
 const LEADERLESS_CALLS_MAX: usize = 1_024;
 const BLOCKED_CALLS_MAX: usize = 4_096;
@@ -60,6 +62,7 @@ struct QueueState {
     /// The caller of each waiting call, and the channel that starts it with the number of running calls.
     waiting: BTreeMap<u64, (u64, oneshot::Sender<usize>)>,
     last_tag: u64,
+    delayed_refusals: usize,
     stalls_at: Option<Instant>,
     probed_at: Option<Instant>,
     overloaded_until: Option<Instant>,
@@ -83,6 +86,9 @@ struct QueueEntry {
 
 /// Ends one step's parking when it is dropped.
 struct ParkedCall<'a>(&'a QueueEntry);
+
+/// Counts a refused call as open until it is dropped.
+struct DelayedRefusal<'a>(&'a CallQueue);
 
 impl OpenCalls {
     pub fn is_overloaded(&self) -> bool {
@@ -141,6 +147,22 @@ impl CallQueue {
         }
     }
 
+    /// The pause before a refusal is sent, if it needs one. A few clients that repeat refused calls at once would
+    /// otherwise look like an overload for ever.
+    pub fn delay_refusal(&self, delay_max: Duration) -> Option<impl Future<Output = ()>> {
+        let mut state = self.state.lock();
+        if state.open() > CALLS_MIN || !state.is_overloaded(Instant::now()) {
+            return None;
+        }
+        state.delayed_refusals += 1;
+        let (delayed, delay) = (DelayedRefusal(self), delay_max.min(state.overload_time()));
+        drop(state);
+        Some(async move {
+            sleep(delay).await;
+            drop(delayed);
+        })
+    }
+
     fn entry(self: &Arc<Self>, caller: u64, tag: u64, started: (Instant, usize)) -> QueueEntry {
         let (code, parked) = Default::default();
         QueueEntry { queue: Arc::clone(self), caller, tag, started, code, parked }
@@ -150,6 +172,14 @@ impl CallQueue {
 impl QueueState {
     fn is_overloaded(&self, now: Instant) -> bool {
         self.overloaded_until.is_some_and(|until| now < until)
+    }
+
+    fn overload_time(&self) -> Duration {
+        self.limit.target(true) * OVERLOADED_TARGETS
+    }
+
+    fn open(&self) -> usize {
+        self.running + self.waiting.len() + self.delayed_refusals
     }
 
     fn is_stalled(&self, now: Instant) -> bool {
@@ -172,11 +202,21 @@ impl QueueState {
         is_due
     }
 
-    /// True if a call that waits too long is refused, which begins or prolongs an overload.
+    /// True if a call that waits too long is refused.
     fn try_shed(&mut self, now: Instant) -> bool {
-        let sheds = self.is_overloaded(now) || self.running + self.waiting.len() > CALLS_MIN;
-        self.overloaded_until = sheds.then(|| now + self.limit.target(true) * OVERLOADED_TARGETS);
-        sheds
+        if self.open() > CALLS_MIN {
+            self.overloaded_until = Some(now + self.overload_time());
+        }
+        self.is_overloaded(now)
+    }
+
+    /// True if a further call of this caller would wait too long. A refusal costs much less before a wait than after it.
+    fn is_futile(&self, caller: CallerId, now: Instant) -> bool {
+        let waiting_max = (self.running / 2).max(OVERLOADED_WAITING_MIN);
+        let has_share = self.order.of_caller(caller).0 * self.by_caller.len() >= waiting_max;
+        (has_share && self.is_overloaded(now))
+            || self.is_stalled(now)
+            || self.order.is_full_for(caller)
     }
 
     /// Queues a call. Returns its tag, and how long it may wait under overload.
@@ -187,7 +227,7 @@ impl QueueState {
         now: Instant,
     ) -> Result<(u64, Duration), Failure> {
         self.order.compact(self.waiting.len(), |tag| self.waiting.contains_key(&tag));
-        let is_futile = self.is_stalled(now) || self.order.is_full_for(CallerId::Call(caller));
+        let is_futile = self.is_futile(CallerId::Call(caller), now);
         if priority == Priority::Batch || (is_futile && self.try_shed(now)) {
             return Err(Failure::Overloaded);
         }
@@ -274,6 +314,12 @@ impl QueueEntry {
             self.queue.state.lock().remove_running(self.caller, Instant::now());
         }
         parked.is_some()
+    }
+}
+
+impl Drop for DelayedRefusal<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().delayed_refusals -= 1;
     }
 }
 
