@@ -131,6 +131,15 @@ mod tests {
         assert_eq!(axum::body::to_bytes(request.into_body(), 100).await.unwrap(), sent);
     }
 
+    #[test]
+    fn the_prepared_refusal_stands_for_no_other_error() {
+        let other = Status::resource_exhausted("other");
+        for status in [Failure::Overloaded.into(), Failure::WatchTooSlow.into(), other] {
+            let response = error_response(Status::clone(&status));
+            assert_eq!(response.headers(), status.into_http::<Body>().headers());
+        }
+    }
+
     #[tokio::test]
     async fn a_message_for_which_no_memory_is_reserved_is_not_received() {
         let frames = stream::iter([[0_u8, 0, 0, 0, 101]; 2]).map(|it| Ok::<_, Status>(it.to_vec()));

@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! 1. A caller that runs less than an equal share of the limit does not wait.
-//! 2. Only more than [`CALLS_MIN`] open calls begin or prolong an overload.
+//! 2. An overload begins only with more than [`CALLS_MIN`] open calls, and lasts only with more than [`RUNNING_MIN`].
 //! 3. A call that waits for a leader or a key is *parked*, and does not count as running.
 
 mod limit;
@@ -204,7 +204,8 @@ impl QueueState {
 
     /// True if a call that waits too long is refused.
     fn try_shed(&mut self, now: Instant) -> bool {
-        if self.open() > CALLS_MIN {
+        let open_max = if self.is_overloaded(now) { RUNNING_MIN } else { CALLS_MIN };
+        if self.open() > open_max {
             self.overloaded_until = Some(now + self.overload_time());
         }
         self.is_overloaded(now)

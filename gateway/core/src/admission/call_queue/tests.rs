@@ -38,11 +38,26 @@ async fn call(queue: Arc<CallQueue>, caller: u64, backend: Backend) -> Option<Du
     Some(began.elapsed())
 }
 
+async fn send_refusal(queue: Arc<CallQueue>) {
+    if let Some(delay) = queue.delay_refusal(5 * SECOND) {
+        delay.await;
+    }
+}
+
+/// Like [`call`], but does not wait until a refusal is sent.
+async fn offer(queue: Arc<CallQueue>, caller: u64, backend: Backend) -> Option<Duration> {
+    let latency = call(Arc::clone(&queue), caller, backend).await;
+    if latency.is_none() {
+        tokio::spawn(send_refusal(queue));
+    }
+    latency
+}
+
 /// Starts `rate` calls a second for ten seconds. Returns the sorted latencies of those that are served.
 async fn open_loop(queue: &Arc<CallQueue>, caller: u64, to: &Backend, rate: u32) -> Vec<Duration> {
     let mut calls = Vec::new();
     for _ in 0..1_000 {
-        let start = |_| tokio::spawn(call(Arc::clone(queue), caller, to.clone()));
+        let start = |_| tokio::spawn(offer(Arc::clone(queue), caller, to.clone()));
         calls.extend((0..rate / 100).map(start));
         pass(10 * MILLI).await;
     }
@@ -69,7 +84,7 @@ fn start(queue: &Arc<CallQueue>, caller: u64, count: usize) -> Vec<CountedCall> 
 
 fn assert_empty(queue: &CallQueue) {
     let state = queue.state.lock();
-    assert_eq!((state.running, state.by_caller.len(), state.waiting.len()), (0, 0, 0));
+    assert_eq!((state.open(), state.by_caller.len()), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,6 +101,38 @@ async fn at_twice_the_capacity_calls_are_served_in_time_and_a_modest_caller_lose
     pass(2 * SECOND).await;
     assert!(!calls.is_overloaded());
     assert_empty(queue);
+}
+
+#[tokio::test(start_paused = true)]
+async fn under_overload_only_the_caller_with_a_long_queue_is_refused_without_a_wait() {
+    let queue = OpenCalls::default().writes;
+    open_loop(&queue, 1, &backend(10, 20), 1_000).await;
+    let _running = start(&queue, 1, 1_000);
+    let wait = |caller| queue.wait(normal(caller), Instant::now() + SECOND).boxed();
+    let mut waiting: Vec<_> = (0..1_000).map(|_| wait(1)).collect();
+    waiting.retain_mut(|it| it.now_or_never().is_none());
+    assert!((1..RUNNING_MIN).contains(&waiting.len()), "{}", waiting.len());
+    assert!(wait(2).now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_repeat_refused_calls_at_once_do_not_prolong_an_overload() {
+    let (calls, cluster) = (OpenCalls::default(), backend(5, 20));
+    open_loop(&calls.writes, 1, &cluster, 500).await;
+    assert!(calls.is_overloaded());
+    let began = Instant::now();
+    let client = async |_| {
+        while began.elapsed() < 15 * SECOND {
+            if call(Arc::clone(&calls.writes), 1, cluster.clone()).await.is_none() {
+                assert!(began.elapsed() < 10 * SECOND);
+                send_refusal(Arc::clone(&calls.writes)).await;
+                pass(10 * MILLI).await;
+            }
+        }
+    };
+    join_all((0..RUNNING_MIN).map(&client)).await;
+    assert!(!calls.is_overloaded());
+    assert_empty(&calls.writes);
 }
 
 #[tokio::test(start_paused = true)]
