@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{FeatureLevel, NodeId, RangeId, planted};
+use rangedb_types::{FeatureLevel, RangeId, planted};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use wire::transaction_step::{Kind, Resolutions};
 
@@ -31,21 +31,12 @@ const WAITING_BYTES_MAX: usize = 64 << 10;
 const MARK_DELAY: Duration = Duration::from_millis(250);
 /// The pause between requests to a range with a distant replica. Its leader collects proposals for longer anyway.
 const DISTANT_PAUSE: Duration = Duration::from_millis(5);
-/// With so many requests in flight to one node, its resolvers wait for the answers, and then send together. A few hot
-/// keys, whose next writers wait for the resolution, stay below this number.
-const ROUND_REQUESTS_MIN: usize = 3;
-/// The limit of that wait, so that a slow range does not hold up the others.
-const ROUND_WAIT_MAX: Duration = Duration::from_millis(20);
-/// A request leaves its round after this time. Otherwise no round of a node would end while one range does not answer.
-const ROUND_STAY_MAX: Duration = Duration::from_millis(100);
 
 /// The resolvers of one gateway.
 #[derive(Default)]
 pub struct Resolvers {
     /// A range has a queue exactly while a task serves it.
     queues: Mutex<BTreeMap<RangeId, Queue>>,
-    /// For each node, a channel of which every request of its round holds a receiver.
-    rounds: Mutex<BTreeMap<NodeId, watch::Sender<()>>>,
     mark_delay: Duration,
 }
 
@@ -158,33 +149,15 @@ impl Dispatcher {
             if let Some(ended) = self.resolvers.hold_marks(range_id) {
                 let _elapsed = timeout(self.resolvers.mark_delay, ended).await;
             }
-            let round = self.join_round(range_id).await;
             let Some(queue) = self.resolvers.take(range_id) else { return };
             if self.has_distant_replica(&queue) {
-                drop(round);
                 let dispatcher = Arc::clone(&self);
                 self.spawn_background(async move { dispatcher.send_resolutions(queue).await });
                 tokio::time::sleep(DISTANT_PAUSE).await;
             } else {
-                let mut answered = std::pin::pin!(self.send_resolutions(queue));
-                if timeout(ROUND_STAY_MAX, &mut answered).await.is_err() {
-                    drop(round);
-                    answered.await;
-                }
+                self.send_resolutions(queue).await;
             }
         }
-    }
-
-    /// Waits for the next round of requests to the node that leads a range.
-    async fn join_round(&self, range_id: RangeId) -> Option<watch::Receiver<()>> {
-        let key = self.resolvers.queues.lock().get(&range_id)?.steps.first()?.first.clone();
-        let leader = self.routes.cached_at(&key)?.leader()?;
-        let round = self.resolvers.rounds.lock().entry(leader).or_default().clone();
-        if round.receiver_count() >= ROUND_REQUESTS_MIN {
-            let _elapsed = timeout(ROUND_WAIT_MAX, round.closed()).await;
-            tokio::task::yield_now().await;
-        }
-        Some(round.subscribe())
     }
 
     fn has_distant_replica(&self, queue: &Queue) -> bool {

@@ -9,7 +9,7 @@ use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_step::Kind;
-use rangedb_types::{ClusterLevels, FeatureGate, Span, SupportedLevels, Timestamp, TransactionId};
+use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -53,36 +53,6 @@ async fn steps_wait_for_the_previous_answer_of_their_range_unless_the_queue_is_f
     assert!(first.await.unwrap() && executed.await.unwrap() && !skipped.await.unwrap());
     let _many: Vec<_> = (0..300).map(|_| add(&dispatcher, "b")).collect();
     assert!(matches!(sent(&gateway).await[..], [(_, 256)]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_ranges_of_a_node_send_in_rounds_without_those_that_do_not_answer() {
-    let mut gateway = Gateway::new(false);
-    let dispatcher = gateway.dispatcher(&[], false);
-    for (id, name) in (1..).zip(["a", "b", "c", "d", "e"]) {
-        let mut part = range(id, false);
-        part.span = Span::of_prefix(name.as_bytes());
-        dispatcher.routes.insert(part, Some(FIRST));
-    }
-    let _first = ["a", "b", "c"].map(|it| add(&dispatcher, it));
-    let round = sent(&gateway).await;
-    assert_eq!(round.len(), 3);
-    let _second = ["d", "e"].map(|it| add(&dispatcher, it));
-    for (tag, _) in round {
-        assert!(sent(&gateway).await.is_empty());
-        let _more = ["d", "e"].map(|it| add(&dispatcher, it));
-        answer(&gateway, tag, Vec::new());
-    }
-    assert!(matches!(sent(&gateway).await[..], [(_, 4), (_, 4)]));
-
-    let _unanswered = ["a", "b"].map(|it| add(&dispatcher, it));
-    assert_eq!(sent(&gateway).await.len(), 1);
-    tokio::time::advance(Duration::from_millis(20)).await;
-    assert_eq!(sent(&gateway).await.len(), 1, "the wait is limited");
-    tokio::time::advance(Duration::from_millis(100)).await;
-    assert!(sent(&gateway).await.is_empty());
-    let _last = add(&dispatcher, "c");
-    assert_eq!(sent(&gateway).await.len(), 1, "four silent ranges delay no other");
 }
 
 #[tokio::test(start_paused = true)]
