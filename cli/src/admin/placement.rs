@@ -10,12 +10,19 @@ use rangedb_proto::v1::{
     PlacementMember, RemovePlacementRequest,
 };
 use serde::Serialize;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Default maximum wait for a new member. A pod needs a volume, and DNS may cache its old address for 30 s.
+const START_LIMIT: Duration = Duration::from_secs(120);
+/// Placement's refusal of a member that does not respond. Released servers distinguish it only by these words.
+const NO_RESPONSE: &str = "nothing answers at";
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// List the members and their roles
     List,
-    /// Add a member, which must already be running with this id
+    /// Add a member; waits two minutes, or --timeout, for it to run with this id
     Add {
         #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
@@ -76,12 +83,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             let request = admin.request(ListPlacementRequest {});
             read(admin.client.list_placement(request).await)?
         }
-        Command::Add { id, address } => {
-            let request = admin.request(AddPlacementRequest { id, address });
-            written(
-                progress::during("adding the member", admin.client.add_placement(request)).await,
-            )?
-        }
+        Command::Add { id, address } => add(id, &address, &mut admin).await?,
         Command::Grow { members, execution } => return grow(members, execution, admin).await,
         Command::Remove { id } => {
             let request = admin.request(RemovePlacementRequest { id });
@@ -93,6 +95,21 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     };
     let members: Vec<_> = response.members.iter().map(MemberJson::new).collect();
     output::print(admin.output, &members, |members| text(members))
+}
+
+async fn add(id: u64, address: &str, admin: &mut Admin) -> Result<ListPlacementResponse, Failure> {
+    let deadline = admin.wait_until(START_LIMIT);
+    let mut progress = progress::Progress::spinner("adding the member");
+    loop {
+        let request = admin.request(AddPlacementRequest { id, address: address.to_owned() });
+        match written(admin.client.add_placement(request).await) {
+            Err(failure) if failure.message.contains(NO_RESPONSE) && Instant::now() < deadline => {
+                progress.report(format!("waiting for member {id} to start at {address}"));
+            }
+            result => return result,
+        }
+        sleep(wait::PAUSE).await;
+    }
 }
 
 async fn grow(members: u32, execution: ExecutionArgs, mut admin: Admin) -> Result<(), Failure> {

@@ -253,7 +253,7 @@ def test_scaling_and_repairs_by_hand_lose_no_write(bed):
         upgrade(bed, "hand", "placement.ids={4,2,3}", wait=())
         delete_volume(bed, "hand-placement-0")
         address = f"hand-placement-0.hand-placement.{bed.namespace}.svc.cluster.local:8281"
-        bed.wait("the member is added", lambda: bed.cli("hand", "admin", "placement", "add", 4, address, check=False))
+        bed.cli("hand", "admin", "placement", "add", 4, address)
         wait_until_ready(bed, "hand-placement-0")
 
         larger = json.dumps({"spec": {"resources": {"requests": {"storage": "200Gi"}}}})
