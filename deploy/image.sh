@@ -5,6 +5,7 @@
 # `image.sh operator` builds rangedb-operator:local instead.
 # An image holds its programs, the shared libraries that they need, and a user without privileges. It has no shell and
 # no package manager. An unchanged image is kept, so that containers are not replaced without a reason.
+# For tests, RANGEDB_TEST_IMAGE=1 also accepts programs that are linked to this machine's RocksDB.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -33,9 +34,9 @@ copy_libraries() { # PROGRAM ROOT
 }
 
 image() { # NAME PROGRAM…
-    local name=$1 root=$work/$1 archive=$work/$1.tar program content
+    local name=$1 root=$work/$1 archive=$work/$1.tar program content changes=()
     shift
-    mkdir -p "$root"/{data,etc,usr/bin}
+    mkdir -p "$root"/{data,etc,usr/bin,var/tmp}
     ln -s usr/bin "$root/bin"
     echo "nonroot:x:$user:$user:nonroot:/data:/sbin/nologin" >"$root/etc/passwd"
     echo "nonroot:x:$user:" >"$root/etc/group"
@@ -49,15 +50,21 @@ image() { # NAME PROGRAM…
         # Symbols stay, for backtraces.
         strip --strip-debug "$root/usr/bin/${program##*/}"
     done
+    if [ "$name" = rangedb ]; then
+        # See cli/server/src/container.rs.
+        ln -s rangedb-cli "$root/usr/bin/rangedb-entrypoint"
+        changes=(--change 'ENTRYPOINT ["/usr/bin/rangedb-entrypoint"]')
+    fi
     # A named volume takes owner and mode of /data when it is first used.
     local options=(--sort=name --mtime=@0 --numeric-owner -C "$root")
-    tar "${options[@]}" --owner=0 --group=0 --mode=u=rwX,go=rX --exclude=./data -cf "$archive" .
+    tar "${options[@]}" --owner=0 --group=0 --mode=u=rwX,go=rX --exclude=./data --exclude=./var/tmp -cf "$archive" .
+    tar "${options[@]}" --owner=0 --group=0 --mode=1777 -rf "$archive" ./var/tmp
     tar "${options[@]}" --owner=$user --group=$user --mode=0700 -rf "$archive" ./data
 
     content=$(sha256sum "$archive" | cut -d' ' -f1)
     if [ "$(docker image inspect --format '{{index .Config.Labels "content"}}' "$name:local" 2>/dev/null)" != "$content" ]; then
         docker import --change "USER $user:$user" --change 'ENV PATH=/usr/bin' --change 'WORKDIR /data' \
-            --change "LABEL content=$content" "$archive" "$name:local" >/dev/null
+            "${changes[@]}" --change "LABEL content=$content" "$archive" "$name:local" >/dev/null
     fi
     say "image: $name:local, $(($(stat -c %s "$archive") / 1048576)) MiB"
     rm -rf "$root" "$archive"
@@ -72,7 +79,7 @@ if [ "${1:-}" = operator ]; then
     exit
 fi
 
-build_portable
+if [ -n "${RANGEDB_TEST_IMAGE:-}" ]; then build; else build_portable; fi
 image rangedb "${servers[@]/#/$binaries/}" "$binaries/rangedb-cli"
 docker run --rm --network none rangedb:local rangedb-cli --version >/dev/null ||
     die "the programs do not run in the image rangedb:local"

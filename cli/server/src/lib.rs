@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
+pub mod container;
 pub mod dev;
 mod error;
 mod parts;

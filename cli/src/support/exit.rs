@@ -16,7 +16,8 @@ pub const ENDPOINTS_HINT: &str = "set gateway addresses with --endpoints or RANG
 /// Appended to errors if the credentials are missing or invalid.
 const LOGIN_HINT: &str = "log in with `rangedb-cli login --user NAME`, or set RANGEDB_API_KEY";
 /// Appended to errors if a connection ended without a response.
-const TLS_HINT: &str = "if the gateway uses TLS, set --certs-dir";
+const TLS_HINT: &str =
+    "if the gateway uses TLS, set --certs-dir; in a container, it must listen on 0.0.0.0";
 /// Appended to errors if the server does not know the call, which it reports without a message.
 const RELEASE_HINT: &str = "the server may run an older release, or be no gateway";
 

@@ -224,7 +224,7 @@ impl Error {
     pub(crate) fn with_tls_hint(self, uses_tls: bool) -> Self {
         match self {
             Self::Unavailable { message } if !uses_tls && message.starts_with(CONNECTION_BROKE) => {
-                let hint = "if the gateway uses TLS, set the folder of its certificates";
+                let hint = "if the gateway uses TLS, set the folder of its certificates; in a container, it must listen on 0.0.0.0";
                 Self::Unavailable { message: format!("{message}; {hint}") }
             }
             error => error,

@@ -105,7 +105,9 @@ def test_the_commands_print_what_the_page_shows(name):
     page, cli = with_free_ports((REPOSITORY / name).read_text(encoding="utf-8"), CLI)
     sessions, programs = blocks(page, "console"), blocks(page, "rust,no_run")
     assert sessions and all(session.startswith("$ ") for session in sessions)
-    assert page.count("```") == 2 * len(sessions + programs), "the page has a block that nothing runs"
+    # tests/ecosystem/containers runs this one.
+    containers = blocks(page, "sh")[:1] if name == "README.md" else []
+    assert page.count("```") == 2 * len(sessions + programs + containers), "the page has a block that nothing runs"
     with scratch_folder() as folder, Terminal(folder) as terminal:
         (folder / "rangedb-cli").write_text(cli)
         (folder / "rangedb-cli").chmod(0o755)

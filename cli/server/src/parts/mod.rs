@@ -63,6 +63,7 @@ pub struct Parts {
 impl Parts {
     /// If a part cannot start, those started before it are stopped.
     pub async fn start(composition: Composition) -> Result<Self, ServerError> {
+        crate::container::warn_of_loopback(&composition.gateway.0.listen);
         let mut parts = Self::default();
         match parts.start_in_order(composition).await {
             Ok(()) => Ok(parts),

@@ -6,6 +6,7 @@ use rangedb_service::atomic_file::replace_json;
 use rangedb_service::data_dir::IDENTITY_FILE;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 pub const PLACEMENT_DIR: &str = "placement";
@@ -140,9 +141,11 @@ pub fn lock(path: &Path, name: &str) -> Result<File, ServerError> {
         return Err(refused(&format!("belongs to {owner};")));
     }
     let unusable = |error: std::io::Error| {
+        let owner = other_owner(path).filter(|_| error.kind() == ErrorKind::PermissionDenied);
         ServerError::Other(format!(
-            "cannot use the data folder {}: {error}; choose another one with --data-dir",
-            path.display()
+            "cannot use the data folder {}: {error}; {}choose another one with --data-dir",
+            path.display(),
+            owner.unwrap_or_default()
         ))
     };
     std::fs::create_dir_all(path).map_err(unusable)?;
@@ -157,6 +160,16 @@ pub fn lock(path: &Path, name: &str) -> Result<File, ServerError> {
         Err(TryLockError::WouldBlock) => Err(refused("is in use by another process; stop it or")),
         Err(TryLockError::Error(error)) => Err(unusable(error)),
     }
+}
+
+/// The start of an advice, if another user owns the folder, or else the nearest one above it that is visible.
+fn other_owner(path: &Path) -> Option<String> {
+    let path = std::path::absolute(path).ok()?;
+    let (folder, owner) = path.ancestors().find_map(|it| Some((it, it.metadata().ok()?.uid())))?;
+    let (folder, user) = (folder.display(), nix::unistd::geteuid().as_raw());
+    (owner != user).then(|| {
+        format!("this process runs as user {user}, and {folder} belongs to user {owner}: give the data folder to user {user}, or ")
+    })
 }
 
 #[cfg(test)]
