@@ -43,6 +43,11 @@ async fn a_backup_goes_where_the_shell_would_write() -> Result<()> {
         )
         .await?;
     ensure!(restored.stdout == "v\n", "{restored:?}");
+    shell
+        .succeeds(
+            "cli admin backup metadata ./backups m; cli admin backup metadata ./backups - | cmp m",
+        )
+        .await?;
     cluster.finish(&[]).await
 }
 
@@ -62,6 +67,7 @@ async fn all_commands_take_a_path_in_the_same_forms() -> Result<()> {
         "cli man-pages man/.; test -s man/rangedb-cli.1",
         "echo kept >a/old; ln -s a/old last.tgz; cli admin debug bundle last.tgz; tar tzf last.tgz; grep -x kept a/old",
         "cli admin debug bundle >(cat >piped.tgz); wait $!; tar tzf piped.tgz",
+        "for name in - /dev/stdout; do cli admin debug bundle $name | gzip -t; done; test ! -e ./-",
         "cli admin debug bundle new/ 2>said || grep folder said; test ! -e new.new",
     ] {
         let output = shell.run(&format!("{FOLDERS}; {script}")).await?;
@@ -69,6 +75,32 @@ async fn all_commands_take_a_path_in_the_same_forms() -> Result<()> {
     }
     ensure!(wrong.is_empty(), "{wrong:#?}");
     shell.refuses("cli export s3://bucket/a.csv", "a file or folder is needed").await?;
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_command_warns_once_of_an_empty_stdin() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    for (script, warnings) in [
+        ("true | cli put k --value-file -", 1),
+        ("true | cli put k --value-file /dev/stdin", 1),
+        ("true | cli import - --format csv", 1),
+        ("true | cli import - --format csv --infer-types", 1),
+        ("true | cli batch apply -", 1),
+        ("true | cli query --file -", 1),
+        ("true | cli shell", 1),
+        ("printf v | cli put k --value-file -", 0),
+        ("touch empty; cli put k --value-file empty", 0),
+    ] {
+        let output = shell.run(script).await?;
+        ensure!(
+            output.stderr.matches("stdin is empty").count() == warnings,
+            "{script}: {output:?}"
+        );
+    }
+    let stored = shell.succeeds("true | cli put l --value-file - >&2; cli get l").await?;
+    ensure!(stored.stdout == "\n", "{stored:?}");
     cluster.finish(&[]).await
 }
 

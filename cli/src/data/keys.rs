@@ -7,7 +7,7 @@ use crate::support::moment::{Moment, version_of};
 use crate::support::options::{Options, timeout, ttl};
 use crate::support::output::{CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
 use crate::support::progress::Progress;
-use crate::support::{confirm, connect, output, progress};
+use crate::support::{confirm, connect, output, progress, user_file};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -321,18 +321,13 @@ async fn set_ttl(
 async fn read_value(path: PathBuf) -> Result<Bytes, Failure> {
     // One byte more than permitted, so that the server refuses a value that is too large.
     let limit = rangedb_types::limits::VALUE_BYTES_MAX as u64 + 1;
-    let read = move || {
+    user_file::try_blocking(move || {
         let mut value = Vec::new();
-        if path.as_os_str() == "-" {
-            std::io::stdin().lock().take(limit).read_to_end(&mut value)?;
-        } else {
-            std::fs::File::open(&path)?.take(limit).read_to_end(&mut value)?;
-        }
+        let read = user_file::open(&path)?.take(limit).read_to_end(&mut value);
+        read.map_err(|error| Failure::usage(format!("cannot read the value: {error}")))?;
         Ok(Bytes::from(value))
-    };
-    rangedb_host::blocking(read)
-        .await
-        .map_err(|error: std::io::Error| Failure::usage(format!("cannot read the value: {error}")))
+    })
+    .await
 }
 
 pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failure> {

@@ -43,7 +43,7 @@ impl ScriptLines {
                 let empty = File::open("/dev/null")?;
                 nix::unistd::dup2(empty.as_raw_fd(), io::stdin().as_raw_fd())
                     .map_err(io::Error::from)?;
-                Box::new(script)
+                Box::new(user_file::StdinReader::new(script))
             }
         };
         let (sender, receiver) = mpsc::channel(1);

@@ -3,7 +3,7 @@
 use crate::support::exit::Failure;
 use crate::support::user_file::{check_file_name, is_descriptor, is_standard_stream, shown};
 use rangedb_service::atomic_file;
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -25,8 +25,8 @@ impl Access {
     }
 }
 
-/// Writes a file, or replaces it. Creates its folder if necessary. A pipe or device is written to. A link to a file is
-/// replaced itself, because that file may be an older backup or the key of another server.
+/// Writes a file, or replaces it. Creates its folder if necessary. A pipe, a device or `-` is written to. A link to a
+/// file is replaced itself, because that file may be an older backup or the key of another server.
 /// After a failure an existing file is unchanged.
 pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), Failure> {
     write_to(path, content, access)
@@ -34,8 +34,18 @@ pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), Failure>
 }
 
 fn write_to(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+    if is_standard_stream(path) {
+        let mut stdout = io::stdout().lock();
+        if stdout.is_terminal() {
+            return Err(io::Error::other(
+                "stdout is a terminal; redirect it, and give `docker` or `kubectl` no -t",
+            ));
+        }
+        stdout.write_all(content)?;
+        return stdout.flush();
+    }
     let is_stream = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
-    if is_stream || (is_descriptor(path) && !is_standard_stream(path) && path.is_symlink()) {
+    if is_stream || (is_descriptor(path) && path.is_symlink()) {
         return std::fs::OpenOptions::new().append(true).open(path)?.write_all(content);
     }
     check_file_name(path)?;

@@ -2,7 +2,7 @@
 
 use crate::support::exit::Failure;
 use crate::support::signals;
-use crate::support::user_file::try_blocking;
+use crate::support::user_file::{STDIN_HINT, try_blocking};
 use rangedb_auth::PASSWORD_BYTES_MAX;
 use rangedb_service::grpc::text_file;
 use std::io::{self, BufRead, IsTerminal as _, Read as _};
@@ -42,9 +42,9 @@ fn read_once(prompt: &str) -> Result<String, Failure> {
         first_line(io::stdin().lock())
     };
     match read {
-        Ok(password) if password.is_empty() => {
-            Err(Failure::usage("no password was given on the terminal or on stdin"))
-        }
+        Ok(password) if password.is_empty() => Err(Failure::usage(format!(
+            "no password was given on the terminal or on stdin; {STDIN_HINT}"
+        ))),
         Ok(password) => Ok(password),
         Err(error) => Err(Failure::usage(format!("cannot read the password: {error}"))),
     }

@@ -14,6 +14,8 @@ use std::path::{Component, Path, PathBuf};
 
 /// As in Linux.
 const LINKS_MAX: usize = 40;
+/// Without that flag, stdin is empty whatever is piped in.
+pub const STDIN_HINT: &str = "`docker` and `kubectl` pass it on only with -i";
 
 /// True for `-`, which means stdin or stdout.
 pub fn is_standard_stream(path: &Path) -> bool {
@@ -115,14 +117,44 @@ pub fn shown(path: &Path) -> String {
 /// Opens a file, a pipe or stdin. It blocks until a named pipe has a writer.
 pub fn open(path: &Path) -> Result<Box<dyn Read + Send>, Failure> {
     if is_standard_stream(path) {
-        return Ok(Box::new(std::io::stdin()));
+        return Ok(Box::new(StdinReader::new(io::stdin())));
     }
     let refused = |why: &str| Failure::usage(format!("cannot read {}: {why}", shown(path)));
     let file = File::open(path).map_err(|error| refused(&error.to_string()))?;
     if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
         return Err(refused("it is a directory"));
     }
+    if matches!(path.to_str(), Some("/dev/stdin" | "/dev/fd/0")) {
+        return Ok(Box::new(StdinReader::new(file)));
+    }
     Ok(Box::new(file))
+}
+
+/// Warns if stdin is empty. That is no error: an empty value or import is valid.
+pub struct StdinReader<R> {
+    input: R,
+    has_read: bool,
+}
+
+impl<R> StdinReader<R> {
+    pub const fn new(input: R) -> Self {
+        Self { input, has_read: false }
+    }
+}
+
+impl<R: Read> Read for StdinReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.input.read(buffer)?;
+        if !buffer.is_empty() && !std::mem::replace(&mut self.has_read, true) && bytes == 0 {
+            eprintln!("warning: stdin is empty; {STDIN_HINT}");
+        }
+        Ok(bytes)
+    }
+}
+
+/// True for the names of stdout.
+pub fn is_stdout(path: &Path) -> bool {
+    matches!(path.to_str(), Some("-" | "/dev/stdout" | "/dev/fd/1"))
 }
 
 /// True for names like `/dev/stdin` and `/dev/fd/3`, which mean another file in each process.

@@ -12,7 +12,7 @@ use crate::support::exit::Failure;
 use crate::support::files::Access;
 use crate::support::options::Options;
 use crate::support::progress::Progress;
-use crate::support::{clock, files, output};
+use crate::support::{clock, files, output, user_file};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::join;
@@ -38,7 +38,7 @@ const FOLDER_TIMEOUT: Duration = Duration::from_secs(20);
 pub enum Command {
     /// Collect settings, metrics, logs and threads of all processes, without keys, values and secrets
     Bundle {
-        /// The archive to write (.tar.gz)
+        /// The archive to write (.tar.gz); - means stdout
         file: PathBuf,
         /// Also read this data folder, for a process on this machine that is dead or frozen; may be repeated
         #[arg(long, value_name = "FOLDER")]
@@ -90,6 +90,12 @@ pub async fn run(command: &Command, options: &Options) -> Result<(), Failure> {
     let archive = bundle.to_archive(data_dir)?;
     files::write(file, &archive, Access::Owner)?;
     drop(progress);
+    if user_file::is_stdout(file) {
+        for part in &bundle.missing {
+            eprintln!("warning: missing: {}", rangedb_cli_formats::printable(part.as_bytes()));
+        }
+        return Ok(());
+    }
     let json = BundleJson {
         file: file.display().to_string(),
         bytes: archive.len(),

@@ -44,7 +44,9 @@ impl Job {
         let signals = catch_signals()?;
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", WATCHDOG]).env_clear().stdout(Stdio::null()).stderr(Stdio::null());
-        let watchdog = spawn_group(shell.stdin(Stdio::piped()))?;
+        let watchdog = spawn_group(shell.stdin(Stdio::piped())).map_err(|failure| {
+            Failure::usage(format!("{}; run `lock` where there is a shell", failure.message))
+        })?;
         let group = Pid::from_raw(spawn_group(command)?.id().cast_signed());
         let mut job = Self { group, watchdog, signals };
         let input = job.watchdog.stdin.as_mut().expect("its input is a pipe");

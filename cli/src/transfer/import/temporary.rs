@@ -1,5 +1,6 @@
 //! The temporary files of an import. They have no names, so they end with the process.
 
+use nix::unistd::{AccessFlags, access};
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
 use std::fs::{File, OpenOptions};
@@ -7,10 +8,12 @@ use std::io::{self, Read, Seek as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// `TMPDIR`, or else `/var/tmp`, because `/tmp` is often held in memory.
+/// `TMPDIR`, or else `/var/tmp`, because `/tmp` is often held in memory. A read-only container has only `/dev/shm`.
 pub fn folder() -> PathBuf {
     let folder = std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty());
-    folder.map_or_else(|| "/var/tmp".into(), PathBuf::from)
+    let defaults = ["/var/tmp", "/dev/shm"];
+    let writable = defaults.into_iter().find(|it| access(*it, AccessFlags::W_OK).is_ok());
+    folder.map_or_else(|| writable.unwrap_or(defaults[0]).into(), PathBuf::from)
 }
 
 /// Also returns the bytes that the file may take. That is half of the free space: the state file or a server may share
