@@ -45,6 +45,7 @@ MYPYPATH=$repository/tests/support:$repository/tests/ecosystem/etcd "$tools/mypy
     --config-file "$repository/client/python/pyproject.toml" --untyped-calls-exclude launcher \
     "$repository/tests/ecosystem/distance"
 "$tools/mypy" --strict "$repository/tests/interface/programs"
+"$tools/mypy" --strict "$repository/tests/ecosystem/containers"
 
 cd "$repository"
 tools=$(deploy/node-tools.sh)

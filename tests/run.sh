@@ -127,7 +127,7 @@ case $part in
     kubernetes) run_steps operator-unit etcd-kubernetes helm operator ;;
     upgrade) run_steps upgrade-servers released-planted released-tests released-clients ;;
     packages) run_steps packages-use install without-rocksdb ;;
-    services) run_steps compose systemd ;;
+    services) run_steps docker compose systemd ;;
     unit)
         mapfile -t targets < <(test_targets_of_crates)
         run_tests --lib --test tidy "${targets[@]}" -E "not ($(listed remaining))"
@@ -372,6 +372,10 @@ case $part in
         ;;
     without-rocksdb) tests/ecosystem/packages/without-rocksdb.sh ;;
     install) tests/ecosystem/packages/run.sh install ;;
+    docker)
+        build_tests dev
+        tests/ecosystem/containers/run.sh test_docker "$programs"
+        ;;
     compose) deploy/compose/test.sh ;;
     systemd) deploy/systemd/test.sh ;;
     speed)
