@@ -11,9 +11,12 @@ imagePullSecrets: []
 replicationFactor: 3
 
 # For all three kinds of processes:
-#   memory     request and limit of the container. `memory_limit` of the process is three quarters of it
-#   cpu        request of the container. It has no limit, because throttling delays Raft's heartbeats
+#   memory     request and limit of the container, such as 1.5Gi. `memory_limit` of the process is three quarters of it
+#   cpu        request of the container. By default it has no limit, because throttling delays Raft's heartbeats
 #   settings   further settings of docs/reference/settings.md, for example {log.format: json}
+#   extra…     further items of `env`, `volumes` and `volumeMounts`
+#   resources  further requests and limits, except for memory, for example {limits: {cpu: 4}}
+#   affinity   a `podAntiAffinity` in it replaces that of the chart
 placement:
   replicas: 3
   # The id of the member in each pod; default: 1, 2, 3 … A member whose volume is lost needs a new one.
@@ -22,8 +25,15 @@ placement:
   cpu: 500m
   volume: {size: 10Gi, storageClass: ""}
   settings: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  resources: {}
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podLabels: {}
   podAnnotations: {}
 
 storage:
@@ -36,8 +46,15 @@ storage:
   cpu: "1"
   volume: {size: 100Gi, storageClass: ""}
   settings: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  resources: {}
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podLabels: {}
   podAnnotations: {}
 
 gateway:
@@ -46,13 +63,50 @@ gateway:
   cpu: 500m
   service: {type: ClusterIP, annotations: {}}
   settings: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  resources: {}
+  priorityClassName: ""
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podLabels: {}
   podAnnotations: {}
+
+# Each container of a job requests 10m and 64Mi, and is limited to 256Mi, unless `resources` has other amounts. An empty
+# `nodeSelector`, `tolerations` or `affinity` stands for the gateways' choice of machines. The job that creates the user
+# `admin` always has that of placement.
+jobs:
+  resources: {}
+  priorityClassName: ""
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
+
+# For every object that the chart renders; the labels also for pods. Selectors and claims get neither.
+commonLabels: {}
+commonAnnotations: {}
+
+# The account of servers, and of the jobs that do not call Kubernetes. The other jobs and the operator have their own.
+serviceAccount:
+  create: false
+  # Default: with `create` the name of the release, otherwise the namespace's default account.
+  name: ""
+  annotations: {}
+
+# Fields that replace the chart's in all pods and containers. `runAsUser`, `runAsGroup` and `fsGroup` default to 65532.
+podSecurityContext: {}
+containerSecurityContext: {}
+# Sets no default for these three or for `seLinuxLevel`. The cluster must assign a user and an `fsGroup`, as OpenShift does.
+assignedIds: false
 
 # Pods of one kind are spread over zones and machines. With `required`, a pod waits if that is not possible, and
 # runs only on machines with the label `topology.kubernetes.io/zone`.
 spread: preferred
+# For pods without a class of their own.
 priorityClassName: ""
 clusterDomain: cluster.local
 # The SELinux level of all pods, such as s0:c12,c34; default: one that is derived from the name of the namespace.
@@ -106,11 +160,20 @@ monitoring:
   labels: {}
 
 # The operator drains nodes, upgrades by the rules of `admin upgrade check`, and replaces lost volumes. It needs
-# deploy/operator/crd.yaml. The last three values are fields of its resource, which `kubectl explain rangedb.spec` describes.
+# deploy/operator/crd.yaml.
 operator:
   enabled: false
   # The image that `make operator-image` builds.
   image: rangedb-operator:local
+  # Three fields of its resource, which `kubectl explain rangedb.spec` describes.
   finaliseImage: ""
   allowDowntime: false
   paused: false
+  # For its pod, with the same defaults as `jobs`.
+  resources: {}
+  priorityClassName: ""
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}

@@ -1,9 +1,14 @@
-"""The chart without a cluster: `helm lint`, and the refusal of bad values. Arguments are those of `unittest`."""
+"""The chart without a cluster: `helm lint`, what values render, and refusals. Arguments are those of `unittest`."""
 
+import json
 import re
+import shutil
 import subprocess
+import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
 
 from bed import CHART, TOOLS
 
@@ -30,7 +35,18 @@ REFUSALS = {
     "tls.mode=off": "/tls/mode",
     "tls.hosts={db.example:8081}": "/tls/hosts",
     "backup.enabled=true": "either backup.url or backup.claim",
+    "gateway.memory=0.2Gi": "at least 256Mi",
+    "storage.resources.limits.memory=1Gi": "set storage.memory",
+    "storage.resources.limits.cpu=900m": "storage requests 1 of cpu, but its limit is 900m",
+    "jobs.resources.requests.memory=0.5Gi": "jobs requests 0.5Gi of memory, but its limit is 256Mi",
+    r"commonLabels.app\.kubernetes\.io/name=x": "commonLabels has app.kubernetes.io/name",
+    r"storage.podLabels.app\.kubernetes\.io/version=x": "storage.podLabels has app.kubernetes.io/version",
+    "gateway.extraEnv[0].name=RANGEDB_INSECURE": "the chart derives",
+    "serviceAccount.annotations.role=x": "serviceAccount.create",
 }
+SERVERS = ("placement", "storage", "gateway")
+GROUPS = (*SERVERS, "jobs", "operator")
+Json = dict[str, Any]
 
 
 def helm(*arguments):
@@ -39,6 +55,30 @@ def helm(*arguments):
 
 def render(*arguments, release="db"):
     return helm("template", release, CHART, *arguments)
+
+
+def objects(values: Json, *arguments: str) -> list[Json]:
+    """All objects of a release with the operator, and the workloads within its resource."""
+    result = render("--set-json", json.dumps(values), "--set", "operator.enabled=true", *arguments)
+    assert result.returncode == 0, result.stderr
+    to_json = [TOOLS / "kubectl", "patch", "--local", "-f-", "--type=merge", "--patch={}", r'-ojsonpath={@}{"\n"}']
+    found = [json.loads(it) for it in subprocess.check_output(to_json, input=result.stdout, text=True).splitlines()]
+    return found + [workload for it in found for workload in it.get("spec", {}).get("workloads", {}).values()]
+
+
+def pods(found: list[Json]) -> list[tuple[str, str, Json]]:
+    """Each pod template, after the second word of its owner's name and its group of values."""
+    result = []
+    for it in found:
+        if template := it.get("spec", {}).get("jobTemplate", it).get("spec", {}).get("template"):
+            name = it["metadata"]["name"].split("-")[1]
+            result.append((name, name if name in GROUPS else "jobs", template))
+    assert len(result) == 9, result
+    return result
+
+
+def containers(pod: Json) -> list[Json]:
+    return [*pod["spec"].get("initContainers", []), *pod["spec"]["containers"]]
 
 
 class Values(unittest.TestCase):
@@ -82,6 +122,110 @@ class Values(unittest.TestCase):
         rendered = " ".join(result.stdout.split())
         self.assertIn('name: RANGEDB_ROUTES_MAX value: "2000000"', rendered, result.stderr)
         self.assertIn(r'name: RANGEDB_LOG__FILTER value: "a: \"$$(POD_IP)\"\n- b"', rendered)
+
+    def test_reused_values_of_release_0_3_need_no_later_key(self) -> None:
+        """`helm upgrade --reuse-values` replaces the chart's defaults by those of the installed release."""
+        later = "common\\w+|\\w+SecurityContext|assignedIds|serviceAccount|jobs"
+        later += "|  (resources|podLabels|affinity|priorityClassName|extra\\w+)"
+        with tempfile.TemporaryDirectory() as folder:
+            defaults = shutil.copytree(CHART, Path(folder) / "chart") / "values.yaml"
+            defaults.write_text(re.sub(rf"(?m)^(?=( *))({later}):.*\n(\1 .*\n)*", "", defaults.read_text()))
+            result = helm("template", "db", defaults.parent, "--set", "operator.enabled=true")
+        self.assertEqual(result.stdout, render("--set", "operator.enabled=true").stdout, result.stderr)
+
+    def test_every_container_gets_the_resources_of_its_group(self) -> None:
+        limits = {group: {"cpu": 1.5 + number, "ephemeral-storage": "1Gi"} for number, group in enumerate(GROUPS)}
+        memory = {"placement": "512Mi", "storage": "4Gi", "gateway": "1Gi", "jobs": "256Mi", "operator": "256Mi"}
+        for name, group, pod in pods(objects({it: {"resources": {"limits": limits[it]}} for it in GROUPS})):
+            for container in containers(pod):
+                self.assertEqual(container["resources"]["limits"], limits[group] | {"memory": memory[group]}, name)
+                self.assertEqual(set(container["resources"]["requests"]), {"cpu", "memory"}, name)
+
+    def test_sizes_may_be_fractional_or_decimal(self) -> None:
+        result = render(
+            "--set", "placement.memory=0.5Gi,storage.memory=1.5Gi,gateway.memory=2G,storage.volume.size=1.5T"
+        )
+        limits = re.findall(r"RANGEDB_MEMORY_LIMIT, value: (\w+)", result.stdout)
+        self.assertCountEqual(limits, ["384MiB", "1152MiB", "1430MiB"], result.stderr)
+        self.assertIn("storage: 1.5T}", result.stdout)
+
+    def test_ids_are_chosen_or_left_to_the_cluster(self) -> None:
+        kept = {
+            "runAsNonRoot": True,
+            "fsGroupChangePolicy": "OnRootMismatch",
+            "seccompProfile": {"type": "RuntimeDefault"},
+        }
+        for name, _, pod in pods(objects({"assignedIds": True})):
+            self.assertEqual(pod["spec"]["securityContext"], kept, name)
+        ids = {"runAsUser": 1000680000, "runAsGroup": 0, "fsGroup": 1000680000}
+        own = {"runAsNonRoot": True, "readOnlyRootFilesystem": False}
+        dropped = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+        values = {"podSecurityContext": ids, "containerSecurityContext": own, "seLinuxLevel": "none"}
+        for name, _, pod in pods(objects(values)):
+            self.assertEqual(pod["spec"]["securityContext"], kept | ids, name)
+            for container in containers(pod):
+                self.assertEqual(container["securityContext"], dropped | own, name)
+
+    def test_labels_and_annotations_reach_everything_but_selectors_and_claims(self) -> None:
+        values: Json = {it: {"podLabels": {"tier": it}, "podAnnotations": {"mesh": it}} for it in GROUPS}
+        values |= {"commonLabels": {"team": "7", "tier": "any"}, "commonAnnotations": {"owner": "a: b"}}
+        found = objects(values, "--set", f"{EVERYTHING},tls.mode=chart,serviceAccount.create=true")
+        for it in found + [it["spec"]["jobTemplate"] for it in found if it["kind"] == "CronJob"]:
+            metadata, spec = it["metadata"], it.get("spec", {})
+            labels, annotations = metadata["labels"], metadata["annotations"]
+            self.assertEqual((labels["team"], labels["tier"], annotations["owner"]), ("7", "any", "a: b"), metadata)
+            is_hook = metadata.get("name") in ("db-authority", "db-admin", "db-setup")
+            self.assertEqual("helm.sh/hook" in annotations, is_hook, metadata)
+            fixed = [spec.get("selector"), spec.get("volumeClaimTemplates"), spec.get("template", {}).get("spec")]
+            self.assertNotRegex(json.dumps(fixed), '"(team|tier|owner|mesh)"')
+        for name, group, pod in pods(found):
+            labels, annotations = pod["metadata"]["labels"], pod["metadata"]["annotations"]
+            self.assertEqual((labels["team"], labels["tier"], annotations), ("7", group, {"mesh": group}), name)
+
+    def test_pods_without_a_role_get_the_service_account(self) -> None:
+        with_role = {it: f"db-{it}" for it in ("authority", "certificates", "operator")}
+        for account, wanted, created in (
+            ({"name": "ours"}, "ours", []),
+            ({"create": True, "annotations": {"role": "s3"}}, "db", [{"role": "s3"}]),
+        ):
+            found = objects({"serviceAccount": account})
+            accounts = [it["metadata"] for it in found if it["kind"] == "ServiceAccount"]
+            self.assertEqual([it.get("annotations") for it in accounts if it["name"] == wanted], created)
+            for name, _, pod in pods(found):
+                self.assertEqual(pod["spec"]["serviceAccountName"], with_role.get(name, wanted))
+                self.assertEqual(pod["spec"].get("serviceAccount"), None if name in with_role else wanted)
+                self.assertEqual(pod["spec"].get("automountServiceAccountToken", True), name in with_role, name)
+
+    def test_pods_with_volumes_can_have_priority(self) -> None:
+        high = {it: {"priorityClassName": "high"} for it in ("placement", "storage")}
+        for name, group, pod in pods(objects({"priorityClassName": "usual", **high})):
+            self.assertEqual(pod["spec"]["priorityClassName"], "high" if group in high else "usual", name)
+
+    def test_jobs_and_the_operator_use_the_machines_of_gateways_unless_they_have_their_own(self) -> None:
+        def machines(pool: str) -> Json:
+            terms = {"nodeSelectorTerms": [{"matchExpressions": [{"key": pool, "operator": "Exists"}]}]}
+            affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}
+            return {"nodeSelector": {pool: "yes"}, "tolerations": [{"key": pool}], "affinity": affinity}
+
+        for groups in (SERVERS, GROUPS):
+            for name, group, pod in pods(objects({it: machines(it) for it in groups})):
+                spec = pod["spec"]
+                self.assertEqual(bool(spec["affinity"].pop("podAntiAffinity", None)), group in SERVERS, name)
+                self.assertEqual(bool(spec["affinity"].pop("podAffinity", None)), name == "admin", name)
+                wanted = machines("placement" if name == "admin" else group if group in groups else "gateway")
+                self.assertEqual({key: spec[key] for key in wanted}, wanted, name)
+
+    def test_servers_get_further_variables_and_volumes(self) -> None:
+        variable, mount = {"name": "AWS_REGION", "value": "eu-west-1"}, {"name": "tmp", "mountPath": "/var/tmp"}
+        volume = {"name": "tmp", "emptyDir": {}}
+        extra = {"extraEnv": [variable], "extraVolumes": [volume], "extraVolumeMounts": [mount]}
+        for mode in ("chart", "none"):
+            found = objects(dict.fromkeys(SERVERS, extra), "--set", f"tls.mode={mode}")
+            for workload in found[-len(SERVERS) :]:
+                spec = workload["spec"]["template"]["spec"]
+                self.assertIn(volume, spec["volumes"])
+                self.assertIn(variable, spec["containers"][0]["env"])
+                self.assertIn(mount, spec["containers"][0]["volumeMounts"])
 
 
 if __name__ == "__main__":

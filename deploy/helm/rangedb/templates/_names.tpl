@@ -22,12 +22,25 @@ app.kubernetes.io/component: {{ last . }}
 app.kubernetes.io/version: {{ include "rangedb.release" (first .) | quote }}
 {{- end }}
 
-{{/* (root, component, end of the name): the content of `metadata`. */}}
+{{/* (root, component, end of the name, optionally a dict of `name`, `labels`, `annotations`): the content of `metadata`. */}}
 {{- define "rangedb.metadata" -}}
-name: {{ (first .).Release.Name }}-{{ last . }}
-namespace: {{ (first .).Release.Namespace | quote }}
+{{- $root := first . }}
+{{- $own := index (append . dict) 3 -}}
+name: {{ $own.name | default (list $root.Release.Name (index . 2) | compact | join "-") | quote }}
+namespace: {{ $root.Release.Namespace | quote }}
 labels:
-  {{- include "rangedb.labels" (initial .) | nindent 2 }}
+  {{- include "rangedb.labels" (slice . 0 2) | nindent 2 }}
+  {{- with mergeOverwrite dict ($root.Values.commonLabels | default dict) ($own.labels | default dict) }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- with mergeOverwrite dict ($root.Values.commonAnnotations | default dict) ($own.annotations | default dict) }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* (root): the service account of the pods that need no role, or nothing. */}}
+{{- define "rangedb.serviceAccount" -}}
+{{- with .Values.serviceAccount }}{{ .name | default (empty .create | ternary "" $.Release.Name) }}{{ end }}
 {{- end }}
 
 {{/* (root, component): the full name of its service. */}}
@@ -66,11 +79,17 @@ labels:
 s0:c{{ mod $hash 512 }},c{{ add 512 (mod (div $hash 65536) 512) }}
 {{- end }}
 
-{{/* (quantity of Kubernetes): its bytes. */}}
-{{- define "rangedb.bytes" -}}
+{{/* (quantity of Kubernetes): its number, for `float64`. The API server returns 1.1Gi as 1181116006400m. */}}
+{{- define "rangedb.number" -}}
 {{- $binary := dict "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
-{{- $units := merge (dict "k" 1000 "M" 1000000 "G" 1000000000 "T" 1000000000000) $binary }}
-{{- mul (regexFind `^\d+` .) (get $units (regexFind `[A-Za-z]+$` .) | default 1) }}
+{{- $units := merge (dict "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15) $binary }}
+{{- $unit := toString . | regexFind `[A-Za-z]+$` }}
+{{- mulf (toString . | trimSuffix $unit) (get $units $unit | default 1) }}
+{{- end }}
+
+{{/* (quantity of Kubernetes): its whole bytes. */}}
+{{- define "rangedb.bytes" -}}
+{{ include "rangedb.number" . | ceil | int64 }}
 {{- end }}
 
 {{/* (text): an argument or variable of a container, in which Kubernetes expands nothing. */}}

@@ -1,68 +1,135 @@
-{{/* What the pods of servers and of jobs have in common. */}}
+{{/*
+What the pods of servers and of jobs have in common. A group is a key of the values: placement, storage, gateway, jobs
+or operator. After `helm upgrade --reuse-values`, every value that the installed release lacked is missing.
+*/}}
 
-{{/* (root, component whose machines the pod may use): fields of a pod's `spec`. */}}
+{{/* (YAML, fields that replace its own) */}}
+{{- define "rangedb.override" -}}
+{{- if last . }}
+  {{- $fields := fromYaml (first .) }}
+  {{- range $name, $value := last . }}{{ $_ := set $fields $name $value }}{{ end }}
+  {{- toJson $fields }}
+{{- else }}
+  {{- first . }}
+{{- end }}
+{{- end }}
+
+{{/* (root) */}}
+{{- define "rangedb.podSecurity" -}}
+runAsNonRoot: true
+{{- if not .Values.assignedIds }}
+runAsUser: 65532
+runAsGroup: 65532
+fsGroup: 65532
+{{- end }}
+# Otherwise every start would make all files of a data folder readable for the group.
+fsGroupChangePolicy: OnRootMismatch
+seccompProfile: {type: RuntimeDefault}
+{{- $level := .Values.seLinuxLevel | default (empty .Values.assignedIds | ternary (include "rangedb.seLinuxLevel" .) "none") }}
+{{- if ne $level "none" }}
+# Pods with different levels would lock each other out of a volume that they share.
+seLinuxOptions: {level: {{ quote $level }}}
+{{- end }}
+{{- end }}
+
+{{- define "rangedb.containerSecurity" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* (root, group): fields of every pod's `spec`. */}}
 {{- define "rangedb.pod" -}}
 {{- $values := (first .).Values }}
-{{- $own := get $values (last .) -}}
+{{- $own := get $values (last .) | default dict -}}
 enableServiceLinks: false
 securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  # Otherwise every start would make all files of a data folder readable for the group.
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-  {{- if ne ($values.seLinuxLevel | default "") "none" }}
-  # Pods with different levels would lock each other out of a volume that they share.
-  seLinuxOptions: {level: {{ $values.seLinuxLevel | default (include "rangedb.seLinuxLevel" (first .)) | quote }}}
-  {{- end }}
+  {{- include "rangedb.override" (list (include "rangedb.podSecurity" (first .)) $values.podSecurityContext) | nindent 2 }}
 {{- with $values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
-{{- with $values.priorityClassName }}
+{{- with $own.priorityClassName | default $values.priorityClassName }}
 priorityClassName: {{ quote . }}
-{{- end }}
-{{- with $own.nodeSelector }}
-nodeSelector: {{ toJson . }}
-{{- end }}
-{{- with $own.tolerations }}
-tolerations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* (root): fields of every container. */}}
+{{/* (values of a group): the fields of a pod's `spec` that select machines, each after a line break. */}}
+{{- define "rangedb.machines" -}}
+{{- range $name := list "nodeSelector" "tolerations" "affinity" }}
+{{- with get $ $name }}
+{{ $name }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* (root, jobs or operator): fields of the `spec` of a pod that by default uses the machines of gateways. */}}
+{{- define "rangedb.jobPod" -}}
+{{- $gateway := (first .).Values.gateway }}
+{{- $machines := set (pick $gateway "nodeSelector" "tolerations") "affinity" (pick ($gateway.affinity | default dict) "nodeAffinity") }}
+{{- range $name, $value := get (first .).Values (last .) | default dict }}
+  {{- if $value }}{{ $_ := set $machines $name $value }}{{ end }}
+{{- end }}
+{{- include "rangedb.pod" . }}
+{{- include "rangedb.machines" $machines }}
+{{- end }}
+
+{{/* (root): fields of the `spec` of a pod that does not call Kubernetes. A cloud's identity brings its own token. */}}
+{{- define "rangedb.withoutRole" -}}
+automountServiceAccountToken: false
+{{- with include "rangedb.serviceAccount" . }}
+serviceAccountName: {{ quote . }}
+# Kubernetes would fill this deprecated field itself, and restore the name from it when an upgrade removes the account.
+serviceAccount: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* (root, group): the content of a container's `resources`. */}}
+{{- define "rangedb.resources" -}}
+{{- $own := get (first .).Values (last .) | default dict }}
+{{- $text := "requests: {cpu: 10m, memory: 64Mi}\nlimits: {memory: 256Mi}" }}
+{{- with $own.memory }}
+  {{- $text = printf "requests: {cpu: %s, memory: %s}\nlimits: {memory: %s}" (quote $own.cpu) . . }}
+{{- end }}
+{{- with $own.resources }}{{ mergeOverwrite (fromYaml $text) . | toJson }}{{ else }}{{ $text }}{{ end }}
+{{- end }}
+
+{{/* (root, group, image): fields of every container. */}}
 {{- define "rangedb.container" -}}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- $values := (first .).Values -}}
+image: {{ last . | quote }}
+imagePullPolicy: {{ $values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+  {{- include "rangedb.override" (list (include "rangedb.containerSecurity" .) $values.containerSecurityContext) | nindent 2 }}
+resources:
+  {{- include "rangedb.resources" (initial .) | nindent 2 }}
 {{- end }}
 
 {{/* (root, image): fields of a container of a job. */}}
 {{- define "rangedb.jobContainer" -}}
-image: {{ last . | quote }}
-{{ include "rangedb.container" (first .) }}
-resources:
-  requests: {cpu: 10m, memory: 64Mi}
-  limits: {memory: 256Mi}
+{{ include "rangedb.container" (list (first .) "jobs" (last .)) }}
 {{- end }}
 
-{{/* (root, component): the content of `metadata` of a server's pod. */}}
-{{- define "rangedb.serverMetadata" -}}
+{{/* (root, component, group if it differs): the content of a pod's `metadata`. A new version restarts no operator. */}}
+{{- define "rangedb.podMetadata" -}}
+{{- $values := (first .).Values }}
+{{- $own := get $values (last .) | default dict -}}
 labels:
-  {{- include "rangedb.labels" . | nindent 2 }}
-{{- with (get (first .).Values (last .)).podAnnotations }}
+  {{- include (eq (last .) "operator" | ternary "rangedb.selector" "rangedb.labels") (slice . 0 2) | nindent 2 }}
+  {{- with mergeOverwrite dict ($values.commonLabels | default dict) ($own.podLabels | default dict) }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- with $own.podAnnotations }}
 annotations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
 {{/* (root, component): fields of the `spec` of a server's pod. */}}
 {{- define "rangedb.serverPod" -}}
+{{- $own := get (first .).Values (last .) -}}
 {{ include "rangedb.pod" . }}
-automountServiceAccountToken: false
+{{- include "rangedb.machines" (omit $own "affinity") }}
+{{ include "rangedb.withoutRole" (first .) }}
 topologySpreadConstraints:
   {{- range $key := list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
   - topologyKey: {{ $key }}
@@ -78,16 +145,20 @@ topologySpreadConstraints:
       matchLabels:
         {{- include "rangedb.selector" $ | nindent 8 }}
   {{- end }}
-# Preferred constraints spread nothing over machines without the label of a zone.
 affinity:
-  podAntiAffinity:
-    preferredDuringSchedulingIgnoredDuringExecution:
-      - weight: 100
-        podAffinityTerm:
-          topologyKey: kubernetes.io/hostname
-          labelSelector:
-            matchLabels:
-              {{- include "rangedb.selector" . | nindent 14 }}
+  {{- include "rangedb.override" (list (include "rangedb.antiAffinity" .) $own.affinity) | nindent 2 }}
+{{- end }}
+
+{{/* (root, component). Preferred constraints spread nothing over machines without the label of a zone. */}}
+{{- define "rangedb.antiAffinity" -}}
+podAntiAffinity:
+  preferredDuringSchedulingIgnoredDuringExecution:
+    - weight: 100
+      podAffinityTerm:
+        topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels:
+            {{- include "rangedb.selector" . | nindent 12 }}
 {{- end }}
 
 {{/* (root, component): the beginning of a server's container. It ends within `env`, so that more can follow. */}}
@@ -97,12 +168,8 @@ affinity:
 {{- $kind := include "rangedb.kind" (last .) }}
 {{- $scheme := eq $root.Values.tls.mode "none" | ternary "HTTP" "HTTPS" -}}
 name: {{ $kind }}
-image: {{ include "rangedb.image" $root | quote }}
 command: [rangedb-{{ $kind }}]
-{{ include "rangedb.container" $root }}
-resources:
-  requests: {cpu: {{ quote $own.cpu }}, memory: {{ $own.memory }}}
-  limits: {memory: {{ $own.memory }}}
+{{ include "rangedb.container" (append . (include "rangedb.image" $root)) }}
 # A large data folder may take minutes to open after a crash.
 startupProbe:
   httpGet: {path: /health/live, port: http, scheme: {{ $scheme }}}
@@ -126,9 +193,12 @@ env:
   - name: RANGEDB_{{ upper $name | replace "." "__" }}
     value: {{ include "rangedb.literal" (kindIs "string" $value | ternary $value (toJson $value)) }}
   {{- end }}
+  {{- range $own.extraEnv }}
+  - {{ toJson . }}
+  {{- end }}
 {{- end }}
 
-{{/* (root, component): items of a server's `args`, `volumeMounts` and `volumes` for TLS and encryption at rest. */}}
+{{/* (root, component): items of a server's `args` for TLS and encryption at rest. */}}
 {{- define "rangedb.securityArgs" -}}
 {{- $values := (first .).Values -}}
 {{- if eq $values.tls.mode "none" -}}
@@ -143,7 +213,8 @@ env:
 {{- end }}
 {{- end }}
 
-{{- define "rangedb.securityMounts" -}}
+{{/* (root, component): the items of `volumeMounts` and `volumes` for these, and those of the values. */}}
+{{- define "rangedb.serverMounts" -}}
 {{- $values := (first .).Values -}}
 {{- if ne $values.tls.mode "none" -}}
 - {name: certs, mountPath: /etc/rangedb/certs, readOnly: true}
@@ -151,10 +222,13 @@ env:
 {{- if and $values.encryption.keySecret (ne (last .) "gateway") }}
 - {name: encryption, mountPath: /etc/rangedb/encryption, readOnly: true}
 {{- end }}
+{{- range (get $values (last .)).extraVolumeMounts }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* A pod starts when the listed keys exist. The mode 288 is 0440. */}}
-{{- define "rangedb.securityVolumes" -}}
+{{- define "rangedb.serverVolumes" -}}
 {{- $values := (first .).Values }}
 {{- $release := (first .).Release.Name -}}
 {{- if ne $values.tls.mode "none" -}}
@@ -178,6 +252,9 @@ env:
 {{- end }}
 {{- if and $values.encryption.keySecret (ne (last .) "gateway") }}
 - {name: encryption, secret: {secretName: {{ quote $values.encryption.keySecret }}, defaultMode: 288}}
+{{- end }}
+{{- range (get $values (last .)).extraVolumes }}
+- {{ toJson . }}
 {{- end }}
 {{- end }}
 

@@ -9,8 +9,8 @@ before the job: a ConfigMap records that, and outlives the release like the clai
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "rangedb.metadata" (list (first .) "setup" "admin") | nindent 2 }}
-  annotations: {helm.sh/hook: {{ index . 1 | quote }}, helm.sh/hook-weight: "1"}
+  {{- $hook := dict "helm.sh/hook" (index . 1) "helm.sh/hook-weight" "1" }}
+  {{- include "rangedb.metadata" (list (first .) "setup" "admin" (dict "annotations" $hook)) | nindent 2 }}
 data: {user: {{ last . }}}
 {{- end }}
 
@@ -37,23 +37,24 @@ data: {user: {{ last . }}}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "rangedb.metadata" (list . "setup" "admin") | nindent 2 }}
-  # Afterwards its pod must go, because it keeps the claim from being deleted.
-  annotations:
-    helm.sh/hook: post-install,post-upgrade
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- /* Afterwards its pod must go, because it keeps the claim from being deleted. */}}
+  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+  {{- include "rangedb.metadata" (list . "setup" "admin" (dict "annotations" $hook)) | nindent 2 }}
 spec:
   backoffLimit: 20
   template:
     metadata:
-      labels:
-        {{- include "rangedb.labels" (list . "setup") | nindent 8 }}
+      {{- include "rangedb.podMetadata" (list . "setup" "jobs") | nindent 6 }}
     spec:
-      {{- include "rangedb.pod" (list . "placement") | nindent 6 }}
-      automountServiceAccountToken: false
+      {{- include "rangedb.pod" (list . "jobs") | nindent 6 }}
+      {{- include "rangedb.machines" (omit .Values.placement "affinity") | indent 6 }}
+      {{- include "rangedb.withoutRole" . | nindent 6 }}
       restartPolicy: OnFailure
       # Only pods on one machine can share a volume.
       affinity:
+        {{- with (.Values.placement.affinity).nodeAffinity }}
+        nodeAffinity: {{ toJson . }}
+        {{- end }}
         podAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname

@@ -4,19 +4,17 @@ a certificate, so `rangedb-cli cert` runs in a job. The secret belongs to no rel
 */}}
 {{- $name := printf "%s-authority" .Release.Name }}
 {{- if and (eq .Values.tls.mode "chart") .Values.bootstrap (not (lookup "v1" "Secret" .Release.Namespace $name)) }}
-{{- $metadata := include "rangedb.metadata" (list . "certificates" "authority") | nindent 2 }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $metadata := include "rangedb.metadata" (list . "certificates" "authority" (dict "annotations" $hook)) | nindent 2 }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- $metadata }}
-  annotations: {{ toJson $hook }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   {{- $metadata }}
-  annotations: {{ toJson $hook }}
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
 ---
@@ -24,23 +22,20 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   {{- $metadata }}
-  annotations: {{ toJson $hook }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}]
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- $metadata }}
-  annotations: {{ merge (dict "helm.sh/hook-weight" "1") $hook | toJson }}
+  {{- include "rangedb.metadata" (list . "certificates" "authority" (dict "annotations" (set $hook "helm.sh/hook-weight" "1"))) | nindent 2 }}
 spec:
   backoffLimit: 3
   template:
     metadata:
-      labels:
-        {{- include "rangedb.labels" (list . "certificates") | nindent 8 }}
+      {{- include "rangedb.podMetadata" (list . "certificates" "jobs") | nindent 6 }}
     spec:
-      {{- include "rangedb.pod" (list . "gateway") | nindent 6 }}
+      {{- include "rangedb.jobPod" (list . "jobs") | nindent 6 }}
       serviceAccountName: {{ $name }}
       restartPolicy: Never
       initContainers:

@@ -6,10 +6,9 @@ their names change, and every month. Running processes read the new files by the
 backoffLimit: 6
 template:
   metadata:
-    labels:
-      {{- include "rangedb.labels" (list . "certificates") | nindent 6 }}
+    {{- include "rangedb.podMetadata" (list . "certificates" "jobs") | nindent 4 }}
   spec:
-    {{- include "rangedb.pod" (list . "gateway") | nindent 4 }}
+    {{- include "rangedb.jobPod" (list . "jobs") | nindent 4 }}
     serviceAccountName: {{ .Release.Name }}-certificates
     restartPolicy: Never
     initContainers:
@@ -104,6 +103,9 @@ spec:
   concurrencyPolicy: Replace
   successfulJobsHistoryLimit: 1
   jobTemplate:
+    {{- if or .Values.commonLabels .Values.commonAnnotations }}
+    metadata: {{ pick (fromYaml $metadata) "labels" "annotations" | toJson }}
+    {{- end }}
     spec:
       {{- nindent 6 $job }}
 {{- end }}

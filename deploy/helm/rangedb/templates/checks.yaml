@@ -45,7 +45,39 @@ templates before it changes anything. Without access to the cluster `lookup` fin
     {{- if hasKey ($own.settings | default dict) $name }}
       {{- fail (printf "%s.settings has %s, which the chart derives from its other values: remove it" $component $name) }}
     {{- end }}
+    {{- range $own.extraEnv }}
+      {{- if eq .name (printf "RANGEDB_%s" (upper $name)) }}
+        {{- fail (printf "%s.extraEnv has %s, which the chart derives from its other values: remove it" $component .name) }}
+      {{- end }}
+    {{- end }}
   {{- end }}
+  {{- range $amounts := $own.resources }}
+    {{- if hasKey $amounts "memory" }}
+      {{- fail (printf "%s.resources has memory: set %s.memory instead, from which the process gets its memory_limit" $component $component) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- $labels := dict "commonLabels" $values.commonLabels }}
+{{- range $group := list "placement" "storage" "gateway" "jobs" "operator" }}
+  {{- $_ := set $labels (printf "%s.podLabels" $group) (get $values $group | default dict).podLabels }}
+  {{- /* Kubernetes would refuse this only after Helm has changed other objects. */}}
+  {{- $resources := include "rangedb.resources" (list $ $group) | fromYaml }}
+  {{- range $name, $limit := $resources.limits }}
+    {{- $request := get $resources.requests $name | default 0 }}
+    {{- if gt (include "rangedb.number" $request | float64) (include "rangedb.number" $limit | float64) }}
+      {{- fail (printf "%s requests %v of %s, but its limit is %v: request less, or raise %s.resources.limits.%s" $group $request $name $limit $group $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- range $name, $_ := include "rangedb.labels" (list . "any") | fromYaml }}
+  {{- range $path, $given := $labels }}
+    {{- if hasKey ($given | default dict) $name }}
+      {{- fail (printf "%s has %s, which the chart sets for its selectors and checks: remove it" $path $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- if and ($values.serviceAccount).annotations (not $values.serviceAccount.create) }}
+  {{- fail "serviceAccount.annotations needs serviceAccount.create=true: the chart does not change an existing account" }}
 {{- end }}
 
 {{- $wanted := include "rangedb.release" . | semver }}

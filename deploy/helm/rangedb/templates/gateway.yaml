@@ -15,7 +15,7 @@ spec:
       {{- include "rangedb.selector" $this | nindent 6 }}
   template:
     metadata:
-      {{- include "rangedb.serverMetadata" $this | nindent 6 }}
+      {{- include "rangedb.podMetadata" $this | nindent 6 }}
     spec:
       {{- include "rangedb.serverPod" $this | nindent 6 }}
       containers:
@@ -56,7 +56,7 @@ spec:
             - {name: etcd, containerPort: 2379}
             {{- end }}
           volumeMounts:
-            {{- include "rangedb.securityMounts" $this | nindent 12 }}
+            {{- include "rangedb.serverMounts" $this | nindent 12 }}
             {{- include "rangedb.adminMount" . | nindent 12 }}
             {{- if $backup.claim }}
             - {name: backups, mountPath: /backups}
@@ -65,7 +65,7 @@ spec:
             - {name: backup-key, mountPath: /etc/rangedb/backup, readOnly: true}
             {{- end }}
       volumes:
-        {{- include "rangedb.securityVolumes" $this | nindent 8 }}
+        {{- include "rangedb.serverVolumes" $this | nindent 8 }}
         {{- include "rangedb.adminVolume" . | nindent 8 }}
         {{- with $backup.claim }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}

@@ -6,8 +6,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  {{- include "rangedb.metadata" (list $ $component $component) | nindent 2 }}
-    {{- with $monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "rangedb.metadata" (list $ $component $component (pick $monitoring "labels")) | nindent 2 }}
 spec:
   selector:
     matchLabels:
@@ -32,8 +31,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  {{- include "rangedb.metadata" (list . "monitoring" "alerts") | nindent 2 }}
-    {{- with $monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- include "rangedb.metadata" (list . "monitoring" "alerts" (pick $monitoring "labels")) | nindent 2 }}
 spec:
   {{- .Files.Get "monitoring/alerts.yml" | required "the chart lacks monitoring/alerts.yml" | nindent 2 }}
 {{- end }}
@@ -42,8 +40,7 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "rangedb.metadata" (list . "monitoring" "dashboards") | nindent 2 }}
-    grafana_dashboard: "1"
+  {{- include "rangedb.metadata" (list . "monitoring" "dashboards" (dict "labels" (dict "grafana_dashboard" "1"))) | nindent 2 }}
 data:
   {{- range $path, $_ := .Files.Glob "monitoring/dashboards/*.json" }}
   rangedb-{{ base $path }}: {{ $.Files.Get $path | fromJson | toJson | quote }}

@@ -6,10 +6,7 @@
 apiVersion: rangedb.io/v1alpha1
 kind: RangeDBCluster
 metadata:
-  name: {{ quote $name }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels:
-    {{- include "rangedb.labels" $this | nindent 4 }}
+  {{- include "rangedb.metadata" (append $this "") | nindent 2 }}
 spec:
   image: {{ include "rangedb.image" . | quote }}
   finaliseImage: {{ .Values.operator.finaliseImage | quote }}
@@ -81,14 +78,13 @@ spec:
       {{- include "rangedb.selector" $this | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "rangedb.selector" $this | nindent 8 }}
+      {{- include "rangedb.podMetadata" $this | nindent 6 }}
     spec:
-      {{- include "rangedb.pod" (list . "gateway") | nindent 6 }}
+      {{- include "rangedb.jobPod" $this | nindent 6 }}
       serviceAccountName: {{ $name }}-operator
       containers:
         - name: operator
-          {{- include "rangedb.jobContainer" (list . .Values.operator.image) | nindent 10 }}
+          {{- include "rangedb.container" (append $this .Values.operator.image) | nindent 10 }}
           command: [rangedb-operator]
           args:
             - --cluster

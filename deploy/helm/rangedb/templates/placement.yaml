@@ -8,7 +8,7 @@ spec:
   {{- include "rangedb.statefulSet" $this | nindent 2 }}
   template:
     metadata:
-      {{- include "rangedb.serverMetadata" $this | nindent 6 }}
+      {{- include "rangedb.podMetadata" $this | nindent 6 }}
     spec:
       {{- include "rangedb.serverPod" $this | nindent 6 }}
       containers:
@@ -31,10 +31,10 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: members, mountPath: /etc/rangedb/members, readOnly: true}
-            {{- include "rangedb.securityMounts" $this | nindent 12 }}
+            {{- include "rangedb.serverMounts" $this | nindent 12 }}
       volumes:
         - {name: members, configMap: {name: {{ .Release.Name }}-placement-members}}
-        {{- include "rangedb.securityVolumes" $this | nindent 8 }}
+        {{- include "rangedb.serverVolumes" $this | nindent 8 }}
 {{- end }}
 
 {{- if not .Values.operator.enabled }}

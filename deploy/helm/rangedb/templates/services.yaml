@@ -1,10 +1,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "rangedb.metadata" (list . "gateway" "gateway") | nindent 2 }}
-  {{- with .Values.gateway.service.annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  {{- include "rangedb.metadata" (list . "gateway" "gateway" (pick .Values.gateway.service "annotations")) | nindent 2 }}
 spec:
   type: {{ .Values.gateway.service.type }}
   selector:

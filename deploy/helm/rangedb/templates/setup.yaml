@@ -11,20 +11,16 @@
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "rangedb.metadata" (list . "setup" "setup") | nindent 2 }}
-  annotations:
-    helm.sh/hook: post-install,post-upgrade
-    helm.sh/hook-weight: "2"
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+  {{- include "rangedb.metadata" (list . "setup" "setup" (dict "annotations" (set $hook "helm.sh/hook-weight" "2"))) | nindent 2 }}
 spec:
   backoffLimit: 20
   template:
     metadata:
-      labels:
-        {{- include "rangedb.labels" (list . "setup") | nindent 8 }}
+      {{- include "rangedb.podMetadata" (list . "setup" "jobs") | nindent 6 }}
     spec:
-      {{- include "rangedb.pod" (list . "gateway") | nindent 6 }}
-      automountServiceAccountToken: false
+      {{- include "rangedb.jobPod" (list . "jobs") | nindent 6 }}
+      {{- include "rangedb.withoutRole" . | nindent 6 }}
       restartPolicy: OnFailure
       {{- include "rangedb.waitForGateway" . | nindent 6 }}
       containers:

@@ -3,14 +3,14 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "rangedb.metadata" (append $this "storage") | nindent 2 }}
-  # For the checks of later upgrades.
-  annotations: {rangedb/engine: {{ .Values.storage.engine }}, rangedb/tls: {{ .Values.tls.mode }}}
+  {{- /* For the checks of later upgrades. */}}
+  {{- $installed := dict "rangedb/engine" .Values.storage.engine "rangedb/tls" .Values.tls.mode }}
+  {{- include "rangedb.metadata" (list . "storage" "storage" (dict "annotations" $installed)) | nindent 2 }}
 spec:
   {{- include "rangedb.statefulSet" $this | nindent 2 }}
   template:
     metadata:
-      {{- include "rangedb.serverMetadata" $this | nindent 6 }}
+      {{- include "rangedb.podMetadata" $this | nindent 6 }}
     spec:
       {{- include "rangedb.serverPod" $this | nindent 6 }}
       containers:
@@ -45,8 +45,8 @@ spec:
             - {name: http, containerPort: 8180}
           volumeMounts:
             - {name: data, mountPath: /data}
-            {{- include "rangedb.securityMounts" $this | nindent 12 }}
-      {{- with include "rangedb.securityVolumes" $this }}
+            {{- include "rangedb.serverMounts" $this | nindent 12 }}
+      {{- with include "rangedb.serverVolumes" $this }}
       volumes:
         {{- nindent 8 . }}
       {{- end }}
