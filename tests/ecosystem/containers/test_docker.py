@@ -76,6 +76,7 @@ class Docker(unittest.TestCase):
         for command in "dev", "server --cluster-init":
             refusal = run(f"docker run --user 1000 rangedb:local {command}", 5)
             self.assertIn("as user 1000, and /data belongs to user 65532", refusal)
+        self.assertIn("to user 1000", run("! docker run --user 1000 rangedb:local rangedb-storage-node"))
 
     def test_the_manual_serves_with_a_login(self) -> None:
         run(f"rangedb-cli() {{ command rangedb-cli \"$@\" <<<'a long password'; }}\n{LOGIN}rangedb-cli put k v")
@@ -100,6 +101,7 @@ class Docker(unittest.TestCase):
         serve(README_LINE)
         refusal = run("docker exec rangedb rangedb-cli lock job -- rangedb-cli --version", 2)
         self.assertIn("where there is a shell", refusal)
+        self.assertIn("--encryption-key-file", run("docker run rangedb:local dev --encryption-key-command keys", 5))
 
     def test_a_member_is_added_before_its_name_exists(self) -> None:
         server = "docker run -d --network peers --name {0} rangedb:local server --insecure --peer-address {0}:8281 {1}"

@@ -15,8 +15,9 @@ pub enum DataDirError {
     )]
     InUse { path: PathBuf },
     #[error(
-        "data folder {} is not writable; mount it read-write, correct its owner, or choose another with --data-dir",
-        path.display()
+        "data folder {} is not writable; mount it read-write, give it to user {}, or choose another with --data-dir",
+        path.display(),
+        nix::unistd::geteuid()
     )]
     NotWritable { path: PathBuf },
     #[error("no space left in data folder {}; free some or choose another with --data-dir", path.display())]

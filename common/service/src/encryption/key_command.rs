@@ -31,7 +31,9 @@ pub(super) fn run(command: &str, timeout: Period) -> Result<Vec<u8>, String> {
         .stderr(Stdio::piped())
         .process_group(0)
         .spawn()
-        .map_err(|error| format!("cannot be started: {error}"))?;
+        .map_err(|error| {
+            format!("cannot be started: {error}; without /bin/sh, use --encryption-key-file")
+        })?;
     let errors = child.stderr.take().map(|pipe| read_in_thread(pipe, true));
     match finish(&mut child, timeout) {
         Ok((status, output)) if status.success() => Ok(output),
