@@ -43,11 +43,13 @@ class Work:
     # The call that ends an operation.
     method: str
     may_split: bool = True
+    # The load costs nearly as much for a get as the servers do, and has to fit into two processors beside nine quotas.
+    quota_factor: float = 1
 
 
 ROWS = [
     Work("put", "put", "put", "put"),
-    Work("get", "get", "get", "get"),
+    Work("get", "get", "get", "get", quota_factor=0.75),
     Work("neighbours", "transfer between neighbouring keys", "transfer --neighbours", "commit"),
     Work("any", "transfer between any keys", "transfer", "commit"),
     Work("unsplit", "the same with splits turned off", "transfer", "commit", may_split=False),
@@ -224,7 +226,8 @@ def run(settings: Settings, results: Results) -> None:
     sizes = sorted(set(settings.servers) - {founders}, reverse=True) or [founders]
     for work in [it for it in ROWS if it.name in settings.rows] or ROWS:
         for size in sizes if work.may_split else sizes[:1]:
-            own = replace(settings, folder=settings.folder / f"{PART}-{work.name}-{size}")
+            folder = settings.folder / f"{PART}-{work.name}-{size}"
+            own = replace(settings, folder=folder, quota=settings.quota * work.quota_factor)
             with results.attempt(f"{work.name} on {size} servers"), founded(own) as cluster:
                 if not work.may_split:
                     splits.fix_ranges(cluster.system)
