@@ -1,5 +1,5 @@
 //! The queue at the entrance of a gateway. Calls beyond the [`RunningLimit`] wait in a [`FairQueue`], and are refused
-//! when they have waited too long. The credit of storage nodes is not enough: no node sees a queue in the gateway, and
+//! when they would wait too long. The credit of storage nodes is not enough: no node sees a queue in the gateway, and
 //! a call with several steps must be refused before its first one.
 //!
 //! Invariants:
