@@ -110,24 +110,19 @@ impl Entrance {
         let call = self.limits.begin(&mut request, interface.protocol)?;
         let counted = match (self.queue(request.uri().path()), interface.protocol) {
             (Some(queue), Protocol::Grpc { message_bytes_max: max }) => {
-                match queue.try_start(requester) {
-                    Some(counted) => counted,
-                    None => {
-                        let waited =
-                            Box::pin(waiting_call::wait(queue, requester, &mut request, max)).await;
-                        match waited {
-                            Ok(counted) => counted,
-                            Err(status) => {
-                                let delay = queue
-                                    .delay_refusal(waiting_call::delay_max(&request))
-                                    .map(Box::pin);
-                                drop((request, call, place));
-                                if let Some(delay) = delay {
-                                    delay.await;
-                                }
-                                return Err(status);
-                            }
+                let started = match queue.try_start(requester) {
+                    Some(counted) => Ok(counted),
+                    None => Box::pin(waiting_call::wait(queue, requester, &mut request, max)).await,
+                };
+                match started {
+                    Ok(counted) => counted,
+                    Err(status) => {
+                        let delay_max = waiting_call::delay_max(&request);
+                        drop((request, call, place));
+                        if let Some(delay) = queue.delay_refusal(delay_max).map(Box::pin) {
+                            delay.await;
                         }
+                        return Err(status);
                     }
                 }
             }
