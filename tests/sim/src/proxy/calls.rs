@@ -5,13 +5,16 @@ use http_body_util::{BodyExt as _, Full};
 use prost::Message;
 use rangedb_proto::v1;
 use rangedb_types::Timestamp;
+use std::error::Error;
 use std::fmt::Display;
 use std::future::{poll_fn, ready};
+use std::iter::successors;
+use std::sync::Arc;
 use tonic::codegen::Service as _;
 use tonic::codegen::http::{HeaderMap, Request, Response, request, response};
 use tonic::service::AxumBody as Body;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Status, TimeoutExpired};
 
 const WRITES: [&str; 8] =
     ["Put", "Delete", "Increment", "DeleteRange", "Commit", "Acquire", "Renew", "Rollback"];
@@ -103,8 +106,17 @@ impl Answer {
 pub async fn forward(gateway: &Channel, request: Request<Body>) -> Result<Response<Body>, Status> {
     let mut gateway = gateway.clone();
     poll_fn(|context| gateway.poll_ready(context)).await.map_err(broken)?;
-    let response = gateway.call(request.map(tonic::body::Body::new)).await.map_err(broken)?;
+    let response = gateway.call(request.map(tonic::body::Body::new)).await.map_err(|error| {
+        let mut status = broken(&error);
+        status.set_source(Arc::new(error));
+        status
+    })?;
     Ok(response.map(Body::new))
+}
+
+/// True if the call's timeout has passed at the proxy.
+pub fn has_timed_out(status: &Status) -> bool {
+    successors(status.source(), |it| (*it).source()).any(<dyn Error>::is::<TimeoutExpired>)
 }
 
 /// A request that its client has cancelled may be incomplete, and counts as empty.

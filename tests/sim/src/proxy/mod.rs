@@ -9,7 +9,7 @@ mod calls;
 use crate::excuses::{calls_may_fail, may_be_collected};
 use crate::journal;
 use anyhow::Result;
-use calls::{Answer, Call, Identity, forward};
+use calls::{Answer, Call, Identity, forward, has_timed_out};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_proto::error::{detail_of, retry_advice};
@@ -125,6 +125,8 @@ fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>) {
             {
                 true
             }
+            // The gateway tries until just before the deadline, so that answer may be too late for a distant proxy.
+            (None, _) if has_timed_out(status) && may_be_collected(oldest_needed) => true,
             (_, Code::Unavailable | Code::ResourceExhausted | Code::Unknown) => calls_may_fail(),
             (None, Code::Cancelled | Code::DeadlineExceeded) => calls_may_fail(),
             _ => false,
