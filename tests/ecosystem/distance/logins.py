@@ -163,6 +163,8 @@ def check_permissions(cluster: SecureRangeDb, near: User, far: User, other: User
         assert (len(expected.audited), expected.forwarded) == (0 if is_allowed else 1, []), name
         assert observe(cluster, far, call) == expected._replace(forwarded=forwarded), name
     assert other.client.get_many([FIRST, SECOND, READABLE]) == [None] * 3, "a refused call has written"
+    # The port may have closed the idle connection. The call opens another one.
+    other.etcd.connection.close()
     left = other.etcd.call("kv/range", key=encode("/"), range_end=encode("0"))["kvs"]
     assert [it["key"] for it in left] == [encode("/foreign"), encode("/own/key")], left
 
