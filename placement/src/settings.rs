@@ -39,6 +39,8 @@ pub struct Settings {
     pub certs_dir: Option<PathBuf>,
     /// Permits addresses that other machines can reach without certificates.
     pub insecure: bool,
+    /// With TLS, a cluster without users gets an administrator of this name, who needs a client certificate.
+    pub first_admin: Option<String>,
     pub heartbeat_interval: Period,
     pub election_timeout_min: Period,
     pub election_timeout_max: Period,
@@ -83,6 +85,7 @@ impl Default for Settings {
             region: String::new(),
             certs_dir: None,
             insecure: false,
+            first_admin: None,
             heartbeat_interval: Period(tuning.heartbeat),
             election_timeout_min: Period(tuning.election_timeout_min),
             election_timeout_max: Period(tuning.election_timeout_max),
@@ -111,6 +114,8 @@ pub enum InvalidSettings {
         "others cannot connect to {0}; set the address of this member with --advertise HOST:PORT"
     )]
     Unreachable(String),
+    #[error("first_admin: `{0}` is not a name; use 1 to 64 letters, digits and . _ - @")]
+    FirstAdmin(String),
     #[error("--advertise: {0}")]
     Advertise(#[from] rangedb_service::grpc::InvalidAddress),
     #[error(transparent)]
@@ -137,6 +142,13 @@ impl Settings {
 
     pub(crate) fn member_id(&self) -> Result<PlacementId, InvalidSettings> {
         if self.id == 0 { Err(InvalidSettings::NoId) } else { Ok(PlacementId(self.id)) }
+    }
+
+    pub(crate) fn first_admin(&self) -> Result<Option<String>, InvalidSettings> {
+        match self.first_admin.clone() {
+            Some(name) if !rangedb_auth::is_valid_name(&name) => Err(InvalidSettings::FirstAdmin(name)),
+            name => Ok(name),
+        }
     }
 
     pub(crate) fn storage_format(&self) -> Result<StorageFormat, InvalidSettings> {

@@ -27,13 +27,13 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps the records and the file up to date.
-pub(crate) async fn maintain(consensus: Arc<Consensus>, data_dir: PathBuf) {
+pub(crate) async fn maintain(consensus: Arc<Consensus>, data_dir: PathBuf, first_admin: Option<String>) {
     let mut revisions = consensus.revisions();
     let mut written = None;
     loop {
         revisions.mark_unchanged();
         if consensus.leadership().borrow().is_leader {
-            propose_missing(&consensus).await;
+            propose_missing(&consensus, first_admin.as_deref()).await;
         }
         let wanted = consensus.read(first_admin_key);
         if written.as_ref() != Some(&wanted) {
@@ -53,12 +53,13 @@ pub(crate) async fn maintain(consensus: Arc<Consensus>, data_dir: PathBuf) {
     }
 }
 
-async fn propose_missing(consensus: &Consensus) {
+async fn propose_missing(consensus: &Consensus, first_admin: Option<&str>) {
     // A new leader must have applied all earlier commands; before that, records may only seem to be missing.
     if consensus.confirm_leadership(Instant::now() + TIMEOUT).await.is_err() {
         return;
     }
-    for change in consensus.read(missing_changes) {
+    let user = consensus.read(|state| missing_user(state, first_admin?));
+    for change in user.into_iter().chain(consensus.read(missing_changes)) {
         let proposed = consensus.propose(Command::ChangeAuth(change), Instant::now() + TIMEOUT);
         if let Err(error) = proposed.await {
             tracing::debug!(%error, "a record of access control was not stored; the next round repeats it");
@@ -69,6 +70,19 @@ async fn propose_missing(consensus: &Consensus) {
 /// The cluster's secret, which signs transaction tokens as well.
 fn cluster_secret(state: &State) -> Option<&[u8]> {
     state.token_key().map(|key| key.as_bytes())
+}
+
+/// The user of the setting `first_admin`. Once there are other users, it may be deleted for good.
+fn missing_user(state: &State, name: &str) -> Option<Change> {
+    let is_founded = cluster_secret(state).is_some();
+    (is_founded && state.auth().users().next().is_none()).then(|| Change::PutUser {
+        name: name.to_owned(),
+        password_hash: None,
+        roles: Some(vec![ADMIN_ROLE.to_owned()]),
+        rate_limit: None,
+        create: true,
+        if_generation: None,
+    })
 }
 
 fn missing_changes(state: &State) -> Vec<Change> {
@@ -145,6 +159,18 @@ mod tests {
         let week = SIGNING_KEY_LIFETIME.as_secs() * 1000;
         state.apply(&Command::ExtendTimestamps { until: Timestamp::new(1_000_000 + week, 0) });
         assert!(matches!(missing_changes(&state)[..], [Change::AddSigningKey { .. }]));
+    }
+
+    #[test]
+    fn only_a_cluster_without_users_gets_the_first_admin() {
+        let mut state = State::default();
+        state.apply(&Command::SetTokenKey { key: "a1".repeat(32) });
+        let change = missing_user(&state, "ann").unwrap();
+        state.apply(&Command::ChangeAuth(change));
+        let user = state.auth().user("ann").unwrap();
+        assert_eq!(user.roles, [ADMIN_ROLE]);
+        assert!(user.password_hash.0.is_empty());
+        assert_eq!(missing_user(&state, "bob"), None);
     }
 
     #[test]

@@ -150,7 +150,7 @@ async fn start_member(
 ) -> Result<Server, StartError> {
     crate::metrics::register();
     let limit = settings.memory_limit()?;
-    let id = settings.member_id()?;
+    let (id, first_admin) = (settings.member_id()?, settings.first_admin()?);
     let mut peers = settings.peer_map()?;
     let (path, storage) = (settings.data_dir.clone(), settings.storage_format()?);
     let encryption = settings.encryption.clone();
@@ -225,7 +225,7 @@ async fn start_member(
     );
     lost_members::announce_generation(&tasks, consensus.clone(), security.clone());
     if security.is_enabled() {
-        tasks.run(auth::maintain(Arc::clone(&consensus), folder));
+        tasks.run(auth::maintain(Arc::clone(&consensus), folder, first_admin));
     }
     let memory = CallMemory::new(limit, process.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
     tasks.spawn(|stop| memory.clone().watch(NAME, stop));
