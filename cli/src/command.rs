@@ -128,7 +128,7 @@ async fn dispatch(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Login(arguments) => login::login(arguments, options).await,
         Command::Logout(arguments) => login::logout(arguments, options).await,
         Command::Auth(arguments) => auth::run(arguments, options).await,
-        Command::Cert(arguments) => cert::run(arguments, options),
+        Command::Cert(arguments) => cert::run(arguments, options).await,
         Command::Health(arguments) => health::run(arguments, options).await,
         Command::Migrate(arguments) => migrate::run(&arguments, options),
     }

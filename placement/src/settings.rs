@@ -146,7 +146,9 @@ impl Settings {
 
     pub(crate) fn first_admin(&self) -> Result<Option<String>, InvalidSettings> {
         match self.first_admin.clone() {
-            Some(name) if !rangedb_auth::is_valid_name(&name) => Err(InvalidSettings::FirstAdmin(name)),
+            Some(name) if !rangedb_auth::is_valid_name(&name) => {
+                Err(InvalidSettings::FirstAdmin(name))
+            }
             name => Ok(name),
         }
     }

@@ -27,7 +27,11 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps the records and the file up to date.
-pub(crate) async fn maintain(consensus: Arc<Consensus>, data_dir: PathBuf, first_admin: Option<String>) {
+pub(crate) async fn maintain(
+    consensus: Arc<Consensus>,
+    data_dir: PathBuf,
+    first_admin: Option<String>,
+) {
     let mut revisions = consensus.revisions();
     let mut written = None;
     loop {

@@ -1,11 +1,11 @@
 //! `cert`: certificates for TLS, made without a network.
 //!
-//! Invariants: the keys of the certificate authorities stay in the folder where they were created; only the owner of a
-//! key can read it.
+//! Invariants: `--out` never gets the keys of the certificate authorities; only the owner of a key can read it.
 
 mod authority;
 mod pem;
 mod show;
+mod store;
 
 use crate::support::exit::Failure;
 use crate::support::files::{self, Access};
@@ -22,7 +22,7 @@ const CLIENTS: &str = "client-ca";
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 const HELP: &str = "\
-All commands use the folder of --certs-dir. Keep it where certificates are
+The folder of --certs-dir has the authorities. Keep it where certificates are
 made: servers and clients need only what --out writes.
 
 Replacing the certificate authorities takes three steps and no downtime:
@@ -66,6 +66,8 @@ enum Command {
     },
     /// Show the names and the expiry of all certificates in the folder
     Show,
+    /// In a pod of Kubernetes: store folders of certificates in secrets
+    Store(store::StoreArguments),
 }
 
 #[derive(Debug, clap::Args)]
@@ -130,16 +132,17 @@ fn host(text: &str) -> Result<String, String> {
 }
 
 /// Runs a command.
-pub fn run(arguments: CertArguments, options: &Options) -> Result<(), Failure> {
+pub async fn run(arguments: CertArguments, options: &Options) -> Result<(), Failure> {
     let message = "name the folder of the certificates with --certs-dir";
-    let dir = options.certs_dir().ok_or_else(|| Failure::usage(message))?;
+    let dir = options.certs_dir().ok_or_else(|| Failure::usage(message));
     match arguments.command {
-        Command::CreateCa { cluster, add: false } => create_authorities(dir, cluster),
-        Command::CreateCa { add: true, .. } => add_authorities(dir),
-        Command::RetireCa => retire_authorities(dir),
-        Command::CreateNode(arguments) => create_node(dir, arguments),
-        Command::CreateClient { user, issuance } => create_client(dir, user, &issuance),
-        Command::Show => show::run(dir, options.output),
+        Command::CreateCa { cluster, add: false } => create_authorities(dir?, cluster),
+        Command::CreateCa { add: true, .. } => add_authorities(dir?),
+        Command::RetireCa => retire_authorities(dir?),
+        Command::CreateNode(arguments) => create_node(dir?, arguments),
+        Command::CreateClient { user, issuance } => create_client(dir?, user, &issuance),
+        Command::Show => show::run(dir?, options.output),
+        Command::Store(arguments) => store::run(arguments, options.timeout()).await,
     }
 }
 
