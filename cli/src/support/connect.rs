@@ -40,11 +40,8 @@ pub fn credentials(options: &Options) -> Result<Credentials, Failure> {
     if !credentials.security().is_enabled() {
         return Ok(credentials);
     }
-    let key = match Credentials::api_key_from_environment()? {
-        Some(key) => Some(key),
-        None => login_file::token(&options.gateways())?,
-    };
-    match key {
+if let Some(with_key) = credentials.with_key_of_environment()? { return Ok(with_key); }
+match login_file::token(&options.gateways())? {
         Some(key) => Ok(credentials.with_api_key(&key)?),
         None => Ok(credentials),
     }

@@ -66,6 +66,8 @@ pub struct Attempts {
     maybe_applied: bool,
     /// How often the client's cluster had been replaced when an attempt may first have been applied.
     replacements: Option<u64>,
+    /// How often the client's API key had been replaced when it was last refused.
+    pub tried_key: u32,
     /// False for calls that release locks or keep them: refusing these prolongs an overload.
     needs_budget: bool,
     has_used_budget: bool,
@@ -90,6 +92,7 @@ impl Attempts {
             write,
             maybe_applied: false,
             replacements: None,
+tried_key: 0,
             needs_budget: true,
             has_used_budget: false,
             backoff: Backoff::new(PAUSE_FIRST, PAUSE_LONGEST),

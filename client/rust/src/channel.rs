@@ -74,10 +74,13 @@ async fn send_to_any(
     for gateway in shared.endpoints.in_turn() {
         let request = || Request::from_parts(head.clone(), Body::new(Full::new(body.clone())));
         let mut sent = send(&gateway, request()).await;
-        let early = sent.as_ref().ok().and_then(|it| Status::from_header_map(it.headers()));
-        if let Some(found) = early.as_ref().and_then(refusing_cluster) {
+        if let Some(found) = early_status(&sent).as_ref().and_then(refusing_cluster) {
             let settled = shared.settle_cluster(&gateway, found, CONNECT_TIMEOUT).await;
             settled.map_err(|error| endpoints_refusal(&error))?;
+            sent = send(&gateway, request()).await;
+        }
+        let is_denied = early_status(&sent).is_some_and(|it| it.code() == Code::Unauthenticated);
+        if is_denied && shared.endpoints.find_new_key(&mut 0).await {
             sent = send(&gateway, request()).await;
         }
         let status = match sent {
@@ -103,6 +106,10 @@ async fn send_to_any(
     let mut status = Status::unavailable(message.clone());
     status.set_source(Arc::new(Error::NoGateway { message, refused }));
     Err(status)
+}
+
+fn early_status<E>(sent: &Result<Response<Body>, E>) -> Option<Status> {
+    Status::from_header_map(sent.as_ref().ok()?.headers())
 }
 
 async fn send(

@@ -422,6 +422,10 @@ impl Client {
         }
     }
 
+    pub(crate) fn key_replacements(&self) -> u32 {
+        self.shared.endpoints.key.as_ref().map_or(0, |key| key.replacements())
+    }
+
     fn record_success(&self, gateway: &Gateway, began: Instant) {
         let now = Instant::now();
         gateway.mark_reached(now);
@@ -468,7 +472,7 @@ impl Client {
                     None => AttemptError::NotApplied(unavailable),
                 }
             }
-            attempt_error => attempt_error,
+            other => self.shared.endpoints.follow_key(other, &mut attempts.tried_key).await,
         };
         self.shared.endpoints.record_failure(gateway, &attempt_error);
         attempts.failed(attempt_error, &self.shared.retry_budget).await?;

@@ -3,6 +3,8 @@
 //! Invariants: no secret appears in `Debug` output; API keys and tokens are only sent over TLS.
 
 use crate::Error;
+use crate::api_key::ApiKey;
+use std::ffi::OsString;
 use parking_lot::RwLock;
 use rangedb_grpc::{Security, text_file};
 use std::path::Path;
@@ -49,12 +51,12 @@ pub type AuthenticatedChannel = InterceptedService<Channel, Authorization>;
 
 /// Adds the `authorization` header to a call, and that of [`with_traceparent`](crate::with_traceparent).
 #[derive(Clone, Debug, Default)]
-pub struct Authorization(Option<MetadataValue<Ascii>>, Option<Arc<ExpectedCluster>>);
+pub struct Authorization(Option<Arc<ApiKey>>, Option<Arc<ExpectedCluster>>);
 
 impl Interceptor for Authorization {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(header) = &self.0 {
-            request.metadata_mut().insert("authorization", header.clone());
+        if let Some(key) = &self.0 {
+            request.metadata_mut().insert("authorization", key.header());
         }
         if let Some(cluster) = &self.1
             && !request.metadata().contains_key(EXPECTED_CLUSTER_METADATA)
@@ -79,12 +81,14 @@ impl Interceptor for Authorization {
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     security: Security,
-    header: Option<MetadataValue<Ascii>>,
+    pub(crate) key: Option<Arc<ApiKey>>,
 }
 
 fn invalid(field: &str, message: String) -> Error {
     Error::Invalid { field: field.to_owned(), message }
 }
+
+fn variable(name: &str) -> Option<OsString> { std::env::var_os(name).filter(|value| !value.is_empty()) }
 
 impl Credentials {
     /// Reads the environment: `RANGEDB_CERTS_DIR`, and `RANGEDB_API_KEY` or `RANGEDB_API_KEY_FILE`.
@@ -93,13 +97,22 @@ impl Credentials {
     /// `Invalid` if a file cannot be read or a value is malformed.
     pub fn from_environment() -> Result<Self, Error> {
         let mut credentials = Self::default();
-        if let Some(dir) = std::env::var_os(CERTS_DIR_VARIABLE).filter(|dir| !dir.is_empty()) {
+        if let Some(dir) = variable(CERTS_DIR_VARIABLE) {
             credentials = credentials.with_certs_dir(dir)?;
         }
-        match Self::api_key_from_environment()? {
-            Some(key) => credentials.with_api_key(&key),
-            None => Ok(credentials),
-        }
+Ok(credentials.with_key_of_environment()?.unwrap_or(credentials))
+    }
+
+    /// These credentials with the key of [`Self::api_key_from_environment`]; `None` if there is none. Its file is read
+    /// again when a gateway refuses the key, so a program outlives the replacement of its key.
+    ///
+    /// # Errors
+    /// `Invalid` if the file cannot be read, or the text cannot be a key.
+    pub fn with_key_of_environment(&self) -> Result<Option<Self>, Error> {
+        let Some(text) = Self::api_key_from_environment()? else { return Ok(None) };
+        let file = variable(API_KEY_FILE_VARIABLE).filter(|_| variable(API_KEY_VARIABLE).is_none());
+        let key = ApiKey::new(&text, file.map(Into::into))?;
+        Ok(Some(Self { security: self.security.clone(), key: Some(Arc::new(key)) }))
     }
 
     /// The API key or token in `RANGEDB_API_KEY`, or in the file named by `RANGEDB_API_KEY_FILE`.
@@ -107,11 +120,11 @@ impl Credentials {
     /// # Errors
     /// `Invalid` if the file cannot be read.
     pub fn api_key_from_environment() -> Result<Option<String>, Error> {
-        if let Some(key) = std::env::var_os(API_KEY_VARIABLE).filter(|key| !key.is_empty()) {
+        if let Some(key) = variable(API_KEY_VARIABLE) {
             let malformed = |_| invalid("api_key", format!("{API_KEY_VARIABLE} is not an API key"));
             return key.into_string().map(Some).map_err(malformed);
         }
-        let Some(path) = std::env::var_os(API_KEY_FILE_VARIABLE).filter(|path| !path.is_empty())
+        let Some(path) = variable(API_KEY_FILE_VARIABLE)
         else {
             return Ok(None);
         };
@@ -122,7 +135,7 @@ impl Credentials {
     }
 
     /// Uses TLS. The folder contains `ca.crt`, which signed the certificates of the gateways. If it also contains
-    /// `client.crt` and `client.key`, the client authenticates with them.
+    /// `client.crt` and `client.key`, the client authenticates with them. Replaced files are used within seconds.
     ///
     /// # Errors
     /// `Invalid` if a file is missing or malformed.
@@ -138,16 +151,8 @@ impl Credentials {
     /// # Errors
     /// `Invalid` if the text cannot be a key.
     pub fn with_api_key(self, key: &str) -> Result<Self, Error> {
-        let key = key.trim_start_matches('\u{feff}').trim();
-        let header = MetadataValue::try_from(format!("Bearer {key}")).ok();
-        match header.filter(|_| !key.is_empty() && !key.contains(char::is_whitespace)) {
-            Some(mut header) => {
-                header.set_sensitive(true);
-                Ok(Self { header: Some(header), ..self })
-            }
-            None => Err(invalid("api_key", "the text is not an API key or token".to_owned())),
-        }
-    }
+Ok(Self { key: Some(Arc::new(ApiKey::new(key, None)?)), ..self })
+}
 
     /// The TLS settings of new connections.
     #[must_use]
@@ -167,8 +172,8 @@ impl Credentials {
         channel: Channel,
         cluster: Option<Arc<ExpectedCluster>>,
     ) -> AuthenticatedChannel {
-        let header = self.header.clone().filter(|_| self.security.is_enabled());
-        InterceptedService::new(channel, Authorization(header, cluster))
+        let key = self.key.clone().filter(|_| self.security.is_enabled());
+        InterceptedService::new(channel, Authorization(key, cluster))
     }
 }
 
@@ -179,7 +184,7 @@ mod tests {
     #[test]
     fn keys_are_checked_and_not_shown() {
         let credentials = Credentials::default().with_api_key("rdb_secret\n").unwrap();
-        assert_eq!(credentials.header.as_ref().unwrap(), "Bearer rdb_secret");
+        assert_eq!(credentials.key.as_ref().unwrap().header(), "Bearer rdb_secret");
         assert!(!format!("{credentials:?}").contains("rdb_secret"));
         for text in ["", " \n", "two words", "line\nbreak", "nul\0"] {
             let refused = Credentials::default().with_api_key(text).unwrap_err();
@@ -189,8 +194,8 @@ mod tests {
 
     #[test]
     fn the_header_is_added_to_every_call() {
-        let header = MetadataValue::from_static("Bearer x");
-        let sent = Authorization(Some(header), None).call(Request::new(())).unwrap();
+        let key = Arc::new(ApiKey::new("x", None).unwrap());
+        let sent = Authorization(Some(key), None).call(Request::new(())).unwrap();
         assert_eq!(sent.metadata().get("authorization").unwrap(), "Bearer x");
         let plain = Authorization::default().call(Request::new(())).unwrap();
         assert!(plain.metadata().is_empty());

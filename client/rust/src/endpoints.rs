@@ -1,5 +1,7 @@
 //! The gateways, and the one in use.
 
+use crate::api_key::ApiKey;
+use crate::error::AttemptError;
 use crate::choice::Choice;
 use crate::credentials::{AuthenticatedChannel, ExpectedCluster};
 use crate::locator::{GATEWAYS_MAX, Locator};
@@ -62,6 +64,8 @@ pub struct Endpoints {
     gateways: Vec<Gateway>,
     /// The same connections, whose calls name no cluster.
     unchecked: Vec<AuthenticatedChannel>,
+    /// Only if it can be replaced.
+    pub key: Option<Arc<ApiKey>>,
     pub choice: Arc<Mutex<Choice>>,
     /// False with one gateway, and if the application has ordered them.
     pub seeks_nearest: bool,
@@ -116,6 +120,7 @@ impl Endpoints {
             locator,
             gateways,
             unchecked,
+key: credentials.key.clone().filter(|key| key.has_file()),
             expected_cluster,
             replacements: AtomicU64::new(0),
             met_cluster: tokio::sync::Mutex::default(),
@@ -142,6 +147,28 @@ impl Endpoints {
 
     pub fn replacements(&self) -> u64 {
         self.replacements.load(Ordering::Acquire)
+    }
+
+    /// After a refusal of the API key: true if there is one that the call may not have tried. `tried` belongs to the call,
+    /// and begins at zero.
+    pub async fn find_new_key(&self, tried: &mut u32) -> bool {
+        let Some(key) = &self.key else { return false };
+        // Boxed, because the future of every call would otherwise have room for it.
+        Box::pin(key.reload()).await;
+        let replacements = key.replacements();
+        std::mem::replace(tried, replacements) != replacements
+    }
+
+    /// Lets a call try again if its API key was refused, and has been replaced.
+    pub async fn follow_key(&self, failed: AttemptError, tried: &mut u32) -> AttemptError {
+        let AttemptError::Final(refusal @ Error::NotAuthenticated { .. }) = failed else {
+            return failed;
+        };
+        if self.find_new_key(tried).await {
+            AttemptError::NotApplied(refusal)
+        } else {
+            AttemptError::Final(refusal)
+        }
     }
 
     /// Every gateway once, beginning with the one in use.

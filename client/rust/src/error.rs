@@ -265,7 +265,9 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
         });
     }
     let message = status.message().to_owned();
-    let message = if is_connection_broken(&status) {
+    let message = if let Some(alert) = tls_alert(&status) {
+        format!("the gateway has refused the connection ({alert}); check the certificate client.crt")
+    } else if is_connection_broken(&status) {
         format!("{CONNECTION_BROKE}: {message}")
     } else {
         message
@@ -406,6 +408,11 @@ fn error_of_code(status: Status) -> Error {
 /// Returns the connection error if the connection was never established. The request was then not sent.
 pub(crate) fn connect_error(status: &Status) -> Option<&(dyn std::error::Error + 'static)> {
     causes(status.source()).find(|error| error.is::<tonic::ConnectError>())
+}
+
+/// In TLS 1.3, a certificate is refused after the client has completed its handshake. HTTP/2 keeps only the text of that.
+fn tls_alert(status: &Status) -> Option<String> {
+    causes(status.source()).map(ToString::to_string).filter(|it| it.contains("fatal alert")).last()
 }
 
 /// True if the transport generated the status, for another reason than a timeout.

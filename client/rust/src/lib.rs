@@ -26,6 +26,7 @@
 //! have been applied.
 
 mod allowance;
+mod api_key;
 mod attempts;
 mod channel;
 mod choice;

@@ -61,7 +61,8 @@ async fn serve(
     if let Err(status) = &opened
         && matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
     {
-        // Another attempt would fail, too.
+        // Another attempt would fail, too, unless the key was replaced.
+        shared.endpoints.find_new_key(&mut 0).await;
         state.refuse(status);
     }
     if let Some(found) = opened.as_ref().err().and_then(refusing_cluster) {

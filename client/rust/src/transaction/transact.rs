@@ -138,15 +138,15 @@ impl Client {
         let client = self.within(limit);
         let mut attempts = LostAttempts::default();
         loop {
-            let timeout = schedule.time_left();
+            let (timeout, key_before) = (schedule.time_left(), self.key_replacements());
             let txn = attempts.begin(&client, TransactionOptions { timeout, ..options }).await?;
             let done = run(txn.share()).await;
             let (is_lost, result) = match done {
                 Ok(value) => match txn.commit_within(limit).await {
                     Ok(_) => (false, Ok(value)),
-                    Err(error) => (matches!(error, Error::Conflict { .. }), Err(error.into())),
+                    Err(error) => (self.has_lost(&error, key_before), Err(error.into())),
                 },
-                Err(error) => (txn.has_conflict(), Err(error)),
+                Err(error) => (txn.has_conflict() || self.key_replacements() != key_before, Err(error)),
             };
             attempts.release(self).await;
             if !is_lost || !schedule.next(attempts.take_turn()).await {
@@ -170,13 +170,23 @@ impl Client {
         let client = self.within(schedule.time_left());
         let mut attempts = LostAttempts::default();
         loop {
+let key_before = self.key_replacements();
             let result = run(attempts.begin(&client, options).await?).await;
             attempts.release(self).await;
-            if !matches!(result, Err(Error::Conflict { .. }))
+            if !result.as_ref().is_err_and(|error| self.has_lost(error, key_before))
                 || !schedule.next(attempts.take_turn()).await
             {
                 return result;
             }
+        }
+    }
+
+    /// True after a conflict, and if the transaction belongs to an API key that was replaced meanwhile.
+    fn has_lost(&self, error: &Error, key_before: u32) -> bool {
+        match error {
+            Error::Conflict { .. } => true,
+            Error::Invalid { field, .. } => field == "token" && self.key_replacements() != key_before,
+            _ => false,
         }
     }
 
