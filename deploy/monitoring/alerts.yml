@@ -35,12 +35,12 @@ groups:
           runbook: 'Search the log of the process for ERROR, and do what the line says.'
 
       - alert: RangeDBCertificateExpiring
-        expr: rangedb_certificate_expires_seconds - time() < 14 * 86400
+        expr: (rangedb_certificate_expires_seconds or rangedb_credential_expires_seconds) - time() < 14 * 86400
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: 'A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
-          runbook: 'Create a new one with `rangedb-cli cert create-node`, and replace the files.'
+          summary: 'A certificate or API key in use at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
+          runbook: 'Run `rangedb-cli admin doctor`, which names it, and replace it.'
 
       - alert: RangeDBAuditLogFailing
         expr: rangedb_gateway_audit_failing == 1

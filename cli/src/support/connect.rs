@@ -40,8 +40,10 @@ pub fn credentials(options: &Options) -> Result<Credentials, Failure> {
     if !credentials.security().is_enabled() {
         return Ok(credentials);
     }
-if let Some(with_key) = credentials.with_key_of_environment()? { return Ok(with_key); }
-match login_file::token(&options.gateways())? {
+    if let Some(with_key) = credentials.with_key_of_environment()? {
+        return Ok(with_key);
+    }
+    match login_file::token(&options.gateways())? {
         Some(key) => Ok(credentials.with_api_key(&key)?),
         None => Ok(credentials),
     }

@@ -92,7 +92,7 @@ impl Attempts {
             write,
             maybe_applied: false,
             replacements: None,
-tried_key: 0,
+            tried_key: 0,
             needs_budget: true,
             has_used_budget: false,
             backoff: Backoff::new(PAUSE_FIRST, PAUSE_LONGEST),

@@ -4,9 +4,9 @@
 
 use crate::Error;
 use crate::api_key::ApiKey;
-use std::ffi::OsString;
 use parking_lot::RwLock;
 use rangedb_grpc::{Security, text_file};
+use std::ffi::OsString;
 use std::path::Path;
 use std::sync::Arc;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -88,7 +88,9 @@ fn invalid(field: &str, message: String) -> Error {
     Error::Invalid { field: field.to_owned(), message }
 }
 
-fn variable(name: &str) -> Option<OsString> { std::env::var_os(name).filter(|value| !value.is_empty()) }
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
 
 impl Credentials {
     /// Reads the environment: `RANGEDB_CERTS_DIR`, and `RANGEDB_API_KEY` or `RANGEDB_API_KEY_FILE`.
@@ -100,7 +102,7 @@ impl Credentials {
         if let Some(dir) = variable(CERTS_DIR_VARIABLE) {
             credentials = credentials.with_certs_dir(dir)?;
         }
-Ok(credentials.with_key_of_environment()?.unwrap_or(credentials))
+        Ok(credentials.with_key_of_environment()?.unwrap_or(credentials))
     }
 
     /// These credentials with the key of [`Self::api_key_from_environment`]; `None` if there is none. Its file is read
@@ -124,8 +126,7 @@ Ok(credentials.with_key_of_environment()?.unwrap_or(credentials))
             let malformed = |_| invalid("api_key", format!("{API_KEY_VARIABLE} is not an API key"));
             return key.into_string().map(Some).map_err(malformed);
         }
-        let Some(path) = variable(API_KEY_FILE_VARIABLE)
-        else {
+        let Some(path) = variable(API_KEY_FILE_VARIABLE) else {
             return Ok(None);
         };
         text_file::read(Path::new(&path)).map(Some).map_err(|error| {
@@ -151,8 +152,8 @@ Ok(credentials.with_key_of_environment()?.unwrap_or(credentials))
     /// # Errors
     /// `Invalid` if the text cannot be a key.
     pub fn with_api_key(self, key: &str) -> Result<Self, Error> {
-Ok(Self { key: Some(Arc::new(ApiKey::new(key, None)?)), ..self })
-}
+        Ok(Self { key: Some(Arc::new(ApiKey::new(key, None)?)), ..self })
+    }
 
     /// The TLS settings of new connections.
     #[must_use]

@@ -1,9 +1,9 @@
 //! The gateways, and the one in use.
 
 use crate::api_key::ApiKey;
-use crate::error::AttemptError;
 use crate::choice::Choice;
 use crate::credentials::{AuthenticatedChannel, ExpectedCluster};
+use crate::error::AttemptError;
 use crate::locator::{GATEWAYS_MAX, Locator};
 use crate::{Credentials, Error};
 use parking_lot::Mutex;
@@ -120,7 +120,7 @@ impl Endpoints {
             locator,
             gateways,
             unchecked,
-key: credentials.key.clone().filter(|key| key.has_file()),
+            key: credentials.key.clone().filter(|key| key.has_file()),
             expected_cluster,
             replacements: AtomicU64::new(0),
             met_cluster: tokio::sync::Mutex::default(),

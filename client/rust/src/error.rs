@@ -266,7 +266,9 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
     }
     let message = status.message().to_owned();
     let message = if let Some(alert) = tls_alert(&status) {
-        format!("the gateway has refused the connection ({alert}); check the certificate client.crt")
+        format!(
+            "the gateway has refused the connection ({alert}); check the certificate client.crt"
+        )
     } else if is_connection_broken(&status) {
         format!("{CONNECTION_BROKE}: {message}")
     } else {

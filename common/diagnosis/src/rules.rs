@@ -5,6 +5,7 @@
 mod availability;
 mod broken_links;
 mod clusters;
+mod credentials;
 mod holds;
 mod load;
 mod storage;
@@ -23,10 +24,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 const DAY_SECONDS: u64 = 24 * 3600;
-/// The end of the year 9999. Later times cannot be written as dates.
-const DATE_SECONDS_MAX: u64 = 253_402_300_799;
-/// Certificates that expire earlier are reported.
-const CERTIFICATE_DAYS_MIN: u64 = 14;
 /// Placement members reject a clock that differs more from theirs.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(5);
 /// The share of the memory for calls above which a process is about to refuse them.
@@ -81,6 +78,7 @@ pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
         Err(why) => rules.explain_missing_leader(why),
     }
     rules.check_encryption();
+    rules.check_used_credentials();
     for server in &servers {
         rules.check_availability(server);
         // The parts of a process report the same gauges and errors. The remedies for its node fit best.
@@ -296,25 +294,6 @@ impl<'a> Diagnoses<'a> {
             let remedy =
                 "read its log; `admin debug bundle FILE` collects the logs of all processes";
             self.add(Warning, "logged_error", problem, remedy);
-        }
-    }
-
-    fn check_certificate(&mut self, server: &SurveyedServer, report: &ProcessReport) {
-        if let Some(expires) = report.gauges.get("rangedb_certificate_expires_seconds") {
-            let days = (*expires as u64).saturating_sub(report.clock_ms / 1000) / DAY_SECONDS;
-            if days < CERTIFICATE_DAYS_MIN {
-                let when = humantime::format_rfc3339_seconds(
-                    UNIX_EPOCH + Duration::from_secs((*expires as u64).min(DATE_SECONDS_MAX)),
-                );
-                let problem = format!("a certificate of {server} is valid only until {when}");
-                let remedy = "replace it in its --certs-dir; no restart is needed (docs/operate/security.md)";
-                self.add(
-                    if days == 0 { Critical } else { Warning },
-                    "certificate",
-                    problem,
-                    remedy,
-                );
-            }
         }
     }
 

@@ -37,8 +37,8 @@ pub use connection::Connection;
 use connector::connector;
 pub use peer::PeerChannel;
 pub use security::{
-    CertificateError, CommonName, ConnectionInfo, PeerIdentity, Port, PortFiles, ProcessKind,
-    ProcessKinds, SUPPORTED_KEYS, Security, Stream, unsupported_key_kind,
+    CertificateError, CertificateExpiry, CommonName, ConnectionInfo, PeerIdentity, Port, PortFiles,
+    ProcessKind, ProcessKinds, SUPPORTED_KEYS, Security, Stream, USED_LATELY, unsupported_key_kind,
 };
 #[cfg(feature = "server")]
 pub use server::{serve, serve_port};

@@ -12,6 +12,7 @@ use crate::http::Health;
 use crate::recent_log;
 use crate::redaction::{redact_json, redact_text};
 use crate::request_counts::request_counts;
+use crate::security::expiry;
 use prometheus::TextEncoder;
 use prometheus::proto::{MetricFamily, MetricType};
 use rangedb_host::{ProcessorUse, SystemClock, SystemRandom, blocking, catch_panic};
@@ -27,6 +28,7 @@ use tonic::Status;
 /// With the recent log, these keep a report below the 4 MiB of a gRPC message.
 const METRICS_CHARS_MAX: usize = 1 << 20;
 const THREADS_MAX: usize = 1024;
+const CREDENTIALS_MAX: usize = 100;
 
 /// Identifies the process to which the metrics belong.
 static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:032x}", SystemRandom.next_id()));
@@ -104,6 +106,7 @@ impl Inspector {
             counters: metrics.iter().filter_map(total).collect(),
             requests: request_counts(&metrics),
             round_trips_ms,
+            expiries: expiry::credentials().into_iter().take(CREDENTIALS_MAX).collect(),
             load: rangedb_host::load::processor_use().as_ref().map(load_report),
             encryption: self.keys.as_deref().map(FolderKeys::status).map(|status| {
                 EncryptionStatus {

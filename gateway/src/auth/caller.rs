@@ -104,6 +104,7 @@ impl Caller {
             }
         };
         let session = Arc::new(session.map_err(refused)?);
+        records.record_use(&session);
         Ok(Self::new(auth, session, generation))
     }
 
@@ -233,6 +234,7 @@ impl Caller {
                     .then(|| (store.renew(session, now).map_err(refused), generation))
             }
             (_, Some(records)) => {
+                records.record_use(session);
                 let ((principals, generation), now) = (records.current()?, records.now());
                 is_due(generation, now)
                     .then(|| (principals.renew(session, now).map_err(refused), generation))

@@ -26,6 +26,7 @@ use rangedb_auth::{InvalidPassword, Secret, Session, verify_password};
 use rangedb_gateway_core::cluster::Cluster;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
+use rangedb_service::security::expiry::report_credentials;
 use rangedb_types::Random as _;
 use rate_limit::RateLimiter;
 use std::net::IpAddr;
@@ -53,6 +54,9 @@ impl Auth {
         audit: AuditLog,
         cluster: Arc<Cluster>,
     ) -> Arc<Self> {
+        if let Some(records) = &records {
+            report_credentials(records, AuthRecords::used_keys);
+        }
         let (limiter, passwords) = (RateLimiter::default(), Passwords::default());
         let anonymous = Arc::new(Session::anonymous());
         Arc::new(Self { records, store, audit, cluster, anonymous, limiter, passwords })

@@ -3,14 +3,17 @@
 //! Invariant: the gateway refuses all credentials unless placement has confirmed the records within the maximum age. A
 //! gateway that is cut off would otherwise accept revoked credentials for ever.
 
-use parking_lot::RwLock;
-use rangedb_auth::{Directory, Principals, ServedStore, StorePrincipals};
+use parking_lot::{Mutex, RwLock};
+use rangedb_auth::{Directory, Identity, Principals, ServedStore, Session, StorePrincipals};
 use rangedb_gateway_core::cluster::StreamFeed;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemClock;
 use rangedb_placement_client::{PlacementClient, PlacementRpc, TimestampClient};
 use rangedb_proto::internal::v1::{AuthRecords as WireRecords, WatchAuthRequest};
+use rangedb_service::grpc::USED_LATELY;
+use rangedb_service::security::expiry::{CredentialExpiry, CredentialKind};
 use rangedb_types::{MonotonicClock as _, MonotonicTime, WallClock as _};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -34,6 +37,8 @@ pub struct AuthRecords {
     revision: watch::Sender<u64>,
     /// The store of the etcd port, if there is one.
     store: Option<ServedStore>,
+    /// The last use of API keys that expire, by their ids. Deleted keys are removed.
+    key_uses: Mutex<BTreeMap<String, MonotonicTime>>,
     age_max: Duration,
     clock: SystemClock,
     timestamps: Arc<TimestampClient>,
@@ -56,6 +61,7 @@ impl AuthRecords {
             confirmed,
             revision: watch::Sender::new(0),
             store,
+            key_uses: Mutex::default(),
             age_max,
             clock,
             timestamps,
@@ -94,6 +100,30 @@ impl AuthRecords {
         now_ms.unwrap_or_else(|| self.clock.now_ms()) / 1000
     }
 
+    pub fn record_use(&self, session: &Session) {
+        let (Identity::ApiKey(id), 1..) = (session.identity(), session.expires_at()) else {
+            return;
+        };
+        let (now, mut uses) = (self.clock.now(), self.key_uses.lock());
+        if let Some(used_at) = uses.get_mut(id) {
+            *used_at = now;
+        } else {
+            uses.insert(id.clone(), now);
+        }
+    }
+
+    /// The API keys that expire, and were lately used at this gateway.
+    pub fn used_keys(&self) -> Vec<CredentialExpiry> {
+        let Ok((principals, _)) = self.current() else { return Vec::new() };
+        let (uses, now) = (self.key_uses.lock(), self.clock.now());
+        let recent = uses.iter().filter(|(_, used_at)| now.since(**used_at) < USED_LATELY);
+        let keys = recent.filter_map(|(id, _)| {
+            let expires_at = principals.directory().api_key(id)?.expires_at;
+            Some(CredentialExpiry { expires_at, kind: CredentialKind::ApiKey, name: id.clone() })
+        });
+        keys.collect()
+    }
+
     /// Waits until the records include a change, so that its caller can rely on it at this gateway.
     pub async fn wait_for(&self, revision: u64, deadline: Instant) {
         let mut revisions = self.revision.subscribe();
@@ -113,6 +143,7 @@ impl AuthRecords {
                     return;
                 }
             };
+            self.key_uses.lock().retain(|id, _| directory.api_key(id).is_some());
             let store = self.store.clone().map(|served| {
                 let users = directory.store(&served.prefix);
                 Arc::new(StorePrincipals::new(served, users, received.revision))

@@ -5,7 +5,7 @@ use super::Finding;
 use crate::source::Source;
 
 /// The processes, the parts of a storage node with metrics of their own, and shared parts.
-const COMPONENTS: [&str; 16] = [
+const COMPONENTS: [&str; 17] = [
     "placement",
     "planner",
     "node",
@@ -21,6 +21,7 @@ const COMPONENTS: [&str; 16] = [
     "grpc",
     "http",
     "certificate",
+    "credential",
     "encryption",
 ];
 /// Units other than the base units seconds, bytes and ratios.

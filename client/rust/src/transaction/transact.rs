@@ -146,7 +146,9 @@ impl Client {
                     Ok(_) => (false, Ok(value)),
                     Err(error) => (self.has_lost(&error, key_before), Err(error.into())),
                 },
-                Err(error) => (txn.has_conflict() || self.key_replacements() != key_before, Err(error)),
+                Err(error) => {
+                    (txn.has_conflict() || self.key_replacements() != key_before, Err(error))
+                }
             };
             attempts.release(self).await;
             if !is_lost || !schedule.next(attempts.take_turn()).await {
@@ -170,7 +172,7 @@ impl Client {
         let client = self.within(schedule.time_left());
         let mut attempts = LostAttempts::default();
         loop {
-let key_before = self.key_replacements();
+            let key_before = self.key_replacements();
             let result = run(attempts.begin(&client, options).await?).await;
             attempts.release(self).await;
             if !result.as_ref().is_err_and(|error| self.has_lost(error, key_before))
@@ -185,7 +187,9 @@ let key_before = self.key_replacements();
     fn has_lost(&self, error: &Error, key_before: u32) -> bool {
         match error {
             Error::Conflict { .. } => true,
-            Error::Invalid { field, .. } => field == "token" && self.key_replacements() != key_before,
+            Error::Invalid { field, .. } => {
+                field == "token" && self.key_replacements() != key_before
+            }
             _ => false,
         }
     }

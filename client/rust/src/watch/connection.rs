@@ -122,7 +122,8 @@ impl Connection {
         let ended = self.stream.take();
         match (status.map(classify_status), ended) {
             // The next stream looks for a new key, and fails if there is none.
-            (Some(AttemptError::Final(Error::NotAuthenticated { .. })), _) if self.client.shared().endpoints.key.is_some() => {}
+            (Some(AttemptError::Final(Error::NotAuthenticated { .. })), _)
+                if self.client.shared().endpoints.key.is_some() => {}
             (Some(AttemptError::Final(error)), _) => return Err(error),
             // The application reads more slowly than keys change, which is not the fault of the gateway.
             (Some(AttemptError::NotApplied(Error::Overloaded { .. })), _) | (_, None) => {}

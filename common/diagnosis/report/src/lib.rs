@@ -39,6 +39,9 @@ pub struct ProcessReport {
     /// Of a node: the round trip to each node with which it exchanges Raft frames, by its id.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub round_trips_ms: BTreeMap<u64, u64>,
+    /// The credentials that expire first, in that order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expiries: Vec<CredentialExpiry>,
     /// `None` until it is measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load: Option<LoadReport>,
@@ -47,6 +50,28 @@ pub struct ProcessReport {
     pub encryption: Option<EncryptionStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<ProcessDetails>,
+}
+
+/// A credential that a process has loaded, or that one of its callers has lately used.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CredentialExpiry {
+    /// Unix time in seconds.
+    pub expires_at: u64,
+    pub kind: CredentialKind,
+    /// A file, a user or the id of a key; never a secret.
+    pub name: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CredentialKind {
+    OwnCertificate,
+    ClientCertificate,
+    ApiKey,
+    LinkCertificate,
+    /// Of a later release.
+    #[serde(other)]
+    Unknown,
 }
 
 /// How busy a process was in the last seconds. Shares are thousandths of its fullest limit.

@@ -2,6 +2,7 @@
 
 use super::identity::{CertifiedNames, ProcessKinds};
 use super::key_kind::{self, RSA_CHECKING_BITS_MAX, RSA_SIGNING_BITS_MAX, SUPPORTED_KEYS};
+use super::used::CertificateExpiry;
 use crate::text_file;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -94,6 +95,8 @@ pub(super) struct Files {
 pub(super) struct TrustedAuthorities {
     pub(super) certificates: Vec<CertificateDer<'static>>,
     pub(super) roots: Arc<RootCertStore>,
+    /// That of the last authority. The others are being replaced.
+    pub(super) expiry: CertificateExpiry,
 }
 
 /// A certificate with its key.
@@ -102,8 +105,7 @@ pub(super) struct Certified {
     pub(super) path: String,
     pub(super) key: Arc<CertifiedKey>,
     pub(super) names: Option<CertifiedNames>,
-    /// Unix time in seconds.
-    pub(super) expires_at: i64,
+    valid_until: ASN1Time,
 }
 
 impl Files {
@@ -244,7 +246,9 @@ impl Files {
             Some(error) if certificates.is_empty() => Err(error),
             expired => {
                 ignored.extend(expired);
-                Ok(TrustedAuthorities { certificates, roots: Arc::new(roots) })
+                let last = certificates.iter().map(expires_at).max().unwrap_or_default();
+                let expiry = CertificateExpiry { expires_at: last, name: self.path(name) };
+                Ok(TrustedAuthorities { certificates, roots: Arc::new(roots), expiry })
             }
         }
     }
@@ -286,7 +290,7 @@ impl Files {
                     None => self.malformed(&key, "private key"),
                 },
             })?;
-        Ok(Certified { path, key: Arc::new(certified), names, expires_at: until.timestamp() })
+        Ok(Certified { path, key: Arc::new(certified), names, valid_until: until })
     }
 
     /// Logs if other users of this machine can read a key.
@@ -309,6 +313,24 @@ impl Files {
 }
 
 impl Certified {
+    /// That of the first certificate of the chain to expire. Chains may carry expired ones that no peer needs.
+    pub(super) fn expiry(&self) -> CertificateExpiry {
+        let now = ASN1Time::now().timestamp();
+        let chain = self.key.cert.iter().map(expires_at).filter(|at| *at > now);
+        let first = chain.fold(self.valid_until.timestamp(), i64::min);
+        CertificateExpiry { expires_at: first, name: self.path.clone() }
+    }
+
+    /// Fails if the certificate has expired since it was loaded.
+    pub(super) fn check_expiry(&self) -> Result<(), CertificateError> {
+        let now = ASN1Time::now();
+        if now < self.valid_until {
+            return Ok(());
+        }
+        let (until, now) = (self.valid_until.to_string(), now.to_string());
+        Err(CertificateError::Expired { path: self.path.clone(), until, now })
+    }
+
     /// The names in the certificate, if it identifies a process.
     pub(super) fn process_names(&self) -> Result<CertifiedNames, CertificateError> {
         let names = self.names.clone().filter(|names| names.processes != ProcessKinds::NONE);

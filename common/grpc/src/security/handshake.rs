@@ -20,8 +20,10 @@ use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 #[cfg(feature = "server")]
 use {
-    super::identity::PeerIdentity,
+    super::identity::{CommonName, PeerIdentity},
+    super::used::CertificateExpiry,
     crate::connections::{COUNTS, ConnectionSlot},
+    rangedb_types::text::excerpt,
     tokio::time::timeout,
     tokio_rustls::TlsAcceptor,
 };
@@ -88,8 +90,12 @@ impl Security {
             Some(chain) => {
                 let (peer, common_name) = server.identify(&chain)?;
                 // Processes get new certificates while their connections stay open.
-                let is_process = matches!(peer, Some(PeerIdentity::Process(_)));
-                let expiry = chain.first().filter(|_| !is_process).map(valid_for);
+                let name = client_name(peer.as_ref(), common_name.as_ref());
+                let expiry = chain.first().zip(name).map(|(certificate, name)| {
+                    let shown =
+                        CertificateExpiry { expires_at: files::expires_at(certificate), name };
+                    (valid_for(certificate), shared.clients.begin_use(shown))
+                });
                 let is_trusted = move |loaded: &Loaded| {
                     loaded.server.as_ref().is_some_and(|server| server.identify(&chain).is_some())
                 };
@@ -97,7 +103,7 @@ impl Security {
                 let end = async move {
                     match expiry {
                         None => distrust.await,
-                        Some(valid) => tokio::select! {
+                        Some((valid, _in_use)) => tokio::select! {
                             () = distrust => {}
                             () = sleep(valid) => {}
                         },
@@ -120,11 +126,17 @@ impl Security {
         let Some(shared) = &self.0 else { return Ok(Stream::plain(io)) };
         self.refresh();
         let removals = shared.removals.subscribe();
+        let mut renewals = shared.renewals.subscribe();
+        let in_use = shared.loaded();
+        if let Some(own) = &in_use.client_certificate {
+            // The server would only close the connection.
+            own.check_expiry().map_err(io::Error::other)?;
+        }
         // URIs have IPv6 addresses in brackets.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
         let address = io.peer_addr().ok();
-        let connector = TlsConnector::from(shared.loaded().client_settings(servers));
+        let connector = TlsConnector::from(in_use.client_settings(servers));
         let io = connector.connect(name.clone(), io).await?;
         let chain = io.get_ref().1.peer_certificates().map(<[_]>::to_vec).unwrap_or_default();
         let is_trusted = move |loaded: &Loaded| {
@@ -140,12 +152,23 @@ impl Security {
         let end = async move {
             tokio::select! {
                 () = distrust => {}
+                _renewed = renewals.changed() => {}
                 () = security.keep_reading() => {}
             }
         };
         let info = ConnectionInfo { address, peer: None, is_encrypted: true };
         Ok(Stream::encrypted(io.into(), info, None, Some(Box::pin(end))))
     }
+}
+
+/// A printable name. `None` for a process.
+#[cfg(feature = "server")]
+fn client_name(peer: Option<&PeerIdentity>, common_name: Option<&CommonName>) -> Option<String> {
+    let name = match peer {
+        Some(PeerIdentity::Client(user)) => user.as_bytes(),
+        _ => common_name?.0.as_bytes(),
+    };
+    Some(format!("`{}`", excerpt(name)))
 }
 
 /// The time until a certificate expires.

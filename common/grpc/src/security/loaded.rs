@@ -2,11 +2,12 @@
 
 use super::CertificateError;
 use super::files::{
-    self, CA, CLIENT, CLIENT_CA, Certified, Files, NODE, PUBLIC, PortFiles, TrustedAuthorities,
+    CA, CLIENT, CLIENT_CA, Certified, Files, NODE, PUBLIC, PortFiles, TrustedAuthorities,
 };
 use super::foreign::ForeignVerifier;
 use super::handshake::Port;
 use super::identity::{CertifiedNames, CommonName, PeerIdentity, ProcessKinds};
+use super::used::CertificateExpiry;
 use super::verifier::{Authorities, PeerVerifier, ServerVerifier, check_length};
 use std::path::Path;
 use std::sync::Arc;
@@ -58,8 +59,10 @@ pub(super) struct Loaded {
     pub(super) is_public_refused: bool,
     /// What is wrong with files that are not needed.
     ignored: Vec<CertificateError>,
-    /// When the first of the own certificates expires, as Unix time in seconds.
-    pub(super) expires_at: Option<i64>,
+    /// What a client shows; `None` for processes and ports.
+    pub(super) client_certificate: Option<Certified>,
+    /// One for each file.
+    pub(super) expiries: Vec<CertificateExpiry>,
     /// The certificates of all authorities.
     authorities: Vec<CertificateDer<'static>>,
 }
@@ -116,7 +119,7 @@ impl Loaded {
         let provider = Arc::new(ring::default_provider());
         match role {
             Role::Process => Self::of_process(files, &provider, previous),
-            Role::Client => Self::of_client(files, &provider),
+            Role::Client => Self::of_client(files, &provider, previous),
             Role::Port(port) => Self::of_port(files, port, &provider),
         }
     }
@@ -130,7 +133,9 @@ impl Loaded {
         let mut ignored = Vec::new();
         let trusted =
             port.client_authorities.as_ref().map(|_| files.authorities(CLIENT_CA, &mut ignored));
+        let mut expiries = vec![own.expiry()];
         let clients = trusted.transpose()?.map(|trusted| {
+            expiries.push(trusted.expiry);
             Arc::new(ForeignVerifier {
                 chains: peer_verifier(provider, trusted.roots),
                 authorities: trusted.certificates,
@@ -141,7 +146,6 @@ impl Loaded {
             Some(clients) => (clients.clone(), clients.authorities.clone()),
             None => (WebPkiClientVerifier::no_client_auth(), Vec::new()),
         };
-        let ca_expires_at = authorities.iter().map(files::expires_at).max().unwrap_or(i64::MAX);
         let shown = Arc::new(SingleCertAndKey::from(own.key));
         let http = server_settings(provider, verifier, Port::Http, shown);
         Ok(Self {
@@ -151,15 +155,25 @@ impl Loaded {
             public: None,
             is_public_refused: false,
             ignored,
-            expires_at: Some(own.expires_at.min(ca_expires_at)),
+            client_certificate: None,
+            expiries,
             authorities,
         })
     }
 
-    fn of_client(files: &Files, provider: &Arc<CryptoProvider>) -> Result<Self, CertificateError> {
+    fn of_client(
+        files: &Files,
+        provider: &Arc<CryptoProvider>,
+        previous: Option<&Self>,
+    ) -> Result<Self, CertificateError> {
         let mut ignored = Vec::new();
-        let TrustedAuthorities { certificates, roots } = files.authorities(CA, &mut ignored)?;
-        let own = files.has_pair(CLIENT).then(|| files.certified(CLIENT, provider)).transpose()?;
+        let TrustedAuthorities { certificates, roots, expiry } =
+            files.authorities(CA, &mut ignored)?;
+        // A pair that has vanished is being replaced.
+        let had_pair = previous.is_some_and(|it| it.client_certificate.is_some());
+        let own = (had_pair || files.has_pair(CLIENT))
+            .then(|| files.certified(CLIENT, provider))
+            .transpose()?;
         let names = own.as_ref().and_then(|own| own.names.clone());
         let servers = server_verifier(provider, roots, names);
         Ok(Self {
@@ -169,7 +183,8 @@ impl Loaded {
             public: None,
             is_public_refused: false,
             ignored,
-            expires_at: own.map(|own| own.expires_at),
+            expiries: own.iter().map(Certified::expiry).chain([expiry]).collect(),
+            client_certificate: own,
             authorities: certificates,
         })
     }
@@ -185,11 +200,12 @@ impl Loaded {
         let own = files.certified(NODE, provider)?;
         let names = own.process_names()?;
         check_process(&own, &names, previous)?;
-        let ca_expires_at = authorities.iter().map(files::expires_at).max().unwrap_or_default();
+        let mut expiries = vec![own.expiry(), trusted.expiry];
         let mut hints = roots.subjects();
         let clients = client_authorities(files, &mut ignored)?.map(|clients| {
             hints.extend(clients.roots.subjects());
             authorities.extend(clients.certificates);
+            expiries.push(clients.expiry);
             peer_verifier(provider, clients.roots)
         });
         let accepted = Arc::new(Authorities {
@@ -204,8 +220,7 @@ impl Loaded {
             ignored.push(error);
             previous.and_then(|previous| previous.public.clone())
         });
-        let expires_at = [Some(own.expires_at), public.as_ref().map(|it| it.expires_at)];
-        let expires_at = expires_at.into_iter().flatten().chain([ca_expires_at]).min();
+        expiries.extend(public.as_ref().map(Certified::expiry));
         let node = Arc::new(SingleCertAndKey::from(Arc::clone(&own.key)));
         let shown: Arc<dyn ResolvesServerCert> = match &public {
             Some(public) => Arc::new(PublicCertificate::new(public, &own)),
@@ -231,9 +246,15 @@ impl Loaded {
             public,
             is_public_refused,
             ignored,
-            expires_at,
+            client_certificate: None,
+            expiries,
             authorities,
         })
+    }
+
+    /// When the first file expires, as Unix time in seconds.
+    pub(super) fn expires_at(&self) -> Option<i64> {
+        self.expiries.iter().map(|it| it.expires_at).min()
     }
 
     const fn client(&self) -> &(ClientConfig, ServerVerifier) {

@@ -7,7 +7,8 @@
 //!
 //! The files are read again every few seconds. Changed files are used for new connections as soon as they were the same
 //! twice. If they cannot be used, or are those of another cluster or kind of process, the old ones stay in use. An
-//! unusable public certificate does not prevent the use of the others.
+//! unusable public certificate does not prevent the use of the others. A client whose own certificate is replaced ends its
+//! connections, because they would keep the old identity and expiry.
 //!
 //! To replace an authority without failed calls: first add the new one to `ca.crt` everywhere, then replace the node
 //! certificates, then remove the old authority. Only the last step ends connections. First, servers ask all clients to
@@ -28,6 +29,7 @@ mod loaded;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod used;
 mod verifier;
 
 pub use files::{CertificateError, PortFiles};
@@ -35,6 +37,7 @@ pub use handshake::Port;
 pub use identity::{CommonName, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
 pub use key_kind::{SUPPORTED_KEYS, unsupported_key_kind};
 pub use stream::Stream;
+pub use used::{CertificateExpiry, USED_LATELY};
 
 use files::Files;
 use loaded::{Loaded, Role};
@@ -47,6 +50,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio::time::sleep;
+use used::UsedCertificates;
 
 /// How often the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,6 +76,9 @@ struct Shared {
     checks: Mutex<Checks>,
     /// The number of times that an authority was removed.
     removals: watch::Sender<u64>,
+    /// The number of times that the own certificate of a client was replaced.
+    renewals: watch::Sender<u64>,
+    clients: UsedCertificates,
 }
 
 /// What is known from earlier checks of the files.
@@ -142,6 +149,8 @@ impl Security {
             checked_at: Mutex::new(Instant::now()),
             checks: Mutex::new(checks),
             removals: watch::Sender::new(0),
+            renewals: watch::Sender::new(0),
+            clients: UsedCertificates::default(),
         };
         shared.warn_about_expiry(&mut shared.checks.lock());
         Self(Some(Arc::new(shared)))
@@ -160,7 +169,17 @@ impl Security {
 
     /// When the first of the own certificates expires, as Unix time in seconds. `None` without certificates.
     pub fn expires_at(&self) -> Option<i64> {
-        self.0.as_ref()?.loaded().expires_at
+        self.0.as_ref()?.loaded().expires_at()
+    }
+
+    /// When each of the loaded files expires.
+    pub fn own_expiries(&self) -> Vec<CertificateExpiry> {
+        self.0.as_ref().map(|shared| shared.loaded().expiries.clone()).unwrap_or_default()
+    }
+
+    /// The same for the certificates of clients that are connected, or were lately.
+    pub fn client_expiries(&self) -> Vec<CertificateExpiry> {
+        self.0.as_ref().map(|shared| shared.clients.list()).unwrap_or_default()
     }
 
     /// Begins to read the files again if that was not done for some seconds. Does not wait for the disk.
@@ -264,7 +283,13 @@ impl Shared {
     fn replace(&self, before: &Loaded, loaded: Loaded) {
         loaded.warn_about_ignored();
         let has_removed = loaded.lacks_authority_of(before);
+        let [old, new] =
+            [before, &loaded].map(|it| it.client_certificate.as_ref().map(|own| &own.key.cert));
+        let is_renewed = old != new;
         *self.loaded.write() = Arc::new(loaded);
+        if is_renewed {
+            self.renewals.send_modify(|renewals| *renewals += 1);
+        }
         tracing::info!(folder = %self.folder.display(), "new certificates are in use");
         if has_removed {
             self.removals.send_modify(|removals| *removals += 1);
@@ -273,7 +298,7 @@ impl Shared {
 
     fn warn_about_expiry(&self, checks: &mut Checks) {
         let loaded = self.loaded();
-        let Some(expires_at) = loaded.expires_at.filter(|_| self.role != Role::Client) else {
+        let Some(expires_at) = loaded.expires_at().filter(|_| self.role != Role::Client) else {
             return;
         };
         let since_1970 = rangedb_host::wall_time().duration_since(SystemTime::UNIX_EPOCH);

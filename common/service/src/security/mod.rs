@@ -3,12 +3,11 @@
 //! Invariant: a server without certificates listens on loopback addresses only, unless an administrator permits more.
 
 mod callers;
+pub mod expiry;
 
 pub use callers::restrict_callers;
 
 use crate::grpc::{CertificateError, ProcessKind, Security};
-use prometheus::core::{Collector, Desc};
-use prometheus::{IntGauge, proto};
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -60,44 +59,8 @@ pub fn open(
     if !security.kinds().contains(kind) {
         return Err(SecurityError::OtherKind { folder: folder.display().to_string(), kind });
     }
-    register_expiry(security.clone());
+    expiry::report_certificates(&security);
     Ok(security)
-}
-
-/// Registers the metric. In a process with several servers, it is that of the first.
-fn register_expiry(security: Security) {
-    let registered = ExpiryCollector::new(security)
-        .and_then(|collector| prometheus::register(Box::new(collector)));
-    match registered {
-        Ok(()) | Err(prometheus::Error::AlreadyReg) => {}
-        Err(error) => tracing::warn!(%error, "could not register the metric of certificates"),
-    }
-}
-
-struct ExpiryCollector {
-    security: Security,
-    expires: IntGauge,
-}
-
-impl ExpiryCollector {
-    fn new(security: Security) -> prometheus::Result<Self> {
-        let expires = IntGauge::new(
-            "rangedb_certificate_expires_seconds",
-            "Unix time at which the first certificate of this process expires",
-        )?;
-        Ok(Self { security, expires })
-    }
-}
-
-impl Collector for ExpiryCollector {
-    fn desc(&self) -> Vec<&Desc> {
-        self.expires.desc()
-    }
-
-    fn collect(&self) -> Vec<proto::MetricFamily> {
-        self.expires.set(self.security.expires_at().unwrap_or_default());
-        self.expires.collect()
-    }
 }
 
 #[cfg(test)]

@@ -75,6 +75,9 @@ pub struct EtcdListener {
 impl EtcdListener {
     pub fn open(settings: PortSettings) -> Result<Self, PortsError> {
         let (listener, own_security) = settings.bind()?;
+        if let Some(own) = &own_security {
+            security::expiry::report_certificates(own);
+        }
         let address = listener.local_addr()?;
         let creation = Health::new();
         creation.set_ready(!settings.create_store);

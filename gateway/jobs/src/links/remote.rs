@@ -14,10 +14,12 @@ use rangedb_proto::v1::{
     ReadExportChangesRequest, ReadExportPagesRequest,
 };
 use rangedb_service::grpc::{self, Endpoint, ProcessKind, Security};
+use rangedb_service::security::expiry::{self, CredentialExpiry, CredentialKind};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::text::{printable, shortened};
 use rangedb_types::{Random as _, Timestamp};
 use std::error::Error as _;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
@@ -34,6 +36,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Keepalives detect a lost connection sooner. This limit is for a source that answers them and sends nothing.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const TEXT_BYTES_MAX: usize = 512;
+const RENEWAL_ADVICE: &str = "repeat `admin replication create` to give a link new certificates";
 
 /// The gateways of a source.
 pub(super) struct Remote {
@@ -119,6 +122,20 @@ impl Remote {
     }
 }
 
+/// Reports when the certificates of a link expire, until the result is dropped. Only the source knows that of an API key.
+pub(super) fn report_expiry(
+    name: &str,
+    credentials: &Credentials,
+) -> Option<Arc<Vec<CredentialExpiry>>> {
+    let mut files = security(credentials).ok().filter(Security::is_enabled)?.own_expiries();
+    for file in &mut files {
+        file.name = format!("{} of the link `{name}`", file.name);
+    }
+    let reported = Arc::new(expiry::of_kind(CredentialKind::LinkCertificate, files));
+    expiry::report_credentials(&reported, Vec::clone);
+    Some(reported)
+}
+
 fn security(credentials: &Credentials) -> Result<Security, Failure> {
     let Credentials { ca_certificate, client_certificate, client_key, .. } = credentials;
     if *credentials == Credentials::default() {
@@ -128,8 +145,9 @@ fn security(credentials: &Credentials) -> Result<Security, Failure> {
         let message = "credentials are sent only over TLS; also give the source's ca.crt";
         return Err(Failure::invalid("credentials", message));
     }
-    Security::of_client_texts(ca_certificate, client_certificate, client_key)
-        .map_err(|error| Failure::invalid("credentials", format!("the source's {error}")))
+    Security::of_client_texts(ca_certificate, client_certificate, client_key).map_err(|error| {
+        Failure::invalid("credentials", format!("the source's {error} ({RENEWAL_ADVICE})"))
+    })
 }
 
 fn authorization(credentials: &Credentials) -> Result<Option<AsciiMetadataValue>, Failure> {
@@ -252,7 +270,12 @@ impl Session {
         if let Some(Kind::VersionTooOld(_)) = detail_of(status).and_then(|detail| detail.kind) {
             return LinkError::Gap(gap_text(LostHistory::of_status(status)));
         }
+        // HTTP/2 keeps only the text of an error of TLS.
+        let is_about_certificate = text.contains("certificate") || text.contains("fatal alert");
         match status.code() {
+            _ if is_unreachable(status) && is_about_certificate => LinkError::Unavailable(format!(
+                "the source cannot be reached at {address}: {text} ({RENEWAL_ADVICE})"
+            )),
             _ if is_unreachable(status) => {
                 let advice = match self.authorization {
                     None => " (if it uses TLS, the link needs its ca.crt and an API key)",

@@ -9,7 +9,7 @@ use super::create::check_keyspaces;
 use super::error::LinkError;
 use super::position::Cursor;
 use super::registry::Replication;
-use super::remote::{Remote, Session};
+use super::remote::{Remote, Session, report_expiry};
 use crate::runner::{Leased, Listing, Runner, while_leased};
 use futures::FutureExt as _;
 use rangedb_gateway_core::admission::Priority;
@@ -55,6 +55,7 @@ async fn claim_and_execute(cluster: Replication, link: Link, address: String) {
         Err(error) => return tracing::debug!(link = link.name, %error, "did not get a link"),
     };
     tracing::info!(link = link.name, "executing a link");
+    let _reported = report_expiry(&link.name, &run.credentials);
     while_leased(execute(&run), || run.renew()).await;
     tracing::info!(link = link.name, "no longer executing a link");
 }
