@@ -22,6 +22,8 @@ pub mod stubs;
 
 /// Metadata of a response to Begin: the Commit of this pessimistic transaction may write the keys that it has locked.
 pub const COMMIT_WRITES_METADATA: &str = "rangedb-commit-writes";
+/// Metadata of Execute: with `true`, the cursor gives only the position of the page, and not its version.
+pub const LATEST_METADATA: &str = "rangedb-latest";
 /// Metadata of a node's answer to a probe of the round trip: how busy its process is, in percent.
 pub const BUSY_METADATA: &str = "rangedb-busy";
 

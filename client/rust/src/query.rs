@@ -7,6 +7,7 @@ use crate::{Client, Consistency, Error, Row, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
+use rangedb_proto::LATEST_METADATA;
 use rangedb_proto::v1::queries_client::QueriesClient;
 use rangedb_proto::v1::{ExecuteRequest, ExecuteResponse, QueryRequest, QueryRow};
 use serde::Serialize;
@@ -14,7 +15,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tonic::Streaming;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Streaming};
 
 /// A `SELECT`, `EXPLAIN` or `DESCRIBE` with the values of its parameters. `docs/develop/queries.md` has the language.
 ///
@@ -31,6 +33,7 @@ pub struct Query {
     parameters: Vec<Result<String, String>>,
     no_index: bool,
     cursor: Option<String>,
+    latest: bool,
     at: Version,
     consistency: Consistency,
 }
@@ -76,10 +79,19 @@ impl Query {
     }
 
     /// Asks for one page of `LIMIT` rows: with `""` for the first page, and then with the [`Rows::cursor`] of the
-    /// previous one. The text and the parameters stay the same. All pages have the version of the first one.
+    /// previous one. The text and the parameters stay the same, except for `LIMIT`. All pages have the version of the
+    /// first one, so a cursor expires with that version.
     #[must_use]
     pub fn cursor(mut self, cursor: impl Into<String>) -> Self {
         self.cursor = Some(cursor.into());
+        self
+    }
+
+    /// Continues the [cursor](Self::cursor) in the latest data, so that it never expires. Pages may then miss or repeat
+    /// rows. Gateways up to version 0.3 ignore this.
+    #[must_use]
+    pub const fn latest(mut self) -> Self {
+        self.latest = true;
         self
     }
 
@@ -247,14 +259,14 @@ impl Client {
     /// `Invalid` if the text is wrong, with an [`Error::query_position`], or if the query meets a limit. See [`Error`].
     /// Errors of later parts are returned by the stream.
     pub async fn query(&self, query: impl Into<Query>) -> Result<Rows, Error> {
-        let Query { sql, parameters, no_index, cursor, at, consistency } = query.into();
+        let Query { sql, parameters, no_index, cursor, latest, at, consistency } = query.into();
         let parameters = parameters.into_iter().collect::<Result<_, _>>().map_err(|why| {
             let message = format!("a parameter has no form in JSON: {why}");
             Error::Invalid { field: "parameters".to_owned(), message }
         })?;
         let context = self.complete_session(consistency).await.context_at(self, at);
         let query = Some(QueryRequest { sql, parameters, context, no_index });
-        let mut responses = self.open_query(ExecuteRequest { query, cursor }).await?;
+        let mut responses = self.open_query(ExecuteRequest { query, cursor }, latest).await?;
         let mut first = responses.next().await.transpose()?.unwrap_or_default();
         let part = first.part.as_mut().ok_or(Error::Protocol("a query returned no columns"))?;
         let version = Version(part.version);
@@ -273,15 +285,19 @@ impl Client {
         Ok(rows)
     }
 
-    async fn open_query(&self, request: ExecuteRequest) -> Result<Responses, Error> {
+    async fn open_query(&self, request: ExecuteRequest, latest: bool) -> Result<Responses, Error> {
         let part_time = self.options().timeout;
         let opened = self.repeat(|gateway, time| {
             let rpc = QueriesClient::new(gateway.channel.clone());
             let (mut rpc, request) =
                 (rpc.max_decoding_message_size(RESPONSE_BYTES_MAX), request.clone());
+            let mut call = Request::new(request.clone());
+            if latest {
+                call.metadata_mut().insert(LATEST_METADATA, MetadataValue::from_static("true"));
+            }
             // Without a `grpc-timeout` header, because the whole query may take longer than one part.
             async move {
-                match first_message(rpc.execute(request.clone()), time).await {
+                match first_message(rpc.execute(call), time).await {
                     // A gateway of an earlier release has only `Query`, without notices and cursors.
                     Err(AttemptError::Final(Error::NotImplemented { .. }))
                         if request.cursor.is_none() => {}

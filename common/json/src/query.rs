@@ -21,6 +21,9 @@ pub struct QueryJson {
     pub no_index: bool,
     /// Asks for one page of `LIMIT` rows: empty for the first page, and otherwise the `cursor` of the previous one.
     pub cursor: Option<String>,
+    /// Continues the `cursor` in the latest data, so that it never expires. Rows may then be missed or repeated.
+    #[serde(default)]
+    pub latest: bool,
 }
 
 /// The work that a query has taken.

@@ -9,7 +9,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rangedb_types::Timestamp;
 use rangedb_types::key::next_key;
 
-const FORMAT: u8 = 1;
+/// The checksum covers the whole query. Storage nodes get this format.
+pub(crate) const SAME_LIMIT: u8 = 1;
+/// The checksum omits `LIMIT` and `OFFSET`. Gateways below feature level 5 refuse this format.
+pub(crate) const ANY_LIMIT: u8 = 2;
 /// A row with a longer sort key is passed by counting, so that a cursor stays small.
 const SORT_KEY_BYTES_MAX: usize = 32 << 10;
 const CURSOR_BYTES_MAX: usize = 48 << 10;
@@ -45,19 +48,28 @@ impl Position {
 pub(crate) struct Paging {
     /// Of the text and the parameters.
     query_checksum: u32,
+    /// Of the text before `LIMIT` and `OFFSET`, and of the parameters that it uses.
+    selection_checksum: u32,
+    /// Of the cursor for the next part.
+    pub format: u8,
     /// Both are empty for the first part.
     pub cursor: String,
     pub from: Vec<u8>,
 }
 
+pub(crate) fn checksum_of<'a>(sql: &'a str, parameters: impl Iterator<Item = &'a String>) -> u32 {
+    let mut checksum = crc32fast::Hasher::new();
+    for text in parameters.map(String::as_str).chain([sql]) {
+        checksum.update(text.as_bytes());
+        checksum.update(&[0]);
+    }
+    checksum.finalize()
+}
+
 impl Paging {
-    pub fn new(sql: &str, parameters: &[String]) -> Self {
-        let mut checksum = crc32fast::Hasher::new();
-        for text in parameters.iter().map(String::as_str).chain([sql]) {
-            checksum.update(text.as_bytes());
-            checksum.update(&[0]);
-        }
-        Self { query_checksum: checksum.finalize(), ..Self::default() }
+    pub fn new(sql: &str, parameters: &[String], selection_checksum: u32) -> Self {
+        let query_checksum = checksum_of(sql, parameters.iter());
+        Self { query_checksum, selection_checksum, format: SAME_LIMIT, ..Self::default() }
     }
 
     /// True if a row with this sort key lies before the cursor.
@@ -65,10 +77,10 @@ impl Paging {
         sort_key < &self.from[..]
     }
 
-    pub fn encode(&self, version: Timestamp, position: &Position) -> String {
+    pub fn encode(&self, format: u8, version: Timestamp, position: &Position) -> String {
         let (version, skip) = (version.0.to_be_bytes(), position.skip.to_be_bytes());
-        let mut bytes = [&[FORMAT][..], &version, &skip, &position.from].concat();
-        bytes.extend(self.checksum(&bytes));
+        let mut bytes = [&[format][..], &version, &skip, &position.from].concat();
+        bytes.extend(self.checksum(format, &bytes));
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
@@ -76,15 +88,16 @@ impl Paging {
         let cursor = Some(cursor).filter(|it| it.len() <= CURSOR_BYTES_MAX)?;
         let bytes = URL_SAFE_NO_PAD.decode(cursor).ok()?;
         let (content, checksum) = bytes.split_last_chunk::<4>()?;
-        let mut rest = content.strip_prefix(&[FORMAT])?;
+        let (&format, mut rest) = content.split_first().filter(|it| [SAME_LIMIT, ANY_LIMIT].contains(it.0))?;
         let version = Timestamp(u64::from_be_bytes(take_array(&mut rest)?));
         let skip = u64::from_be_bytes(take_array(&mut rest)?);
-        (*checksum == self.checksum(content) && !version.is_zero())
+        (*checksum == self.checksum(format, content) && !version.is_zero())
             .then(|| (version, Position { from: rest.to_vec(), skip }))
     }
 
-    fn checksum(&self, content: &[u8]) -> [u8; 4] {
-        let mut checksum = crc32fast::Hasher::new_with_initial(self.query_checksum);
+    fn checksum(&self, format: u8, content: &[u8]) -> [u8; 4] {
+let initial = if format == ANY_LIMIT { self.selection_checksum } else { self.query_checksum };
+        let mut checksum = crc32fast::Hasher::new_with_initial(initial);
         checksum.update(content);
         checksum.finalize().to_be_bytes()
     }

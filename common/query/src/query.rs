@@ -1,7 +1,7 @@
 //! A parsed query, with its parameters filled in.
 
 use crate::aggregate::Aggregate;
-use crate::cursor::{CursorError, Paging};
+use crate::cursor::{ANY_LIMIT, CursorError, Paging, SAME_LIMIT};
 use crate::encoding::encode_sorted;
 use crate::expression::{Expression, Input, Source};
 use crate::fields::{FieldPath, Fields};
@@ -87,9 +87,14 @@ impl Query {
     /// Fails unless the cursor is from [`Merger::cursor`](crate::Merger::cursor) of this query.
     pub fn continue_after(&mut self, cursor: &str) -> Result<Timestamp, CursorError> {
         let (version, position) = self.paging.decode(cursor).ok_or(CursorError)?;
+        self.paging.cursor = self.paging.encode(SAME_LIMIT, version, &position);
         (self.paging.from, self.offset) = (position.from, position.skip);
-        cursor.clone_into(&mut self.paging.cursor);
         Ok(version)
+    }
+
+    /// Makes the cursor of this result valid with another `LIMIT`, too. Needs feature level 5.
+    pub const fn allow_other_limits(&mut self) {
+        self.paging.format = ANY_LIMIT;
     }
 
     /// The cursor that storage nodes must apply; empty if [`Self::span`] and the merger do all.

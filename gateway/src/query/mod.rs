@@ -77,11 +77,14 @@ impl QueryReader {
     /// `template` has the text of the query, its version, and the size of the pages of the result.
     pub fn new(
         dispatcher: Arc<Dispatcher>,
-        query: Query,
+        mut query: Query,
         mut template: QueryPage,
         deadline: PageDeadline,
     ) -> Self {
         template.wire.exact_unsigned = dispatcher.levels.is_active(FeatureLevel::THIRD);
+        if dispatcher.levels.is_active(FeatureLevel::FIFTH) {
+            query.allow_other_limits();
+        }
         template.wire.cursor = query.cursor_for_nodes();
         template.wire.walk = (!query.row_orders().is_empty()).then(Default::default);
         let query = Arc::new(query);

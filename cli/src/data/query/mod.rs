@@ -47,6 +47,9 @@ pub struct QueryArguments {
     /// Read one page of LIMIT rows: --cursor= for the first one, which prints the cursor of the next one
     #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
     cursor: Option<String>,
+    /// Continue the cursor in the latest data, so that it never expires; rows may be missed or repeated
+    #[arg(long, requires = "cursor", conflicts_with = "at")]
+    latest: bool,
     /// Query the values of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
     at: Option<Moment>,
@@ -68,6 +71,9 @@ pub async fn run(arguments: QueryArguments, options: &Options) -> Result<(), Fai
     if let Some(cursor) = arguments.cursor {
         query = query.cursor(cursor);
     }
+    if arguments.latest {
+ query = query.latest();
+}
     let client = client(options).await?;
     if let Some(version) = version_of(arguments.at, &client).await? {
         query = query.at(version);

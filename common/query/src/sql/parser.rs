@@ -4,6 +4,7 @@ use super::lexer::{Kind, Token, tokens};
 use super::parameters::{self, Parameter};
 use super::unsupported;
 use crate::aggregate::Aggregate;
+use crate::cursor::checksum_of;
 use crate::error::QueryError;
 use crate::expression::Expression;
 use crate::fields::FieldPath;
@@ -111,6 +112,12 @@ impl<'a> Parser<'a> {
     pub fn text_since(&self, first: Token<'_>) -> &'a str {
         let last = self.tokens[self.next - 1];
         &self.sql[first.offset..last.offset + last.text.len()]
+    }
+
+    /// The checksum of the text before the next token, and of those parameters in `texts` that it has used.
+    pub fn checksum_so_far(&self, texts: &[String]) -> u32 {
+        let used = texts.iter().zip(&self.parameters).filter(|(_, (_, _, is_used))| *is_used);
+        checksum_of(self.sql[..self.peek().offset].trim_end(), used.map(|(text, _)| text))
     }
 
     /// Passes the token that opens a level of nesting, and parses the rest of that level.

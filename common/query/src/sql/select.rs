@@ -31,6 +31,7 @@ impl Query {
         }
         let (prefix, filter) = (parser.prefix()?, parser.filter()?);
         let clauses = parser.clauses(is_distinct)?;
+        let selection_checksum = parser.checksum_so_far(parameters);
         let (limit, offset) = parser.limit_and_offset()?;
         if parser.accept(";") && parser.peek().kind != Kind::End {
             return Err(parser.error(parser.peek(), "a second statement is not supported"));
@@ -53,7 +54,7 @@ impl Query {
             fields: Fields::new(parser.paths),
             limit,
             offset,
-            paging: Paging::new(sql, parameters),
+            paging: Paging::new(sql, parameters, selection_checksum),
             rounds_unsigned: false,
             has_cut_constant: parser.has_cut_constant,
         })

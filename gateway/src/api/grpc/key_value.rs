@@ -8,7 +8,7 @@ use super::request_memory::RequestMemory;
 use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
 };
-use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, requires_placement};
+use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, flag_of};
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::{outside_copies, read_options, scan_outside_copies};
 use crate::api::transaction_buffers::WriteBuffer;
@@ -261,7 +261,7 @@ impl KeyValueService {
         let cluster_id = request.metadata().get(CLUSTER_ID_METADATA);
         let cluster_id = cluster_id.and_then(|id| id.to_str().ok()).map(str::to_owned);
         let required = request.metadata().get(REQUIRE_PLACEMENT_METADATA);
-        let requires_placement = requires_placement(required, REQUIRE_PLACEMENT_METADATA)?;
+        let requires_placement = flag_of(required, REQUIRE_PLACEMENT_METADATA)?;
         let (caller, request) = request.into_parts();
         let open = OpenCall::new(caller, request.clone());
         validation::span(&request.start, &request.end)?;

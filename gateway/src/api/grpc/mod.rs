@@ -31,4 +31,4 @@ pub use replication::ReplicationService;
 pub use responses::{CLUSTER_ID_METADATA, SEEN_VERSION_METADATA};
 pub use router::GrpcRouter;
 pub use transactions::TransactionsService;
-pub use watch::{REQUIRE_PLACEMENT_METADATA, requires_placement};
+pub use watch::{REQUIRE_PLACEMENT_METADATA, flag_of};

@@ -5,6 +5,7 @@
 
 use super::KeyValueService;
 use super::call_timer::CallTimer;
+use super::watch::flag_of;
 use crate::api::read_options::outside_copies;
 use crate::auth::{Authorized, OpenCall, authorized};
 use crate::query::{EXPLAIN_COLUMNS, QueryReader, QueryRows};
@@ -14,6 +15,7 @@ use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_gateway_core::dispatch::QueryPage;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;
+use rangedb_proto::LATEST_METADATA;
 use rangedb_proto::internal::gateway::queries_server::Queries;
 use rangedb_proto::internal::v1::NodeQuery;
 use rangedb_proto::v1::consistency::Level;
@@ -97,8 +99,9 @@ impl QueryService {
         extras: Extras,
     ) -> Result<OpenQuery, Failure> {
         let deadline = self.0.page_deadline(request.metadata())?;
+        let is_latest = flag_of(request.metadata().get(LATEST_METADATA), LATEST_METADATA)?;
         let (caller, request) = request.into_parts();
-        let (query, context) = parse(&request, extras.cursor.as_deref())?;
+        let (query, context) = parse(&request, extras.cursor.as_deref(), is_latest)?;
         let dispatcher = Arc::clone(&self.0.dispatcher);
         let mut at = self.0.read_options(&caller, Some(&context), deadline.deadline()).await?;
         if at.version.is_zero() {
@@ -133,7 +136,7 @@ impl QueryService {
 }
 
 /// The query from its cursor on, and the context in which it is read.
-fn parse(request: &QueryRequest, cursor: Option<&str>) -> Result<(Query, RequestContext), Failure> {
+fn parse(request: &QueryRequest, cursor: Option<&str>, is_latest: bool) -> Result<(Query, RequestContext), Failure> {
     let mut query = Query::parse(&request.sql, &request.parameters).map_err(|error| {
         let is_of_text = matches!(error, QueryError::Sql { .. });
         Failure::invalid(if is_of_text { "sql" } else { "parameters" }, error.to_string())
@@ -146,6 +149,9 @@ fn parse(request: &QueryRequest, cursor: Option<&str>) -> Result<(Query, Request
     if let Some(cursor) = cursor.filter(|cursor| !cursor.is_empty()) {
         let version = query.continue_after(cursor);
         let version = version.map_err(|error| Failure::invalid("cursor", error.to_string()))?.0;
+        if is_latest {
+ return Ok((query, context));
+}
         if context.at_version != 0 && context.at_version != version {
             let message =
                 "the cursor has another version than the one that is asked for; leave that one out";

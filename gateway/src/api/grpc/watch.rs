@@ -24,7 +24,7 @@ pub const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Reads the value of [`REQUIRE_PLACEMENT_METADATA`], or of its header in REST; `field` names it in the error.
-pub fn requires_placement(
+pub fn flag_of(
     value: Option<impl AsRef<[u8]>>,
     field: &'static str,
 ) -> Result<bool, Failure> {

@@ -15,6 +15,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{ENTRY_BYTES, QueryJson, StatisticsJson, VersionNumber, string_bytes_max};
+use rangedb_proto::LATEST_METADATA;
 use rangedb_proto::internal::gateway::queries_server::Queries as _;
 use rangedb_proto::v1::{
     ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse, QueryRow, QueryStatistics,
@@ -27,6 +28,7 @@ use serde_json::value::RawValue;
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use utoipa::ToSchema;
 
@@ -101,12 +103,15 @@ impl LineJson<'_> {
 pub async fn query(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &["at", "max_age_ms"])?;
     let context = keys::read_context(&call.query)?;
-    let QueryJson { sql, parameters, no_index, cursor } =
+    let QueryJson { sql, parameters, no_index, cursor, latest } =
         body::receive_json(&call, body, &rest.memory).await?;
     let parameters = parameters.into_iter().map(|json| json.get().to_owned()).collect();
     let query = Some(QueryRequest { sql, parameters, context, no_index });
-    let message = ExecuteRequest { query, cursor };
-    let mut response = rest.queries.execute(call.request(message)).await.map_err(problem_of)?;
+    let mut request = call.request(ExecuteRequest { query, cursor });
+    if latest {
+        request.metadata_mut().insert(LATEST_METADATA, MetadataValue::from_static("true"));
+    }
+    let mut response = rest.queries.execute(request).await.map_err(problem_of)?;
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let parts = Parts { parts: response.into_inner(), received, memory: rest.memory.clone() };
     if list::accepts_lines(&call.headers) {

@@ -11,7 +11,7 @@ use super::parameters::{
 };
 use super::problem::Problem;
 use super::query::Query;
-use crate::api::grpc::{CLUSTER_ID_METADATA, REQUIRE_PLACEMENT_METADATA, requires_placement};
+use crate::api::grpc::{CLUSTER_ID_METADATA, REQUIRE_PLACEMENT_METADATA, flag_of};
 use crate::api::validation;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue};
@@ -59,7 +59,7 @@ pub async fn watch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     }
     let required =
         call.header(HeaderName::from_static("require-placement"), "Require-Placement")?;
-    if requires_placement(required, "Require-Placement")? {
+    if flag_of(required, "Require-Placement")? {
         request
             .metadata_mut()
             .insert(REQUIRE_PLACEMENT_METADATA, MetadataValue::from_static("true"));
