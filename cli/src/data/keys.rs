@@ -147,6 +147,9 @@ pub(crate) struct Span {
     /// Read all keys with this prefix, instead of START and END
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
     prefix: Option<OsString>,
+    /// Read only the keys that follow this one in the order of the read, such as the last key of the previous page
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    after: Option<OsString>,
 }
 
 /// What a terminal shows after a range read.
@@ -172,10 +175,11 @@ impl Span {
 
     pub(crate) fn query(self, encoding: Encoding) -> Result<RangeQuery, Failure> {
         let bytes = |text: Option<OsString>| encoding.bytes(text.unwrap_or_default());
-        Ok(match self.prefix {
+        let query = match self.prefix {
             Some(prefix) => RangeQuery::prefix(encoding.bytes(prefix)?),
             None => RangeQuery::between(bytes(self.start)?, bytes(self.end)?),
-        })
+        };
+        Ok(query.after(bytes(self.after)?))
     }
 }
 

@@ -8,7 +8,7 @@ use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
 use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestContext};
-use rangedb_types::is_before_end;
+use rangedb_types::{Span, is_before_end};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -26,6 +26,8 @@ use tonic::{Response, Status, Streaming};
 pub struct RangeQuery {
     start: Bytes,
     end: Bytes,
+    /// Counts only after [`Self::narrowed`].
+    after: Bytes,
     limit: u32,
     reverse: bool,
     pub(crate) keys_only: bool,
@@ -52,6 +54,14 @@ impl RangeQuery {
         let start = prefix.into();
         let end = rangedb_types::key::prefix_end(&start).into();
         Self { start, end, ..Self::default() }
+    }
+
+    /// Only the keys that follow this one in the order of the read: pass the last key of a page to get the next page.
+    /// Whatever the key is, the read stays within its prefix or bounds. An empty key asks for the first page.
+    #[must_use]
+    pub fn after(mut self, key: impl Into<Bytes>) -> Self {
+        self.after = key.into();
+        self
     }
 
     /// Maximum number of entries; 0 means no limit.
@@ -87,6 +97,16 @@ impl RangeQuery {
     pub const fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
+    }
+
+    /// The query with the bounds that `after` leaves; `None` if it leaves no key.
+    pub(crate) fn narrowed(&self) -> Option<Self> {
+        if self.after.is_empty() {
+            return Some(self.clone());
+        }
+        let all = Span { start: self.start.to_vec(), end: self.end.to_vec() };
+        let Span { start, end } = all.after(&self.after, self.reverse)?;
+        Some(Self { start: start.into(), end: end.into(), after: Bytes::new(), ..*self })
     }
 
     /// Start and exclusive end; an empty end is unbounded.
@@ -190,7 +210,15 @@ impl Client {
     /// The bounds contain no key, or no gateway served the first page in time. Errors of later pages are returned by
     /// the stream.
     pub async fn range(&self, query: RangeQuery) -> Result<Entries, Error> {
-        self.range_in(query, None).await
+        let narrowed = query.narrowed();
+        let is_past_end = narrowed.is_none();
+        // Servers refuse empty bounds, but a read without entries still has a version.
+        let query = narrowed.unwrap_or_else(|| query.limit(1).keys_only());
+        let mut read = self.range_in(query, None).await?;
+        if is_past_end {
+            read.entries = Box::pin(stream::empty());
+        }
+        Ok(read)
     }
 
     pub(crate) async fn range_in(
@@ -237,6 +265,7 @@ impl Client {
     /// # Errors
     /// `Invalid` if the query has a limit. See [`Error`].
     pub async fn count(&self, query: RangeQuery) -> Result<u64, Error> {
+        let Some(query) = query.narrowed() else { return Ok(0) };
         let request = self.count_request(query).await?;
         let attempts = self.attempts().with_time_share(TimeShare::Long);
         let counted = self.repeat_with(attempts, |gateway, time| {
@@ -252,6 +281,7 @@ impl Client {
     /// # Errors
     /// As for [`Self::count`].
     pub async fn count_to_end(&self, query: RangeQuery) -> Result<u64, Error> {
+        let Some(query) = query.narrowed() else { return Ok(0) };
         let request = self.count_request(query).await?;
         let (shared, mut attempts) = (self.shared(), self.attempts());
         loop {

@@ -53,6 +53,16 @@ impl Span {
         self.overlaps(other).then(|| Self { start: start.clone(), end: end.clone() })
     }
 
+    /// The part that a scan reads after `key`, which may lie outside; `None` if nothing is left. An empty key precedes
+    /// all others in both directions.
+    pub fn after(&self, key: &[u8], reverse: bool) -> Option<Self> {
+        if key.is_empty() {
+            return Some(self.clone());
+        }
+        let (start, end) = if reverse { (Vec::new(), key.to_vec()) } else { (next_key(key), Vec::new()) };
+        self.intersect(&Self { start, end })
+    }
+
     /// The smallest span that contains both.
     pub fn hull(self, other: Self) -> Self {
         let end = if reaches(&self.end, &other.end) { self.end } else { other.end };

@@ -409,6 +409,7 @@ impl PessimisticTransaction {
     ) -> Result<Vec<Entry>, Error> {
         self.shared.lock().check_open()?;
         self.take_snapshot().await?;
+        let Some(query) = query.narrowed() else { return Ok(Vec::new()) };
         let (all, limit, reverse) = query.clone().split();
         let (token, own) = {
             let state = self.shared.lock();

@@ -232,6 +232,7 @@ impl TransactionScope {
         query: RangeQuery,
         kind: Read,
     ) -> Result<Vec<Entry>, Error> {
+        let Some(query) = query.narrowed() else { return Ok(Vec::new()) };
         let (all, limit, reverse) = query.clone().split();
         let own: OwnWrites = {
             let state = self.shared.state.lock();

@@ -23,7 +23,7 @@ pub const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
 /// the nodes sends progress every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Reads the value of [`REQUIRE_PLACEMENT_METADATA`], or of its header in REST; `field` names it in the error.
+/// Reads metadata or a header that is true or false; `field` names it in the error.
 pub fn flag_of(
     value: Option<impl AsRef<[u8]>>,
     field: &'static str,

@@ -1,11 +1,11 @@
 //! `/keys`: many keys at once.
 //!
-//! Invariants: a cursor only narrows the bounds that are sent with it; nothing is deleted without bounds.
+//! Invariants: a cursor and `after` only narrow the bounds that are sent with them; nothing is deleted without bounds.
 
 use super::call::Call;
 use super::entries::{Cursor, LINES_TYPE, LineJson, ListJson, Pages};
 use super::parameters::{
-    At, Count, Encoding, End, IdempotencyKey, KeysOnly, Limit, MaxAgeMs, PageCursor, Prefix,
+    After, At, Count, Encoding, End, IdempotencyKey, KeysOnly, Limit, MaxAgeMs, PageCursor, Prefix,
     Reverse, SeenVersion, Start,
 };
 use super::problem::Problem;
@@ -16,20 +16,22 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::VersionJson;
 use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
-use rangedb_proto::v1::{DeleteRangeRequest, RangeRequest, RequestContext};
+use rangedb_proto::v1::{DeleteRangeRequest, RangeRequest, RangeResponse, RequestContext};
 use rangedb_service::calls::ResponseReservation;
-use rangedb_types::is_before_end;
+use rangedb_types::{Span, is_before_end};
 use rangedb_types::key::{next_key, prefix_end};
 use std::sync::Arc;
 
 pub const BOUNDS: [&str; 3] = ["prefix", "start", "end"];
-pub const LIST: [&str; 10] = [
+pub const LIST: [&str; 11] = [
     "prefix",
     "start",
     "end",
+    "after",
     "limit",
     "reverse",
     "keys_only",
@@ -44,7 +46,7 @@ const ENTRIES_MAX: usize = 10_000;
 
 /// Lists keys, as a page with a cursor or a stream of lines, or only counts them.
 #[utoipa::path(get, path = "/keys",
-    params(Prefix, Start, End, Limit, Reverse, KeysOnly, Count, PageCursor, At, MaxAgeMs, Encoding),
+    params(Prefix, Start, End, After, Limit, Reverse, KeysOnly, Count, PageCursor, At, MaxAgeMs, Encoding),
     responses((status = 200, description = "A page or a count; with `Accept: application/x-ndjson` a stream of lines",
         content((ListJson = "application/json"), (LineJson = "application/x-ndjson")))))]
 pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
@@ -59,9 +61,20 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
     let mut range = range_request(&call.query)?;
     let is_count = range.count_only;
     range.limit = if is_count { 0 } else { i64::try_from(wanted).unwrap_or(i64::MAX) };
+    let span = Span { start: range.start.to_vec(), end: range.end.to_vec() };
+    let left = span.after(&call.query.key("after")?.unwrap_or_default(), range.reverse);
+    let is_past_end = left.is_none();
+    range = match left {
+        Some(Span { start, end }) => RangeRequest { start: start.into(), end: end.into(), ..range },
+        // The service refuses empty bounds, but an empty page still needs a permission and a version.
+        None => RangeRequest { limit: 1, keys_only: true, count_only: false, ..range },
+    };
     let mut response = rest.key_value.range(call.request(range.clone())).await?;
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
-    let (pages, memory) = (response.into_inner(), rest.memory.clone());
+    let (mut pages, memory) = (response.into_inner(), rest.memory.clone());
+    if is_past_end {
+        pages = pages.map_ok(|page| RangeResponse { version: page.version, ..Default::default() }).boxed();
+    }
     let pages = Pages { range, pages, received, memory };
     match (is_count, is_stream) {
         (true, _) => pages.into_count().await,

@@ -64,6 +64,8 @@ parameters! {
     Prefix: Query "prefix", bound(), "All keys with this prefix. Not with `start` or `end`";
     Start: Query "start", bound(), "The first key";
     End: Query "end", bound(), "The first key that is not included; it is larger than `start`";
+    After: Query "after", bound(),
+        "Only the keys within the bounds that follow this one in the order of the read. Unlike a cursor, it never expires";
     Limit: Query "limit", positive(),
         "Maximum number of entries: of a page 1,000 by default and at most 10,000, of a stream unlimited by default";
     Reverse: Query "reverse", flag(), "From the end to the start";
