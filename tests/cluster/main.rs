@@ -34,6 +34,7 @@ mod rest_live_data;
 mod reused_address;
 mod rust_client;
 mod rust_client_edges;
+mod rust_client_traps;
 mod scenarios;
 mod settings;
 mod shell;

@@ -124,11 +124,9 @@ impl Attempts {
         Self { target, ..self }
     }
 
-    /// A large request has no target, because it would delay the check of its gateway on a narrow link. Nor has a write
-    /// that cannot be repeated.
+    /// A large request has no target, because it would delay the check of its gateway on a narrow link.
     pub fn take_target(&mut self) -> Option<Target> {
-        let can_repeat = self.write.is_none_or(|write| !write.seen.is_zero());
-        self.target.take().filter(|_| can_repeat && self.time_share != TimeShare::Long)
+        self.target.take().filter(|_| self.time_share != TimeShare::Long)
     }
 
     /// For calls that end or renew a transaction.
@@ -237,15 +235,10 @@ impl Attempts {
     /// Pauses before the next attempt, at least for the time that the server requested.
     ///
     /// # Errors
-    /// The final error of the call if there is no time for another attempt, or it is not possible.
+    /// The final error of the call if there is no time for another attempt.
     async fn pause(&mut self, requested: Duration, error: &Error) -> Result<(), Error> {
         let until = Instant::now() + self.backoff.pause_at_least(requested);
-        // To find an earlier attempt, the servers need a version from before it.
-        let can_repeat = match self.write {
-            Some(write) => !self.maybe_applied || !write.seen.is_zero(),
-            None => true,
-        };
-        if until >= self.end() || !can_repeat {
+        if until >= self.end() {
             return Err(match self.write {
                 Some(id) if self.maybe_applied => Error::OutcomeUnknown { id },
                 _ => error.clone(),
@@ -369,17 +362,6 @@ mod tests {
         commit.failed(refused(Duration::ZERO), &budget).await.unwrap();
         // Other errors need no budget.
         Attempts::new(Duration::from_secs(1), None).failed(lost(), &budget).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn without_a_seen_version_an_unknown_write_is_not_repeated() {
-        let mut attempts = Attempts::new(Duration::from_secs(5), Some(WriteId::new(Version::ZERO)));
-        assert!(matches!(
-            attempts.failed(lost(), &budget()).await,
-            Err(Error::OutcomeUnknown { .. })
-        ));
-        let mut read = Attempts::new(Duration::from_secs(5), None);
-        read.failed(lost(), &budget()).await.unwrap();
     }
 
     #[tokio::test]

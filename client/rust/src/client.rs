@@ -393,8 +393,8 @@ impl Client {
         A: Future<Output = Result<T, Status>>,
     {
         let endpoints = &self.shared.endpoints;
-        let write = self.new_write().await;
-        let mut attempts = Attempts::new(self.step_timeout(), Some(write))
+        let (write, time_left) = self.new_write(key).await?;
+        let mut attempts = Attempts::new(time_left, Some(write))
             .with_time_share(time_share)
             .with_target(Some(Target::Leader(key.clone())))
             .with_allowance(self.allowance());
@@ -479,14 +479,25 @@ impl Client {
         attempts.check_cluster(before, replacements())
     }
 
-    /// Creates the id for all attempts of a new write.
-    pub(crate) async fn new_write(&self) -> WriteId {
+    /// Creates the id for all attempts of a new write, and returns the time for them. Fails without a seen version,
+    /// because nobody could determine the outcome of such a write.
+    pub(crate) async fn new_write(&self, key: &Bytes) -> Result<(WriteId, Duration), Error> {
+        self.check_outside_keys([key]);
         if !self.shared.versions.needs_renewal() {
-            return WriteId::new(self.shared.versions.newest());
+            return Ok((WriteId::new(self.shared.versions.newest()), self.step_timeout()));
         }
         // Boxed, because the future of every write would otherwise have room for a read.
-        Box::pin(self.renew_newest_version()).await;
-        WriteId::new(self.shared.versions.before_write())
+        Box::pin(async {
+            let client = self.within(self.options.timeout);
+            self.renew_newest_version().await;
+            let seen = self.shared.versions.before_write();
+            if !seen.is_zero() {
+                return Ok((WriteId::new(seen), self.step_timeout()));
+            }
+            let seen = client.fetch_timestamp().await?;
+            Ok((WriteId::new(seen), client.step_timeout()))
+        })
+        .await
     }
 
     /// Asks a gateway for a recent version, with a read of no keys.
@@ -502,7 +513,7 @@ impl Client {
     }
 
     /// Fetches a recent version if the client was idle. With it, a write can be retried after a lost response. If it
-    /// cannot be fetched, the write starts anyway.
+    /// cannot be fetched, an older one may do.
     async fn renew_newest_version(&self) {
         if self.shared.versions.needs_renewal() {
             let time = (RENEW_TIMEOUT + self.allowance() / 4).min(self.options.timeout / 2);

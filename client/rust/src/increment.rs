@@ -122,9 +122,8 @@ impl Pipeline {
         delta: i64,
         options: IncrementOptions,
     ) -> Result<Incremented, Error> {
-        let (request, write) = (options.request(key.into(), delta), self.new_write().await);
-        let response = self.call(Some(write), |repeated| {
-            let context = Some(write.context(repeated));
+        let request = options.request(key.into(), delta);
+        let response = self.write(&request.key, |context| {
             Operation::Increment(IncrementRequest { context, ..request.clone() })
         });
         match response.await? {

@@ -7,6 +7,7 @@ use crate::value::ttl_ms;
 use crate::{Client, Error, Version, WriteId, limits};
 use bytes::Bytes;
 use rangedb_proto::v1::{self, DeleteRangeRequest, DeleteRequest, PutRequest};
+use rangedb_types::Span;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -217,6 +218,7 @@ impl Client {
     ) -> Result<Version, Error> {
         let (start, end) = (start.into(), end.into());
         limits::bounds(&start, &end)?;
+        self.check_outside_writes([Span { start: start.clone(), end: end.clone() }]);
         let request = DeleteRangeRequest { start, end, context: None };
         self.write(&request.start, TimeShare::Steps, |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));

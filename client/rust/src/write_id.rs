@@ -12,7 +12,7 @@ use std::fmt;
 pub struct WriteId {
     /// 128 random bits.
     pub request_id: RequestId,
-    /// A version from before the first attempt; zero if none was known.
+    /// A version from before the first attempt.
     pub seen: Version,
 }
 
@@ -23,9 +23,8 @@ impl WriteId {
         Self { request_id: RequestId(SystemRandom.next_id()), seen }
     }
 
-    /// Without a seen version the write cannot be retried, and the gateway chooses its request id.
     pub(crate) fn context(&self, repeated: bool) -> v1::RequestContext {
-        if self.seen.is_zero() || (planted!("client-retries-without-id") && repeated) {
+        if planted!("client-retries-without-id") && repeated {
             return v1::RequestContext::default();
         }
         v1::RequestContext {

@@ -88,7 +88,8 @@ impl Paging {
         let cursor = Some(cursor).filter(|it| it.len() <= CURSOR_BYTES_MAX)?;
         let bytes = URL_SAFE_NO_PAD.decode(cursor).ok()?;
         let (content, checksum) = bytes.split_last_chunk::<4>()?;
-        let (&format, mut rest) = content.split_first().filter(|it| [SAME_LIMIT, ANY_LIMIT].contains(it.0))?;
+        let (&format, mut rest) =
+            content.split_first().filter(|it| [SAME_LIMIT, ANY_LIMIT].contains(it.0))?;
         let version = Timestamp(u64::from_be_bytes(take_array(&mut rest)?));
         let skip = u64::from_be_bytes(take_array(&mut rest)?);
         (*checksum == self.checksum(format, content) && !version.is_zero())
@@ -96,7 +97,8 @@ impl Paging {
     }
 
     fn checksum(&self, format: u8, content: &[u8]) -> [u8; 4] {
-let initial = if format == ANY_LIMIT { self.selection_checksum } else { self.query_checksum };
+        let initial =
+            if format == ANY_LIMIT { self.selection_checksum } else { self.query_checksum };
         let mut checksum = crc32fast::Hasher::new_with_initial(initial);
         checksum.update(content);
         checksum.finalize().to_be_bytes()

@@ -76,7 +76,8 @@ impl Merger {
     pub fn cursor(&self, version: Timestamp) -> Option<String> {
         let query = &self.query;
         let has_rows = !query.is_explain && !query.is_describe && query.rows_kept() > 0;
-        (has_rows && self.rows_left == 0).then(|| query.paging.encode(query.paging.format, version, &self.position))
+        (has_rows && self.rows_left == 0)
+            .then(|| query.paging.encode(query.paging.format, version, &self.position))
     }
 
     /// For a query in key order: names the key that follows the last page, so that a cursor need not read that page

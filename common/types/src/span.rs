@@ -59,7 +59,8 @@ impl Span {
         if key.is_empty() {
             return Some(self.clone());
         }
-        let (start, end) = if reverse { (Vec::new(), key.to_vec()) } else { (next_key(key), Vec::new()) };
+        let (start, end) =
+            if reverse { (Vec::new(), key.to_vec()) } else { (next_key(key), Vec::new()) };
         self.intersect(&Self { start, end })
     }
 

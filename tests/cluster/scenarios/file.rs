@@ -89,6 +89,7 @@ pub struct Step {
     pub if_version: Option<String>,
     pub limit: u32,
     pub reverse: bool,
+    pub after_key: Option<Data>,
     pub keys_only: bool,
     pub after: Option<String>,
     pub previous: bool,

@@ -35,7 +35,7 @@ async fn the_rust_client_passes_the_scenarios() -> Result<()> {
     });
     let failures: Vec<String> = join_all(runs).await.into_iter().flatten().collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    cluster.finish(&["a lock was lost"]).await
+    cluster.finish(&["a lock was lost", "conflicts with itself"]).await
 }
 
 async fn run_scenario(client: &Client, number: usize, steps: Vec<Step>) -> Result<()> {

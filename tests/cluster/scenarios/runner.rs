@@ -350,6 +350,8 @@ impl Runner {
             Some(prefix) => RangeQuery::prefix(self.key(step, prefix)),
             None => RangeQuery::between(self.key(step, &step.start), self.key(step, &step.end)),
         };
+        let query =
+            step.after_key.iter().fold(query, |query, key| query.after(self.key(step, key)));
         let query = if step.reverse { query.reverse() } else { query };
         let query = if step.keys_only { query.keys_only() } else { query };
         let at = step.at.as_deref().map(|name| self.version(name)).transpose()?;

@@ -112,7 +112,7 @@ async fn count(txn: &TransactionScope) -> Result<u64> {
 async fn transact_repeats_conflicts_and_ends_with_any_error_of_the_application() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &["m"]).await?;
     let options = TransactionOptions::default();
-    let (runs, other) = (&AtomicUsize::new(0), &client.clone());
+    let (runs, other) = (&AtomicUsize::new(0), &cluster.client().await?);
     // Another client changes the counter twice.
     let counted = client.transact(options, |txn| async move {
         let count = count(&txn).await?;

@@ -72,8 +72,8 @@ pub async fn run(arguments: QueryArguments, options: &Options) -> Result<(), Fai
         query = query.cursor(cursor);
     }
     if arguments.latest {
- query = query.latest();
-}
+        query = query.latest();
+    }
     let client = client(options).await?;
     if let Some(version) = version_of(arguments.at, &client).await? {
         query = query.at(version);

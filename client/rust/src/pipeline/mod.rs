@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rangedb_host::boxed;
 use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;
-use rangedb_proto::v1::{BatchGetRequest, DeleteRequest, GetRequest, PutRequest};
+use rangedb_proto::v1::{BatchGetRequest, DeleteRequest, GetRequest, PutRequest, RequestContext};
 use state::{Finished, State};
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +73,7 @@ impl Pipeline {
     /// See [`Error`]. A missing key is not an error.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
         let request = GetRequest { key: key.into(), context: None };
-        match self.call(None, |_| Operation::Get(request.clone())).await? {
+        match self.call(self.timeout, None, |_| Operation::Get(request.clone())).await? {
             OperationResult::Get(get) => Ok(self.handle.client.record_value(None, get)),
             _ => Err(MISMATCH),
         }
@@ -90,7 +90,7 @@ impl Pipeline {
     {
         let keys = keys.into_iter().map(Into::into).collect();
         let request = BatchGetRequest { keys, context: None };
-        match self.call(None, |_| Operation::BatchGet(request.clone())).await? {
+        match self.call(self.timeout, None, |_| Operation::BatchGet(request.clone())).await? {
             OperationResult::BatchGet(batch) => {
                 let record = |value| self.handle.client.record_value(None, value);
                 Ok(batch.values.into_iter().map(record).collect())
@@ -160,9 +160,8 @@ impl Pipeline {
 
     async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
         let (client, began) = (&self.handle.client, Instant::now());
-        let write = client.new_write().await;
-        let response = self.call(Some(write), |repeated| {
-            Operation::Put(PutRequest { context: Some(write.context(repeated)), ..request.clone() })
+        let response = self.write(&request.key, |context| {
+            Operation::Put(PutRequest { context, ..request.clone() })
         });
         match client.with_current_value(request.key.clone(), began, response.await).await? {
             OperationResult::Put(put) => Ok(self.record_write(put.version)),
@@ -175,13 +174,9 @@ impl Pipeline {
     /// # Errors
     /// See [`Error`], especially [`Error::OutcomeUnknown`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Version, Error> {
-        let (key, write) = (key.into(), self.handle.client.new_write().await);
-        let response = self.call(Some(write), |repeated| {
-            Operation::Delete(DeleteRequest {
-                key: key.clone(),
-                condition: None,
-                context: Some(write.context(repeated)),
-            })
+        let key: Bytes = key.into();
+        let response = self.write(&key, |context| {
+            Operation::Delete(DeleteRequest { key: key.clone(), condition: None, context })
         });
         match response.await? {
             OperationResult::Delete(delete) => Ok(self.record_write(delete.version)),
@@ -189,8 +184,15 @@ impl Pipeline {
         }
     }
 
-    pub(crate) async fn new_write(&self) -> WriteId {
-        self.handle.client.new_write().await
+    /// Runs a write with retries. All attempts have the same request id.
+    pub(crate) async fn write(
+        &self,
+        key: &Bytes,
+        build: impl Fn(Option<RequestContext>) -> Operation,
+    ) -> Result<OperationResult, Error> {
+        let (write, time_left) = self.handle.client.new_write(key).await?;
+        let build = move |repeated| build(Some(write.context(repeated)));
+        self.call(time_left, Some(write), build).await
     }
 
     pub(crate) fn record_write(&self, version: u64) -> Version {
@@ -200,12 +202,13 @@ impl Pipeline {
     }
 
     /// Runs one operation with retries. The argument of `build` is true for retries.
-    pub(crate) async fn call(
+    async fn call(
         &self,
+        time: Duration,
         write: Option<WriteId>,
         build: impl Fn(bool) -> Operation,
     ) -> Result<OperationResult, Error> {
-        let mut attempts = Attempts::new(self.timeout, write);
+        let mut attempts = Attempts::new(time, write);
         let retry_budget = self.handle.client.retry_budget();
         let _open = retry_budget.begin_call();
         loop {

@@ -36,6 +36,11 @@ pub struct TransactionOptions {
 }
 
 impl Client {
+    /// A current version, as the id of a transaction. That uses no resources on servers.
+    pub(crate) async fn fetch_timestamp(&self) -> Result<Version, Error> {
+        Ok(self.begin_token(TransactionOptions::default()).await?.1)
+    }
+
     pub(crate) async fn begin_token(
         &self,
         options: TransactionOptions,

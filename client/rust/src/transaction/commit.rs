@@ -71,6 +71,12 @@ impl CommitMessages {
         self.messages.last_mut().expect("there is always one message")
     }
 
+    /// The keys that the commit changes.
+    pub fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let writes = self.messages.iter().flat_map(|message| &message.writes);
+        writes.filter(|it| !matches!(it.write_op, Some(WriteOp::Check(_)))).map(|it| &it.key)
+    }
+
     pub fn into_messages(self) -> Vec<CommitRequest> {
         self.messages
     }
@@ -112,6 +118,7 @@ impl Client {
         classify: impl Fn(Status) -> AttemptError + Copy,
         (id, key): (Version, Bytes),
     ) -> Result<Version, Error> {
+        self.check_outside_keys(commit.written_keys());
         let is_first = AtomicBool::new(commit.is_first);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
         let attempts = attempts.with_target(Some(Target::Commit(key.clone())));

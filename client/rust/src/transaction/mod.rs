@@ -12,6 +12,7 @@ mod pessimistic;
 mod put_many;
 mod saved;
 mod scope;
+mod self_conflicts;
 mod transact;
 mod without_conflict;
 

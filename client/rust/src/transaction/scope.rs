@@ -16,11 +16,15 @@ use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
 use rangedb_proto::v1::{RequestContext, TransactionWrite};
+use rangedb_types::Span;
 use rangedb_types::key::next_key;
 use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The end of the key that the holder of a lock renews.
+const LEASE_SUFFIX: &[u8] = b"/.lock/lease";
 
 /// The reads and writes of a transaction. [`Client::transact`] passes one to its closure. A [`crate::Transaction`]
 /// dereferences to one, so functions that take `&TransactionScope` work with both.
@@ -48,6 +52,8 @@ struct State {
     ttls: BTreeMap<Bytes, Duration>,
     keys_read: BTreeSet<Bytes>,
     spans_read: Vec<(Bytes, Bytes)>,
+    /// The lease key of a lock in `spans_read`.
+    lease_read: Option<Bytes>,
     /// A call failed because of a conflict, so the transaction must be run again.
     has_conflict: bool,
     /// The transaction was saved and resumed, and may have been committed in between.
@@ -134,6 +140,29 @@ impl TransactionScope {
     /// True if a call failed because of a conflict.
     pub(crate) fn has_conflict(&self) -> bool {
         self.shared.state.lock().has_conflict
+    }
+
+    /// True if another write of these keys makes the commit fail.
+    pub(super) fn conflicts_with(&self, span: &Span<Bytes>) -> bool {
+        let (state, from) = (self.shared.state.lock(), span.start.clone()..);
+        let is_written = (state.writes.range(from.clone()))
+            .take_while(|(key, _)| span.contains(key))
+            .any(|(_, write_op)| !matches!(write_op, WriteOp::Increment(it) if !it.check));
+        let is_read = state.keys_read.range(from).next().is_some_and(|key| span.contains(key))
+            || state.spans_read.iter().any(|(start, end)| {
+                span.overlaps(&Span { start: start.clone(), end: end.clone() })
+            });
+        match self.shared.isolation {
+            Isolation::ReadCommitted => false,
+            Isolation::Snapshot => is_written,
+            Isolation::Serializable => is_written || is_read,
+        }
+    }
+
+    /// The lease key of a lock whose renewal makes the commit fail.
+    pub(super) fn lease_read(&self) -> Option<Bytes> {
+        let is_checked = self.shared.isolation == Isolation::Serializable;
+        self.shared.state.lock().lease_read.clone().filter(|_| is_checked)
     }
 
     /// The id of the transaction, which is also the version of its reads.
@@ -252,7 +281,11 @@ impl TransactionScope {
         let entries = overlay(increments.with_absent(found), own, limit, reverse);
         let span = read_span(&all, &entries, limit, reverse);
         if kind.is_checked() {
-            self.shared.state.lock().spans_read.push(span);
+            let mut state = self.shared.state.lock();
+            state.spans_read.push(span);
+            if let Some(lease) = entries.iter().find(|entry| entry.key.ends_with(LEASE_SUFFIX)) {
+                state.lease_read = Some(lease.key.clone());
+            }
         }
         increments.add_to(entries)
     }

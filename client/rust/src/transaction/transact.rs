@@ -4,6 +4,7 @@ use super::begin::{Isolation, TransactionOptions};
 use super::lost_attempts::LostAttempts;
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
+use super::self_conflicts::{ClosureRun, warn_of_lease};
 use crate::attempts::deadline_after;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
@@ -52,6 +53,9 @@ impl Client {
     /// Runs a transaction and commits it. After a conflict it runs again, until [`TransactionOptions::timeout`] (by
     /// default a minute). Side effects of `run` may therefore happen more than once. After several conflicts, other writers
     /// of its keys wait for a run, for a few seconds at most.
+    ///
+    /// Calls of the client inside `run` are no part of the transaction. One that writes a key of the transaction makes
+    /// every run conflict, and logs a warning with `tracing`.
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
@@ -137,10 +141,14 @@ impl Client {
         let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
         let client = self.within(limit);
         let mut attempts = LostAttempts::default();
+        let mut has_warned = false;
         loop {
             let (timeout, key_before) = (schedule.time_left(), self.key_replacements());
             let txn = attempts.begin(&client, TransactionOptions { timeout, ..options }).await?;
-            let done = run(txn.share()).await;
+            let closure = ClosureRun::new(txn.share(), has_warned);
+            let done = closure.observe(run(txn.share())).await;
+            has_warned = closure.finish();
+            let lease = txn.lease_read();
             let (is_lost, result) = match done {
                 Ok(value) => match txn.commit_within(limit).await {
                     Ok(_) => (false, Ok(value)),
@@ -150,6 +158,10 @@ impl Client {
                     (txn.has_conflict() || self.key_replacements() != key_before, Err(error))
                 }
             };
+            if let Some(key) = lease.filter(|_| is_lost && !has_warned) {
+                warn_of_lease(&key);
+                has_warned = true;
+            }
             attempts.release(self).await;
             if !is_lost || !schedule.next(attempts.take_turn()).await {
                 return result;

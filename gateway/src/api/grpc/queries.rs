@@ -136,7 +136,11 @@ impl QueryService {
 }
 
 /// The query from its cursor on, and the context in which it is read.
-fn parse(request: &QueryRequest, cursor: Option<&str>, is_latest: bool) -> Result<(Query, RequestContext), Failure> {
+fn parse(
+    request: &QueryRequest,
+    cursor: Option<&str>,
+    is_latest: bool,
+) -> Result<(Query, RequestContext), Failure> {
     let mut query = Query::parse(&request.sql, &request.parameters).map_err(|error| {
         let is_of_text = matches!(error, QueryError::Sql { .. });
         Failure::invalid(if is_of_text { "sql" } else { "parameters" }, error.to_string())
@@ -150,8 +154,8 @@ fn parse(request: &QueryRequest, cursor: Option<&str>, is_latest: bool) -> Resul
         let version = query.continue_after(cursor);
         let version = version.map_err(|error| Failure::invalid("cursor", error.to_string()))?.0;
         if is_latest {
- return Ok((query, context));
-}
+            return Ok((query, context));
+        }
         if context.at_version != 0 && context.at_version != version {
             let message =
                 "the cursor has another version than the one that is asked for; leave that one out";

@@ -24,10 +24,7 @@ pub const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Reads metadata or a header that is true or false; `field` names it in the error.
-pub fn flag_of(
-    value: Option<impl AsRef<[u8]>>,
-    field: &'static str,
-) -> Result<bool, Failure> {
+pub fn flag_of(value: Option<impl AsRef<[u8]>>, field: &'static str) -> Result<bool, Failure> {
     match value.as_ref().map(AsRef::as_ref) {
         None | Some(b"false") => Ok(false),
         Some(b"true") => Ok(true),

@@ -22,8 +22,8 @@ use rangedb_json::VersionJson;
 use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{DeleteRangeRequest, RangeRequest, RangeResponse, RequestContext};
 use rangedb_service::calls::ResponseReservation;
-use rangedb_types::{Span, is_before_end};
 use rangedb_types::key::{next_key, prefix_end};
+use rangedb_types::{Span, is_before_end};
 use std::sync::Arc;
 
 pub const BOUNDS: [&str; 3] = ["prefix", "start", "end"];
@@ -73,7 +73,9 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let (mut pages, memory) = (response.into_inner(), rest.memory.clone());
     if is_past_end {
-        pages = pages.map_ok(|page| RangeResponse { version: page.version, ..Default::default() }).boxed();
+        pages = pages
+            .map_ok(|page| RangeResponse { version: page.version, ..Default::default() })
+            .boxed();
     }
     let pages = Pages { range, pages, received, memory };
     match (is_count, is_stream) {
