@@ -6,6 +6,7 @@ rangedb_service::use_jemalloc!();
 
 fn main() {
     let words: Vec<_> = std::env::args_os().collect();
+    rangedb_cli_server::container::run_linked_server(&words);
     if let Err(message) = rangedb_cli_server::container::run_entry_point(&words) {
         process::exit(rangedb_cli::exit::Failure::usage(message).report());
     }

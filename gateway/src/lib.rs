@@ -16,6 +16,7 @@ mod api;
 mod auth;
 mod metrics;
 mod process;
+mod program;
 mod query;
 mod settings;
 
@@ -26,4 +27,5 @@ pub use api::rest::starting_routes;
 pub use process::{Server, ShutdownError, StartError, start, start_at, start_within};
 #[doc(hidden)]
 pub use rangedb_gateway_core::transaction::sign_token_again;
+pub use program::run_program;
 pub use settings::{EtcdArgs, InvalidSetting, Settings};

@@ -18,9 +18,11 @@ mod leader;
 mod metrics;
 pub mod oracle;
 pub mod process;
+mod program;
 pub mod settings;
 pub mod state;
 
 pub use consensus::engine::Engine;
 pub use process::{Server, ShutdownError, StartError, start, start_at, start_with, start_within};
+pub use program::run_program;
 pub use settings::{Deployment, Settings};

@@ -17,6 +17,7 @@ pub mod execution;
 pub mod health;
 pub mod memory;
 pub mod process;
+mod program;
 pub mod settings;
 pub mod space;
 mod sync_mode;
@@ -26,5 +27,6 @@ mod testing;
 pub use process::{
     OpenLog, Server, ShutdownError, StartError, start, start_at, start_with, start_within,
 };
+pub use program::run_program;
 pub use settings::Settings;
 pub use sync_mode::{SyncArgs, SyncMode};

@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-/// As in `deploy/image.sh`.
+/// As in `deploy/image-files.sh`.
 const ENTRY_POINT: &str = "/usr/bin/rangedb-entrypoint";
 /// As in the README.
 const ADVICE: &str = "this serves a database without TLS and logins to the host and its containers: \
@@ -29,6 +29,17 @@ pub fn run_entry_point(words: &[OsString]) -> Result<(), String> {
     };
     let error = Command::new(program).args(arguments).exec();
     Err(format!("cannot run {}: {error}", program.display()))
+}
+
+/// If this process was started under the name of a server, runs that server and exits. `rangedb-cli` contains the
+/// servers, so the image has links in their place, which halves its size.
+pub fn run_linked_server(words: &[OsString]) {
+    match words.first().and_then(|own| Path::new(own).file_name()?.to_str()) {
+        Some("rangedb-gateway") => rangedb_gateway::run_program(),
+        Some("rangedb-placement") => rangedb_placement::run_program(),
+        Some("rangedb-storage-node") => rangedb_storage_node::run_program(),
+        _ => {}
+    }
 }
 
 fn is_program(word: &OsStr) -> bool {

@@ -131,8 +131,11 @@ async fn serve<S: ProcessSettings, R: Running, E>(
 
 /// Starts the program again under the same process id, so that no supervisor is needed. Returns only if that fails.
 fn replace_process() -> std::io::Error {
+    let mut words = std::env::args_os();
+    // In the container image the name selects the server, and `current_exe` is `rangedb-cli`.
+    let name = words.next().unwrap_or_default();
     match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Ok(program) => std::process::Command::new(program).arg0(name).args(words).exec(),
         Err(error) => error,
     }
 }
