@@ -18,7 +18,7 @@ RUN_TESTS := tests/run.sh
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
 .PHONY: help setup setup-test setup-compose run build-quick demo check test test-long chaos sim python-test typescript-test verify fix bench \
-	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test reference crate-test
+	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test release reference crate-test
 # The steps of `test` share the processors and one build.
 .NOTPARALLEL:
 
@@ -74,6 +74,11 @@ bench: setup-test ## Measure speed, then run the tests that have bounds on it; P
 package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package
 	@exec deploy/package.sh
+
+release: setup ## Write the packages, the images and the chart to dist/; TAG must match the version
+	@deploy/setup.sh package
+	@command -v helm >/dev/null || deploy/setup.sh helm
+	@exec deploy/release.sh "$${TAG:-}"
 
 verify: setup-test ## Check format, lints and types
 	$(CARGO) fmt --all --check

@@ -15,6 +15,9 @@ die() {
     exit 1
 }
 
+# The first version in a manifest of the repository, in TOML, YAML or JSON.
+version_in() { sed -En 's/^ *"?version"? ?[=:] "?([^", ]+).*/\1/p' "$repository/$1" | head -n 1; }
+
 # Builds the release binaries, unless RANGEDB_BIN_DIR names a folder with binaries.
 # shellcheck disable=SC2120 # The argument is optional.
 build() { # [local]

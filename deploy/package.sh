@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Writes the packages to dist/ (or RANGEDB_DIST_DIR): an archive of the programs, a Debian package, the Python wheel
-# and source package, the npm package, and their checksums.
+# and source package, the npm package, the files in the arguments, and their checksums.
 # The programs are fully optimised and contain RocksDB, jemalloc and zstd.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 dist=$(realpath -m "${RANGEDB_DIST_DIR:-$repository/dist}")
-version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$repository/Cargo.toml" | head -n 1)
+version=$(version_in Cargo.toml)
 name=rangedb-$version-linux-$(uname -m)
 umask 022
 work=$(mktemp -d)
@@ -110,10 +110,11 @@ else
 fi
 write_python_packages
 "$repository/deploy/npm-package.sh" "$work/out" >/dev/null
+[ $# = 0 ] || cp -- "$@" "$work/out/"
 checksums=$(cd "$work/out" && sha256sum -- *)
 echo "$checksums" >"$work/out/SHA256SUMS"
 
 mkdir -p "$dist"
-rm -f "$dist"/rangedb[-_]*.{tar.xz,deb,whl,tar.gz,tgz}
+rm -f "$dist"/{,image-,chart-}rangedb[-_]*.{tar.xz,deb,whl,tar.gz,tgz}
 cp "$work"/out/* "$dist/"
 (cd "$dist" && du -h --apparent-size -- *)

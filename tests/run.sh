@@ -126,7 +126,7 @@ case $part in
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
     kubernetes) run_steps operator-unit etcd-kubernetes helm operator ;;
     upgrade) run_steps upgrade-servers released-planted released-tests released-clients ;;
-    packages) run_steps packages-use install without-rocksdb ;;
+    packages) run_steps packages-use release install without-rocksdb ;;
     services) run_steps docker compose systemd ;;
     unit)
         mapfile -t targets < <(test_targets_of_crates)
@@ -369,6 +369,10 @@ case $part in
         deploy/setup.sh package
         deploy/package.sh
         tests/ecosystem/packages/run.sh packages
+        ;;
+    release)
+        make --no-print-directory release
+        RANGEDB_TEST_INPUTS=$(realpath "${RANGEDB_DIST_DIR:-dist}") tests/ecosystem/containers/run.sh test_release "$binaries"
         ;;
     without-rocksdb) tests/ecosystem/packages/without-rocksdb.sh ;;
     install) tests/ecosystem/packages/run.sh install ;;

@@ -7,6 +7,9 @@ on:
       arguments:
         type: string
         required: true
+      keep:
+        description: A folder that is kept with the run
+        type: string
 
 jobs:
   make:
@@ -28,3 +31,9 @@ jobs:
         run: |
           read -r -a arguments <<<"$ARGUMENTS"
           make "${arguments[@]}"
+      - if: inputs.keep
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ inputs.keep }}
+          path: ${{ inputs.keep }}
+          if-no-files-found: error

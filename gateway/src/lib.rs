@@ -25,7 +25,7 @@ pub use api::grpc::SEEN_VERSION_METADATA;
 pub use api::rest::parse_rest_input;
 pub use api::rest::starting_routes;
 pub use process::{Server, ShutdownError, StartError, start, start_at, start_within};
+pub use program::run_program;
 #[doc(hidden)]
 pub use rangedb_gateway_core::transaction::sign_token_again;
-pub use program::run_program;
 pub use settings::{EtcdArgs, InvalidSetting, Settings};

@@ -1,7 +1,7 @@
 //! The command line of `rangedb-placement`.
 
-use clap::Parser;
 use crate::process::founding::start_unless_lost;
+use clap::Parser;
 use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::{CommonArgs, SecurityArgs, server, settings};
 use serde::Serialize;
