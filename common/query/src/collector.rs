@@ -34,6 +34,7 @@ pub struct Collector<'q> {
     sorted: SortedRows,
     groups: Groups,
     types: FieldTypes,
+    invalid_json_key: Vec<u8>,
     /// The sort key or the group of the present row.
     key: Vec<u8>,
     scratch: Vec<u8>,
@@ -51,6 +52,7 @@ impl<'q> Collector<'q> {
             sorted: SortedRows::default(),
             groups: Groups::default(),
             types: FieldTypes::default(),
+            invalid_json_key: Vec::new(),
             key: Vec::new(),
             scratch: Vec::new(),
         }
@@ -61,6 +63,9 @@ impl<'q> Collector<'q> {
         let input = self.query.input(key, value, version);
         let fields = self.query.fields.paths().len();
         self.types.add_row(&input.fields, fields);
+        if self.query.fields.are_lost_in(&input.fields) && self.invalid_json_key.is_empty() {
+            self.invalid_json_key.extend_from_slice(key);
+        }
         let progress = self.evaluate(&input);
         self.types.add_cuts(input.cut.get(), fields);
         progress
@@ -94,6 +99,11 @@ impl<'q> Collector<'q> {
     /// The bytes for [`FieldTypes::add_page`].
     pub fn field_types(&self) -> Vec<u8> {
         self.types.to_page(self.query.fields.paths().len())
+    }
+
+    /// The first key for [`notice_of_invalid_json`](crate::notice_of_invalid_json); empty if there is none.
+    pub fn invalid_json_key(&self) -> &[u8] {
+        &self.invalid_json_key
     }
 
     /// The bytes for [`Merger::add`](crate::Merger::add).

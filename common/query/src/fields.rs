@@ -57,7 +57,7 @@ impl Fields {
             return row;
         }
         let all = u64::MAX >> (FIELDS_MAX - self.paths.len());
-        let text = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
+        let text = without_byte_order_mark(value);
         let mut search = Search { text, paths: &self.paths, row: &mut row };
         let end = search.value(skip_space(text, 0), 0, all).map(|end| skip_space(text, end));
         if end != Some(text.len()) || !(text.is_ascii() || str::from_utf8(text).is_ok()) {
@@ -66,6 +66,18 @@ impl Fields {
         }
         row
     }
+
+    /// True if a row lacks its fields because its value only begins like an object or an array.
+    pub(crate) fn are_lost_in(&self, row: &Row<'_>) -> bool {
+        row.raw.is_some_and(|(value, _)| {
+            matches!(without_byte_order_mark(value).trim_ascii_start(), [b'{' | b'[', ..])
+                && self.paths.iter().any(|path| !path.0.is_empty())
+        })
+    }
+}
+
+fn without_byte_order_mark(value: &[u8]) -> &[u8] {
+    value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value)
 }
 
 impl<'a> Row<'a> {

@@ -40,7 +40,7 @@ pub use error::{QueryError, ResultError};
 pub use fields::{FieldPath, Fields, Row};
 pub use limits::FIELDS_MAX;
 pub use merger::{Cells, Merger};
-pub use notices::Notices;
+pub use notices::{Notices, notice_of_invalid_json};
 pub use number::Number;
 pub use order::{CursorRow, NullPlace, RowOrder, Ties};
 pub use query::Query;

@@ -116,6 +116,7 @@ pub(super) fn query_page(page: QueryPage) -> Answer {
     Answer::Query(Box::new(wire::NodeQueryResult {
         partial: page.partial.into(),
         field_types: page.field_types.into(),
+        invalid_json_key: page.invalid_json_key.into(),
         resume: page.resume.map(Into::into),
         rows_examined: page.examined,
         index,

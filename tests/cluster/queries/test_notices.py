@@ -84,6 +84,22 @@ class Notices(unittest.TestCase):
         ]:
             self.assertNotIn("notices", self.query(sql), sql)
 
+    def test_a_value_that_only_begins_like_json_is_named(self):
+        tax = dict.fromkeys((5, 7, 9), float("nan"))
+        db.load({f"orders/{n}": json.dumps({"total": 10, "tax": tax.get(n, 1)}) for n in range(10)})
+        total, page = self.query("SELECT sum(total) FROM 'orders/'"), "SELECT total FROM 'orders/' LIMIT 3"
+        self.assertEqual(total["rows"], [[70]])
+        second = self.query(page, cursor=self.query(page, cursor="")["cursor"])
+        for result in (total, second, self.query("DESCRIBE 'orders/'")):
+            self.assertRegex("".join(result.get("notices", [])), "^the value of `orders/5` begins like JSON.*levels$")
+        self.assertNotIn("notices", self.query("SELECT count(*) FROM 'orders/'"))
+        invalid = ["{'a': 1}", '\ufeff {"a": 1', "[Infinity]", "{}{}", "[" * 101 + "]" * 101]
+        values = {f"bad/{n}": value for n, value in enumerate([*invalid, "plain", "{}"])}
+        db.load(values)
+        for key, value in values.items():
+            self.assertEqual(f"`{key}`" in self.query("SELECT a FROM $1", key)["notices"][0], value in invalid, value)
+            self.assertNotIn("notices", self.query("SELECT _value FROM $1", key))
+
     def test_a_sample_stays_within_the_keys_of_its_query(self):
         self.assertIn("did you mean", self.query("SELECT Most FROM 'days/'")["notices"][0])
         self.assertNotIn("did you mean", self.query("SELECT Most FROM 'days/' WHERE _key < 'days/010'")["notices"][0])

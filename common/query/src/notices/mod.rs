@@ -9,10 +9,11 @@ mod usage;
 
 use crate::expression::Origins;
 use crate::fields::{FieldPath, Step};
+use crate::limits::JSON_DEPTH_MAX;
 use crate::query::Query;
 use crate::sample::{Sample, sampled_value};
 use crate::types::{FieldTypes, Types};
-use rangedb_types::text::{printable, shortened};
+use rangedb_types::text::{excerpt, printable, shortened};
 use usage::{Mismatch, Usage, Usages};
 
 /// One more notice lists the names of further fields.
@@ -211,6 +212,15 @@ impl<'q> Notices<'q> {
             Some((it.name.as_str(), path.strip_prefix(&it.name)?.strip_prefix('.')?))
         })
     }
+}
+
+/// The notice for values that begin like JSON and do not parse, with the key of one of them.
+pub fn notice_of_invalid_json(key: &[u8]) -> String {
+    let key = str::from_utf8(key).map_or_else(|_| excerpt(key), shown);
+    format!(
+        "the value of `{key}` begins like JSON but is invalid, so all its fields are NULL, as in every such row; look \
+         for NaN, Infinity, single quotes, a missing end, text that is not UTF-8, or more than {JSON_DEPTH_MAX} levels"
+    )
 }
 
 fn notice_of_mismatch(Mismatch { name, types, wanted }: Mismatch) -> String {

@@ -230,15 +230,17 @@ impl OpenQuery {
     }
 
     async fn add_extras(&mut self, last: &mut ExecuteResponse) {
+        // This notice is about a row, so later pages get it too.
+        last.notices.extend(self.reader.report().invalid_json.clone());
         if let Some(sample) = &self.sample {
-            last.notices = sample.notices();
+            last.notices.extend(sample.notices());
             return;
         }
         if self.extras.cursor.is_some() {
             last.cursor = self.reader.cursor();
         }
         if self.extras.wants_notices {
-            last.notices = self.reader.notices().await;
+            last.notices.extend(self.reader.notices().await);
         }
     }
 }

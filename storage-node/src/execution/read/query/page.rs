@@ -65,6 +65,8 @@ pub struct QueryPage {
     pub partial: Vec<u8>,
     /// The encoded types of the fields in this page: see [`Collector::field_types`].
     pub field_types: Vec<u8>,
+    /// See [`Collector::invalid_json_key`].
+    pub invalid_json_key: Vec<u8>,
     /// The key at which the next page begins; `None` at the end of the span.
     pub resume: Option<Vec<u8>>,
     pub examined: u64,
@@ -125,6 +127,7 @@ pub(super) fn execute(
     metrics::QUERY_ROWS.with_label_values(&[by]).inc_by(rows.examined);
     let mut page = QueryPage {
         field_types: rows.collector.field_types(),
+        invalid_json_key: rows.collector.invalid_json_key().to_vec(),
         partial: rows.collector.finish(),
         resume: resume.filter(|key| span.contains(key)),
         examined: rows.examined,
