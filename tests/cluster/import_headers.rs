@@ -115,6 +115,35 @@ async fn unusual_names_and_first_records_are_neither_refused_nor_skipped() -> Re
 }
 
 #[tokio::test]
+async fn one_column_with_separators_in_its_values_loses_no_row() -> Result<()> {
+    for text in [
+        "name\nDrama\nComedy|Romance\nAction|Crime\n",
+        "name\nDrama\n\nComedy|Romance\nAction|Crime\n",
+        "name\nDrama\nWar\nAction|Crime\n",
+        "name\nComedy;Romance\nAction;Crime\nDrama\n",
+        "name\nLovelace, Ada\nHopper, Grace\nKnuth, Don\n",
+        "price\n3\n1,5\n2,5\n",
+    ] {
+        for flags in ["--key-row-number", "--key-row-number --header yes"] {
+            let refused = dry_run(text, flags).await?;
+            ensure!(refused.code == Some(2) && refused.stderr.contains("--separator"), "{refused:?}");
+            let read = dry_run(text, &format!("{flags} --separator tab")).await?;
+            ensure!(read.code == Some(0) && read.stdout.lines().count() == 3, "{read:?}");
+        }
+    }
+    for (text, flags) in [
+        ("Staff\nname,town\nAda,London\n", "--skip-lines 1"),
+        ("Staff\nname,town\nAda,London\n", "--separator comma"),
+        ("Staff\n\nname,town\nAda,London\n", ""),
+        ("Staff\nname|age\nAda|36\n", ""),
+    ] {
+        let read = dry_run(text, &format!("--key-row-number {flags}")).await?;
+        ensure!(read.stdout.contains(r#"{"name":"Ada","#), "{read:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_dry_run_shows_whole_keys_and_values() -> Result<()> {
     let (key, value) = ("k".repeat(100), "v".repeat(10_000));
     let text = format!("key,value\n{key},{value}\n");

@@ -317,7 +317,7 @@ impl Columns {
         if row.width() > self.width_max() {
             return Err(BadRecord::Invalid(format!(
                 "the row has {} cells, but the table has {} columns; does a value contain the separator? \
-                 If the table begins with a title, use --skip-lines",
+                 Then quote it, or give another --separator. If the table begins with a title, use --skip-lines",
                 row.width(),
                 self.width_max()
             )));

@@ -58,7 +58,7 @@ impl<'a> Head<'a> {
         if row.cells.len() < self.width || is_remark {
             return false;
         }
-        let is_set_off = self.rows[at..=body].windows(2).any(|it| it[0].next_line < it[1].line);
+        let is_set_off = self.is_set_off(at, body);
         if self.options.header == Some(true) {
             return names > 1 || !(is_set_off || self.looks_like_names(body));
         }
@@ -92,6 +92,24 @@ impl<'a> Head<'a> {
         let has_other_width = row.width() != self.width && row.cells.len() != next.cells.len();
         ((is_remark || has_other_width) && self.look(at + 1) != Look::Data)
             || (row.is_prose() && self.looks_like_names(at + 1))
+    }
+
+    /// The supposed title above the header, if both may as well be rows of one column whose values contain the
+    /// separator. Bars are more usual in such lists than between columns, so with them an empty line proves nothing.
+    pub fn title_or_only_column(&self, header: usize, separator: u8) -> Option<&Row> {
+        let is_unsplit = |row: &Row| row.cells.len() == 1 && !row.is_comment();
+        let title = self.rows[..header].iter().rposition(is_unsplit)?;
+        let is_table = separator == b'\t'
+            || (separator != b'|' && self.is_set_off(title, header))
+            || self.rows[header].cells.iter().any(|cell| cell.is_quoted)
+            || self.look(header) == Look::Names
+            || self.names_years(header);
+        (!is_table).then_some(&self.rows[title])
+    }
+
+    /// True if there is an empty line between two rows.
+    fn is_set_off(&self, upper: usize, lower: usize) -> bool {
+        self.rows[upper..=lower].windows(2).any(|it| it[0].next_line < it[1].line)
     }
 
     /// Checks the row that is about to become the header. Returns the doubt that is too small for an error.

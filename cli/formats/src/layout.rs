@@ -47,6 +47,7 @@ struct Sample<'a> {
     lines: &'a Lines,
     text: Vec<u8>,
     format: Option<Format>,
+    is_separator_given: bool,
     options: &'a ReadOptions,
 }
 
@@ -67,7 +68,7 @@ pub fn detect(
         lines.skip(1)?;
     }
     let text = whole_lines(lines.peek(SAMPLE_BYTES)?);
-    let sample = Sample { lines, text, format, options };
+    let sample = Sample { lines, text, format, is_separator_given: separator.is_some(), options };
     sample.check_encoding()?;
     let separators = separator.map_or_else(|| sample.separators(), |separator| vec![separator]);
     let (dialect, header) = match sample.find_header(&separators)? {
@@ -326,6 +327,19 @@ impl Sample<'_> {
         let head = Head::new(&rows, self.options);
         let at = if self.options.skip_lines.is_some() { 0 } else { head.preamble() };
         let Some(row) = rows.get(at) else { return Ok(None) };
+        if !self.is_separator_given
+            && let Some(title) = head.title_or_only_column(at, dialect.separator)
+        {
+            let why = format!(
+                "`{}` may be a title, or a row of one column whose values contain `{}`; use --separator tab for \
+                 one column, or --skip-lines {} if {} is the header",
+                excerpt(&title.cells[0].text),
+                char::from(dialect.separator),
+                row.line - 1,
+                head.shown(at)
+            );
+            return Err(ReadError::bad(title.line, why));
+        }
         doubts.extend(head.check(at)?.map(|doubt| format!("line {}: {doubt}", row.line)));
         Ok(Some(row.line))
     }
