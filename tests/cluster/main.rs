@@ -38,5 +38,6 @@ mod rust_client_traps;
 mod scenarios;
 mod settings;
 mod shell;
+mod temporary;
 mod transactions;
 mod watch;

@@ -5,6 +5,7 @@
 
 mod data_folder;
 mod settings;
+mod temporary;
 
 use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
@@ -14,12 +15,13 @@ use data_folder::{Addresses, DataFolder};
 use rangedb_placement::Deployment;
 use rangedb_service::CommonArgs;
 use rangedb_service::encryption::EncryptionArgs;
-use rangedb_service::server::{self, Running};
+use rangedb_service::server::{self, Ports, Running};
 use serde::Serialize;
 use settings::Settings;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use temporary::{ANY_PORT, TemporaryFolder};
 
 #[derive(Debug, clap::Args, Serialize)]
 #[command(
@@ -35,6 +37,11 @@ pub struct DevArguments {
     /// Data folder [default: data]
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
+
+    /// For tests: use free ports, and a new data folder in TMPDIR that is deleted at the stop
+    #[arg(long, conflicts_with = "data_dir")]
+    #[serde(skip)]
+    temporary: bool,
 
     /// Storage engine; a data folder keeps its first one [default: rocksdb]
     #[arg(long, value_name = "ENGINE")]
@@ -76,16 +83,24 @@ pub fn run(arguments: &DevArguments, certs_dir: Option<&Path>) -> Result<(), Ser
     let mut settings: Settings =
         rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
             .map_err(|error| ServerError::Usage(error.to_string()))?;
+    let temporary = arguments.temporary.then(TemporaryFolder::create).transpose()?;
+    if let Some(folder) = &temporary {
+        // A folder or an address in the environment or in a file is that of a lasting database.
+        folder.path().clone_into(&mut settings.data_dir);
+        arguments.listen.as_deref().unwrap_or(ANY_PORT).clone_into(&mut settings.listen);
+        arguments.http_listen.as_deref().unwrap_or(ANY_PORT).clone_into(&mut settings.http_listen);
+    }
     if let Some(engine) = settings.engine {
         engine.apply(&mut settings.placement, &mut settings.storage_node);
     }
     let parts = [&mut settings.placement.encryption, &mut settings.storage_node.encryption];
     share_encryption(&settings.encryption, &settings.data_dir, parts)?;
-    Ok(server::run(settings, start)?)
+    Ok(server::run(settings, async |settings| start(settings, arguments.temporary).await)?)
 }
 
 struct DevProcess {
     parts: Parts,
+    is_temporary: bool,
     /// Locked until the end. Two processes with one folder would overwrite each other's addresses.
     _folder: DataFolder,
 }
@@ -96,7 +111,8 @@ impl Running for DevProcess {
     }
 
     fn needs_restart(&self) -> bool {
-        self.parts.needs_restart()
+        // A restart would leave a temporary folder behind, and serve an empty one.
+        self.parts.needs_restart() && !self.is_temporary
     }
 
     fn drain_delay(&self) -> Duration {
@@ -109,7 +125,7 @@ impl Running for DevProcess {
     }
 }
 
-async fn start(settings: Settings) -> Result<DevProcess, ServerError> {
+async fn start(settings: Settings, is_temporary: bool) -> Result<DevProcess, ServerError> {
     #[cfg(feature = "rocksdb")]
     if rangedb_migrate::needs_migration(&settings.data_dir) {
         // The folder is refused as a whole, before any part changes a file.
@@ -118,12 +134,18 @@ async fn start(settings: Settings) -> Result<DevProcess, ServerError> {
         return Err(ServerError::Other(error.to_string()));
     }
     let mut folder = DataFolder::open(&settings.data_dir)?;
-    let addresses = folder.addresses(settings.nodes)?;
-    let parts = Parts::start(compose(&settings, &addresses)?).await?;
-    Ok(DevProcess { parts, _folder: folder })
+    let (addresses, opened) = if is_temporary {
+        temporary::open_ports(settings.nodes.unwrap_or(1))?
+    } else {
+        (folder.addresses(settings.nodes)?, Vec::new())
+    };
+    let parts = Parts::start(compose(&settings, &addresses, opened)?).await?;
+    Ok(DevProcess { parts, is_temporary, _folder: folder })
 }
 
-fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, ServerError> {
+/// `opened` has the ports of placement and of the nodes, or is empty if the parts open them.
+fn compose(settings: &Settings, ports: &Addresses, opened: Vec<Ports>) -> Result<Composition, ServerError> {
+    let mut opened = opened.into_iter();
     let loopback = |port: u16| format!("127.0.0.1:{port}");
     let member = loopback(ports.placement.grpc);
     let placement = rangedb_placement::Settings {
@@ -157,8 +179,8 @@ fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, Server
         ..settings.gateway.clone()
     };
     Ok(Composition {
-        placement: Some((placement, None)),
-        nodes: nodes.map(|node| (node, None)).collect(),
+        placement: Some((placement, opened.next())),
+        nodes: nodes.map(|node| (node, opened.next())).collect(),
         gateway: (gateway, None),
         direct: rangedb_service::server::DirectCalls::at(
             ports.nodes.iter().chain([&ports.placement]).map(|it| loopback(it.grpc)),
