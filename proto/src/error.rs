@@ -1,13 +1,14 @@
 //! The typed detail of an error in a gRPC status.
 //!
 //! Invariant: a status fits into the 8 KiB of metadata that gRPC clients accept by default. They report a larger one
-//! as another error.
+//! as another error. After [`shorten_error`] it fits into the 4 KiB that nginx accepts.
 
 use crate::v1::error_detail::Kind;
 use crate::v1::{self, ErrorDetail, RetryAdvice};
 use bytes::Bytes;
 use prost::Message as _;
 use rangedb_types::text::shortened;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::{Code, Status};
 
 /// A message is sent twice: percent-encoded, which may triple it, and in base64.
@@ -16,7 +17,15 @@ pub const MESSAGE_BYTES_MAX: usize = 768;
 pub const DETAIL_BYTES_MAX: usize = 4 << 10;
 /// The limit of a message beside a detail of more than this many bytes.
 const SHORT_MESSAGE_BYTES_MAX: usize = 384;
-const CYCLE_LENGTH_MAX: usize = 256;
+/// Replaces [`DETAIL_BYTES_MAX`] in a short error.
+const SHORT_DETAIL_BYTES_MAX: usize = 1 << 10;
+/// Headers of this size are not shortened. The margin is for HTTP/2's Huffman code, which lengthens some text.
+const SHORT_HEADER_BYTES: usize = 2 << 10;
+/// The part of a detail that each transaction of a deadlock may take.
+const CYCLE_ENTRY_BYTES: usize = 16;
+
+/// Metadata with which a caller asks for [`shorten_error`], by the value `true`. Others may rely on details of 4 KiB.
+pub const SHORT_ERRORS_METADATA: &str = "rangedb-short-errors";
 
 /// Metadata of a conflict whose transaction has waited for its turn, and should run again without a pause.
 pub const QUEUED_METADATA: &str = "rangedb-queued";
@@ -36,7 +45,7 @@ struct RpcStatus {
 
 /// Creates a status with a typed detail.
 pub fn status_with_detail(code: Code, message: &str, detail: &ErrorDetail) -> Status {
-    let value = bounded(detail.clone()).encode_to_vec();
+    let value = bounded(detail.clone(), DETAIL_BYTES_MAX).encode_to_vec();
     let is_large = value.len() > SHORT_MESSAGE_BYTES_MAX;
     let message =
         shortened(message, if is_large { SHORT_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX });
@@ -48,7 +57,23 @@ pub fn status_with_detail(code: Code, message: &str, detail: &ErrorDetail) -> St
     Status::with_details(code, message, Bytes::from(envelope.encode_to_vec()))
 }
 
-fn bounded(mut detail: ErrorDetail) -> ErrorDetail {
+/// Shortens a long error in the headers or trailers of a response. Its code, kind, advice and metadata stay.
+pub fn shorten_error(headers: &mut HeaderMap) {
+    if headers.values().map(HeaderValue::len).sum::<usize>() <= SHORT_HEADER_BYTES {
+        return;
+    }
+    let Some(long) = Status::from_header_map(headers) else { return };
+    let message = shortened(long.message(), SHORT_MESSAGE_BYTES_MAX);
+    let short = match detail_of(&long) {
+        Some(detail) => {
+            status_with_detail(long.code(), &message, &bounded(detail, SHORT_DETAIL_BYTES_MAX))
+        }
+        None => Status::new(long.code(), message),
+    };
+    short.add_header(headers).expect("the message and the detail are encoded as ASCII");
+}
+
+fn bounded(mut detail: ErrorDetail, bytes_max: usize) -> ErrorDetail {
     match &mut detail.kind {
         Some(
             Kind::PermissionDenied(v1::PermissionDenied { key: bytes, .. })
@@ -56,8 +81,8 @@ fn bounded(mut detail: ErrorDetail) -> ErrorDetail {
             | Kind::KeyLocked(v1::KeyLocked { key: bytes, .. })
             | Kind::OutcomeUnknown(v1::OutcomeUnknown { key: bytes, .. })
             | Kind::ConditionFailed(v1::ConditionFailed { value: bytes, .. }),
-        ) if bytes.len() > DETAIL_BYTES_MAX => bytes.clear(),
-        Some(Kind::Deadlock(deadlock)) => deadlock.cycle.truncate(CYCLE_LENGTH_MAX),
+        ) if bytes.len() > bytes_max => bytes.clear(),
+        Some(Kind::Deadlock(deadlock)) => deadlock.cycle.truncate(bytes_max / CYCLE_ENTRY_BYTES),
         _ => {}
     }
     detail
@@ -107,6 +132,28 @@ mod tests {
                 .map(|(name, value)| name.as_str().len() + value.len() + 32);
             let limit = if kept_bytes < 1000 { 4096 } else { 8000 };
             assert!(sizes.sum::<usize>() < limit, "{key_bytes}");
+        }
+    }
+
+    #[test]
+    fn a_short_error_fits_into_the_buffer_of_a_proxy() {
+        let conflict = |key_bytes: usize| {
+            let conflict = v1::WriteConflict { key: vec![0xff; key_bytes].into(), version: 7 };
+            ErrorDetail { retry: 2, kind: Some(Kind::WriteConflict(conflict)) }
+        };
+        for (key_bytes, kept_bytes) in [(300, 300), (1024, 1024), (1025, 0), (4096, 0)] {
+            let mut status =
+                status_with_detail(Code::Aborted, &"é".repeat(9000), &conflict(key_bytes));
+            status.metadata_mut().insert(QUEUED_METADATA, "true".parse().unwrap());
+            let mut headers = status.into_http::<()>().into_parts().0.headers;
+            shorten_error(&mut headers);
+            assert!(headers.values().map(HeaderValue::len).sum::<usize>() < 3200);
+            let short = Status::from_header_map(&headers).unwrap();
+            assert_eq!(
+                (short.code(), detail_of(&short)),
+                (Code::Aborted, Some(conflict(kept_bytes)))
+            );
+            assert!(short.metadata().contains_key(QUEUED_METADATA));
         }
     }
 

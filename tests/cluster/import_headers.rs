@@ -126,7 +126,10 @@ async fn one_column_with_separators_in_its_values_loses_no_row() -> Result<()> {
     ] {
         for flags in ["--key-row-number", "--key-row-number --header yes"] {
             let refused = dry_run(text, flags).await?;
-            ensure!(refused.code == Some(2) && refused.stderr.contains("--separator"), "{refused:?}");
+            ensure!(
+                refused.code == Some(2) && refused.stderr.contains("--separator"),
+                "{refused:?}"
+            );
             let read = dry_run(text, &format!("{flags} --separator tab")).await?;
             ensure!(read.code == Some(0) && read.stdout.lines().count() == 3, "{read:?}");
         }

@@ -305,6 +305,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_refusal_of_a_proxy_does_not_speak_for_an_earlier_attempt() {
+        let status = tonic::Status::unknown("mapped from HTTP status code 413");
+        let refused = crate::error::classify_status(status);
+        let mut attempts = Attempts::new(Duration::from_secs(60), Some(WriteId::new(Version(1))));
+        let first = attempts.failed(refused.clone(), &budget()).await;
+        assert!(matches!(first, Err(Error::Invalid { .. })));
+        attempts.failed(lost(), &budget()).await.unwrap();
+        let later = attempts.failed(refused, &budget()).await;
+        assert!(matches!(later, Err(Error::OutcomeUnknown { .. })));
+    }
+
+    #[tokio::test]
     async fn a_write_that_may_be_applied_ends_unknown() {
         let id = WriteId::new(Version(1));
         let mut attempts = Attempts::new(Duration::from_millis(30), Some(id));

@@ -11,12 +11,13 @@ use crate::{Client, Error};
 use futures::future::{BoxFuture, poll_fn};
 use http_body_util::{BodyExt as _, Full};
 use rangedb_grpc::CONNECT_TIMEOUT;
+use rangedb_proto::error::SHORT_ERRORS_METADATA;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::{Code, Status};
 
 /// A connection for generated clients, with the gateways and credentials of a [`Client`]. See [`Client::channel`].
@@ -68,7 +69,11 @@ async fn send_to_any(
     shared: Arc<Shared>,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    // A generated client does not read the value that a short error leaves out.
+    head.headers
+        .entry(SHORT_ERRORS_METADATA)
+        .or_insert(const { HeaderValue::from_static("false") });
     let body = body.collect().await?.to_bytes();
     let (mut reasons, mut refused) = (Vec::new(), true);
     for gateway in shared.endpoints.in_turn() {

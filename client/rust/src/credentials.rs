@@ -7,6 +7,7 @@ use crate::api_key::ApiKey;
 use parking_lot::RwLock;
 use rangedb_grpc::{Security, text_file};
 use std::ffi::OsString;
+use rangedb_proto::error::SHORT_ERRORS_METADATA;
 use std::path::Path;
 use std::sync::Arc;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -62,6 +63,11 @@ impl Interceptor for Authorization {
             && !request.metadata().contains_key(EXPECTED_CLUSTER_METADATA)
         {
             request.metadata_mut().insert(EXPECTED_CLUSTER_METADATA, cluster.0.read().clone());
+        }
+        if self.1.is_some() && !request.metadata().contains_key(SHORT_ERRORS_METADATA) {
+            request
+                .metadata_mut()
+                .insert(SHORT_ERRORS_METADATA, MetadataValue::from_static("true"));
         }
         crate::trace::add_header(request.metadata_mut());
         Ok(request)

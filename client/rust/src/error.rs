@@ -18,6 +18,10 @@ const NOT_A_NUMBER_FIELD: &str = "increment.value";
 const OVERFLOW_FIELD: &str = "increment.delta";
 /// The `field` of [`Error::Invalid`] for a write that replication refuses.
 const READ_ONLY_FIELD: &str = "key.read_only";
+/// The `field` of [`Error::Invalid`] for a request that a proxy refuses because of its size.
+const PROXY_FIELD: &str = "proxy";
+/// tonic reports the HTTP status only in its message: the first form is for a response with a body.
+const HTTP_413_TEXTS: [&str; 2] = ["response with status: 413", "HTTP status code 413"];
 
 /// Why a key cannot be incremented. See [`Error::increment_refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,11 +79,11 @@ pub enum Error {
     PermissionDenied {
         /// The missing permission: `read`, `write` or `admin`.
         action: String,
-        /// One of the keys for which it is missing; empty if that key is longer than 4 KiB.
+        /// One of the keys for which it is missing; may be empty if that key is longer than 1 KiB.
         key: Bytes,
         message: String,
     },
-    /// The condition of a write does not hold. Contains the current value of the key. Values above 4 KiB are not part
+    /// The condition of a write does not hold. Contains the current value of the key. Large values are not part
     /// of the error response and are read afterwards. `expires_in` is not part of it.
     #[error("the condition does not hold")]
     ConditionFailed { current: Option<Value> },
@@ -214,10 +218,10 @@ impl Error {
         }
     }
 
-    /// True if the server refused the call because of the caller, before it looked at the data.
+    /// True if the call was refused before a server looked at the data.
     pub(crate) fn is_access_denied(&self) -> bool {
         matches!(self, Self::NotAuthenticated { .. } | Self::PermissionDenied { .. })
-            || matches!(self, Self::Invalid { field, .. } if field == "endpoints")
+            || matches!(self, Self::Invalid { field, .. } if field == "endpoints" || field == PROXY_FIELD)
     }
 
     /// Completes the error of a first call. A gateway with TLS closes plain connections without a response.
@@ -263,6 +267,11 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
             message: chain(error),
             refused: is_refused(error),
         });
+    }
+    if HTTP_413_TEXTS.iter().any(|text| status.message().contains(text)) {
+        let message = "a proxy refused the request as too large (HTTP 413); raise its limit, which is client_max_body_size in nginx";
+        let (field, message) = (PROXY_FIELD.to_owned(), message.to_owned());
+        return AttemptError::Final(Error::Invalid { field, message });
     }
     let message = status.message().to_owned();
     let message = if let Some(alert) = tls_alert(&status) {

@@ -144,7 +144,11 @@ async fn start(settings: Settings, is_temporary: bool) -> Result<DevProcess, Ser
 }
 
 /// `opened` has the ports of placement and of the nodes, or is empty if the parts open them.
-fn compose(settings: &Settings, ports: &Addresses, opened: Vec<Ports>) -> Result<Composition, ServerError> {
+fn compose(
+    settings: &Settings,
+    ports: &Addresses,
+    opened: Vec<Ports>,
+) -> Result<Composition, ServerError> {
     let mut opened = opened.into_iter();
     let loopback = |port: u16| format!("127.0.0.1:{port}");
     let member = loopback(ports.placement.grpc);

@@ -17,10 +17,13 @@ pub struct TemporaryFolder(PathBuf);
 
 impl TemporaryFolder {
     pub fn create() -> Result<Self, ServerError> {
-        let path = std::env::temp_dir().join(format!("rangedb-dev-{:016x}", SystemRandom.next_u64()));
+        let path =
+            std::env::temp_dir().join(format!("rangedb-dev-{:016x}", SystemRandom.next_u64()));
         std::fs::DirBuilder::new().mode(0o700).create(&path).map_err(|error| {
             let path = path.display();
-            ServerError::Other(format!("cannot create {path}: {error}; set TMPDIR to another folder"))
+            ServerError::Other(format!(
+                "cannot create {path}: {error}; set TMPDIR to another folder"
+            ))
         })?;
         Ok(Self(path))
     }

@@ -15,6 +15,7 @@ mod replication;
 mod request_memory;
 mod responses;
 mod router;
+mod short_errors;
 mod transactions;
 mod watch;
 

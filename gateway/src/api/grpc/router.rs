@@ -4,6 +4,7 @@
 //! themselves.
 
 use super::KeyValueService;
+use super::short_errors::ErrorLength;
 use crate::api::{Entrance, Interface, waiting_call};
 use axum::body::Body;
 use axum::http::{Request, Response};
@@ -47,14 +48,17 @@ impl GrpcRouter {
     }
 
     fn call(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
+        let errors = ErrorLength::of(&request);
         if request.uri().path().starts_with(KEY_VALUE) {
             let served = self.key_value.clone().call(request);
-            return Either::Left(served.map(|Ok(response)| response.map(Body::new)));
+            return Either::Left(served.map(move |Ok(response)| errors.apply(response)));
         }
-        if request.uri().path().starts_with(ETCD) {
-            return Either::Right(async { Status::unimplemented(ETCD_ADVICE).into_http() }.boxed());
-        }
-        Either::Right(Arc::clone(&self.others).serve(request))
+        let served = if request.uri().path().starts_with(ETCD) {
+            async { Status::unimplemented(ETCD_ADVICE).into_http::<Body>() }.boxed()
+        } else {
+            Arc::clone(&self.others).serve(request)
+        };
+        Either::Right(served.map(move |response| errors.apply(response)))
     }
 }
 
