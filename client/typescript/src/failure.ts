@@ -69,6 +69,12 @@ const CLASSES: Record<string, typeof RangeDBError | undefined> = {
   transaction_expired: ConflictError,
 };
 
+/** The setting of nginx behind each status for a request that is too large. A key is a part of the URL. */
+const PROXY_LIMITS: Record<number, string | undefined> = {
+  413: "client_max_body_size",
+  414: "large_client_header_buffers",
+};
+
 /** The codes of Node for failures before the first byte of a request. Browsers name no cause. */
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
 /** Those for a connection that was open. */
@@ -113,6 +119,12 @@ export async function failureOfResponse(response: Response, gateway: string): Pr
   if (response.headers.get("content-type")?.startsWith("application/problem+json")) {
     const problem: Partial<Problem> = JSON.parse(text);
     if (problem.code && problem.retry) return failureOfProblem(problem as Problem);
+  }
+  const limit = PROXY_LIMITS[status];
+  if (limit) {
+    const cause = `a proxy refused the request as too large (HTTP ${status})`;
+    const error = new InvalidArgumentError(`${cause}; raise its limit, which is ${limit} in nginx`, "proxy");
+    return { error, final: true };
   }
   const message = `${gateway} answered with status ${status}`;
   if (status >= 500 || status === 408 || status === 429) {

@@ -31,6 +31,11 @@ _FIRST_WAIT = 0.5
 _LATER_WAIT = 2.0
 
 
+def _metadata(cluster: str) -> tuple[tuple[str, str], ...]:
+    """The metadata of every call. A proxy would replace a long error by its own 502."""
+    return (_EXPECTED_METADATA, cluster), ("rangedb-short-errors", "true")
+
+
 def refusing_cluster(failed: grpc.RpcError) -> str | None:
     """The cluster of a gateway that has refused a call for another one."""
     call = cast(grpc.Call, failed)
@@ -61,7 +66,7 @@ class _NamingChannel:
 
 def channel_of_cluster(channel: Any, cluster: str) -> Any:
     """The channel for stubs whose calls only this cluster accepts, whichever the client expects."""
-    return _NamingChannel(channel, lambda method: partial(method, metadata=((_EXPECTED_METADATA, cluster),)))
+    return _NamingChannel(channel, lambda method: partial(method, metadata=_metadata(cluster)))
 
 
 class Cluster:
@@ -69,7 +74,7 @@ class Cluster:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self.metadata = ((_EXPECTED_METADATA, _UNKNOWN),)
+        self.metadata = _metadata(_UNKNOWN)
         self._methods: list[partial[Any]] = []
         # The last cluster that the client has used.
         self.used: str | None = None
@@ -137,7 +142,7 @@ class Cluster:
         return naming
 
     def _expect(self, cluster: str) -> None:
-        metadata = ((_EXPECTED_METADATA, cluster),)
+        metadata = _metadata(cluster)
         for method in self._methods:
             method.keywords["metadata"] = metadata
         self.metadata = metadata

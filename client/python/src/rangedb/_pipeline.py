@@ -16,7 +16,7 @@ from grpc import aio
 
 from rangedb._cluster import refusing_cluster
 from rangedb._runtime import Runtime
-from rangedb.errors import classify
+from rangedb.errors import InvalidArgument, classify
 from rangedb.status_pb2 import Status
 from rangedb.v1 import key_value_pb2 as wire
 
@@ -75,7 +75,11 @@ class Pipeline:
                 for outcome in response.results:
                     _complete(calls[outcome.tag][1], outcome)
         except grpc.RpcError as error:
-            is_unsent = classify(error).refused or refusing_cluster(error) is not None
+            failure = classify(error)
+            if isinstance(failure.error, InvalidArgument) and failure.error.field == "proxy":
+                # The calls are too large only together, so they are repeated.
+                return
+            is_unsent = failure.refused or refusing_cluster(error) is not None
             for operation, result in calls:
                 if is_unsent or operation.WhichOneof("operation") in ("get", "batch_get"):
                     _fail(result, error)

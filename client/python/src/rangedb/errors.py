@@ -201,6 +201,11 @@ _LOST = (
 _NO_CONNECTION = "failed to connect to all addresses"
 # Parts of the messages of gRPC for a peer that was not reached at all, or does not answer.
 _NO_PEER = re.compile("refused|timed out|timeout|resol|unreachable|no route", re.IGNORECASE)
+# gRPC reports the HTTP status of a proxy only in its message.
+_HTTP_413 = "http2 header with status: 413"
+_TOO_LARGE = (
+    "a proxy refused the request as too large (HTTP 413); raise its limit, which is client_max_body_size in nginx"
+)
 
 
 def classify(failed: grpc.RpcError) -> Failure:
@@ -214,6 +219,8 @@ def classify(failed: grpc.RpcError) -> Failure:
         if isinstance(failure.error, Conflict):
             failure.error._has_queued = any(key == "rangedb-queued" for key, _ in call.trailing_metadata() or ())
         return failure
+    if _HTTP_413 in message:
+        return Failure(InvalidArgument(_TOO_LARGE, "proxy"), final=True)
     disconnected = code is grpc.StatusCode.UNAVAILABLE and not _NO_PEER.search(message)
     if code is grpc.StatusCode.UNAVAILABLE and message.startswith(_NO_CONNECTION):
         return Failure(Unavailable(message), refused=True, disconnected=disconnected)
