@@ -36,6 +36,16 @@ describe("package", { concurrency: true }, () => {
     equal((await run(process.execPath, [...flags, "required.cjs"])).stdout, "1\n");
   });
 
+  it("compiles and runs the fixture of the manual", async () => {
+    const run = promisify(execFile);
+    writeFileSync("fixture.mts", /^```ts\n(.*?)^```/ms.exec(readFileSync("testing.md", "utf8"))[1]);
+    const types = ["--typeRoots", join(tools, "@types"), "--types", "node", "--skipLibCheck"];
+    await run(join(tools, ".bin/tsc"), ["--strict", "--module", "nodenext", ...types, "fixture.mts"]);
+    const env = { PATH: process.env.RANGEDB_BIN_DIR, TMPDIR: process.env.TMPDIR };
+    const { stdout } = await run(process.execPath, ["fixture.mjs"], { env });
+    ok(stdout.includes("pass 1"), stdout);
+  });
+
   it("has the version of the programs", async () => {
     const { version } = JSON.parse(readFileSync("node_modules/rangedb/package.json", "utf8"));
     ok((await cli("--version")).includes(` ${version}`));
