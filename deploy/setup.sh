@@ -4,6 +4,7 @@
 # for tests in Chromium, with "etcd", "etcd-clients", "patroni" or "kubernetes" for tests of the etcd API, with
 # "helm" for tests of the chart, with "nextest" for the tests of one crate, with "without-rocksdb" for a build that
 # needs neither C++ nor libclang). Then `deploy/configure-cargo.sh` tells cargo which libraries it need not compile.
+# "go" and "nginx" are for the tests with these programs.
 # Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on
 # other systems it names the packages to install.
 set -euo pipefail
@@ -40,10 +41,10 @@ else
     command -v g++ >/dev/null 2>&1 || missing+=(g++)
 fi
 command -v git >/dev/null 2>&1 || missing+=(git)
-case $purpose in test | python | package | bench | etcd)
+case $purpose in test | python | package | bench | etcd | go | nginx)
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv) ;;
 esac
-case $purpose in test | package | browser)
+case $purpose in test | package | browser | nginx)
     command -v node >/dev/null 2>&1 || missing+=(nodejs)
     command -v npm >/dev/null 2>&1 || missing+=(npm) ;;
 esac
@@ -82,6 +83,11 @@ if [ "$purpose" = patroni ]; then
     unpacked=(patroni "$server" "${server/-/-client-}")
     # The last alternative among Patroni's stores is not needed.
     for package in python3-etcd tzdata $(depends "${unpacked[@]}" | grep -E '^(lib|python3-)' | grep -v pysyncobj); do
+        dpkg-query -W -f '${Status}\n' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
+    done
+fi
+if [ "$purpose" = go ]; then
+    for package in golang-go protobuf-compiler protoc-gen-go protoc-gen-go-grpc golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev; do
         dpkg-query -W -f '${Status}\n' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
     done
 fi
@@ -149,6 +155,14 @@ if [ "$purpose" = patroni ] && [ ! -d "$patroni" ]; then
     mkdir -p "$patroni.new"
     (cd "$patroni.new" && apt-get download -qq "${unpacked[@]}") >&2
     mv "$patroni.new" "$patroni"
+fi
+
+# The package is only unpacked, because its installation would start a web server on all addresses.
+if [ "$purpose" = nginx ] && ! PATH=$PATH:/usr/sbin:$cache/nginx/usr/sbin command -v nginx >/dev/null; then
+    command -v apt-get >/dev/null 2>&1 || die "please install nginx (apt is not available)"
+    apt update -qq
+    mkdir -p "$cache/nginx"
+    (cd "$cache/nginx" && apt-get download -qq nginx && dpkg-deb --extract nginx_*.deb .) >&2
 fi
 
 # etcd and etcdctl 3.5.1, for the tests of the etcd API. Debian and conda-forge have only 3.4.

@@ -122,7 +122,7 @@ case $part in
     faults) run_steps rounds engines narrow-links distant-logins ;;
     load) run_steps load-clients load-cache load-backups ;;
     queries) run_steps queries-long indexes ;;
-    web) run_steps openapi typescript-long console ;;
+    web) run_steps openapi typescript-long console nginx go ;;
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
     kubernetes) run_steps operator-unit etcd-kubernetes helm operator ;;
     upgrade) run_steps upgrade-servers released-planted released-tests released-clients ;;
@@ -294,6 +294,11 @@ case $part in
         deploy/setup.sh browser
         build_tests dev
         tests/ecosystem/console/run.sh "$programs"
+        ;;
+    go | nginx)
+        deploy/setup.sh "$part"
+        build_tests dev
+        CARGO_TARGET_DIR=$target_dir tests/ecosystem/python/run.sh debug -o "python_files=long_$part.py"
         ;;
     model-short) tests/sim/models/run.sh short ;;
     model) run_steps model-spin model-transactions ;;

@@ -1,0 +1,222 @@
+// Uses RangeDB through plain gRPC, by the rules of docs/develop/grpc.md. It deletes the keys under example/.
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"log"
+	"os"
+	"strconv"
+	"sync"
+	"time"
+
+	pb "example/rangedb/v1"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	attemptsMax = 20
+	callTimeout = 10 * time.Second
+	pause       = 50 * time.Millisecond
+)
+
+type database struct {
+	pb.KeyValueClient
+	pb.TransactionsClient
+}
+
+// prefixEnd returns the first key after all keys with the prefix. Nil means that there is no bound.
+func prefixEnd(prefix []byte) []byte {
+	for last := len(prefix) - 1; last >= 0; last-- {
+		if prefix[last] != 0xff {
+			return append(append([]byte{}, prefix[:last]...), prefix[last]+1)
+		}
+	}
+	return nil
+}
+
+// detailOf returns what the server says of an error. Without an answer from it, the outcome is unknown.
+func detailOf(err error) *pb.ErrorDetail {
+	for _, detail := range status.Convert(err).Details() {
+		if found, ok := detail.(*pb.ErrorDetail); ok {
+			return found
+		}
+	}
+	return &pb.ErrorDetail{Retry: pb.RetryAdvice_RETRY_ADVICE_OUTCOME_UNKNOWN}
+}
+
+// repeat retries a call that may safely arrive several times.
+func repeat(call func(context.Context) error) error {
+	for attempt := 1; ; attempt++ {
+		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+		err := call(ctx)
+		cancel()
+		detail := detailOf(err)
+		if err == nil || detail.Retry == pb.RetryAdvice_RETRY_ADVICE_NEVER || attempt == attemptsMax {
+			return err
+		}
+		asked := detail.GetOverloaded().GetRetryAfterMs() + detail.GetQuotaExceeded().GetRetryAfterMs()
+		time.Sleep(pause*time.Duration(attempt) + time.Duration(asked)*time.Millisecond)
+	}
+}
+
+func (db database) begin() (begun *pb.BeginResponse, err error) {
+	err = repeat(func(ctx context.Context) error {
+		begun, err = db.Begin(ctx, &pb.BeginRequest{Isolation: pb.Isolation_ISOLATION_SERIALIZABLE})
+		return err
+	})
+	return begun, err
+}
+
+// write applies a write at most once. If its attempts run out, it may have been applied.
+func (db database) write(send func(context.Context, *pb.RequestContext) error) error {
+	begun, err := db.begin()
+	if err != nil {
+		return err
+	}
+	id := &pb.RequestContext{RequestId: make([]byte, 16), SeenVersion: begun.Id}
+	if _, err := rand.Read(id.RequestId); err != nil {
+		return err
+	}
+	return repeat(func(ctx context.Context) error {
+		err := send(ctx, id)
+		id.Retry = true
+		return err
+	})
+}
+
+// commit returns false if the transaction should run again. The writes are in the order of their keys.
+func (db database) commit(id uint64, request *pb.CommitRequest) (committed bool, err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	stream, err := db.Commit(ctx)
+	if err == nil {
+		// After io.EOF, the stream has the real error.
+		if err = stream.Send(request); err == nil || err == io.EOF {
+			_, err = stream.CloseAndRecv()
+		}
+	}
+	switch detail := detailOf(err); {
+	case err == nil || detail.GetTransactionCommitted() != nil:
+		return true, nil
+	case detail.Retry == pb.RetryAdvice_RETRY_ADVICE_OUTCOME_UNKNOWN:
+		err = repeat(func(ctx context.Context) error {
+			outcome, err := db.CommitStatus(ctx, &pb.CommitStatusRequest{TransactionId: id, Key: request.Writes[0].Key})
+			committed = outcome.GetCommitted()
+			return err
+		})
+		return committed, err
+	case detail.Retry == pb.RetryAdvice_RETRY_ADVICE_SAFE || status.Code(err) == codes.Aborted:
+		if len(stream.Trailer().Get("rangedb-queued")) == 0 {
+			time.Sleep(pause)
+		}
+		return false, nil
+	}
+	return false, err
+}
+
+// sell takes one item from the stock and records its buyer, in one transaction.
+func (db database) sell(stock []byte, buyer string) error {
+	for attempt := 0; attempt < attemptsMax; attempt++ {
+		begun, err := db.begin()
+		if err != nil {
+			return err
+		}
+		var read *pb.GetResponse
+		if err := repeat(func(ctx context.Context) error {
+			read, err = db.Get(ctx, &pb.GetRequest{Key: stock, Context: &pb.RequestContext{Transaction: begun.Token}})
+			return err
+		}); err != nil {
+			return err
+		}
+		left, err := strconv.Atoi(string(read.Value))
+		if err != nil || left < 1 {
+			return fmt.Errorf("cannot sell from a stock of %q", read.Value)
+		}
+		committed, err := db.commit(begun.Id, &pb.CommitRequest{
+			Token: begun.Token,
+			Reads: &pb.TransactionReads{Keys: [][]byte{stock}},
+			Writes: []*pb.TransactionWrite{
+				{Key: []byte("example/orders/" + buyer), WriteOp: &pb.TransactionWrite_Put{Put: []byte("1")}},
+				{Key: stock, WriteOp: &pb.TransactionWrite_Put{Put: []byte(strconv.Itoa(left - 1))}},
+			},
+		})
+		if committed || err != nil {
+			return err
+		}
+	}
+	return fmt.Errorf("no commit in %d attempts", attemptsMax)
+}
+
+func (db database) list(prefix []byte) (entries []*pb.KeyValueEntry, err error) {
+	err = repeat(func(ctx context.Context) error {
+		entries = nil
+		pages, err := db.Range(ctx, &pb.RangeRequest{Start: prefix, End: prefixEnd(prefix)})
+		for err == nil {
+			var page *pb.RangeResponse
+			page, err = pages.Recv()
+			entries = append(entries, page.GetEntries()...)
+		}
+		if err == io.EOF {
+			return nil
+		}
+		return err
+	})
+	return entries, err
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+func main() {
+	if len(os.Args) != 2 {
+		log.Fatal("give the address of a gateway, such as 127.0.0.1:8081")
+	}
+	connection, err := grpc.Dial(os.Args[1], grpc.WithInsecure(), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(48<<20)))
+	check(err)
+	defer connection.Close()
+	db := database{pb.NewKeyValueClient(connection), pb.NewTransactionsClient(connection)}
+	prefix, stock, delivered := []byte("example/"), []byte("example/stock"), int64(10)
+
+	check(db.write(func(ctx context.Context, id *pb.RequestContext) error {
+		_, err := db.DeleteRange(ctx, &pb.DeleteRangeRequest{Start: prefix, End: prefixEnd(prefix), Context: id})
+		return err
+	}))
+	check(db.write(func(ctx context.Context, id *pb.RequestContext) error {
+		_, err := db.Increment(ctx, &pb.IncrementRequest{Key: stock, Delta: &delivered, Context: id})
+		return err
+	}))
+	err = db.write(func(ctx context.Context, id *pb.RequestContext) error {
+		absent := &pb.Condition{Predicate: &pb.Condition_Absent_{Absent: &pb.Condition_Absent{}}}
+		_, err := db.Put(ctx, &pb.PutRequest{Key: stock, Value: []byte("0"), Condition: absent, Context: id})
+		return err
+	})
+	if failed := detailOf(err).GetConditionFailed(); failed != nil {
+		fmt.Printf("the stock is already %s\n", failed.Value)
+	} else {
+		check(err)
+	}
+
+	var sales sync.WaitGroup
+	for _, buyer := range []string{"ann", "bob", "cy"} {
+		sales.Add(1)
+		go func(buyer string) {
+			defer sales.Done()
+			check(db.sell(stock, buyer))
+		}(buyer)
+	}
+	sales.Wait()
+
+	entries, err := db.list(prefix)
+	check(err)
+	for _, entry := range entries {
+		fmt.Printf("%s %s\n", entry.Key, entry.Value)
+	}
+}
