@@ -7,20 +7,49 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# small      three or more pods, each a whole `rangedb-cli server`. Their values are under `server`; of those under
+#            `placement`, `storage` and `gateway`, only `gateway.service` applies
+# separate   placement, storage nodes and gateways have pods of their own
+# A cluster keeps its first form.
+form: separate
+
 # Replicas of each range. Each installation and upgrade sets it in the cluster.
 replicationFactor: 3
 
-# For all three kinds of processes:
+# For all four kinds of processes:
 #   memory     request and limit of the container, such as 1.5Gi. `memory_limit` of the process is three quarters of it
 #   cpu        request of the container. By default it has no limit, because throttling delays Raft's heartbeats
 #   settings   further settings of docs/reference/settings.md, for example {log.format: json}
 #   extra…     further items of `env`, `volumes` and `volumeMounts`
 #   resources  further requests and limits, except for memory, for example {limits: {cpu: 4}}
 #   affinity   a `podAntiAffinity` in it replaces that of the chart
+server:
+  replicas: 3
+  # `replicas` may be lowered only to this number. Set it after the servers above it are removed, and to 0 when
+  # `replicas` rises again.
+  removedTo: 0
+  engine: rocksdb
+  memory: 1Gi
+  cpu: 500m
+  volume: {size: 10Gi, storageClass: ""}
+  settings: {}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  resources: {}
+  priorityClassName: ""
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
+
 placement:
   replicas: 3
   # The id of the member in each pod; default: 1, 2, 3 … A member whose volume is lost needs a new one.
   ids: []
+  # The data folder within each volume. Only a recovery changes it.
+  folder: placement
   memory: 512Mi
   cpu: 500m
   volume: {size: 10Gi, storageClass: ""}
@@ -75,8 +104,7 @@ gateway:
   podAnnotations: {}
 
 # Each container of a job requests 10m and 64Mi, and is limited to 256Mi, unless `resources` has other amounts. An empty
-# `nodeSelector`, `tolerations` or `affinity` stands for the gateways' choice of machines. The job that creates the user
-# `admin` always has that of placement.
+# `nodeSelector`, `tolerations` or `affinity` stands for that of `gateway`, or in the small form of `server`.
 jobs:
   resources: {}
   priorityClassName: ""
@@ -116,19 +144,24 @@ seLinuxLevel: ""
 tls:
   # chart          jobs of the chart create the certificates, and renew them every month
   # cert-manager   cert-manager does both
-  # secrets        the secrets RELEASE-placement-tls, -storage-tls, -gateway-tls and -admin-tls exist already
+  # secrets        the secrets RELEASE-placement-tls, -storage-tls, -gateway-tls and -admin-tls exist already;
+  #                in the small form RELEASE-server-tls and -admin-tls
   # none           no TLS and no logins: every pod that reaches the cluster can change all data
   mode: chart
   # Further names and addresses by which clients reach the gateways.
   hosts: []
-  # With `chart`: an image with kubectl, which stores the certificates in secrets.
+  # With `chart` and a release before 0.4.0: an image with kubectl, which stores the certificates in secrets.
   kubectlImage: registry.k8s.io/kubectl:v1.34.3
   # With `cert-manager`: the issuer of the servers' certificates; default: a new authority.
   issuerRef: {}
 
-# Creates the authority and the user `admin` if the cluster has none. Tools that render the chart without access to the
-# cluster, such as `helm template`, cannot see that: with them, set this to false after the first installation.
+# Creates the authority and the user `admin` if the cluster has none. With a release before 0.4.0 and a tool that
+# renders the chart without access to the cluster, such as `helm template`, set it to false after the first installation.
 bootstrap: true
+
+# For docs/operate/kubernetes-recovery.md: names of pods, such as db-server-0. ALL PODS OF THEIR KIND STOP, and a pod
+# NAME-maintenance mounts the volume of each named one.
+maintenance: []
 
 encryption:
   # A secret whose key `keys` holds the master keys of encryption at rest (docs/operate/encryption.md).

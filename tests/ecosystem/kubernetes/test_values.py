@@ -42,10 +42,22 @@ REFUSALS = {
     r"commonLabels.app\.kubernetes\.io/name=x": "commonLabels has app.kubernetes.io/name",
     r"storage.podLabels.app\.kubernetes\.io/version=x": "storage.podLabels has app.kubernetes.io/version",
     "gateway.extraEnv[0].name=RANGEDB_INSECURE": "the chart derives",
+    "form=tiny": "/form",
+    "form=small,operator.enabled=true": "the operator does not manage form=small",
+    "form=small,image.tag=0.3.0": "need release 0.4.0",
+    "form=small,server=null": "--reset-then-reuse-values",
+    "form=small,server.replicas=2": "/server/replicas",
+    "form=small,replicationFactor=5": "server.replicas is 3, but",
+    "form=small,server.replicas=5,server.removedTo=3": "server.removedTo is 3",
+    "form=small,server.memory=256Mi": "at least 512Mi",
+    "form=small,server.settings.join=a:1": "the chart derives",
+    "maintenance={db-server-0}": "such as db-placement-0",
+    "maintenance={db-placement-0},operator.enabled=true": "without the operator",
     "serviceAccount.annotations.role=x": "serviceAccount.create",
 }
 SERVERS = ("placement", "storage", "gateway")
 GROUPS = (*SERVERS, "jobs", "operator")
+SMALL = "--set=form=small,operator.enabled=false"
 Json = dict[str, Any]
 
 
@@ -66,14 +78,14 @@ def objects(values: Json, *arguments: str) -> list[Json]:
     return found + [workload for it in found for workload in it.get("spec", {}).get("workloads", {}).values()]
 
 
-def pods(found: list[Json]) -> list[tuple[str, str, Json]]:
+def pods(found: list[Json], count: int = 8) -> list[tuple[str, str, Json]]:
     """Each pod template, after the second word of its owner's name and its group of values."""
     result = []
     for it in found:
         if template := it.get("spec", {}).get("jobTemplate", it).get("spec", {}).get("template"):
             name = it["metadata"]["name"].split("-")[1]
-            result.append((name, name if name in GROUPS else "jobs", template))
-    assert len(result) == 9, result
+            result.append((name, name if name in (*GROUPS, "server") else "jobs", template))
+    assert len(result) == count, result
     return result
 
 
@@ -83,7 +95,7 @@ def containers(pod: Json) -> list[Json]:
 
 class Values(unittest.TestCase):
     def test_helm_lint_passes(self):
-        for values in ("tls.mode=chart", "tls.mode=none,operator.enabled=true", EVERYTHING):
+        for values in ("tls.mode=chart", "tls.mode=none,operator.enabled=true", EVERYTHING, f"{EVERYTHING},form=small"):
             result = helm("lint", "--strict", CHART, "--set", values)
             self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
@@ -125,8 +137,8 @@ class Values(unittest.TestCase):
 
     def test_reused_values_of_release_0_3_need_no_later_key(self) -> None:
         """`helm upgrade --reuse-values` replaces the chart's defaults by those of the installed release."""
-        later = "common\\w+|\\w+SecurityContext|assignedIds|serviceAccount|jobs"
-        later += "|  (resources|podLabels|affinity|priorityClassName|extra\\w+)"
+        later = "common\\w+|\\w+SecurityContext|assignedIds|serviceAccount|jobs|form|server|maintenance"
+        later += "|  (folder|resources|podLabels|affinity|priorityClassName|extra\\w+)"
         with tempfile.TemporaryDirectory() as folder:
             defaults = shutil.copytree(CHART, Path(folder) / "chart") / "values.yaml"
             defaults.write_text(re.sub(rf"(?m)^(?=( *))({later}):.*\n(\1 .*\n)*", "", defaults.read_text()))
@@ -207,8 +219,8 @@ class Values(unittest.TestCase):
             affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}
             return {"nodeSelector": {pool: "yes"}, "tolerations": [{"key": pool}], "affinity": affinity}
 
-        for groups in (SERVERS, GROUPS):
-            for name, group, pod in pods(objects({it: machines(it) for it in groups})):
+        for groups, tag, count in ((SERVERS, "local", 8), (GROUPS, "local", 8), (GROUPS, "0.3.0", 9)):
+            for name, group, pod in pods(objects({it: machines(it) for it in groups}, f"--set=image.tag={tag}"), count):
                 spec = pod["spec"]
                 self.assertEqual(bool(spec["affinity"].pop("podAntiAffinity", None)), group in SERVERS, name)
                 self.assertEqual(bool(spec["affinity"].pop("podAffinity", None)), name == "admin", name)
@@ -225,7 +237,34 @@ class Values(unittest.TestCase):
                 spec = workload["spec"]["template"]["spec"]
                 self.assertIn(volume, spec["volumes"])
                 self.assertIn(variable, spec["containers"][0]["env"])
-                self.assertIn(mount, spec["containers"][0]["volumeMounts"])
+                mounts = spec["containers"][0]["volumeMounts"]
+                self.assertEqual([it for it in mounts if it["mountPath"] == "/var/tmp"], [mount])
+
+    def test_jobs_need_no_second_image_and_no_claim(self) -> None:
+        for name, group, pod in pods(objects({})) + pods(objects({}, SMALL), 5):
+            if group == "jobs":
+                self.assertEqual({it["image"] for it in containers(pod)}, {"rangedb:local"}, name)
+                self.assertNotRegex(json.dumps(pod), "persistentVolumeClaim|podAffinity")
+
+    def test_scaling_the_small_form_changes_no_pod(self) -> None:
+        three, five = (pods(objects({"server": {"replicas": it, "nodeSelector": {"a": "b"}}}, SMALL), 5) for it in (3, 5))
+        self.assertEqual(three, five)
+        self.assertEqual([pod["spec"]["nodeSelector"] for _, _, pod in three], [{"a": "b"}] * 5)
+
+    def test_cert_manager_certifies_all_parts_of_a_server(self) -> None:
+        found = objects({}, SMALL, f"--set={EVERYTHING}")
+        (spec,) = [it["spec"] for it in found if (it["kind"], it["metadata"]["name"]) == ("Certificate", "db-server")]
+        self.assertEqual(spec["uris"], [f"rangedb://db/{it}" for it in ("placement", "storage-node", "gateway")])
+        self.assertLess({"*.db-server.default.svc.cluster.local", "db-gateway", "db.example"}, set(spec["dnsNames"]))
+        self.assertEqual(set(re.findall(r"db-\w+-tls", json.dumps(found))), {"db-server-tls", "db-admin-tls"})
+
+    def test_maintenance_stops_one_kind_and_waits_for_no_gateway(self) -> None:
+        found = objects({"maintenance": ["db-placement-1"]}, "--set=operator.enabled=false")
+        named = {(it["kind"], it["metadata"]["name"]): it.get("spec", {}) for it in found}
+        self.assertEqual([named["StatefulSet", it]["replicas"] for it in ("db-placement", "db-storage")], [0, 3])
+        volume = named["Pod", "db-placement-1-maintenance"]["volumes"][0]
+        self.assertEqual(volume["persistentVolumeClaim"], {"claimName": "data-db-placement-1"})
+        self.assertNotIn(("Job", "db-setup"), named)
 
 
 if __name__ == "__main__":

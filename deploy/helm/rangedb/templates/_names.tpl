@@ -9,6 +9,40 @@
 {{ regexFind `^v?\d+\.\d+\.\d+` .Values.image.tag | trimPrefix "v" | default .Chart.AppVersion }}
 {{- end }}
 
+{{/* (root): empty unless the image lacks `cert store`, the setting `first_admin`, and founders with one command line. */}}
+{{- define "rangedb.isOldImage" -}}
+{{ if semverCompare "<0.4.0" (include "rangedb.release" .) }}true{{ end }}
+{{- end }}
+
+{{/* (root): empty unless placement creates the user `admin`. */}}
+{{- define "rangedb.hasFirstAdmin" -}}
+{{ if and .Values.bootstrap (ne .Values.tls.mode "none") (not (include "rangedb.isOldImage" .)) }}true{{ end }}
+{{- end }}
+
+{{/* (root): empty unless the form is small. Reused values of release 0.3 have no `server`; checks.yaml refuses them. */}}
+{{- define "rangedb.isSmall" -}}
+{{ if and (eq (toString .Values.form) "small") .Values.server }}true{{ end }}
+{{- end }}
+
+{{/* (root): the components that run servers, separated by spaces. */}}
+{{- define "rangedb.components" -}}
+{{ if include "rangedb.isSmall" . }}server{{ else }}placement storage gateway{{ end }}
+{{- end }}
+
+{{/* (root): the component behind the service RELEASE-gateway. */}}
+{{- define "rangedb.front" -}}
+{{ include "rangedb.components" . | splitList " " | last }}
+{{- end }}
+
+{{/* (root, component): those of its pods that `maintenance` names, as a JSON list. */}}
+{{- define "rangedb.inMaintenance" -}}
+{{- $pods := list }}
+{{- range (first .).Values.maintenance }}
+  {{- if eq (regexReplaceAll `\d+$` . "") (printf "%s-%s-" (first $).Release.Name (last $)) }}{{ $pods = append $pods . }}{{ end }}
+{{- end }}
+{{- toJson $pods }}
+{{- end }}
+
 {{/* (root, component) */}}
 {{- define "rangedb.selector" -}}
 app.kubernetes.io/name: rangedb
@@ -60,17 +94,23 @@ annotations: {{ toJson . }}
 {{- define "rangedb.certifiedHosts" -}}
 {{- $root := first . }}
 {{- $hosts := list (printf "*.%s" (include "rangedb.host" .)) (include "rangedb.host" .) }}
-{{- if eq (last .) "gateway" }}
+{{- if eq (last .) "gateway" }}{{ $hosts = list }}{{ end }}
+{{- if eq (last .) (include "rangedb.front" $root) }}
   {{- $name := printf "%s-gateway" $root.Release.Name }}
   {{- $qualified := printf "%s.%s" $name $root.Release.Namespace }}
-  {{- $hosts = concat (rest $hosts) (list (printf "%s.svc" $qualified) $qualified $name) $root.Values.tls.hosts }}
+  {{- $hosts = concat $hosts (list (include "rangedb.host" (list $root "gateway")) (printf "%s.svc" $qualified) $qualified $name) $root.Values.tls.hosts }}
 {{- end }}
 {{- concat $hosts (list "localhost" "127.0.0.1") | uniq | toJson }}
 {{- end }}
 
-{{/* (component): the name of its program, and its kind in certificates. */}}
+{{/* (component): the name of its process. */}}
 {{- define "rangedb.kind" -}}
 {{ eq . "storage" | ternary "storage-node" . }}
+{{- end }}
+
+{{/* (component): the kinds in its certificate, separated by commas. */}}
+{{- define "rangedb.certifiedKinds" -}}
+{{ eq . "server" | ternary "placement,storage-node,gateway" (include "rangedb.kind" .) }}
 {{- end }}
 
 {{/* (root): an SELinux level with two of the 1,024 categories, the same for all releases of a namespace. */}}

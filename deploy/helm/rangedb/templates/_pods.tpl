@@ -1,6 +1,6 @@
 {{/*
-What the pods of servers and of jobs have in common. A group is a key of the values: placement, storage, gateway, jobs
-or operator. After `helm upgrade --reuse-values`, every value that the installed release lacked is missing.
+What the pods of servers and of jobs have in common. A group is a key of the values: server, placement, storage, gateway,
+jobs or operator. After `helm upgrade --reuse-values`, every value that the installed release lacked is missing.
 */}}
 
 {{/* (YAML, fields that replace its own) */}}
@@ -64,7 +64,7 @@ priorityClassName: {{ quote . }}
 
 {{/* (root, jobs or operator): fields of the `spec` of a pod that by default uses the machines of gateways. */}}
 {{- define "rangedb.jobPod" -}}
-{{- $gateway := (first .).Values.gateway }}
+{{- $gateway := get (first .).Values (include "rangedb.front" (first .)) }}
 {{- $machines := set (pick $gateway "nodeSelector" "tolerations") "affinity" (pick ($gateway.affinity | default dict) "nodeAffinity") }}
 {{- range $name, $value := get (first .).Values (last .) | default dict }}
   {{- if $value }}{{ $_ := set $machines $name $value }}{{ end }}
@@ -168,7 +168,7 @@ podAntiAffinity:
 {{- $kind := include "rangedb.kind" (last .) }}
 {{- $scheme := eq $root.Values.tls.mode "none" | ternary "HTTP" "HTTPS" -}}
 name: {{ $kind }}
-command: [rangedb-{{ $kind }}]
+command: [rangedb-{{ eq $kind "server" | ternary "cli, server" $kind }}]
 {{ include "rangedb.container" (append . (include "rangedb.image" $root)) }}
 # A large data folder may take minutes to open after a crash.
 startupProbe:
@@ -279,7 +279,7 @@ env:
   projected:
     defaultMode: 288
     sources:
-      - secret: {name: {{ .Release.Name }}-gateway-tls, items: [{key: ca.crt, path: ca.crt}]}
+      - secret: {name: {{ .Release.Name }}-{{ include "rangedb.front" . }}-tls, items: [{key: ca.crt, path: ca.crt}]}
       - secret:
           name: {{ .Release.Name }}-admin-tls
           items: [{key: {{ $key }}.crt, path: client.crt}, {key: {{ $key }}.key, path: client.key}]
@@ -303,25 +303,33 @@ initContainers:
       {{- include "rangedb.adminMount" . | nindent 6 }}
 {{- end }}
 
-{{/* (root, component): fields of a StatefulSet's `spec` beside `template`. */}}
+{{/* (root, component): a StatefulSet up to its `template`. The annotations are for the checks of later upgrades. */}}
 {{- define "rangedb.statefulSet" -}}
-{{- $own := get (first .).Values (last .) -}}
-replicas: {{ $own.replicas }}
-serviceName: {{ (first .).Release.Name }}-{{ last . }}
-# No placement member is ready before a majority runs. An update replaces one pod at a time, from the last one, and
-# waits only for those that it has replaced.
-podManagementPolicy: Parallel
-selector:
-  matchLabels:
-    {{- include "rangedb.selector" . | nindent 4 }}
-volumeClaimTemplates:
-  - apiVersion: v1
-    kind: PersistentVolumeClaim
-    metadata: {name: data}
-    spec:
-      accessModes: [ReadWriteOnce]
-      resources: {requests: {storage: {{ $own.volume.size }}}}
-      {{- with $own.volume.storageClass }}
-      storageClassName: {{ quote . }}
-      {{- end }}
+{{- $own := get (first .).Values (last .) }}
+{{- $isStopped := include "rangedb.inMaintenance" . | fromJsonArray | empty | not }}
+{{- $installed := $isStopped | ternary (dict "rangedb/replicas" (toString $own.replicas)) dict }}
+{{- with $own.engine }}{{ $_ := merge $installed (dict "rangedb/engine" . "rangedb/tls" (first $).Values.tls.mode) }}{{ end -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "rangedb.metadata" (concat . (list (last .) (dict "annotations" $installed))) | nindent 2 }}
+spec:
+  replicas: {{ $isStopped | ternary 0 $own.replicas }}
+  serviceName: {{ (first .).Release.Name }}-{{ last . }}
+  # No placement member is ready before a majority runs. An update replaces one pod at a time, from the last one, and
+  # waits only for those that it has replaced.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "rangedb.selector" . | nindent 6 }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ $own.volume.size }}}}
+        {{- with $own.volume.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
 {{- end }}

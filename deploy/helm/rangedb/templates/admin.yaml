@@ -1,6 +1,6 @@
 {{/*
-The user `admin`, who has a client certificate and no password. A job creates it with the first admin key, which it
-reads from the volume of the first placement member.
+Only for images before release 0.4.0, whose placement cannot create the user `admin`. A job does so with the first
+admin key, which it reads from the volume of the first placement member.
 
 The job fails if the user exists. So it runs only for a cluster without claims, or one whose installation has ended
 before the job: a ConfigMap records that, and outlives the release like the claims.
@@ -14,7 +14,7 @@ metadata:
 data: {user: {{ last . }}}
 {{- end }}
 
-{{- if .Values.bootstrap }}
+{{- if and .Values.bootstrap (include "rangedb.isOldImage" .) }}
 {{- $name := printf "%s-admin" .Release.Name }}
 {{- $isNew := true }}
 {{- range $ordinal := until (int .Values.placement.replicas) }}
@@ -66,7 +66,7 @@ spec:
           command: [rangedb-cli, --timeout, 1m, auth, user, create, admin, --role, admin, --no-password]
           env:
             {{- include "rangedb.adminEnv" . | nindent 12 }}
-            - {name: RANGEDB_API_KEY_FILE, value: /data/placement/first-admin-key}
+            - {name: RANGEDB_API_KEY_FILE, value: /data/{{ .Values.placement.folder | default "placement" }}/first-admin-key}
           volumeMounts:
             {{- include "rangedb.adminMount" . | nindent 12 }}
             - {name: data, mountPath: /data, readOnly: true}

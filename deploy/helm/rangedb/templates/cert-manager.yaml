@@ -29,7 +29,7 @@ metadata:
 spec:
   ca: {secretName: {{ $release }}-{{ $authority }}}
 {{- end }}
-{{- range $component := list "placement" "storage" "gateway" "admin" }}
+{{- range $component := append (include "rangedb.components" . | splitList " ") "admin" }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -52,7 +52,10 @@ spec:
     {{- if regexMatch `^[\d.]+$|:` $host }}{{ $addresses = append $addresses $host }}
     {{- else }}{{ $names = append $names $host }}{{ end }}
   {{- end }}
-  uris: ["rangedb://{{ $release }}/{{ include "rangedb.kind" $component }}"]
+  uris:
+    {{- range include "rangedb.certifiedKinds" $component | splitList "," }}
+    - rangedb://{{ $release }}/{{ . }}
+    {{- end }}
   dnsNames: {{ toJson $names }}
   ipAddresses: {{ toJson $addresses }}
   usages: [digital signature, client auth, server auth]

@@ -12,14 +12,14 @@ template:
     serviceAccountName: {{ .Release.Name }}-certificates
     restartPolicy: Never
     initContainers:
-      {{- range $component := list "placement" "storage" "gateway" "admin" }}
+      {{- range $component := append (include "rangedb.components" . | splitList " ") "admin" }}
       - name: {{ $component }}
         {{- include "rangedb.jobContainer" (list $ (include "rangedb.image" $)) | nindent 8 }}
         {{- if eq $component "admin" }}
         command: [rangedb-cli, cert, create-client, --certs-dir, /authority, --out, /signed/admin, admin]
         {{- else }}
         command: [rangedb-cli, cert, create-node, --certs-dir, /authority, --out, /signed/{{ $component }}]
-        args: {{ include "rangedb.certifiedHosts" (list $ $component) | fromJsonArray | concat (list "--kind" (include "rangedb.kind" $component)) | toJson }}
+        args: {{ include "rangedb.certifiedHosts" (list $ $component) | fromJsonArray | concat (list "--kind" (include "rangedb.certifiedKinds" $component)) | toJson }}
         {{- end }}
         volumeMounts:
           - {name: authority, mountPath: /authority, readOnly: true}
@@ -27,14 +27,26 @@ template:
       {{- end }}
     containers:
       - name: store
+        {{- if include "rangedb.isOldImage" . }}
         {{- include "rangedb.jobContainer" (list . .Values.tls.kubectlImage) | nindent 8 }}
         command: [kubectl, apply, --server-side, --force-conflicts, --validate=false, --kustomize, /signed]
         volumeMounts:
           - {name: signed, mountPath: /signed}
           - {name: secrets, mountPath: /signed/kustomization.yaml, subPath: kustomization.yaml}
+        {{- else }}
+        {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 8 }}
+        command: [rangedb-cli, cert, store]
+        args:
+          {{- range append (include "rangedb.components" . | splitList " ") "admin" }}
+          - {{ $.Release.Name }}-{{ . }}-tls=/signed/{{ . }}
+          {{- end }}
+        volumeMounts: [{name: signed, mountPath: /signed}]
+        {{- end }}
     volumes:
       - {name: authority, secret: {secretName: {{ .Release.Name }}-authority, defaultMode: 288}}
+      {{- if include "rangedb.isOldImage" . }}
       - {name: secrets, configMap: {name: {{ .Release.Name }}-certificates}}
+      {{- end }}
       - {name: signed, emptyDir: {medium: Memory}}
 {{- end }}
 
@@ -43,7 +55,7 @@ template:
 {{- $metadata := include "rangedb.metadata" (list . "certificates" "certificates") | nindent 2 }}
 {{- $job := include "rangedb.certificatesJob" . }}
 {{- $secrets := list }}
-{{- range $component := list "placement" "storage" "gateway" "admin" }}
+{{- range $component := append (include "rangedb.components" . | splitList " ") "admin" }}
 {{- $secrets = append $secrets (printf "%s-%s-tls" $.Release.Name $component) }}
 ---
 apiVersion: v1
@@ -51,6 +63,7 @@ kind: Secret
 metadata:
   {{- include "rangedb.metadata" (list $ "certificates" (printf "%s-tls" $component)) | nindent 2 }}
 {{- end }}
+{{- if include "rangedb.isOldImage" . }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -66,6 +79,7 @@ data:
       {{- end }}
       - name: {{ .Release.Name }}-admin-tls
         files: [admin/ca.crt, admin/client.crt, admin/client.key]
+{{- end }}
 ---
 apiVersion: v1
 kind: ServiceAccount

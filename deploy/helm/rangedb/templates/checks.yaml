@@ -6,10 +6,40 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 {{- $release := .Release.Name }}
 {{- $namespace := .Release.Namespace }}
 {{- $members := int $values.placement.replicas }}
-{{- $nodes := int $values.storage.replicas }}
+{{- $components := include "rangedb.components" . | splitList " " }}
+{{- $isSmall := eq (toString $values.form) "small" }}
+{{- $nodeGroup := has "server" $components | ternary "server" "storage" }}
+{{- $nodes := int (get $values $nodeGroup).replicas }}
+{{- $lowering := $isSmall | ternary "removedTo" "drainedTo" }}
+{{- $loweredTo := get (get $values $nodeGroup) $lowering | int }}
 
 {{- if not (regexMatch `^[a-z]([a-z0-9-]{0,34}[a-z0-9])?$` $release) }}
   {{- fail (printf "the release name %q is part of host names: use at most 36 small letters, digits and hyphens, and begin with a letter" $release) }}
+{{- end }}
+{{- $claims := list }}
+{{- range (lookup "v1" "PersistentVolumeClaim" $namespace "").items }}
+  {{- $claims = append $claims .metadata.name }}
+  {{- if regexMatch (printf `^data-%s-(%s)-\d+$` $release ($isSmall | ternary "placement|storage" "server")) .metadata.name }}
+    {{- fail (printf "the claim %s belongs to the other form, and its data would be left behind: set form=%s; to change the form, restore a backup into a release with another name" .metadata.name ($isSmall | ternary "separate" "small")) }}
+  {{- end }}
+{{- end }}
+{{- if and $isSmall (not $values.server) }}
+  {{- fail "form=small needs the values under `server`: use --reset-then-reuse-values instead of --reuse-values" }}
+{{- end }}
+{{- if and $isSmall $values.operator.enabled }}
+  {{- fail "the operator does not manage form=small: set operator.enabled=false, or install form=separate" }}
+{{- end }}
+{{- if and (or $isSmall $values.maintenance) (include "rangedb.isOldImage" .) }}
+  {{- fail (printf "image.tag is %s: form=small and maintenance need release 0.4.0 or later" $values.image.tag) }}
+{{- end }}
+{{- range $pod := $values.maintenance }}
+  {{- if $values.operator.enabled }}
+    {{- fail "maintenance stops pods that the operator would start: uninstall the release, which keeps the data, and install it without the operator" }}
+  {{- end }}
+  {{- $isOwn := regexMatch (printf `^%s-(%s)-\d+$` $release (without $components "gateway" | join "|")) $pod }}
+  {{- if or (not $isOwn) (and $claims (not (has (printf "data-%s" $pod) $claims))) }}
+    {{- fail (printf "maintenance has %s: name pods of this release that have a claim, such as %s-%s-0" $pod $release (first $components)) }}
+  {{- end }}
 {{- end }}
 {{- if eq (mod $members 2) 0 }}
   {{- fail (printf "placement.replicas is %d: an even number of members survives no more failures than one member less; use 1, 3 or 5" $members) }}
@@ -24,10 +54,10 @@ templates before it changes anything. Without access to the cluster `lookup` fin
   {{- fail (printf "placement.ids has %d ids for %d members: give one for each pod" (len $values.placement.ids) $members) }}
 {{- end }}
 {{- if lt $nodes (int $values.replicationFactor) }}
-  {{- fail (printf "storage.replicas is %d, but replicationFactor is %d: each replica of a range needs a node of its own" $nodes (int $values.replicationFactor)) }}
+  {{- fail (printf "%s.replicas is %d, but replicationFactor is %d: each replica of a range needs a node of its own" $nodeGroup $nodes (int $values.replicationFactor)) }}
 {{- end }}
-{{- if and $values.storage.drainedTo (ne $nodes (int $values.storage.drainedTo)) }}
-  {{- fail (printf "storage.drainedTo is %d, but storage.replicas is %d: set it to 0, or it would permit a later change without a drain" (int $values.storage.drainedTo) $nodes) }}
+{{- if and $loweredTo (ne $nodes $loweredTo) }}
+  {{- fail (printf "%s.%s is %d, but %s.replicas is %d: set it to 0, or it would permit a later change without a drain" $nodeGroup $lowering $loweredTo $nodeGroup $nodes) }}
 {{- end }}
 {{- if or (and $values.backup.url $values.backup.claim) (and $values.backup.enabled (not $values.backup.url) (not $values.backup.claim)) }}
   {{- fail "backups need one location: set either backup.url or backup.claim" }}
@@ -36,17 +66,22 @@ templates before it changes anything. Without access to the cluster `lookup` fin
   {{- fail "tls.issuerRef needs a name, and tls.mode=cert-manager" }}
 {{- end }}
 {{- $ownSettings := list "advertise" "certs_dir" "data_dir" "engine" "etcd_listen" "etcd_store" "http_listen" "id" "insecure" "listen" "memory_limit" "peers" "placement" }}
-{{- range $component := list "placement" "storage" "gateway" }}
+{{- if $isSmall }}
+  {{- $ownSettings = concat $ownSettings (list "client_address" "cluster_init" "join" "member_id" "peer_address" "peer_listen" "gateway.etcd_listen" "gateway.etcd_store" "placement.engine" "storage_node.engine") }}
+{{- end }}
+{{- if include "rangedb.hasFirstAdmin" . }}{{ $ownSettings = concat $ownSettings (list "first_admin" "placement.first_admin") }}{{ end }}
+{{- $memoryMin := $isSmall | ternary "512Mi" "256Mi" }}
+{{- range $component := $components }}
   {{- $own := get $values $component }}
-  {{- if lt (include "rangedb.bytes" $own.memory | int64) (include "rangedb.bytes" "256Mi" | int64) }}
-    {{- fail (printf "%s.memory is %s: give the process at least 256Mi" $component $own.memory) }}
+  {{- if lt (include "rangedb.bytes" $own.memory | int64) (include "rangedb.bytes" $memoryMin | int64) }}
+    {{- fail (printf "%s.memory is %s: give the process at least %s" $component $own.memory $memoryMin) }}
   {{- end }}
   {{- range $name := $ownSettings }}
     {{- if hasKey ($own.settings | default dict) $name }}
       {{- fail (printf "%s.settings has %s, which the chart derives from its other values: remove it" $component $name) }}
     {{- end }}
     {{- range $own.extraEnv }}
-      {{- if eq .name (printf "RANGEDB_%s" (upper $name)) }}
+      {{- if eq .name (printf "RANGEDB_%s" (upper $name | replace "." "__")) }}
         {{- fail (printf "%s.extraEnv has %s, which the chart derives from its other values: remove it" $component .name) }}
       {{- end }}
     {{- end }}
@@ -58,7 +93,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
   {{- end }}
 {{- end }}
 {{- $labels := dict "commonLabels" $values.commonLabels }}
-{{- range $group := list "placement" "storage" "gateway" "jobs" "operator" }}
+{{- range $group := concat $components (list "jobs" "operator") }}
   {{- $_ := set $labels (printf "%s.podLabels" $group) (get $values $group | default dict).podLabels }}
   {{- /* Kubernetes would refuse this only after Helm has changed other objects. */}}
   {{- $resources := include "rangedb.resources" (list $ $group) | fromYaml }}
@@ -81,7 +116,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 {{- end }}
 
 {{- $wanted := include "rangedb.release" . | semver }}
-{{- range $component := list "placement" "storage" }}
+{{- range $component := without $components "gateway" }}
   {{- $name := printf "%s-%s" $release $component }}
   {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
   {{- $volume := (get $values $component).volume }}
@@ -107,7 +142,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 
   {{- /* Pods of an unfinished upgrade count, too. The operator asks the image itself. */}}
   {{- $running := list $set }}
-  {{- $count := dig "spec" "replicas" 0 $set | int }}
+  {{- $count := dig "spec" "replicas" 0 $set | default (dig "metadata" "annotations" "rangedb/replicas" 0 $set) | int }}
   {{- range $ordinal := until $count }}
     {{- $running = append $running (lookup "v1" "Pod" $namespace (printf "%s-%d" $name $ordinal)) }}
   {{- end }}
@@ -124,20 +159,29 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 
   {{- /* After an uninstallation, the claims tell how many pods there were. */}}
   {{- range $ordinal := untilStep $count (empty $set | ternary 1000 0) 1 }}
-    {{- if not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name $ordinal)) }}{{ break }}{{ end }}
+    {{- if not (has (printf "data-%s-%d" $name $ordinal) $claims) }}{{ break }}{{ end }}
     {{- $count = add1 $ordinal | int }}
   {{- end }}
   {{- if and $count (not $values.operator.enabled) }}
-    {{- if and (eq $component "storage") (lt $nodes $count) (ne $nodes (int $values.storage.drainedTo)) }}
+    {{- if and (eq $component "storage") (lt $nodes $count) (ne $nodes $loweredTo) }}
       {{- fail (printf "storage.replicas would fall from %d to %d, and the nodes in the last pods may hold replicas: drain them with `admin nodes drain`, then also set storage.drainedTo=%d; or let the operator do it" $count $nodes $nodes) }}
+    {{- end }}
+    {{- if and (eq $component "server") (lt $nodes $count) (ne $nodes $loweredTo) }}
+      {{- fail (printf "server.replicas would fall from %d to %d, and the last pods may hold replicas and seats: remove them with `admin servers remove`, then also set server.removedTo=%d" $count $nodes $nodes) }}
     {{- end }}
     {{- if and (eq $component "placement") (ne $members $count) (not $values.placement.ids) }}
       {{- fail (printf "placement.replicas would change from %d to %d, which does not change the quorum: use `admin placement add` or `remove`, and name the members in placement.ids" $count $members) }}
     {{- end }}
   {{- end }}
+  {{- if and (eq $component "placement") (dig "spec" "replicas" 0 $set) }}
+    {{- $folder := $values.placement.folder | default "placement" }}
+    {{- if not (has (printf "/data/%s" $folder) (first $set.spec.template.spec.containers).args) }}
+      {{- fail (printf "placement.folder is %s, but the members have their data in another one: change it only in a recovery, while `maintenance` has stopped them" $folder) }}
+    {{- end }}
+  {{- end }}
   {{- with dig "metadata" "annotations" "rangedb/engine" "" $set }}
-    {{- if ne . $values.storage.engine }}
-      {{- fail (printf "storage.engine is %s, but the nodes have %s: a data folder keeps its first engine" $values.storage.engine .) }}
+    {{- if ne . (get $values $component).engine }}
+      {{- fail (printf "%s.engine is %s, but the nodes have %s: a data folder keeps its first engine" $component (get $values $component).engine .) }}
     {{- end }}
   {{- end }}
   {{- with dig "metadata" "annotations" "rangedb/tls" "" $set }}

@@ -1,6 +1,5 @@
 {{- define "rangedb.gateway" -}}
-{{- $this := list . "gateway" }}
-{{- $backup := .Values.backup -}}
+{{- $this := list . "gateway" -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -24,13 +23,8 @@ spec:
             {{- if .Values.etcd.enabled }}
             - {name: RANGEDB_ETCD_CREATE_STORE, value: "true"}
             {{- end }}
-            {{- if ne .Values.tls.mode "none" }}
-            # For `rangedb-cli` in `kubectl exec`. The gateway's own certificate already permits everything.
-            - {name: RANGEDB_CERTS_DIR, value: /etc/rangedb/admin}
-            {{- end }}
-          {{- with $backup.envSecret }}
-          envFrom: [{secretRef: {name: {{ quote . }}}}]
-          {{- end }}
+            {{- include "rangedb.execEnv" . | nindent 12 }}
+          {{- include "rangedb.backupEnv" . | nindent 10 }}
           args:
             - --listen
             - 0.0.0.0:8081
@@ -40,41 +34,16 @@ spec:
             - $(POD_IP):8081
             - --placement
             - {{ include "rangedb.members" . }}
-            {{- if .Values.etcd.enabled }}
-            - --etcd-listen
-            - 0.0.0.0:2379
-            - --etcd-advertise
-            - {{ include "rangedb.host" $this }}:2379
-            - --etcd-store
-            - {{ include "rangedb.literal" .Values.etcd.store }}
-            {{- end }}
+            {{- include "rangedb.etcdArgs" . | nindent 12 }}
             {{- include "rangedb.securityArgs" $this | nindent 12 }}
           ports:
-            - {name: grpc, containerPort: 8081}
-            - {name: http, containerPort: 8080}
-            {{- if .Values.etcd.enabled }}
-            - {name: etcd, containerPort: 2379}
-            {{- end }}
+            {{- include "rangedb.clientPorts" . | nindent 12 }}
           volumeMounts:
-            {{- include "rangedb.serverMounts" $this | nindent 12 }}
-            {{- include "rangedb.adminMount" . | nindent 12 }}
-            {{- if $backup.claim }}
-            - {name: backups, mountPath: /backups}
-            {{- end }}
-            {{- if $backup.keySecret }}
-            - {name: backup-key, mountPath: /etc/rangedb/backup, readOnly: true}
-            {{- end }}
+            {{- include "rangedb.gatewayMounts" $this | nindent 12 }}
       volumes:
-        {{- include "rangedb.serverVolumes" $this | nindent 8 }}
-        {{- include "rangedb.adminVolume" . | nindent 8 }}
-        {{- with $backup.claim }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
-        {{- end }}
-        {{- with $backup.keySecret }}
-        - {name: backup-key, secret: {secretName: {{ quote . }}, defaultMode: 288}}
-        {{- end }}
+        {{- include "rangedb.gatewayVolumes" $this | nindent 8 }}
 {{- end }}
 
-{{- if not .Values.operator.enabled }}
+{{- if not (or .Values.operator.enabled (include "rangedb.isSmall" .)) }}
 {{ include "rangedb.gateway" . }}
 {{- end }}

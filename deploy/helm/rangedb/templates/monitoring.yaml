@@ -1,7 +1,7 @@
 {{/* The files of deploy/monitoring. They need the label `cluster`, and job names that begin with `rangedb`. */}}
 {{- $monitoring := .Values.monitoring }}
 {{- if $monitoring.podMonitor }}
-{{- range $component := list "placement" "storage" "gateway" }}
+{{- range $component := include "rangedb.components" . | splitList " " }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

@@ -1,11 +1,6 @@
 {{- define "rangedb.placement" -}}
 {{- $this := list . "placement" -}}
-apiVersion: apps/v1
-kind: StatefulSet
-metadata:
-  {{- include "rangedb.metadata" (append $this "placement") | nindent 2 }}
-spec:
-  {{- include "rangedb.statefulSet" $this | nindent 2 }}
+{{ include "rangedb.statefulSet" $this }}
   template:
     metadata:
       {{- include "rangedb.podMetadata" $this | nindent 6 }}
@@ -13,11 +8,14 @@ spec:
       {{- include "rangedb.serverPod" $this | nindent 6 }}
       containers:
         - {{ include "rangedb.server" $this | indent 10 | trim }}
+            {{- if include "rangedb.hasFirstAdmin" . }}
+            - {name: RANGEDB_FIRST_ADMIN, value: admin}
+            {{- end }}
           args:
             - --config
             - /etc/rangedb/members/$(POD_NAME).json
             - --data-dir
-            - /data/placement
+            - /data/{{ .Values.placement.folder | default "placement" }}
             - --listen
             - 0.0.0.0:8281
             - --http-listen
@@ -37,7 +35,7 @@ spec:
         {{- include "rangedb.serverVolumes" $this | nindent 8 }}
 {{- end }}
 
-{{- if not .Values.operator.enabled }}
+{{- if not (or .Values.operator.enabled (include "rangedb.isSmall" .)) }}
 {{ include "rangedb.placement" . }}
 ---
 {{- $ids := .Values.placement.ids | default (untilStep 1 (int (add1 .Values.placement.replicas)) 1) }}

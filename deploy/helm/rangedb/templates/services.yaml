@@ -5,14 +5,15 @@ metadata:
 spec:
   type: {{ .Values.gateway.service.type }}
   selector:
-    {{- include "rangedb.selector" (list . "gateway") | nindent 4 }}
+    {{- include "rangedb.selector" (list . (include "rangedb.front" .)) | nindent 4 }}
   ports:
     - {name: grpc, port: 8081, targetPort: grpc}
     - {name: http, port: 8080, targetPort: http}
     {{- if .Values.etcd.enabled }}
     - {name: etcd, port: 2379, targetPort: etcd}
     {{- end }}
-{{- range $component, $port := dict "placement" 8280 "storage" 8180 }}
+{{- $ports := dict "placement" (list 8281 8280) "storage" (list 8181 8180) "server" (list 8081 8080) }}
+{{- range $component := without (include "rangedb.components" . | splitList " ") "gateway" }}
 ---
 apiVersion: v1
 kind: Service
@@ -25,10 +26,13 @@ spec:
   selector:
     {{- include "rangedb.selector" (list $ $component) | nindent 4 }}
   ports:
-    - {name: grpc, port: {{ add1 $port }}}
-    - {name: http, port: {{ $port }}}
+    - {name: grpc, port: {{ get $ports $component | first }}}
+    - {name: http, port: {{ get $ports $component | last }}}
+    {{- if eq $component "server" }}
+    - {name: peer, port: 8281}
+    {{- end }}
 {{- end }}
-{{- range $component := list "placement" "storage" "gateway" }}
+{{- range $component := include "rangedb.components" . | splitList " " }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -8,6 +8,7 @@
   {{- if $backup.keySecret }}{{ $schedule = concat $schedule (list "--key-file" "/etc/rangedb/backup/key") }}{{ end }}
   {{- $_ := set $commands "backup" $schedule }}
 {{- end }}
+{{- if not .Values.maintenance }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -42,3 +43,4 @@ spec:
         {{- with $backup.keySecret }}
         - {name: backup-key, secret: {secretName: {{ quote . }}, defaultMode: 288}}
         {{- end }}
+{{- end }}

@@ -1,13 +1,6 @@
 {{- define "rangedb.node" -}}
 {{- $this := list . "storage" -}}
-apiVersion: apps/v1
-kind: StatefulSet
-metadata:
-  {{- /* For the checks of later upgrades. */}}
-  {{- $installed := dict "rangedb/engine" .Values.storage.engine "rangedb/tls" .Values.tls.mode }}
-  {{- include "rangedb.metadata" (list . "storage" "storage" (dict "annotations" $installed)) | nindent 2 }}
-spec:
-  {{- include "rangedb.statefulSet" $this | nindent 2 }}
+{{ include "rangedb.statefulSet" $this }}
   template:
     metadata:
       {{- include "rangedb.podMetadata" $this | nindent 6 }}
@@ -15,10 +8,7 @@ spec:
       {{- include "rangedb.serverPod" $this | nindent 6 }}
       containers:
         - {{ include "rangedb.server" $this | indent 10 | trim }}
-            # Kubernetes copies the first two labels from the machine to the pod.
-            - {name: REGION, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/region']"}}}
-            - {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
-            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- include "rangedb.localityEnv" . | nindent 12 }}
           args:
             - --data-dir
             - /data/storage-node
@@ -30,15 +20,7 @@ spec:
             - $(POD_NAME).{{ include "rangedb.host" $this }}:8181
             - --placement
             - {{ include "rangedb.members" . }}
-            {{- if not (hasKey (.Values.storage.settings | default dict) "locality") }}
-            # One value for region and zone: either label may be missing, and a node refuses an empty value.
-            - --locality
-            - zone=$(REGION)/$(ZONE),rack=$(MACHINE)
-            {{- end }}
-            {{- if ne .Values.storage.engine "rocksdb" }}
-            - --engine
-            - {{ .Values.storage.engine }}
-            {{- end }}
+            {{- include "rangedb.nodeArgs" .Values.storage | indent 12 }}
             {{- include "rangedb.securityArgs" $this | nindent 12 }}
           ports:
             - {name: grpc, containerPort: 8181}
@@ -52,6 +34,6 @@ spec:
       {{- end }}
 {{- end }}
 
-{{- if not .Values.operator.enabled }}
+{{- if not (or .Values.operator.enabled (include "rangedb.isSmall" .)) }}
 {{ include "rangedb.node" . }}
 {{- end }}
