@@ -6,6 +6,8 @@ Invariant: a task gets `CancelledError` only if it was cancelled itself, and the
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
@@ -14,7 +16,8 @@ from google.protobuf.message import Message
 from grpc import aio
 
 from rangedb._process import Usage
-from rangedb._runtime import ChannelOptions, Work
+from rangedb._runtime import ChannelOptions, Timer, Work
+from rangedb._time import is_replaced
 from rangedb.errors import RangeDBError
 
 
@@ -40,6 +43,40 @@ async def _wait_for_call(call: Any, step: Awaitable[Any]) -> Any:
     if future.cancelled():
         raise cancelled_call()
     return future.result()
+
+
+class _ThreadTimer:
+    """A timer for an event loop whose clock stands still."""
+
+    def __init__(self, seconds: float, action: Callable[[], None]) -> None:
+        self._loop, self._action, self._is_cancelled = asyncio.get_running_loop(), action, False
+        self._thread = threading.Timer(min(seconds, threading.TIMEOUT_MAX), self._expire)
+        self._thread.daemon = True
+        self._thread.start()
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        self._thread.cancel()
+
+    def _expire(self) -> None:
+        # The loop may be closed.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(lambda: None if self._is_cancelled else self._action())
+
+
+def _call_later(seconds: float, action: Callable[[], None]) -> Timer:
+    return _ThreadTimer(seconds, action) if is_replaced() else asyncio.get_running_loop().call_later(seconds, action)
+
+
+async def _wait(seconds: float | None, *futures: asyncio.Future[Any]) -> None:
+    """Waits until one of the futures is done, or the time has passed."""
+    expired = asyncio.get_running_loop().create_future()
+    timer = None if seconds is None else _call_later(seconds, lambda: expired.set_result(None))
+    try:
+        await asyncio.wait([expired, *futures], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        if timer is not None:
+            timer.cancel()
 
 
 class AsyncioStream:
@@ -88,7 +125,7 @@ class AsyncioEvent:
             # Before Python 3.12, `wait_for` can swallow a cancellation.
             waiter = asyncio.ensure_future(self._event.wait())
             try:
-                await asyncio.wait([waiter], timeout=seconds)
+                await _wait(seconds, waiter)
             finally:
                 waiter.cancel()
         return self.is_set()
@@ -105,7 +142,7 @@ class ResumableTask:
 
     async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
         task = self._task = self._task or self._start(work())
-        await asyncio.wait([task], timeout=seconds)
+        await _wait(seconds, task)
         if not task.done():
             return False
         if self._task is task:
@@ -149,13 +186,13 @@ class AsyncioRuntime:
         return AsyncioStream(call)
 
     async def sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        await _wait(seconds)
 
     def event(self) -> AsyncioEvent:
         return AsyncioEvent()
 
-    def timer(self, seconds: float, action: Callable[[], None]) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(seconds, action)
+    def timer(self, seconds: float, action: Callable[[], None]) -> Timer:
+        return _call_later(seconds, action)
 
     def resumable(self) -> ResumableTask:
         return ResumableTask(lambda work: _start(work, "rangedb-watch", self._background))

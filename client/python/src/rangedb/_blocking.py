@@ -15,6 +15,7 @@ import grpc
 from rangedb._asyncio import cancelled_call
 from rangedb._process import Usage, stream_refusal
 from rangedb._runtime import ChannelOptions, Result, Work
+from rangedb._time import CallTimeout
 
 
 class EscapedStop(Exception):
@@ -149,7 +150,7 @@ class BlockingRuntime:
 
     async def response_with_metadata(self, method: Any, request: object, timeout: float) -> tuple[Any, Any]:
         # The method is a `partial` that names the expected cluster.
-        response, call = method.func.with_call(request, timeout=timeout, **method.keywords)
+        response, call = method.func.with_call(request, timeout=CallTimeout(timeout), **method.keywords)
         return response, call.initial_metadata() or ()
 
     def stream(self, call: Any) -> BlockingStream:

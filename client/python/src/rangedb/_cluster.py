@@ -8,13 +8,13 @@ nothing. Invariant: while gateways of two clusters answer, the client expects no
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, cast
 
 import grpc
 
+from rangedb import _time as time
 from rangedb._misuse import warn
 from rangedb._runtime import Event, Runtime
 from rangedb.errors import InvalidArgument
@@ -48,14 +48,21 @@ async def cluster_of(runtime: Runtime, channel: Any, seconds: float) -> str | No
     """Sends a read of no keys for no cluster, which a gateway refuses before it asks for credentials."""
     read, metadata = KeyValueStub(channel).BatchGet, ((_EXPECTED_METADATA, _UNKNOWN),)
     try:
-        await runtime.response(read(BatchGetRequest(), timeout=seconds, metadata=metadata))
+        await runtime.response(read(BatchGetRequest(), timeout=time.CallTimeout(seconds), metadata=metadata))
     except grpc.RpcError as error:
         return refusing_cluster(error)
     return None
 
 
+class _Method(partial[Any]):
+    """A method of a channel, with its metadata. Its timeout counts in real time."""
+
+    def __call__(self, /, *request: Any, timeout: float | None = None, **options: Any) -> Any:
+        return super().__call__(*request, timeout=None if timeout is None else time.CallTimeout(timeout), **options)
+
+
 class _NamingChannel:
-    """Gives generated stubs methods that send the expected cluster, without a function call of Python in between."""
+    """Gives generated stubs methods that send the expected cluster."""
 
     def __init__(self, channel: Any, wrap: Callable[[Any], Any]) -> None:
         self._channel, self._wrap = channel, wrap
@@ -66,7 +73,7 @@ class _NamingChannel:
 
 def channel_of_cluster(channel: Any, cluster: str) -> Any:
     """The channel for stubs whose calls only this cluster accepts, whichever the client expects."""
-    return _NamingChannel(channel, lambda method: partial(method, metadata=_metadata(cluster)))
+    return _NamingChannel(channel, lambda method: _Method(method, metadata=_metadata(cluster)))
 
 
 class Cluster:
@@ -138,7 +145,7 @@ class Cluster:
                 warn(f"cluster {former} has been replaced: {address} belongs to {found}, which this client now uses")
 
     def _wrap(self, method: Any) -> Any:
-        self._methods.append(naming := partial(method, metadata=self.metadata))
+        self._methods.append(naming := _Method(method, metadata=self.metadata))
         return naming
 
     def _expect(self, cluster: str) -> None:

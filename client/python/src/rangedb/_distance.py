@@ -10,12 +10,12 @@ import contextlib
 import math
 import random
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import grpc
 
+from rangedb import _time as time
 from rangedb._cluster import cluster_of
 from rangedb._process import delay_forks
 from rangedb._runtime import Event, Runtime, Work
@@ -135,5 +135,6 @@ class Surveys:
             move(current, random.choice([it for it, seconds in enumerate(round_trips) if seconds <= limit]))
 
     async def _is_ready(self, channel: Any, deadline: float) -> bool:
-        call = channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=deadline - time.monotonic())
+        timeout = time.CallTimeout(deadline - time.monotonic())
+        call = channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=timeout)
         return bool(await self._runtime.response(call) == _SERVING)

@@ -11,13 +11,13 @@ import os
 import random
 import re
 import threading
-import time
 from collections.abc import Awaitable, Sequence
 from typing import Any, Callable, Optional, TypeVar, Union
 
 import grpc
 
 from rangedb import _process
+from rangedb import _time as time
 from rangedb._cluster import Cluster, channel_of_cluster, refusing_cluster
 from rangedb._credentials import Credentials
 from rangedb._distance import Allowance, Surveys

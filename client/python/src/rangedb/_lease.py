@@ -10,10 +10,10 @@ import contextlib
 import math
 import random
 import secrets
-import time
 from collections.abc import Awaitable, Sequence
 from typing import Any, NamedTuple
 
+from rangedb import _time as time
 from rangedb._data import KEY_BYTES_MAX, Data, Duration, in_seconds, to_bytes, to_ttl_ms, to_value
 from rangedb._gateways import Gateway
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit, to_wait

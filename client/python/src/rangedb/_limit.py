@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
 
+from rangedb import _time as time
 from rangedb._data import Duration, in_seconds
 from rangedb.errors import InvalidArgument
 

@@ -7,9 +7,9 @@ missed their turn. Invariant: the line decides only when a caller tries, so excl
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Iterable
 
+from rangedb import _time as time
 from rangedb._data import KEY_BYTES_MAX, Span, key_after
 from rangedb._distance import ALLOWANCE_MAX
 from rangedb._gateways import Gateways

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-import time
 from typing import Any
 
 import grpc
 
+from rangedb import _time as time
 from rangedb._runtime import Event, Runtime
 from rangedb.errors import InvalidArgument, classify
 from rangedb.v1.auth_pb2 import LoginRequest

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
 
 import grpc
 
+from rangedb import _time as time
 from rangedb._data import TRANSACTION_BYTES_MAX
 from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit

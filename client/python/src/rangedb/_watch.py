@@ -7,7 +7,6 @@ is returned only after all changes of its transaction have arrived.
 from __future__ import annotations
 
 import random
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator
 from types import TracebackType
@@ -15,6 +14,7 @@ from typing import Any, Literal, NamedTuple, Optional
 
 import grpc
 
+from rangedb import _time as time
 from rangedb._blocking import block_on
 from rangedb._data import Duration, Entry, Span, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways

@@ -11,10 +11,10 @@ import math
 import random
 import secrets
 import threading
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Union
 
+from rangedb import _time as time
 from rangedb._data import Duration, in_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit, to_timeout
