@@ -157,7 +157,11 @@ export class Client implements AsyncDisposable {
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<bigint> {
     checkOptions(options, ["ttlMs", "ifAbsent", "ifVersion", ...CALL_OPTIONS]);
     const path = pathOf("/keys", toKey(key), { ttl: ttlOf(options.ttlMs) });
-    return this.#writer.write({ method: "PUT", path, body: toValue(value), condition: conditionOf(options) }, options);
+    return this.#writer.write(
+      key,
+      { method: "PUT", path, body: toValue(value), condition: conditionOf(options) },
+      options,
+    );
   }
 
   /**
@@ -167,14 +171,14 @@ export class Client implements AsyncDisposable {
   async setTtl(key: Data, ttlMs: number | null, options: ConditionOptions & CallOptions = {}): Promise<bigint> {
     checkOptions(options, ["ifVersion", ...CALL_OPTIONS]);
     const path = pathOf("/keys", toKey(key), { ttl: ttlMs === null ? "none" : ttlOf(ttlMs) });
-    return this.#writer.write({ method: "PATCH", path, condition: conditionOf(options) }, options);
+    return this.#writer.write(key, { method: "PATCH", path, condition: conditionOf(options) }, options);
   }
 
   /** Deletes a key, if it exists, and returns the version of the write. */
   async delete(key: Data, options: ConditionOptions & CallOptions = {}): Promise<bigint> {
     checkOptions(options, ["ifVersion", ...CALL_OPTIONS]);
     const path = pathOf("/keys", toKey(key));
-    return this.#writer.write({ method: "DELETE", path, condition: conditionOf(options) }, options);
+    return this.#writer.write(key, { method: "DELETE", path, condition: conditionOf(options) }, options);
   }
 
   /** Deletes all keys with `prefix`, or from `start` to `end`, at one version, and returns it. No bound may be empty. */
@@ -182,14 +186,14 @@ export class Client implements AsyncDisposable {
     checkOptions(options, [...BOUNDS, ...CALL_OPTIONS]);
     const span = toSpan(options);
     const bounds = (options as Bounds).prefix === undefined ? { ...span } : { prefix: span.start };
-    return this.#writer.write({ method: "DELETE", path: pathOf("/keys", undefined, bounds) }, options);
+    return this.#writer.write(span, { method: "DELETE", path: pathOf("/keys", undefined, bounds) }, options);
   }
 
   /** Adds to the decimal value of a key, once, and returns the sum. A missing key counts as 0. */
   async increment(key: Data, by: number | bigint = 1, options: IncrementOptions = {}): Promise<bigint> {
     checkOptions(options, ["ttlMs", ...CALL_OPTIONS]);
     const path = pathOf("/increment", toKey(key), { by: toDelta(by), ttl: ttlOf(options.ttlMs) });
-    return this.#writer.write({ method: "POST", path, result: "value" }, options);
+    return this.#writer.write(key, { method: "POST", path, result: "value" }, options);
   }
 
   /** Writes several keys atomically at one version, and returns it. */

@@ -130,6 +130,22 @@ export function contains({ start, end }: Span, key: Uint8Array): boolean {
   return compare(start, key) <= 0 && (end.length === 0 || compare(key, end) < 0);
 }
 
+export function overlaps(a: Span, b: Span): boolean {
+  return contains(a, b.start) || contains(b, a.start);
+}
+
+/** The part of a span that a scan reads after a key, which may lie outside; `undefined` if nothing is left. */
+export function spanAfter(span: Span, key: Data | undefined, reverse: boolean | undefined): Span | undefined {
+  const last = toBytes(key ?? "", "after");
+  if (last.length === 0) return span;
+  const next = new Uint8Array(last.length + 1);
+  next.set(last);
+  let { start, end } = span;
+  if (reverse && (end.length === 0 || compare(last, end) < 0)) end = last;
+  if (!reverse && compare(next, start) > 0) start = next;
+  return contains({ start, end }, start) ? { start, end } : undefined;
+}
+
 /** The order of keys. That of strings differs from it beyond U+FFFF. */
 export function compare(a: Uint8Array, b: Uint8Array): number {
   const at = a.findIndex((byte, index) => byte !== b[index]);

@@ -21,6 +21,8 @@ export interface QueryOptions extends ReadOptions {
   noIndex?: boolean | undefined;
   /** Asks for one page of `LIMIT` rows: `""` for the first page, and then the `cursor` of the previous result. */
   cursor?: string | undefined;
+  /** Continues the cursor in the latest data, so that it never expires. Rows may then be missed or repeated. */
+  latest?: boolean | undefined;
 }
 
 export interface QueryResult<Row = Record<string, Cell>> {
@@ -151,7 +153,7 @@ async function hangs(
 }
 
 function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omit<Call<never>, "read"> {
-  checkOptions(options, ["noIndex", "cursor", ...READ_OPTIONS]);
+  checkOptions(options, ["noIndex", "cursor", "latest", ...READ_OPTIONS]);
   if (typeof sql !== "string") throw new InvalidArgumentError("the query must be a string", "sql");
   if (!Array.isArray(parameters)) throw new InvalidArgumentError("the parameters must be an array", "parameters");
   const { cursor } = options;
@@ -161,10 +163,11 @@ function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omi
   if (isUnset(options, "cursor")) {
     warnOnce('with cursor: undefined the result has no next page; pass cursor: "" for the first page, or omit it');
   }
-  // Gateways of earlier releases refuse the member.
+  // Gateways of earlier releases refuse these members.
   const page = cursor === undefined ? "" : `,"cursor":${JSON.stringify(cursor)}`;
+  const latest = cursor && options.latest ? ',"latest":true' : "";
   const noIndex = Boolean(options.noIndex);
-  const body = `{"sql":${toJson(sql)},"parameters":${toJson(parameters)},"no_index":${noIndex}${page}}`;
+  const body = `{"sql":${toJson(sql)},"parameters":${toJson(parameters)},"no_index":${noIndex}${page}${latest}}`;
   const path = pathOf("/query", undefined, momentOf(options));
   return { method: "POST", path, body, headers: () => ({ Accept: "application/x-ndjson" }) };
 }

@@ -8,6 +8,7 @@ import {
   type Data,
   pathOf,
   type Span,
+  spanAfter,
   toBase64,
   toKey,
   toMs,
@@ -28,6 +29,8 @@ export interface ReadOptions extends CallOptions {
 
 /** Which entries a range has, and in which order. */
 export interface RangeQuery extends Bounds {
+  /** Only the keys within the bounds that follow this one in the order of the read, such as the last key of a page. */
+  after?: Data | undefined;
   limit?: number | undefined;
   reverse?: boolean | undefined;
   /** The values are empty. */
@@ -54,7 +57,7 @@ interface PageJson {
 }
 
 export const READ_OPTIONS = ["at", "maxAgeMs", ...CALL_OPTIONS];
-export const RANGE_QUERY = [...BOUNDS, "limit", "reverse", "keysOnly"];
+export const RANGE_QUERY = [...BOUNDS, "after", "limit", "reverse", "keysOnly"];
 const PAGE_ENTRIES_MAX = 1000;
 const KEYS_MAX = 10_000;
 /** Half of a client's requests, so that its other calls need not wait. */
@@ -134,9 +137,11 @@ export async function* readRange(
   options: RangeQuery & ReadOptions,
   onVersion?: (version: bigint) => void,
 ): AsyncGenerator<Entry> {
-  const query = { ...span, reverse: options.reverse, keys_only: options.keysOnly };
+  const rest = spanAfter(span, options.after, options.reverse);
+  // Gateways refuse empty bounds.
+  const query = { ...(rest ?? span), reverse: options.reverse, keys_only: options.keysOnly };
   let position: Record<string, string | bigint | number | undefined> = momentOf(options);
-  let left = toLimit(options.limit);
+  let left = rest ? toLimit(options.limit) : 0;
   do {
     // A read without entries still has a version.
     const limit = Math.max(Math.min(left, PAGE_ENTRIES_MAX), 1);

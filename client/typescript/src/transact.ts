@@ -4,6 +4,7 @@
 import { type Begun, begin, release } from "./begin.js";
 import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
 import type { Destination } from "./cluster.js";
+import { checkLoss, checkOutsideWrites, observe } from "./conflicts.js";
 import { type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { queuedConflicts } from "./failure.js";
@@ -42,6 +43,8 @@ interface Saved extends Content {
 export interface Work<Returned, Result> {
   run: (transaction: TransactionScope) => Returned | Promise<Returned>;
   result: (returned: Returned, version: bigint) => Result;
+  /** `run` calls a function of the application. */
+  isForeign?: boolean;
 }
 
 const LEVELS = ["serializable", "snapshot", "read_committed"];
@@ -56,7 +59,7 @@ const COMMIT_BYTES_PER_MS = 2000;
 
 export function workOf<Result>(run: (transaction: TransactionScope) => Result | Promise<Result>): Work<Result, Result> {
   if (typeof run !== "function") throw new InvalidArgumentError("transact needs a function", "run");
-  return { run, result: (returned) => returned };
+  return { run, result: (returned) => returned, isForeign: true };
 }
 
 function planOf(
@@ -131,23 +134,36 @@ export async function transact<Returned, Result>(
       begun = await begin(gateways, settings, { losses, spans }, options);
       const { token, id } = begun;
       transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
-      let returned: Returned;
-      try {
-        returned = await work.run(transaction);
-      } finally {
-        transaction.close();
-      }
+      const returned = await runOnce(gateways, work, transaction, isolation);
       const content = transaction.toCommit(isolation === "serializable");
       const result = (version: bigint): Result => work.result(returned, version);
       if (!content) return await release(gateways, begun).then(() => result(BigInt(id)));
       return await commit(gateways, token, content, result, options);
     } catch (error) {
       await release(gateways, begun);
+      if (error instanceof ConflictError && isolation === "serializable") checkLoss(transaction);
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
       if (!(error instanceof ConflictError) || now() + waitMs >= deadline) throw error;
       if (!queuedConflicts.has(error)) await pause(waitMs, [options.signal, gateways.closed]);
     }
   }
+}
+
+async function runOnce<Returned, Result>(
+  gateways: Gateways,
+  work: Work<Returned, Result>,
+  transaction: TransactionRun,
+  isolation: Isolation,
+): Promise<Returned> {
+  const run = async (): Promise<Returned> => {
+    try {
+      return await work.run(transaction);
+    } finally {
+      transaction.close();
+    }
+  };
+  if (!work.isForeign || isolation === "read_committed") return run();
+  return observe(gateways, (write) => transaction.conflictsWith(write, isolation === "serializable"), run);
 }
 
 /** All attempts have the same token and writes, so the commit is applied once. */
@@ -158,6 +174,7 @@ function commit<Result>(
   result: (version: bigint) => Result,
   options: StepOptions,
 ): Promise<Result> {
+  checkOutsideWrites(gateways, () => writes.filter(({ op }) => op !== "check").map((write) => write.key_base64));
   // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
   const json = JSON.stringify({ token, writes, reads });
   const body = writes.some(({ by }) => by) ? withExactDeltas(json) : json;

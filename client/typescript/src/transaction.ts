@@ -10,7 +10,9 @@ import {
   contains,
   type Data,
   fromBase64,
+  overlaps,
   type Span,
+  spanAfter,
   toBase64,
   toKey,
   toSpanToRead,
@@ -85,6 +87,9 @@ export interface Commit extends Content {
   primary: string;
 }
 
+/** The end of the key that the holder of a lock renews. */
+const LEASE_SUFFIX = new TextEncoder().encode("/.lock/lease");
+
 export class TransactionRun implements TransactionScope {
   readonly #gateways: Gateways;
   readonly #options: ReadOptions & StepOptions;
@@ -97,6 +102,7 @@ export class TransactionRun implements TransactionScope {
   readonly #spansRead: Span[] = [];
   #pendingReads = 0;
   #isOpen = true;
+  #hasReadLease = false;
 
   /** `options` are those of all its reads. */
   constructor(gateways: Gateways, options: ReadOptions & StepOptions) {
@@ -167,7 +173,7 @@ export class TransactionRun implements TransactionScope {
 
   #range(query: RangeQuery, conflicts: boolean): Entries {
     checkOptions(query, RANGE_QUERY);
-    const span = toSpanToRead(query);
+    const span = spanAfter(toSpanToRead(query), query.after, query.reverse);
     const read = (): Promise<Entry[]> => this.#read(() => this.#readRange(span, query, conflicts));
     return entriesOf(async function* () {
       yield* await read();
@@ -259,6 +265,16 @@ export class TransactionRun implements TransactionScope {
     return [...keys.map((key) => ({ start: key, end: append(key, "\0") })), ...(withReads ? this.#spansRead : [])];
   }
 
+  /** Whether another write of a key in base64, or of a span, makes the commit fail. */
+  conflictsWith(write: string | Span, withReads: boolean): boolean {
+    if (typeof write !== "string") return this.spans(withReads).some((span) => overlaps(span, write));
+    return this.#writes.has(write) || this.#checks.has(write) || (withReads && this.#hasRead(fromBase64(write)));
+  }
+
+  hasReadLease(): boolean {
+    return this.#hasReadLease;
+  }
+
   #checkOpen(): void {
     if (!this.#isOpen)
       throw new InvalidArgumentError(
@@ -292,9 +308,9 @@ export class TransactionRun implements TransactionScope {
     }
   }
 
-  async #readRange(span: Span, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {
+  async #readRange(span: Span | undefined, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {
     const limit = toLimit(query.limit);
-    if (limit === 0) return [];
+    if (!span || limit === 0) return [];
     const own = new Map([...this.#writes].filter(([, write]) => contains(span, write.key)));
     const increments = new Map([...this.#increments].filter(([, { key }]) => contains(span, key)));
     // Increments are added last: one may throw, which also tells something about the span.
@@ -320,7 +336,10 @@ export class TransactionRun implements TransactionScope {
     const last = found[limit - 1]?.[0];
     const read = !last ? span : query.reverse ? { ...span, start: last } : { ...span, end: append(last, "\0") };
     if (conflicts) this.#spansRead.push(read);
-    return found.slice(0, limit).map(([, entry, added]) => (added ? entryAfter(added, entry, query.keysOnly) : entry));
+    const result = found.slice(0, limit);
+    this.#hasReadLease ||=
+      conflicts && result.some(([key]) => compare(key.subarray(-LEASE_SUFFIX.length), LEASE_SUFFIX) === 0);
+    return result.map(([, entry, added]) => (added ? entryAfter(added, entry, query.keysOnly) : entry));
   }
 }
 

@@ -2,7 +2,8 @@
 // Invariant: all attempts of a write have the same id, and the same version from before the first.
 
 import type { Destination } from "./cluster.js";
-import { randomId, toVersion, type Version } from "./data.js";
+import { checkOutsideWrites } from "./conflicts.js";
+import { type Data, randomId, type Span, toBase64, toKey, toVersion, type Version } from "./data.js";
 import {
   ConditionFailedError,
   InvalidArgumentError,
@@ -45,7 +46,10 @@ export class Writer {
     this.#gateways = gateways;
   }
 
-  async write(write: Write, options: CallOptions): Promise<bigint> {
+  async write(keys: Data | Span, write: Write, options: CallOptions): Promise<bigint> {
+    checkOutsideWrites(this.#gateways, () => [
+      typeof keys === "object" && "start" in keys ? keys : toBase64(toKey(keys)),
+    ]);
     const limit = this.#gateways.limit(options);
     options.signal?.throwIfAborted();
     if (now() - this.#seen.at > SEEN_AGE_MS_MAX) await within(this.#renewSeen(limit), limit, "a gateway");

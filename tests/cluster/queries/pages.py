@@ -145,7 +145,12 @@ def check_cursors(gateways):
     assert [it["rows"] for it in found] == [[[it]] for it in texts] + [[]]
     assert all(len(it["cursor"]) < 100 for it in found[:-1]), "a cursor holds a long value"
     cursor = found[0]["cursor"]
-    for other, wrong in [(sql + "0", cursor), (sql, cursor[:-4]), (sql, "é"), (sql, "A" * 60_000)]:
+    for other, wrong in [
+        (sql.replace("LIMIT", "DESC LIMIT"), cursor),
+        (sql, cursor[:-4]),
+        (sql, "é"),
+        (sql, "A" * 60_000),
+    ]:
         status, text = db.post(json.dumps({"sql": other, "cursor": wrong}))
         assert status == 400 and "belongs to another query" in text, text
     for whole in [sql[:-1] + "0", sql + "0", "EXPLAIN " + sql]:

@@ -3,6 +3,7 @@
 import json
 import re
 import unittest
+from urllib.request import ProxyHandler, build_opener
 
 from harness import database
 
@@ -140,6 +141,33 @@ class Notices(unittest.TestCase):
             self.assertEqual((status, json.loads(text)["field"]), (400, "cursor"))
         flag = re.search(r"--cursor=\S+", db.run("rangedb-cli", "query", sql, "--cursor=")[2])[0]
         self.assertEqual(db.cli("query", sql, flag).split(), ["most", "297", "296"])
+
+    def test_a_cursor_takes_another_limit_and_outlives_its_version_on_request(self):
+        db.load({f"links/{n}": str(n) for n in (1, 2, 4)})
+        forms = [f"SELECT _value FROM 'links/' {it} LIMIT " for it in ("", "ORDER BY 1", "GROUP BY 1")]
+        cursors = {sql: self.query(sql + "1", cursor="")["cursor"] for sql in forms}
+        db.load({"links/3": "3"})
+        for sql, cursor in cursors.items():
+            self.assertEqual(self.query(sql + "2", cursor=cursor)["rows"], [[2], [4]])
+        db.cli("admin", "reclaim", "links/", "--yes")
+        for sql, cursor in cursors.items():
+            self.assertIn("version_too_old", db.post(json.dumps({"sql": sql + "1", "cursor": cursor}))[1])
+            self.assertEqual(db.cli("query", sql + "2", f"--cursor={cursor}", "--latest").split()[1:], ["2", "3"])
+
+    def test_keys_after_a_key_stay_within_their_prefix(self):
+        def listed(parameters):
+            with build_opener(ProxyHandler({})).open(f"http://{db.http_address}/keys?prefix=odd/&{parameters}") as page:
+                return json.load(page)
+
+        keys = db.cli("range", "--prefix=odd/", "--keys-only").split()
+        for after in ("", "days/1", "odd/", "odd/2", "z"):
+            later = [it for it in keys if it > after]
+            earlier = [it for it in reversed(keys) if not after or it < after]
+            self.assertEqual(listed(f"after={after}&count")["count"], len(later))
+            for options, expected in [([f"after={after}"], later), ([f"after={after}", "reverse"], earlier)]:
+                self.assertEqual([it["key"] for it in listed("&".join(options))["entries"]], expected)
+                flags = (f"--{it}" for it in options)
+                self.assertEqual(db.cli("range", "--prefix=odd/", "--keys-only", *flags).split(), expected)
 
 
 if __name__ == "__main__":

@@ -139,7 +139,8 @@ class Steps:
     async def do_get_many(self, keys, values):
         assert await result_of(self.target.get_many(map(self.key, keys))) == list(map(to_bytes, values))
 
-    async def do_range(self, entries, limit=None, reverse=False, keys_only=False, at=None, **bounds):
+    async def do_range(self, entries, limit=None, reverse=False, keys_only=False, at=None, after_key=None, **bounds):
+        bounds |= {"after": after_key} if after_key else {}
         options = dict(**self.span(bounds), **self.moment(at), limit=limit, reverse=reverse, keys_only=keys_only)
         found = await list_of(self.target.range(**options))
         assert [entry[:2] for entry in found] == [(self.key(key), to_bytes(value)) for key, value in entries]

@@ -9,11 +9,12 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 import pytest
 import recipes
 from launcher import ENVIRONMENT, Launcher, program, wait_until
-from rangedb import ConditionFailed, Unavailable
+from rangedb import ConditionFailed, InvalidArgument, Unavailable
 
 SPEED = os.environ.get("RANGEDB_TEST_SPEED") == "1"
 
@@ -68,7 +69,7 @@ def race(call, count, refusal=()):
 
 def test_readings_sort_by_time_within_their_sensor(page):
     for sensor, unix_ms in [(1, 10), (1, 1_800_000_000_000), (1, 9), (1, 2), (12, 11)]:
-        page.add_reading(sensor, unix_ms, str(unix_ms))
+        page.db.transact(partial(page.add_reading, sensor_id=sensor, unix_ms=unix_ms, value=str(unix_ms)))
     assert page.latest_readings(1, 3) == [b"1800000000000", b"10", b"9"]
 
 
@@ -79,13 +80,34 @@ def test_removing_a_tenant_keeps_those_with_similar_names(page, client):
     assert set(stored(client, "tenants/").values()) == others
 
 
+def test_the_pages_of_keys_stay_within_their_tenant(page, client):
+    client.batch({f"tenants/{name}/orders/{n}": str(n) for name in "abc" for n in range(3)})
+    first, after = page.orders_page("b", 2)
+    assert (first, page.orders_page("b", 5, after)) == ([b"0", b"1"], ([b"2"], None))
+    assert page.orders_page("b", 5, "tenants/c/") == ([], None)
+    client.delete_range(prefix="tenants/")
+
+
+def test_sorted_pages_change_their_size_and_show_new_rows(page, client):
+    client.batch({f"tenants/d/orders/{n}": json.dumps({"total": n}) for n in (1, 3, 4)})
+    _, cursor = page.largest_orders("d", 1)
+    client.put("tenants/d/orders/2", '{"total": 2}')
+    assert [row["total"] for row in page.largest_orders("d", 2, cursor)[0]] == [3, 2]
+    with pytest.raises(InvalidArgument, match="another query"):
+        page.largest_orders("e", 1, cursor)
+    client.delete_range(prefix="tenants/")
+
+
 def test_an_address_has_one_owner_and_is_free_after_a_change(page, client):
-    [winner] = map(str, race(lambda user: page.set_email(str(user), ["a@x", "A@x"][user % 2]), 8, ValueError))
-    page.set_email(winner, "a@x")
+    def set_email(user, email):
+        client.transact(lambda txn: page.set_email(txn, user, email))
+
+    [winner] = map(str, race(lambda user: set_email(str(user), ["a@x", "A@x"][user % 2]), 8, ValueError))
+    set_email(winner, "a@x")
     assert stored(client, "emails/") == {"a@x": winner}
-    page.set_email(winner, "b@x")
+    set_email(winner, "b@x")
     client.put("users/ann", '{"age": 30}')
-    page.set_email("ann", "a@x")
+    set_email("ann", "a@x")
     assert stored(client, "emails/") == {"a@x": "ann", "b@x": winner}
     users = {user: json.loads(value) for user, value in stored(client, "users/").items()}
     assert users == {"ann": {"age": 30, "email": "a@x"}, winner: {"email": "b@x"}}
@@ -146,7 +168,7 @@ def test_the_mirror_commits_only_whole_transactions(page, client):
 
 
 def test_the_outbox_sends_a_message_again_after_a_failure(page, client, start):
-    page.place_order(7, "tea")
+    client.transact(lambda txn: page.place_order(txn, 7, "tea"))
     [message] = client.range(prefix="queues/outbox/")
     assert message.version == client.get_entry("orders/7").version
     wait_for_output(start("relay"), "sent placed-7 tea")

@@ -7,7 +7,7 @@ import * as rangedb from "rangedb";
 const call: types.CallOptions = { timeoutMs: 1, signal: AbortSignal.abort() };
 const read: types.ReadOptions = { ...call, at: 1n, maxAgeMs: 1 };
 const bounds: types.Bounds = { prefix: "a", start: Uint8Array.of(1), end: "b" };
-const query: types.RangeQuery = { ...bounds, limit: 1, reverse: true, keysOnly: true };
+const query: types.RangeQuery = { ...bounds, after: "k", limit: 1, reverse: true, keysOnly: true };
 const condition: types.ConditionOptions = { ifVersion: "1" satisfies types.Version };
 
 export function connect(endpoints: types.Endpoints): rangedb.Client[] {
@@ -53,7 +53,7 @@ export async function queries(db: rangedb.Client): Promise<number | undefined> {
 }
 
 export async function streamedQueries(db: rangedb.Client, cursor: string): Promise<string | undefined> {
-  const rows: types.QueryRows = await db.queryStream("", [], { cursor });
+  const rows: types.QueryRows = await db.queryStream("", [], { cursor, latest: true });
   for await (const row of rows) row satisfies Record<string, types.Cell>;
   rows.close();
   const summary: types.QuerySummary = rows.summary;

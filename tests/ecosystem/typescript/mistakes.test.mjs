@@ -67,6 +67,41 @@ async function checkTimesOut(call) {
   return tookMs;
 }
 
+describe("transactions that would lose every run", () => {
+  it("warns at the first nested write of a key, but not of other keys or of concurrent callers", async () => {
+    const warnings = await warningsOf(`
+      let hasRead;
+      const rival = new Promise((resolve) => (hasRead = resolve)).then(() => db.put(p, "rival"));
+      await db.transact(async (txn) => {
+        hasRead(await txn.get(p));
+        await Promise.all([rival, db.put(p + "other", "1")]);
+        warnings.push("before");
+        await db.transact((inner) => inner.put(p, "nested"));
+        warnings.push("after");
+      });`);
+    checkWarnings(warnings, [/before/, /conflicts with itself/, /after/]);
+  });
+
+  it("warns of a nested write whose key is read later", async () => {
+    const statement = "await db.transact((txn) => db.deleteRange({ prefix: p }).then(() => txn.get(p + 1)));";
+    checkWarnings(await warningsOf(statement), [/conflicts with itself/]);
+  });
+
+  it("warns at the first conflict with the renewal of a lock", async () => {
+    const warnings = await warningsOf(`
+      const lock = await db.lock(p + "ledger", { ttlMs: 4000 });
+      await lock.transact(async (txn) => {
+        txn.put(p + "total", "0");
+        if (warnings.push("a run") > 1) return;
+        const changes = await db.watch({ prefix: p + "ledger/" });
+        await txn.range({ prefix: p + "ledger/" }).toArray();
+        for await (const _renewal of changes) break;
+      });
+      await lock.release();`);
+    checkWarnings(warnings, [/a run/, /name the lock outside/, /a run/]);
+  });
+});
+
 /** Has every call of a client. Its own timeout is never reached. */
 function callsOf(db, p) {
   return [

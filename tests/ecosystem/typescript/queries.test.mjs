@@ -60,6 +60,16 @@ describe("queries", { concurrency: true }, () => {
     deepEqual(paged.reverse(), rows);
   });
 
+  it("continues a cursor with another limit in the latest data", async () => {
+    const [db, prefix] = [new Client((await database()).url), newPrefix()];
+    const sql = "SELECT _value AS n FROM $1 ORDER BY n LIMIT $2";
+    await db.batch({ [`${prefix}a`]: "1", [`${prefix}b`]: "2" });
+    const { cursor } = await db.query(sql, [prefix, 1], { cursor: "", latest: true });
+    await db.put(`${prefix}c`, "3");
+    deepEqual((await db.query(sql, [prefix, 5], { cursor })).rows, [{ n: 2 }]);
+    deepEqual((await db.query(sql, [prefix, 5], { cursor, latest: true })).rows, [{ n: 2 }, { n: 3 }]);
+  });
+
   it("streams rows before the end, and tells a break from an abort and from closing", async () => {
     const { url } = await database();
     for (const end of ["break", "abort", "close"]) {

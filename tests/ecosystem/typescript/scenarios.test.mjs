@@ -142,8 +142,13 @@ const STEPS = {
     if (version) equal(entry.version, this.version(version));
     if (expires !== undefined) equal(entry.ttlMs > 0, expires);
   },
-  async range({ prefix, start, end, limit, reverse, keys_only: keysOnly, entries, at }, target) {
-    const bounds = { prefix: this.key(prefix), start: this.key(start), end: this.key(end) };
+  async range({ prefix, start, end, after_key, limit, reverse, keys_only: keysOnly, entries, at }, target) {
+    const bounds = {
+      prefix: this.key(prefix),
+      start: this.key(start),
+      end: this.key(end),
+      ...(after_key && { after: this.key(after_key) }),
+    };
     const found = await target.range({ ...bounds, limit, reverse, keysOnly, ...this.moment(at) }).toArray();
     deepEqual(
       found.map((entry) => [hex(entry.keyBytes), hex(entry.valueBytes)]),

@@ -41,6 +41,17 @@ class Span(NamedTuple):
     def __contains__(self, key: object) -> bool:
         return isinstance(key, bytes) and self.start <= key and (not self.end or key < self.end)
 
+    def overlaps(self, other: Span) -> bool:
+        return self.start in other or other.start in self
+
+    def after(self, key: Optional[Data], reverse: bool) -> Optional[Span]:
+        """The part that a scan reads after a key, which may lie outside; `None` if nothing is left."""
+        last = b"" if key is None else to_bytes(key, "after")
+        if not last:
+            return self
+        rest = Span(self.start, min(self.end or last, last)) if reverse else Span(max(self.start, key_after(last)), self.end)
+        return rest if rest.start in rest else None
+
 
 def to_bytes(data: Data, field: str) -> bytes:
     if isinstance(data, str):

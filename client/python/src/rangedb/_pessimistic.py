@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 
 import grpc
 
@@ -36,13 +36,21 @@ class _ValuesTooLarge(Unavailable):
 class KeyLocks:
     """The locks of one run, and the token that covers them."""
 
-    def __init__(self, gateways: Gateways, token: bytes, deadline: float, commit_takes_writes: bool) -> None:
+    def __init__(
+        self,
+        gateways: Gateways,
+        token: bytes,
+        deadline: float,
+        commit_takes_writes: bool,
+        before_locking: Callable[[Iterable[bytes]], None],
+    ) -> None:
         # Then the cluster also waits for the keys of an Acquire in their order.
         self._commit_takes_writes = commit_takes_writes
-        self._locked: set[bytes] = set()
+        self.locked: set[bytes] = set()
         # Committed values of locked keys, which can neither change nor expire. At most `TRANSACTION_BYTES_MAX`.
         self.values: dict[bytes, bytes | None] = {}
         self._values_bytes = 0
+        self._before_locking = before_locking
         self._gateways = gateways
         self._token = token
         self._deadline = deadline
@@ -111,7 +119,7 @@ class KeyLocks:
         return (
             self._commit_takes_writes
             and len(writes) <= _COMMIT_WRITES_MAX
-            and all(write.key in self._locked for write in writes)
+            and all(write.key in self.locked for write in writes)
             and sum(len(write.key) + len(write.put) for write in writes) <= _CALL_BYTES_MAX
         )
 
@@ -140,6 +148,7 @@ class KeyLocks:
                     self._turns[0].set()
 
     async def _acquire(self, writes: list[wire.TransactionWrite], read: bool) -> wire.AcquireResponse:
+        self._before_locking(write.key for write in writes)
         request = wire.AcquireRequest(token=self._token, writes=writes, read=read)
         self._unfinished = writes[0].key
         wait = max(self._deadline - time.monotonic(), _WAIT_MIN)
@@ -162,7 +171,7 @@ class KeyLocks:
             raise
         self._token, self._unfinished = acquired.token, b""
         for write, value in zip(writes, acquired.values):
-            self._locked.add(write.key)
+            self.locked.add(write.key)
             if read:
                 self._keep_value(write.key, value)
         self._has_snapshot |= read

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -52,11 +52,16 @@ class QueryResult:
         return self.rows[position]
 
 
+class _Request(NamedTuple):
+    message: ExecuteRequest
+    metadata: tuple[tuple[str, str], ...]
+
+
 class _Reader:
     """The responses of one attempt. `summary` gets all but their rows."""
 
-    def __init__(self, gateways: Gateways, request: ExecuteRequest) -> None:
-        self._gateways, self._request = gateways, request
+    def __init__(self, gateways: Gateways, request: _Request) -> None:
+        self._gateways, self._request, self._metadata = gateways, request.message, request.metadata
         self._stream: Stream | None = None
         self.summary = QueryResult()
         self.is_complete = False
@@ -65,8 +70,10 @@ class _Reader:
     async def open(self, gateway: Gateway, whole_time: float | None, part_time: float | None) -> list[dict[str, Any]]:
         """Returns the first rows."""
         self._gateway, self._is_silent = gateway, False
+        execute = gateway.queries.Execute
+        metadata = (*execute.keywords["metadata"], *self._metadata)
         try:
-            self._stream = self._gateways.stream(gateway.queries.Execute, self._request, timeout=whole_time)
+            self._stream = self._gateways.stream(execute, self._request, timeout=whole_time, metadata=metadata)
             return await self.read(part_time)
         except grpc.RpcError as error:
             if not isinstance(classify(error).error, NotSupported):
@@ -130,7 +137,7 @@ class _Reader:
 class _Rows:
     """What `Rows` and `AsyncRows` share. Only the beginning is repeated at another gateway, so no row comes twice."""
 
-    def __init__(self, gateways: Gateways, timeout: float, request: ExecuteRequest) -> None:
+    def __init__(self, gateways: Gateways, timeout: float, request: _Request) -> None:
         self._gateways, self._timeout = gateways, timeout
         self._reader = _Reader(gateways, request)
         self._ready: deque[dict[str, Any]] = deque()
@@ -214,8 +221,13 @@ class AsyncRows(_Rows, AsyncIterator[dict[str, Any]]):
 
 
 def query_request(
-    sql: str, parameters: Sequence[object], context: RequestContext | None, no_index: bool, cursor: str | None
-) -> ExecuteRequest:
+    sql: str,
+    parameters: Sequence[object],
+    context: RequestContext | None,
+    no_index: bool,
+    cursor: str | None,
+    latest: bool,
+) -> _Request:
     if not isinstance(sql, str):
         raise InvalidArgument(f"the query is of type {type(sql).__name__}; it must be str", "sql")
     if not isinstance(parameters, (list, tuple)):
@@ -228,12 +240,12 @@ def query_request(
     try:
         texts = [_to_json(parameter) for parameter in parameters]
         query = QueryRequest(sql=sql, parameters=texts, context=context, no_index=no_index)
-        return ExecuteRequest(query=query, cursor=cursor)
+        return _Request(ExecuteRequest(query=query, cursor=cursor), (("rangedb-latest", "true"),) if latest else ())
     except (TypeError, ValueError) as error:
         raise InvalidArgument(f"the query or a parameter cannot be sent: {error}", "parameters") from None
 
 
-async def run_query(gateways: Gateways, timeout: float, request: ExecuteRequest) -> QueryResult:
+async def run_query(gateways: Gateways, timeout: float, request: _Request) -> QueryResult:
     async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> QueryResult:
         reader = _Reader(gateways, request)
         rows = await reader.open(gateway, seconds, None)

@@ -14,7 +14,7 @@ from typing import Any, Optional
 import grpc
 
 from rangedb._blocking import block_on
-from rangedb._data import Entry, Span, key_after, to_count, to_seconds
+from rangedb._data import Data, Entry, Span, key_after, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import Limit
 from rangedb._misuse import OneReader
@@ -201,10 +201,14 @@ def read_range(
     reverse: bool = False,
     keys_only: bool = False,
     context: Optional[RequestContext] = None,
+    after: Optional[Data] = None,
 ) -> AsyncEntries:
     """Reads the entries of a span. Pages are fetched on demand, each within `timeout` seconds."""
     if isinstance(limit, int) and limit < 0:
         raise InvalidArgument(f"the limit {limit} is negative; omit it to read all entries", "limit")
+    rest = span.after(after, reverse)
+    # Servers refuse empty bounds.
+    span, limit = (rest, limit) if rest else (span, 0)
     request = RangeRequest(
         start=span.start,
         end=span.end,

@@ -12,14 +12,17 @@ import random
 import secrets
 import threading
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import chain
 from typing import Any, Union
 
 from rangedb import _time as time
-from rangedb._data import Duration, in_seconds
+from rangedb._data import Duration, Span, in_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit, to_timeout
 from rangedb._pessimistic import KeyLocks
 from rangedb._runtime import Result
+from rangedb._self_conflicts import SelfConflicts, check_outside_writes
 from rangedb.errors import Conflict, InvalidArgument, NotSupported, OutcomeUnknown, RangeDBError
 from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
 from rangedb.v1 import key_value_pb2 as wire
@@ -116,19 +119,23 @@ class Writer:
         limit = Limit(self.timeout) if timeout is None else Limit(self.timeout, total)
         pause, losses = _RETRY_PAUSE_FIRST, 0
         transaction: AsyncTransaction | None = None
+        conflicts = SelfConflicts(isolation)
+        observed: Function[Result] = partial(conflicts.call, partial(call_function, run))
         while True:
             try:
                 if for_update is not None:
                     begun, takes_writes = await self._begin_pessimistic(isolation, lifetime, limit)
                     transaction = self._transaction(begun, isolation, limit)
                     end = min(deadline, time.monotonic() + lifetime)
-                    locks = KeyLocks(self.gateways, begun.token, end, takes_writes)
-                    return await self._run_locked(run, transaction, locks, for_update)
+                    check = partial(check_outside_writes, self.gateways, by=transaction)
+                    locks = KeyLocks(self.gateways, begun.token, end, takes_writes, check)
+                    return await self._run_locked(observed, transaction, locks, for_update)
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
                 begun, reserved = await self._begin_attempt(isolation, lifetime, limit, losses, reserve)
                 transaction = self._transaction(begun, isolation, limit)
-                return await self._run_once(run, transaction, reserved)
+                return await self._run_once(observed, transaction, reserved)
             except Conflict as conflict:
+                conflicts.check_loss(transaction)
                 wait = pause * random.uniform(0.5, 1.0)
                 if time.monotonic() + wait >= deadline:
                     raise
@@ -161,6 +168,8 @@ class Writer:
 
         All attempts have the same request id and seen version, so that servers recognize retries.
         """
+        written = Span(request.start, request.end) if isinstance(request, wire.DeleteRangeRequest) else request.key
+        check_outside_writes(self.gateways, [written])
         request.context.request_id = secrets.token_bytes(16)
         request.context.seen_version = await self._seen_version(limit)
 
@@ -216,10 +225,7 @@ class Writer:
                 await locks.lock_first(keys)
                 # Without a snapshot, `check` would miss the writes of others while the function runs.
                 await locks.read_token(transaction._limit.step())
-            try:
-                result = await call_function(run, transaction)
-            finally:
-                transaction._close()
+            result = await run(transaction)
             messages = list(transaction._messages())
             await locks.send_writes(messages)
             if not locks.primary:
@@ -236,10 +242,7 @@ class Writer:
         self, run: Function[Result], transaction: AsyncTransaction, reserved: bool
     ) -> tuple[Result, int]:
         try:
-            try:
-                result = await call_function(run, transaction)
-            finally:
-                transaction._close()
+            result = await run(transaction)
             if reserved and not transaction._keys_to_commit():
                 await self._release(transaction)
             return result, await self._commit(transaction)
@@ -293,6 +296,7 @@ class Writer:
         if not transaction._keys_to_commit():
             # All reads used one version, so a transaction without writes needs no commit.
             return transaction._id
+        check_outside_writes(self.gateways, chain(transaction._writes, transaction._increments))
         return await self._send_commit(transaction, list(transaction._messages()), min(transaction._keys_to_commit()))
 
     async def _send_commit(

@@ -164,6 +164,7 @@ class AsyncClient:
         end: Data = b"",
         *,
         prefix: Data | None = OMITTED,
+        after: Data | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -174,9 +175,8 @@ class AsyncClient:
     ) -> AsyncEntries:
         """For `await` or `async for`: the entries from `start` to `end` (exclusive), or with `prefix`."""
         context = self._read_context(at, max_age, follower)
-        return read_range(
-            self._gateways, self._seconds(timeout), span_to_read(start, end, prefix), limit, reverse, keys_only, context
-        )
+        span = span_to_read(start, end, prefix)
+        return read_range(self._gateways, self._seconds(timeout), span, limit, reverse, keys_only, context, after)
 
     @warns_of_lone_start
     async def count(
@@ -204,10 +204,11 @@ class AsyncClient:
         follower: bool = False,
         no_index: bool = False,
         cursor: str | None = OMITTED,
+        latest: bool = False,
         timeout: Duration | None = None,
     ) -> QueryResult:
         """Runs SQL over the JSON values of a prefix, and returns all rows. See `Client.query`."""
-        request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor)
+        request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor, latest)
         return await run_query(self._gateways, self._seconds(timeout), request)
 
     def query_stream(
@@ -220,10 +221,11 @@ class AsyncClient:
         follower: bool = False,
         no_index: bool = False,
         cursor: str | None = OMITTED,
+        latest: bool = False,
         timeout: Duration | None = None,
     ) -> AsyncRows:
         """For `async with` and `async for`: the rows of a query. See `Client.query_stream`."""
-        request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor)
+        request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor, latest)
         return AsyncRows(self._gateways, self._seconds(timeout), request)
 
     def watch(

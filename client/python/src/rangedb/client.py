@@ -137,6 +137,7 @@ class Client:
         end: Data = b"",
         *,
         prefix: Optional[Data] = OMITTED,
+        after: Optional[Data] = None,
         limit: Optional[int] = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -147,12 +148,14 @@ class Client:
     ) -> Entries:
         """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`, at one version.
 
-        The iterator fetches them page by page, each within `timeout`, and has the `version` of the read.
+        The iterator fetches them page by page, each within `timeout`, and has the `version` of the read. With `after`,
+        such as the last key of a page, only those of the keys are read that follow it in the order of the read.
         """
         entries = self._client.range(
             start,
             end,
             prefix=prefix,
+            after=after,
             limit=limit,
             reverse=reverse,
             keys_only=keys_only,
@@ -189,6 +192,7 @@ class Client:
         follower: bool = False,
         no_index: bool = False,
         cursor: Optional[str] = OMITTED,
+        latest: bool = False,
         timeout: Optional[Duration] = None,
     ) -> QueryResult:
         """Runs a SELECT, EXPLAIN or DESCRIBE over the JSON values of a prefix, at one version, and returns all rows.
@@ -196,7 +200,8 @@ class Client:
         Text of users belongs into `parameters`, which are `$1`, `$2` and so on: strings, bytes, numbers, booleans,
         `None`, and for `IN ($1)` lists. `at` and `max_age` work as in `get`. `no_index` scans every range. `timeout`
         replaces that of the client, and applies to the whole result. `cursor` asks for one page of LIMIT rows: it is
-        `""` for the first page, and then the `cursor` of the previous result.
+        `""` for the first page, and then the `cursor` of the previous result. With `latest` it continues in the latest
+        data and never expires, but rows may be missed or repeated.
         """
         work = self._client.query(
             sql,
@@ -206,6 +211,7 @@ class Client:
             follower=follower,
             no_index=no_index,
             cursor=cursor,
+            latest=latest,
             timeout=timeout,
         )
         return block_on(work)
@@ -220,6 +226,7 @@ class Client:
         follower: bool = False,
         no_index: bool = False,
         cursor: Optional[str] = OMITTED,
+        latest: bool = False,
         timeout: Optional[Duration] = None,
     ) -> Rows:
         """Like `query`, for results of any size: the iterator fetches the rows as they are consumed.
@@ -227,7 +234,7 @@ class Client:
         `timeout` applies to each part of the result. If the gateway fails, the iterator raises after the rows so far.
         """
         client = self._client
-        request = query_request(sql, parameters, client._read_context(at, max_age, follower), no_index, cursor)
+        request = query_request(sql, parameters, client._read_context(at, max_age, follower), no_index, cursor, latest)
         return Rows(client._gateways, client._seconds(timeout), request)
 
     def watch(

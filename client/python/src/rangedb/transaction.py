@@ -83,6 +83,7 @@ class Transaction:
         end: Data = b"",
         *,
         prefix: Optional[Data] = OMITTED,
+        after: Optional[Data] = None,
         limit: Optional[int] = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -93,7 +94,7 @@ class Transaction:
         The transaction's own writes have version 0.
         """
         entries = self._transaction.range(
-            start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only, conflict=conflict
+            start, end, prefix=prefix, after=after, limit=limit, reverse=reverse, keys_only=keys_only, conflict=conflict
         )
         return block_on(entries._list())
 
@@ -140,6 +141,8 @@ class AsyncTransaction:
         self._checks: set[bytes] = set()
         self._keys_read: set[bytes] = set()
         self._spans_read: list[Span] = []
+        # One of these spans has the key that the holder of a lock renews.
+        self._has_read_lease = False
         # It was resumed from a state without reads, so further increments are checked.
         self._has_unknown_reads = False
         self._closed = False
@@ -178,17 +181,21 @@ class AsyncTransaction:
 
     @warns_of_lone_start
     def range(
-        self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = OMITTED,
+        self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = OMITTED, after: Optional[Data] = None,
         limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False, conflict: bool = True,
     ) -> AsyncEntries:
         """For `await` or `async for`. All entries are read at once. See `Transaction.range`."""
-        return _OnePage(lambda: self._read_range(span_to_read(start, end, prefix), limit, reverse, keys_only, conflict))
+        return _OnePage(
+            lambda: self._read_range(span_to_read(start, end, prefix), after, limit, reverse, keys_only, conflict)
+        )
 
     async def _read_range(
-        self, span: Span, limit: Optional[int], reverse: bool, keys_only: bool, conflict: bool
+        self, span: Span, after: Optional[Data], limit: Optional[int], reverse: bool, keys_only: bool, conflict: bool
     ) -> EntryList:
         self._check_open()
         limit = limit and to_count(limit, "limit")
+        rest = span.after(after, reverse)
+        span, limit = (rest, limit) if rest else (span, 0)
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
         increments = {key: it for key, it in self._increments.items() if key in span}
         # Each own write can hide one stored entry.
@@ -201,6 +208,7 @@ class AsyncTransaction:
         result.version = found._version
         if conflict is not False and limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
+            self._has_read_lease |= any(entry.key.endswith(b"/.lock/lease") for entry in result)
         if increments:
             result[:] = [increments[it.key].added_to(it, keys_only) if it.key in increments else it for it in result]
         return result
