@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Size of one read.
@@ -216,12 +217,15 @@ async fn forward(
 impl Shared {
     /// The process that owns the socket with these addresses. Waits for it, because a process is registered just after
     /// its start.
+    ///
+    /// /proc is read on other threads. Many new connections would otherwise stall all links, whose ends then dial again.
     async fn identify(&self, local: SocketAddr, remote: SocketAddr) -> Result<Process> {
-        let socket = socket_name(local, remote)?;
+        let socket = spawn_blocking(move || socket_name(local, remote)).await??;
         let end = Instant::now() + IDENTIFY_TIMEOUT;
         loop {
-            let running = self.running.lock().clone();
-            if let Some((process, _)) = running.into_iter().find(|(_, id)| has_open(*id, &socket)) {
+            let (running, socket) = (self.running.lock().clone(), socket.clone());
+            let search = move || running.into_iter().find(|(_, id)| has_open(*id, &socket));
+            if let Some((process, _)) = spawn_blocking(search).await? {
                 return Ok(process);
             }
             ensure!(Instant::now() < end, "the socket belongs to no process of the cluster");
