@@ -4,8 +4,10 @@ import asyncio
 import functools
 import gc
 import inspect
+import os
 import signal
 
+import flask
 import grpc
 import pytest
 import rangedb
@@ -82,6 +84,39 @@ def test_a_client_belongs_to_the_event_loop_of_its_first_call(database):
         first.run_until_complete(client.close())
     finally:
         first.close()
+
+
+@pytest.mark.parametrize("pipeline", [False, True])
+def test_a_global_client_serves_async_views_of_flask(database, prefix, pipeline, caplog):
+    """Flask closes the event loop after each request."""
+    client, app = AsyncClient(database.address, pipeline=pipeline), flask.Flask("shop")
+    app.testing = True
+
+    @app.get("/")
+    async def visit():
+        async with client.lock(prefix):
+            return str(await client.increment(prefix))
+
+    def open_files_after(counts):
+        assert [int(app.test_client().get("/").text) for _ in counts] == list(counts)
+        return len(os.listdir("/dev/fd"))
+
+    assert open_files_after(range(1, 3)) + 10 > open_files_after(range(3, 23))
+    asyncio.run(client.close())
+    assert not caplog.records
+
+
+def test_a_watch_of_a_closed_event_loop_says_so(database, prefix):
+    client = AsyncClient(database.address)
+
+    async def begin():
+        return await client.watch(key=prefix)
+
+    changes = asyncio.run(begin())
+    with pytest.raises(RangeDBError, match="event loop that is closed"):
+        asyncio.run(changes.poll(30))
+    assert asyncio.run(client.get(prefix)) is None
+    asyncio.run(client.close())
 
 
 @in_event_loop

@@ -20,6 +20,8 @@ from rangedb._runtime import ChannelOptions, Timer, Work
 from rangedb._time import is_replaced
 from rangedb.errors import RangeDBError
 
+_OF_CLOSED_LOOP = "this watch, range or query began in an event loop that is closed; begin it again"
+
 
 def _ignore_error(future: asyncio.Future[Any]) -> None:
     """The caller may have been cancelled; asyncio would log the error that it did not retrieve."""
@@ -81,15 +83,17 @@ async def _wait(seconds: float | None, *futures: asyncio.Future[Any]) -> None:
 
 class AsyncioStream:
     def __init__(self, call: Any) -> None:
-        self._call = call
+        self._call, self._loop = call, asyncio.get_running_loop()
         # A cancelled read may have taken the last response of a call that has ended without an error.
         self._interrupted = False
 
     def __del__(self) -> None:
         # A `break` drops an iterator without closing it, and gRPC would keep its call open.
-        self._call.cancel()
+        self.cancel()
 
     async def read(self) -> Any:
+        if self._loop.is_closed():
+            raise RangeDBError(_OF_CLOSED_LOOP)
         if self._interrupted:
             raise cancelled_call()
         try:
@@ -104,7 +108,9 @@ class AsyncioStream:
         return await self._call.initial_metadata() or ()
 
     def cancel(self) -> None:
-        self._call.cancel()
+        # It would wake the tasks of the call.
+        if not self._loop.is_closed():
+            self._call.cancel()
 
 
 class AsyncioEvent:
@@ -142,6 +148,8 @@ class ResumableTask:
 
     async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
         task = self._task = self._task or self._start(work())
+        if task.get_loop().is_closed():
+            raise RangeDBError(_OF_CLOSED_LOOP)
         await _wait(seconds, task)
         if not task.done():
             return False
@@ -157,6 +165,7 @@ class AsyncioRuntime:
     def __init__(self) -> None:
         self.usage = Usage(is_asyncio=True)
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._binding = threading.Lock()
         # Tasks that `close` cancels, and tasks that `drain` waits for.
         self._background: set[asyncio.Task[None]] = set()
         self._completing: set[asyncio.Task[None]] = set()
@@ -164,16 +173,32 @@ class AsyncioRuntime:
     def stream_refusal(self) -> str | None:
         return None
 
-    def check_usable(self) -> None:
+    def bind(self) -> bool:
         loop = asyncio.get_running_loop()
-        self._loop = self._loop or loop
-        if self._loop is not loop:
-            raise RangeDBError("the client was first used in another event loop; create one for each loop")
+        if self._loop is loop:
+            return False
+        with self._binding:
+            former = self._loop
+            if former is not None and not former.is_closed():
+                raise RangeDBError(
+                    "the client is used in another event loop, which is still open; "
+                    "create one for each loop, or share a `Client` between threads"
+                )
+            self._loop = loop
+        self._forget_dead_tasks()
+        return former is not None
+
+    def _forget_dead_tasks(self) -> None:
+        for tasks in (self._background, self._completing):
+            tasks -= {task for task in tasks if task.get_loop().is_closed()}
 
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
         if credentials is None:
             return aio.insecure_channel(address, options=options)
         return aio.secure_channel(address, credentials, options=options)
+
+    async def close_channel(self, channel: Any) -> None:
+        await channel.close()
 
     async def response(self, call: Any) -> Any:
         return await _wait_for_call(call, call)
@@ -209,6 +234,7 @@ class AsyncioRuntime:
         _start(work, "rangedb-clean-up", self._completing)
 
     async def drain(self) -> None:
+        self._forget_dead_tasks()
         if self._completing:
             await asyncio.wait(self._completing)
 

@@ -134,8 +134,8 @@ class BlockingRuntime:
     def __init__(self) -> None:
         self.usage = Usage(is_asyncio=False)
 
-    def check_usable(self) -> None:
-        pass
+    def bind(self) -> bool:
+        return False
 
     def stream_refusal(self) -> str | None:
         return stream_refusal()
@@ -144,6 +144,9 @@ class BlockingRuntime:
         if credentials is None:
             return grpc.insecure_channel(address, options=options)
         return grpc.secure_channel(address, credentials, options=options)
+
+    async def close_channel(self, channel: Any) -> None:
+        channel.close()
 
     async def response(self, call: Any) -> Any:
         return call

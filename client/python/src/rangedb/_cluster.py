@@ -94,6 +94,13 @@ class Cluster:
         """The channel for stubs whose calls only the expected cluster accepts."""
         return _NamingChannel(channel, self._wrap)
 
+    def forget_channels(self) -> None:
+        self._methods = []
+
+    def forget_comparison(self) -> None:
+        """For one that can never end, because its event loop is closed."""
+        self._running = None
+
     async def settle(
         self, channels: Mapping[str, Any], address: str, found: str, took: float, seconds: float
     ) -> InvalidArgument | None:
@@ -145,11 +152,13 @@ class Cluster:
                 warn(f"cluster {former} has been replaced: {address} belongs to {found}, which this client now uses")
 
     def _wrap(self, method: Any) -> Any:
-        self._methods.append(naming := _Method(method, metadata=self.metadata))
+        with self._electing:
+            self._methods.append(naming := _Method(method, metadata=self.metadata))
         return naming
 
     def _expect(self, cluster: str) -> None:
         metadata = _metadata(cluster)
-        for method in self._methods:
-            method.keywords["metadata"] = metadata
-        self.metadata = metadata
+        with self._electing:
+            for method in self._methods:
+                method.keywords["metadata"] = metadata
+            self.metadata = metadata

@@ -7,6 +7,7 @@ and no other cluster accepts its further attempts.
 from __future__ import annotations
 
 import copy
+import math
 import os
 import random
 import re
@@ -19,7 +20,7 @@ import grpc
 from rangedb import _process
 from rangedb import _time as time
 from rangedb._cluster import Cluster, channel_of_cluster, refusing_cluster
-from rangedb._credentials import Credentials
+from rangedb._credentials import Credentials, Secrets
 from rangedb._distance import Allowance, Surveys
 from rangedb._login import TokenRenewal
 from rangedb._pipeline import Pipeline
@@ -51,6 +52,11 @@ _FAILOVER_RESERVE = 0.7
 _ATTEMPT_SHORTEST = 0.5
 # No attempt starts in this last part of a call's time: a late response would make a known outcome unknown.
 _LAST_SHARE = 0.2
+# Certificates are read again after this many seconds.
+_REFRESH_INTERVAL = 1.0
+# The seconds for which a channel with replaced credentials stays open, and the maximum number of such channels.
+_RETIREMENT = 30.0
+_RETIRED_MAX = 256
 
 _OPTIONS = (
     ("grpc.max_receive_message_length", _RESPONSE_BYTES_MAX),
@@ -83,6 +89,9 @@ class Gateway:
         self.channel = runtime.channel(address, credentials, _OPTIONS + _process.channel_options())
         _process.register(self.channel, runtime.usage)
         self._create_stubs(cluster.channel(self.channel))
+        self.pipeline: Optional[Pipeline] = None
+        # The application has the channel, too.
+        self.is_lent = False
 
     def only_for(self, cluster: str) -> Gateway:
         """The same connection, with calls that every other cluster refuses."""
@@ -112,14 +121,17 @@ class Gateways:
         self, runtime: Runtime, endpoints: Union[str, Sequence[str], None], credentials: Credentials, pipeline: bool
     ) -> None:
         self._pipeline = pipeline
-        self._pipelines: list[Pipeline] = []
         self.runtime = runtime
         self._addresses = addresses(endpoints)
-        self._credentials = credentials
+        self.credentials = credentials
         self.cluster = Cluster(runtime)
         self._renewal = None if credentials.login is None else TokenRenewal(runtime, credentials.login)
         # Empty until the first call: a channel of asyncio belongs to the event loop in which it is created.
         self._gateways: list[Gateway] = []
+        self._secrets: Optional[Secrets] = None
+        self._refresh_at = 0.0
+        # Earlier gateways, and when their channels are closed.
+        self._retired: dict[Gateway, float] = {}
         self._creating = threading.Lock()
         # Random, which distributes clients over all gateways.
         self._current = random.randrange(len(self._addresses))
@@ -139,16 +151,18 @@ class Gateways:
     def for_child(self, runtime: Runtime) -> Gateways:
         """The same gateways, with channels of this process."""
         _process.keep_inherited()
-        gateways = Gateways(runtime, self._addresses, self._credentials, self._pipeline)
+        gateways = Gateways(runtime, self._addresses, self.credentials, self._pipeline)
         gateways.closed = self.closed
         return gateways
 
     async def close(self) -> None:
         with self._creating:
             self.closed = True
-        for pipeline in self._pipelines:
-            pipeline.close()
-        await self.runtime.close([gateway.channel for gateway in self._gateways])
+        gateways = [*self._retired, *self._gateways]
+        for gateway in gateways:
+            if gateway.pipeline:
+                gateway.pipeline.close()
+        await self.runtime.close([gateway.channel for gateway in gateways])
         self.runtime.usage.is_open = False
 
     async def unary(
@@ -179,9 +193,7 @@ class Gateways:
         last_attempt = began + timeout - min(timeout * _LAST_SHARE, _ATTEMPT_SHORTEST)
         pause, maybe_applied, refused_token = _PAUSE_FIRST, False, ""
         while True:
-            self._check_usable()
-            position = self._current
-            gateway = (self._gateways or self._create_gateways())[position]
+            gateway = (await self.in_use())[(position := self._current)]
             calls, running = self.runtime.usage.calls, object()
             calls.add(running)
             token, is_sent, used, started = "", False, None, time.monotonic()
@@ -208,9 +220,11 @@ class Gateways:
                 if conflict is None:
                     continue
                 failure = Failure(conflict, final=True)
-            if token and not refused_token and self.needs_login(failure):
+            if token and not refused_token and self.may_renew(failure):
                 refused_token = token
                 continue
+            if self.may_renew(failure) and not self.closed and self._is_replaced(gateway):
+                failure = Failure(failure.error)
             maybe_applied |= is_sent and failure.maybe_applied
             if maybe_applied and resolve_outcome is not None:
                 cluster = cluster or used or self.cluster.used
@@ -227,8 +241,8 @@ class Gateways:
             pause = min(pause * 2, _PAUSE_LONGEST)
         if maybe_applied and resolve_outcome is not None:
             return await resolve_outcome(failure.error, cluster)
-        if not self._reached and failure.disconnected and self._credentials.advice:
-            raise Unavailable(f"{failure.error}; {self._credentials.advice}") from cause
+        if failure.disconnected and (advice := self.credentials.advice(self._reached)):
+            raise Unavailable(f"{failure.error}; {advice}") from cause
         raise failure.error from cause
 
     def stream(self, method: Any, request: object, **options: Any) -> Stream:
@@ -237,13 +251,24 @@ class Gateways:
             raise RangeDBError(refusal)
         return self.runtime.stream(method(request, **options))
 
-    def needs_login(self, failure: Failure) -> bool:
-        """True if a token has expired or was revoked, and `call` can get a new one."""
-        return self._renewal is not None and isinstance(failure.error, NotAuthenticated)
+    def may_renew(self, failure: Failure) -> bool:
+        """True if the credentials have expired or were revoked, and `call` looks for new ones."""
+        return self.credentials.folder is not None and isinstance(failure.error, NotAuthenticated)
+
+    async def in_use(self) -> list[Gateway]:
+        """The gateways, with channels of this event loop that have the present certificates."""
+        self._check_usable()
+        if (now := time.monotonic()) >= self._refresh_at or not self._gateways:
+            self._refresh_at = now + _REFRESH_INTERVAL
+            self.credentials.reload_certificates()
+            self._create_gateways()
+            await self._close_retired(now)
+        return self._gateways
 
     def leave(self, gateway: Gateway) -> None:
         """Switches to another gateway after a stream of this one has ended."""
-        self._switch_from(self._gateways.index(gateway))
+        if gateway in (gateways := self._gateways):
+            self._switch_from(gateways.index(gateway))
 
     def _record_success(self, started: float) -> None:
         self._reached, now = True, time.monotonic()
@@ -264,15 +289,41 @@ class Gateways:
         return self._surveys.start([it.channel for it in self._gateways], self._current, self._move)
 
     def _create_gateways(self) -> list[Gateway]:
+        """Makes channels with the present credentials, unless they exist. Calls on the old ones may still end."""
         with self._creating:
             self._check_usable()
-            if not self._gateways:
+            if (secrets := self.credentials.secrets) != self._secrets:
                 _process.check_after_fork(self.runtime.usage.is_asyncio)
-                credentials = self._credentials.channel
-                self._gateways = [Gateway(self.runtime, it, credentials, self.cluster) for it in self._addresses]
-                if self._pipeline:
-                    self._pipelines = [Pipeline(self.runtime, gateway.key_value) for gateway in self._gateways]
+                self.cluster.forget_channels()
+                credentials = self.credentials.for_channel(secrets)
+                gateways = [Gateway(self.runtime, it, credentials, self.cluster) for it in self._addresses]
+                for gateway in gateways if self._pipeline else ():
+                    gateway.pipeline = Pipeline(self.runtime, gateway.key_value)
+                end = time.monotonic() + _RETIREMENT
+                self._retired.update({it: math.inf if it.is_lent else end for it in self._gateways})
+                self._gateways, self._secrets = gateways, secrets
             return self._gateways
+
+    async def _close_retired(self, now: float) -> None:
+        for gateway, end in self._retired.copy().items():
+            # Another thread may close it first.
+            if (end <= now or len(self._retired) > _RETIRED_MAX) and self._retired.pop(gateway, None) is not None:
+                await self.runtime.close_channel(gateway.channel)
+
+    def _leave_closed_loop(self) -> None:
+        """Drops all that belongs to an event loop that has been closed, as Flask's is after each request."""
+        self._retired = dict.fromkeys([*self._retired, *self._gateways], 0.0)
+        self._gateways, self._secrets, self._refresh_at = [], None, 0.0
+        self.cluster.forget_comparison()
+        self._surveys = Surveys(self.runtime, len(self._addresses))
+        if self.credentials.login:
+            self._renewal = TokenRenewal(self.runtime, self.credentials.login)
+
+    def _is_replaced(self, gateway: Gateway) -> bool:
+        """After a refusal of the credentials: whether their files have others than the gateway's channel."""
+        self.credentials.reload_key()
+        self.credentials.reload_certificates()
+        return gateway not in self._create_gateways()
 
     def _switch_from(self, position: int) -> None:
         self._surveys.record_failure(position)
@@ -296,7 +347,8 @@ class Gateways:
             raise RangeDBError("the client is closed")
         if self.is_inherited:
             self.runtime.usage.check_own()
-        self.runtime.check_usable()
+        if self.runtime.bind():
+            self._leave_closed_loop()
 
 
 def _at_other_cluster(cluster: Optional[str], address: str, found: str) -> Failure:

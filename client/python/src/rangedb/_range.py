@@ -177,7 +177,7 @@ class _StoredEntries(AsyncEntries):
                 return page
             except grpc.RpcError as error:
                 failure = classify(error)
-                if failure.final and not self._gateways.needs_login(failure):
+                if failure.final and not self._gateways.may_renew(failure):
                     raise failure.error from error
         return None if self._finished else await self._gateways.call(self._open, limit.step())
 

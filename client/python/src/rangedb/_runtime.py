@@ -63,11 +63,13 @@ class Runtime(Protocol):
     def stream_refusal(self) -> str | None:
         """Why this process cannot read streams, if it cannot."""
 
-    def check_usable(self) -> None:
-        """Raises if the caller cannot use the channels of this runtime."""
+    def bind(self) -> bool:
+        """Raises if the caller cannot use this runtime. True if its event loop replaces one that has been closed."""
 
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
         """Returns a channel for the generated stubs. What their methods return goes to `response` or `stream`."""
+
+    async def close_channel(self, channel: Any) -> None: ...
 
     async def response(self, call: Any) -> Any: ...
 

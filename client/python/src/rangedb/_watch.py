@@ -204,10 +204,13 @@ class AsyncWatch(AsyncIterator[Change]):
         try:
             if (response := await self._stream.read()) is not None:
                 self._accept(response)
+                if not self._gateways.closed and self._gateway not in await self._gateways.in_use():
+                    # The next stream has the new credentials.
+                    self._stream.cancel()
                 return
         except grpc.RpcError as error:
             failure = classify(error)
-            if failure.final and not self._gateways.needs_login(failure) and not self._closed.is_set():
+            if failure.final and not self._gateways.may_renew(failure) and not self._closed.is_set():
                 raise failure.error from error
         except BaseException:
             # After an interruption the response may be lost. The next stream repeats it.

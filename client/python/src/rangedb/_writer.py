@@ -122,6 +122,7 @@ class Writer:
         conflicts = SelfConflicts(isolation)
         observed: Function[Result] = partial(conflicts.call, partial(call_function, run))
         while True:
+            bearer = self.gateways.credentials.bearer
             try:
                 if for_update is not None:
                     begun, takes_writes = await self._begin_pessimistic(isolation, lifetime, limit)
@@ -140,6 +141,15 @@ class Writer:
                 if time.monotonic() + wait >= deadline:
                     raise
                 has_turn = conflict._has_queued
+            except InvalidArgument as refused:
+                # A transaction belongs to the credentials with which it began.
+                if (
+                    refused.field != "token"
+                    or bearer == self.gateways.credentials.bearer
+                    or time.monotonic() >= deadline
+                ):
+                    raise
+                continue
             if not has_turn:
                 await self.gateways.runtime.sleep(wait)
             pause, losses = min(pause * 2, _RETRY_PAUSE_LONGEST), losses + 1

@@ -12,7 +12,7 @@ from grpc import aio
 from rangedb import _saved
 from rangedb._asyncio import AsyncioRuntime
 from rangedb._batch import Branch, Condition, ConditionalResult, write_all, write_either
-from rangedb._credentials import Folder, read_credentials
+from rangedb._credentials import Credentials, Folder
 from rangedb._data import (
     TTL_SECONDS_MAX,
     Data,
@@ -50,8 +50,8 @@ from rangedb.v1.transactions_pb2 import BeginRequest
 class AsyncClient:
     """A `Client` for asyncio, with the same arguments and methods.
 
-    It can be created anywhere, and belongs to the event loop of its first call. Any number of tasks may share it.
-    Every call can be cancelled. A cancelled write may still be applied, as a whole.
+    It can be created anywhere, and belongs to the event loop of its first call until that loop is closed. Any number
+    of tasks may share it. Every call can be cancelled. A cancelled write may still be applied, as a whole.
 
     With `pipeline`, small reads and writes that begin together share one request, which is faster for many tasks.
     """
@@ -67,7 +67,7 @@ class AsyncClient:
         pipeline: bool = False,
     ) -> None:
         seconds = to_timeout(timeout)
-        gateways = Gateways(self._create_runtime(), endpoints, read_credentials(api_key, certs_dir, login), pipeline)
+        gateways = Gateways(self._create_runtime(), endpoints, Credentials(api_key, certs_dir, login), pipeline)
         self._state = Leases(Writer(gateways, seconds))
 
     @property
@@ -368,6 +368,7 @@ class AsyncClient:
 
         async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> Gateway:
             await self._gateways.runtime.response(gateway.transactions.Begin(BeginRequest(), timeout=seconds))
+            gateway.is_lent = True
             return gateway
 
         channel: aio.Channel = (await self._gateways.call(attempt, self._seconds(timeout))).channel
