@@ -76,7 +76,7 @@ const PROXY_LIMITS: Record<number, string | undefined> = {
 };
 
 /** The codes of Node for failures before the first byte of a request. Browsers name no cause. */
-const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT", "CERT_HAS_EXPIRED"];
 /** Those for a connection that was open. */
 const BROKEN = ["ECONNRESET", "EPIPE", "UND_ERR_SOCKET"];
 
@@ -151,7 +151,9 @@ export function failureOfException(thrown: unknown, gateway: string, answered: b
 
 function adviceFor(code: string, answered: boolean): string {
   if (/CERT_IN_CHAIN|UNABLE_TO_(VERIFY|GET_ISSUER)/.test(code))
-    return "; name the cluster's ca.crt in NODE_EXTRA_CA_CERTS";
+    return "; name the cluster's ca.crt in NODE_EXTRA_CA_CERTS, or copy it to certsDir";
+  if (/ALERT_.*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR|ACCESS_DENIED)/.test(code))
+    return "; check the certificate client.crt";
   if (/^HPE_|^ERR_SSL_/.test(code)) return "; use the gateway's HTTP port (8080), with https:// if it has certificates";
   return !answered && "location" in globalThis ? "; is this page among the gateway's cors_origins?" : "";
 }

@@ -82,6 +82,7 @@ export class Gateways {
   readonly #choice: Choice;
   readonly #allowance = new Allowance();
   #login: Promise<string> | undefined;
+  #bearer: string | undefined;
 
   constructor(settings: Settings) {
     this.#settings = settings;
@@ -92,6 +93,11 @@ export class Gateways {
   /** The time of eight round trips, if recent calls were slow. */
   get allowanceMs(): number {
     return this.#allowance.ms;
+  }
+
+  /** The key or token of the last request. Transactions that began with another one may be refused. */
+  get bearer(): string | undefined {
+    return this.#bearer;
   }
 
   get closed(): AbortSignal {
@@ -139,7 +145,8 @@ export class Gateways {
   async call<Result>(call: Call<Result>, limit: Limit): Promise<Result> {
     const lastStart = limit.deadline - Math.min((limit.deadline - now()) * LAST_SHARE, ATTEMPT_MS_MIN);
     let maybeApplied = call.isRepeated ?? false;
-    let mayLogIn = this.#settings.login !== undefined && call.path !== LOGIN_PATH;
+    const { login, apiKey } = this.#settings;
+    let mayRenew = (login !== undefined || typeof apiKey === "function") && call.path !== LOGIN_PATH;
     try {
       for (let pauseMs = PAUSE_MS_FIRST; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MS_MAX)) {
         const outcome = await this.#attempt(call, limit, lastStart);
@@ -148,8 +155,8 @@ export class Gateways {
         maybeApplied ||= outcome.maybeApplied ?? false;
         if (maybeApplied && call.destination) call.destination.isFixed = true;
         this.#checkRunning(limit);
-        if (error instanceof NotAuthenticatedError && mayLogIn) {
-          mayLogIn = false;
+        if (error instanceof NotAuthenticatedError && mayRenew) {
+          mayRenew = false;
           continue;
         }
         // The gateway has rolled a commit back that met a locked key. A read only has to wait.
@@ -178,6 +185,7 @@ export class Gateways {
     const start = { deadline: lastStart, signal: limit.signal };
     const asked = call.path === LOGIN_PATH ? undefined : this.#token(limit);
     const token = asked && (await within(asked, start, "the credentials"));
+    this.#bearer = token ?? this.#bearer;
     const slots = call.isStream ? this.#streamSlots : this.#requestSlots;
     if (!call.isUrgent) await slots.take(start);
     try {

@@ -130,6 +130,7 @@ export async function transact<Returned, Result>(
   const spans = (): Span[] => transaction?.spans(isolation === "serializable") ?? [];
   for (let losses = 0; ; losses++) {
     let begun: Begun | undefined;
+    const { bearer } = gateways;
     try {
       begun = await begin(gateways, settings, { losses, spans }, options);
       const { token, id } = begun;
@@ -143,6 +144,9 @@ export async function transact<Returned, Result>(
       await release(gateways, begun);
       if (error instanceof ConflictError && isolation === "serializable") checkLoss(transaction);
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
+      // A transaction belongs to the credentials with which it began.
+      const isOrphan = error instanceof InvalidArgumentError && error.field === "token" && bearer !== gateways.bearer;
+      if (isOrphan && now() < deadline) continue;
       if (!(error instanceof ConflictError) || now() + waitMs >= deadline) throw error;
       if (!queuedConflicts.has(error)) await pause(waitMs, [options.signal, gateways.closed]);
     }

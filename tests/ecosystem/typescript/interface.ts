@@ -3,6 +3,7 @@
 
 import type * as types from "rangedb";
 import * as rangedb from "rangedb";
+import { type CredentialFiles, credentialsFromFiles } from "rangedb/node";
 
 const call: types.CallOptions = { timeoutMs: 1, signal: AbortSignal.abort() };
 const read: types.ReadOptions = { ...call, at: 1n, maxAgeMs: 1 };
@@ -17,6 +18,7 @@ export function connect(endpoints: types.Endpoints): rangedb.Client[] {
     login: { username: "", password: "" },
     fetch,
   };
+  credentialsFromFiles({ certsDir: "", apiKeyFile: "" } satisfies CredentialFiles) satisfies types.ClientOptions;
   return [new rangedb.Client(), new rangedb.Client(endpoints, options), new rangedb.Client(["a"], { apiKey: "" })];
 }
 
