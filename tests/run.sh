@@ -119,7 +119,7 @@ fi
 say "=== tests: $part"
 case $part in
     sim) run_steps sim-seeds sim-lasting sim-links sim-checks sim-layers ;;
-    faults) run_steps rounds engines narrow-links distant-logins ;;
+    faults) run_steps rounds engines narrow-links credentials distant-logins ;;
     load) run_steps load-clients load-cache load-backups ;;
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console nginx go ;;
@@ -251,6 +251,10 @@ case $part in
     etcd-port | etcd-certificates | etcd-maintenance | etcd-snapshots | etcd-stores | etcd-users | etcd-closed | etcd-watches | etcd-connections | etcd-patroni | etcd-clients | etcd-kubernetes)
         build_tests dev
         tests/ecosystem/etcd/run.sh "${part#etcd-}" "$programs"
+        ;;
+    credentials)
+        build_tests dev
+        tests/ecosystem/credentials/run.sh "$programs"
         ;;
     distant-logins)
         build_tests dev
