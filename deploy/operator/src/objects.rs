@@ -84,6 +84,10 @@ pub fn read_pod(object: &Value, workload: &Value) -> Pod {
         is_deleted: is_deleted(object),
         is_outdated: workload["status"]["updateRevision"].as_str().is_some_and(|it| revision != it),
         failure: failure(server),
+        unschedulable: items(&status["conditions"])
+            .iter()
+            .find(|it| it["type"] == "PodScheduled" && it["status"] == "False")
+            .map(|it| text(&it["message"]).to_owned()),
     }
 }
 
@@ -149,7 +153,13 @@ pub fn members_config(
     members: &Members,
     address: impl Fn(u32) -> String,
 ) -> Value {
-    let placement = name(&resource["spec"]["workloads"]["placement"]);
+    let manifest = &resource["spec"]["workloads"]["placement"];
+    let placement = name(manifest);
+    // A cluster's policy may require the user's labels and annotations on every object.
+    let mut metadata = manifest["metadata"].clone();
+    metadata["name"] = config_name.into();
+    metadata["labels"][INSTANCE_LABEL] = name(resource).into();
+    metadata["annotations"][ID_MAX] = members.id_max.to_string().into();
     let ids = || (0..).zip(&members.ids);
     let peers: Vec<_> = ids().map(|(ordinal, id)| format!("{id}={}", address(ordinal))).collect();
     let files = ids().map(|(ordinal, id)| {
@@ -158,11 +168,7 @@ pub fn members_config(
     json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
-        "metadata": {
-            "name": config_name,
-            "labels": { INSTANCE_LABEL: name(resource) },
-            "annotations": { ID_MAX: members.id_max.to_string() },
-        },
+        "metadata": metadata,
         "data": files.collect::<Value>(),
     })
 }

@@ -53,6 +53,8 @@ pub struct Pod {
     pub is_outdated: bool,
     /// Why its process has ended last, or cannot start.
     pub failure: Option<String>,
+    /// Why the scheduler finds no machine for it.
+    pub unschedulable: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -133,6 +135,12 @@ impl Group {
 }
 
 impl Pod {
+    /// Why it does not serve, as the end of a message. Empty if Kubernetes gives no reason.
+    pub fn cause(&self) -> String {
+        let cause = self.failure.as_ref().or(self.unschedulable.as_ref());
+        cause.map(|why| format!(": {why}")).unwrap_or_default()
+    }
+
     pub const fn is_serving(&self) -> bool {
         self.is_ready && !self.is_deleted
     }

@@ -68,9 +68,11 @@ impl Planner<'_> {
             (None, Some(why)) => {
                 self.refusal = Some(format!("image {image} does not run in this cluster: {why}"));
             }
-            (None, None) => self
-                .blockers
-                .push(format!("pod {}, which tries image {image}, is not ready", pod.id.name)),
+            (None, None) => self.blockers.push(format!(
+                "pod {}, which tries image {image}, is not ready{}",
+                pod.id.name,
+                pod.cause()
+            )),
         }
         Break(None)
     }

@@ -101,7 +101,11 @@ impl<'a> Planner<'a> {
                     let message = format!("add pod {name} as placement member {id}");
                     return step(Action::AddMember { ordinal, id }, "AddingMember", message);
                 }
-                _ => self.blockers.push(format!("pod {name} does not run as member {id} yet")),
+                _ => {
+                    let cause = pod.map(Pod::cause).unwrap_or_default();
+                    self.blockers
+                        .push(format!("pod {name} does not run as member {id} yet{cause}"));
+                }
             }
         }
         Continue(())

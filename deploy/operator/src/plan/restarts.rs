@@ -91,8 +91,7 @@ impl<'a> Planner<'a> {
                     Some(pod) if pod.is_ready || except.is_some_and(|it| it.id == pod.id) => {
                         continue;
                     }
-                    Some(Pod { failure: Some(why), .. }) => format!("is not ready: {why}"),
-                    Some(_) => "is not ready".to_owned(),
+                    Some(pod) => format!("is not ready{}", pod.cause()),
                 };
                 self.blockers.push(format!("pod {} {state}", group.pod_name(ordinal)));
             }
