@@ -45,7 +45,7 @@ MYPYPATH=$repository/tests/support:$repository/tests/ecosystem/etcd "$tools/mypy
     --config-file "$repository/client/python/pyproject.toml" --untyped-calls-exclude launcher \
     "$repository/tests/ecosystem/distance"
 "$tools/mypy" --strict "$repository/tests/interface/programs"
-"$tools/mypy" --strict "$repository/tests/ecosystem/containers"
+"$tools/mypy" --strict --follow-imports silent "$repository"/tests/ecosystem/{containers,kubernetes}
 
 cd "$repository"
 tools=$(deploy/node-tools.sh)

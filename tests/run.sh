@@ -238,7 +238,7 @@ case $part in
         build_tests dev
         RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
         operator_cargo build --profile operator
-        tests/ecosystem/kubernetes/run.sh test_operator "$programs" --operator "$(realpath "$target_dir/operator/rangedb-operator")"
+        RANGEDB_TEST_OPERATOR=$target_dir/operator/rangedb-operator tests/ecosystem/kubernetes/run.sh test_operator "$programs"
         ;;
     queries-short)
         build_tests dev

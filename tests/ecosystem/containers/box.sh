@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # box.sh PROGRAMS COMMAND…: runs a command, such as bash, in a box where it can start container runtimes. Needs root.
 # The box has its own root folder and its own user, network, mount, pid, ipc and uts namespaces. It sees PROGRAMS at
-# /programs, the repository at /source and the programs of tools.sh, all read-only.
+# /programs, the repository at /source and the programs of tools.sh, all read-only. If RANGEDB_TEST_INPUTS names a
+# folder, the box sees that at /inputs. enter.sh runs further commands in it, given the pid that is printed.
 #
 # Invariants:
 # 1. The box's root is a user without rights on this machine, so the kernel refuses it the machine's sysctls, cgroups
@@ -25,6 +26,8 @@ fi
 [ $$ = 1 ] || exit 2
 root=$2 tools=$3 programs=$4
 shift 4
+read -r outside _ </proc/self/stat
+echo "box: pid $outside" >&2
 
 create_files() {
     mkdir -p dev/{pts,shm} etc/ssl proc sys usr run tmp var/{lib,log,tmp} home old
@@ -54,6 +57,7 @@ mount_programs() {
     show "$tools/conda" /conda
     show "$programs" /programs
     show "$here/../../.." /source
+    [ -z "${RANGEDB_TEST_INPUTS:-}" ] || show "$RANGEDB_TEST_INPUTS" /inputs
     for folder in $(ldd "$programs/rangedb-cli" | grep -o '/[^ ]*/' | grep -vE '^/(usr|lib)' | sort -u); do
         show "$folder" "$folder"
     done

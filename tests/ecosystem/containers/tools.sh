@@ -1,15 +1,18 @@
 #!/usr/bin/env bash
-# Unpacks the programs of the box from Debian and conda-forge, once, and prints their folder. Nothing is installed, so
-# no service starts.
+# Unpacks the programs of the box from Debian, conda-forge and PyPI, once, and prints their folder. Nothing is
+# installed, so no service starts.
 set -euo pipefail
 # Debian 12 has Compose 1, and conda-forge the current one.
-debian=(catatonit containerd docker-compose docker.io haproxy iptables runc)
-conda=(docker-compose)
-folder=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/containers
-content="${debian[*]}; ${conda[*]}"
+debian=(catatonit conntrack containerd containernetworking-plugins docker-compose docker.io etcd-client etcd-server
+    haproxy iptables runc)
+conda=(coredns docker-compose kubernetes-{client,node,server}'=1.34' kubernetes-helm=4)
+python=(grpcio 'protobuf<8')
+content="${debian[*]}; ${conda[*]}; ${python[*]}"
+folder=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/containers-$(cksum <<<"$content" | cut -d' ' -f1)
 
 unpack() {
-    local name
+    local name tools
+    tools=$("$(dirname "${BASH_SOURCE[0]}")/../../../deploy/python-tools.sh")
     rm -rf "$folder"
     mkdir -p "$folder"/{debs/partial,usr/{bin,sbin,lib}}
     cd "$folder"
@@ -18,9 +21,10 @@ unpack() {
     for name in debs/*.deb; do dpkg-deb --fsys-tarfile "$name" | tar -x --keep-directory-symlink; done
     for name in ip{,6}tables{,-save,-restore}; do ln -sf xtables-nft-multi "usr/sbin/$name"; done
     micromamba create -q -y -p "$PWD/conda" -c conda-forge "${conda[@]}"
+    "$tools/pip" --python /usr/bin/python3 install --quiet --disable-pip-version-check --target usr/lib/grpc "${python[@]}"
     rm -r debs
     echo "$content" >content
 }
 
-[ "$(cat "$folder/content" 2>/dev/null)" = "$content" ] || unpack >&2
+[ -e "$folder/content" ] || unpack >&2
 echo "$folder"

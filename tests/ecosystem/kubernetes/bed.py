@@ -1,200 +1,271 @@
-"""A Kubernetes cluster for tests. etcd, the API server, the controller manager, the scheduler, helm and kubectl are the
-real programs; kubelets, the network and the volume provisioner are stand-ins.
+"""What the tests do with the cluster of `cluster.py`. As a script, it starts the cluster and keeps it."""
 
-`run.sh` gives the test the namespaces that it needs. `RANGEDB_BIN_DIR` names the programs of the image `rangedb:local`.
-"""
+from __future__ import annotations
 
 import base64
 import contextlib
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
+import sys
+import tempfile
 import threading
 import time
+import traceback
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import Any, Self, TypeVar
 
-from control_plane import ControlPlane
-from harness import CACHE, Etcd
-from kubelet import Kubelet
-from launcher import ENVIRONMENT, program, wait_until
-from network import DOMAIN, HOST, Bridge, Services, resolver_settings
-from objects import FAILURES
-from volumes import Provisioner
+import cluster
+import images
+from api import Api, Json
 
-CHART = Path(__file__).resolve().parents[3] / "deploy/helm/rangedb"
-TOOLS = CACHE / "helm-4/bin"
-KUBECTL_IMAGE = re.search(r"kubectlImage: (\S+)", (CHART / "values.yaml").read_text())[1]
+CHART = images.CHART
 WAIT_SECONDS = 600
-CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
-# Only the controllers that the chart needs; that of nodes would miss the kubelets' heartbeats.
-CONTROLLERS = (
-    "cronjob,deployment,disruption,endpointslice,garbagecollector,job,namespace,persistentvolume-binder,pv-protection,"
-    "pvc-protection,replicaset,root-ca-cert-publisher,serviceaccount,statefulset,ttl-after-finished"
-)
-FLAGS = {
-    # The first gate copies region and zone from a node to its pods. The features that are off need a newer etcd.
-    "kube-apiserver": [
-        "--feature-gates=PodTopologyLabelsAdmission=true,SizeBasedListCostEstimate=false",
-        "--disable-admission-plugins=TaintNodesByCondition",
-        "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
-    ],
-    "kube-controller-manager": [
-        f"--controllers={CONTROLLERS}",
-        "--pvclaimbinder-sync-period=2s",
-        "--feature-gates=WatchListClient=false",
-    ],
-}
+ENVIRONMENT = {name: os.environ[name] for name in ("PATH", "HOME")}
+GROUPS = {"statefulset": "apps", "deployment": "apps", "job": "batch", "poddisruptionbudget": "policy"}
+# The first exception of each thread. Every wait of a test checks that there is none.
+FAILURES: list[str] = []
+T = TypeVar("T")
 
 
-class Api(ControlPlane):
-    def __init__(self, folder, endpoints):
-        super().__init__(folder, endpoints)
-        config, address = folder / "kubeconfig", f"{HOST}:6443"
-        config.write_text(config.read_text().replace(self.address, address))
-        config.chmod(0o600)
-        self.address = address
+def spawn(work: Callable[..., object], *arguments: object) -> threading.Thread:
+    def run() -> None:
+        try:
+            work(*arguments)
+        except Exception:
+            FAILURES.append(traceback.format_exc())
 
-    def start(self):
-        super().start()
-        self.launch(
-            "kube-scheduler", "--kubeconfig", self.folder / "kubeconfig", "--secure-port=0", "--leader-elect=false"
-        )
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    return thread
 
-    def call(self, *arguments, **options):
-        """Tries twice, because the server closes idle connections."""
-        status, answer = super().call(*arguments, **options)
-        return (status, answer) if status else super().call(*arguments, **options)
 
-    def launch(self, name, *flags):
-        super().launch(name, *flags, *FLAGS.get(name, []))
+def check_selinux(pods: Iterable[Json]) -> None:
+    """With SELinux, a runtime labels a pod's volumes with its level, and gives a pod without a level one of its own."""
+    users: dict[str, tuple[str, str]] = {}
+    for pod in pods:
+        if "nodeName" not in pod["spec"] or pod["status"]["phase"] in ("Succeeded", "Failed"):
+            continue
+        name = pod["metadata"]["name"]
+        level = pod["spec"]["securityContext"].get("seLinuxOptions", {}).get("level", name)
+        for volume in pod["spec"].get("volumes", []):
+            if claim := volume.get("persistentVolumeClaim", {}).get("claimName"):
+                other, label = users.setdefault(claim, (name, level))
+                assert label == level, f"with SELinux, {name} relabels {claim} and locks {other} out"
 
 
 class Bed:
-    """Runs within a `with` block. `images` maps further names to what `container.image_files` takes."""
+    """The end of a `with` block checks that no thread has failed and no process has panicked."""
 
-    namespace = "shop"
+    namespace = cluster.NAMESPACE
 
-    def __init__(self, folder, images=(), zones=("a", "a", "b", "b", "c", "c")):
-        self.folder, self.zones, self.stopped = folder, zones, threading.Event()
-        self.images = {"rangedb:local": program(""), KUBECTL_IMAGE: [TOOLS / "kubectl"], **dict(images)}
-        self.environment = {name: value for name, value in ENVIRONMENT.items() if not name.startswith(("HELM", "XDG"))}
-        self.environment |= {"KUBECONFIG": str(folder / "api/kubeconfig"), "HOME": str(folder)}
+    def __init__(self) -> None:
+        cluster.start()
+        self.api, self.folder = Api(), Path(tempfile.mkdtemp())
+        # The present pods, by their names.
+        self.pods: dict[str, Json] = {}
+        # The last state of every pod that has existed, by its uid.
+        self.history: dict[str, Json] = {}
+        (self.folder / "deploy").symlink_to("/source/deploy")
+        (self.folder / "logs").mkdir()
+        spawn(self.watch_pods)
 
-    def __enter__(self):
-        with contextlib.ExitStack() as stack:
-            bridge = stack.enter_context(contextlib.closing(Bridge()))
-            (self.folder / "resolv.conf").write_text(resolver_settings(self.namespace))
-            subprocess.run(["mount", "--bind", self.folder / "resolv.conf", "/etc/resolv.conf"], check=True)
-            etcd = stack.enter_context(Etcd(self.folder / "etcd", "--unsafe-no-fsync"))
-            self.api = stack.enter_context(Api(self.folder / "api", etcd.endpoints))
-            self.provisioner = Provisioner(self.api, self.folder / "volumes", self.stopped)
-            self.kubelet = Kubelet(self.api, self.folder / "pods", self.images, bridge, self.provisioner, self.stopped)
-            stack.callback(self.stop, self.kubelet, self.provisioner, Services(self.api, self.stopped))
-            for number, zone in enumerate(self.zones):
-                self.kubelet.add_node(f"machine-{number}", zone)
-            self.kubelet.add_node("control-plane", self.zones[0], taint=CONTROL_PLANE)
-            labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-            self.api("POST", "/api/v1/namespaces", {"metadata": {"name": self.namespace, "labels": labels}})
-            self.wait("the controllers run", lambda: self.get("serviceaccount", "default"))
-            self.stack = stack.pop_all()
+    def __enter__(self) -> Bed:
         return self
 
-    def __exit__(self, failure, *_):
+    def __exit__(self, failure: object, *_: object) -> None:
         if failure:
-            print(self.kubectl("get", "pods,jobs,pvc,events", check=False).stdout[-12000:])
-        self.stack.close()
+            print(self.kubectl("events", "--types=Warning")[-4000:], self.kubectl("get", "pods,jobs,pvc"))
+            for log in sorted(Path("/machines").glob("*/log/pods/*/*/*.log")):
+                print(f"--- {log}", *log.read_text(errors="replace").splitlines()[-10:], sep="\n")
         assert not FAILURES, FAILURES[0]
-        panics = [it for it in self.folder.glob("pods/*/*.log") if "panicked" in it.read_text(errors="replace")]
-        assert not panics, f"{panics} panicked"
+        panics = [it for it in self.all_logs("").splitlines() if "panicked" in it]
+        assert not panics, panics
 
-    def stop(self, *parts):
-        self.stopped.set()
-        for part in parts:
-            for thread in part.threads:
-                thread.join()
+    def watch_pods(self) -> None:
+        for pods in self.api.states(self.path("pods")):
+            check_selinux(pods.values())
+            self.pods = dict(pods)
+            self.history |= {it["metadata"]["uid"]: it for it in pods.values()}
+            # A kubelet deletes the logs with their pod.
+            with contextlib.suppress(FileNotFoundError):
+                for log in Path("/machines").glob("*/log/pods/*/*/*.log"):
+                    with contextlib.suppress(FileExistsError):
+                        os.link(log, self.folder / "logs" / "_".join(log.parts[-3:]))
 
-    def wait(self, what, condition, seconds=WAIT_SECONDS):
-        """Returns the first true result of `condition`, which is tried about three times a second."""
+    def all_logs(self, prefix: str) -> str:
+        """Of all pods whose names begin so, including deleted ones."""
+        logs = sorted(self.folder.glob(f"logs/{self.namespace}_{prefix}*"), key=os.path.getmtime)
+        return "".join(it.read_text(errors="replace") for it in logs)
 
-        def checked():
+    def wait(self, what: str, condition: Callable[[], T | None], seconds: float = WAIT_SECONDS) -> T:
+        """Returns the first true result of `condition`, which is tried once a second."""
+        deadline = time.monotonic() + seconds
+        while True:
             assert not FAILURES, FAILURES[0]
-            return self.api.check_alive() and (condition() or time.sleep(0.25))
+            if result := condition():
+                return result
+            assert time.monotonic() < deadline, f"timed out after {seconds} s: {what}"
+            time.sleep(1)
 
-        return wait_until(what, checked, seconds)
-
-    def run(self, command, stdin="", check=True, **environment):
-        """The output of a command that must succeed. Without `check`, the completed process."""
-        command, environment = [str(it) for it in command], self.environment | environment
-        result = subprocess.run(
-            command, input=stdin, env=environment, capture_output=True, text=True, timeout=2 * WAIT_SECONDS
+    def attempt(self, *command: object, stdin: str = "", **environment: str) -> subprocess.CompletedProcess[str]:
+        words, variables = [str(it) for it in command], ENVIRONMENT | environment
+        return subprocess.run(
+            words, input=stdin, env=variables, cwd=self.folder, capture_output=True, text=True, timeout=2 * WAIT_SECONDS
         )
-        assert result.returncode == 0 or not check, f"{command}: {result.stdout}{result.stderr}{FAILURES}"
-        return result.stdout if check else result
 
-    def helm(self, *arguments, **options):
-        return self.run([TOOLS / "helm", "--namespace", self.namespace, *arguments], **options)
+    def run(self, command: Sequence[object], stdin: str = "", **environment: str) -> str:
+        """The output of a command that must succeed."""
+        result = self.attempt(*command, stdin=stdin, **environment)
+        assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+        return result.stdout
 
-    def kubectl(self, *arguments, **options):
-        return self.run([TOOLS / "kubectl", "--namespace", self.namespace, *arguments], **options)
+    def shell(self, script: str, stdin: str = "") -> str:
+        return self.run(["bash", "-ex", "-o", "pipefail", "-O", "expand_aliases", "-c", script], stdin)
 
-    def get(self, kind, name=None, **query):
-        """All objects of a kind such as `pods`; or one, as in `get("pod", name)`, which is None if it is missing."""
-        kind = {"pvc": "persistentvolumeclaim"}.get(kind.removesuffix("s"), kind.removesuffix("s"))
-        groups = {"statefulset": "apps", "deployment": "apps", "job": "batch", "poddisruptionbudget": "policy"}
-        version = f"apis/{groups[kind]}/v1" if kind in groups else "api/v1"
-        path = f"/{version}/namespaces/{self.namespace}/{kind}s"
-        if name is None:
-            return self.api("GET", path, **query)["items"]
-        status, answer = self.api.call("GET", f"{path}/{name}")
+    def helm(self, *arguments: object, stdin: str = "") -> str:
+        return self.run(["helm", *arguments], stdin)
+
+    def kubectl(self, *arguments: object, stdin: str = "") -> str:
+        return self.run(["kubectl", *arguments], stdin)
+
+    def exec(self, pod: str, *command: object, stdin: str = "") -> str:
+        return self.kubectl("exec", "-i", pod, "--", *command, stdin=stdin)
+
+    def path(self, kind: str) -> str:
+        kind = kind.removesuffix("s").replace("pvc", "persistentvolumeclaim")
+        version = f"apis/{GROUPS[kind]}/v1" if kind in GROUPS else "api/v1"
+        return f"/{version}/namespaces/{self.namespace}/{kind}s"
+
+    def list(self, kind: str, **query: str) -> Sequence[Json]:
+        return [*self.api("GET", self.path(kind), **query)["items"]]
+
+    def get(self, kind: str, name: str) -> Any:
+        """None if it is missing."""
+        status, answer = self.api.call("GET", f"{self.path(kind)}/{name}")
         assert status in (200, 404), answer
         return answer if status == 200 else None
 
-    def exec(self, pod, *command, **options):
-        """As `kubectl exec`, which needs a real kubelet."""
-        return self.run(self.kubelet.find(self.namespace, pod).containers[0].command(command), **options)
+    def wait_until_ready(self, pod: str) -> None:
+        def is_ready() -> bool:
+            found = self.get("pod", pod)
+            if not found or "deletionTimestamp" in found["metadata"]:
+                return False
+            return any((it["type"], it["status"]) == ("Ready", "True") for it in found["status"].get("conditions", []))
 
-    def logs(self, pod):
-        return self.kubelet.find(self.namespace, pod).containers[0].log.read_text(errors="replace")
+        self.wait(f"{pod} is ready", is_ready)
 
-    def kill(self, pod):
-        self.kubelet.find(self.namespace, pod).signal(signal.SIGKILL)
+    def logs(self, pod: str) -> str:
+        return str(self.api("GET", f"{self.path('pod')}/{pod}/log"))
 
-    def lose_volume(self, claim):
+    def find_pid(self, pod: str) -> int | None:
+        """The first process of the pod's running container."""
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                is_in_pod = f"HOSTNAME={pod}".encode() in (process / "environ").read_bytes().split(b"\0")
+                if is_in_pod and "\t1\nNSpgid" in (process / "status").read_text():
+                    return int(process.name)
+        return None
+
+    def pid(self, pod: str) -> int:
+        return self.wait(f"{pod} runs", lambda: self.find_pid(pod))
+
+    def signal(self, pod: str, number: int) -> None:
+        os.kill(self.pid(pod), number)
+
+    def lose_volume(self, claim: str) -> None:
         """Empties the volume of a StatefulSet's pod, whose process then starts again."""
-        pod = self.kubelet.find(self.namespace, claim.removeprefix("data-"))
-        path = self.provisioner.path(self.get("pvc", claim))
-        lost = self.folder / f"lost-{time.monotonic_ns()}"
-        pod.signal(signal.SIGSTOP)
-        lost.mkdir()
-        for entry in os.listdir(path):
-            os.rename(path / entry, lost / entry)
-        pod.signal(signal.SIGKILL)
-        shutil.rmtree(lost, ignore_errors=True)
+        pid = self.pid(claim.removeprefix("data-"))
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as lost:
+            os.kill(pid, signal.SIGSTOP)
+            for entry in (cluster.VOLUMES / self.get("pvc", claim)["spec"]["volumeName"]).iterdir():
+                entry.rename(Path(lost, entry.name))
+            os.kill(pid, signal.SIGKILL)
 
-    def secret(self, name):
+    def remove(self, release: str, claims: bool = True) -> None:
+        own = f"app.kubernetes.io/instance={release}"
+        self.helm("uninstall", release, "--wait", "--ignore-not-found")
+        if claims:
+            self.kubectl("delete", "job,pvc,configmap", "--selector", own)
+            self.kubectl("delete", "secret", f"{release}-authority", "--ignore-not-found")
+        self.wait("the pods are gone", lambda: not self.list("pods", labelSelector=own))
+        for volume in self.api("GET", "/api/v1/persistentvolumes")["items"]:
+            if volume["status"]["phase"] == "Released":
+                shutil.rmtree(volume["spec"]["local"]["path"], ignore_errors=True)
+
+    def secret(self, name: str) -> dict[str, bytes]:
         return {key: base64.b64decode(value) for key, value in self.get("secret", name).get("data", {}).items()}
 
-    def credentials(self, release):
-        """A folder with the certificate of the user `admin`."""
-        folder = self.folder / f"admin-of-{release}"
+    def credentials(self, release: str) -> Path:
+        """A folder with the certificate of the user `admin`. Each thread has its own."""
+        folder = self.folder / f"admin-of-{release}-{threading.get_ident()}"
         folder.mkdir(exist_ok=True)
         for name, data in self.secret(f"{release}-admin-tls").items():
-            (folder / name).write_bytes(data)
-            (folder / name).chmod(0o600)
+            if not (folder / name).exists() or (folder / name).read_bytes() != data:
+                (folder / name).write_bytes(data)
+                (folder / name).chmod(0o600)
         return folder
 
-    def gateway(self, release):
-        return f"{release}-gateway.{self.namespace}.svc.{DOMAIN}"
+    def gateway(self, release: str) -> str:
+        return f"{release}-gateway.{self.namespace}.svc.cluster.local"
 
-    def cli_command(self, release):
+    def cli_command(self, release: str) -> Sequence[object]:
         own = ["--endpoints", f"{self.gateway(release)}:8081", "--certs-dir", self.credentials(release)]
-        return [program("rangedb-cli"), *own, "--output", "json"]
+        return ["rangedb-cli", *own, "--output", "json"]
 
-    def cli(self, release, *arguments, stdin="", check=True):
-        """The JSON output of `rangedb-cli` as `admin`, through the service. Without `check`, None after a failure."""
-        result = self.run([*self.cli_command(release), *arguments], stdin, check=False)
-        assert result.returncode == 0 or not check, f"rangedb-cli {arguments}: {result.stdout}{result.stderr}"
+    def cli(self, release: str, *arguments: object, stdin: str = "") -> Any:
+        """The JSON output of `rangedb-cli` as `admin`, through the service."""
+        return json.loads(self.run([*self.cli_command(release), *arguments], stdin) or "{}")
+
+    def try_cli(self, release: str, *arguments: object, stdin: str = "") -> Any:
+        """None after a failure."""
+        result = self.attempt(*self.cli_command(release), *arguments, stdin=stdin)
         return json.loads(result.stdout or "{}") if result.returncode == 0 else None
+
+
+class Background:
+    """Repeats `step` during a `with` block. The bed reports an exception in it."""
+
+    pause_seconds = 0.1
+
+    def __init__(self, bed: Bed) -> None:
+        self.bed, self.stopped = bed, threading.Event()
+
+    def __enter__(self) -> Self:
+        self.thread = spawn(self.run)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stopped.set()
+        self.thread.join()
+
+    def run(self) -> None:
+        while not self.stopped.wait(self.pause_seconds):
+            self.step()
+
+    def step(self) -> None:
+        raise NotImplementedError
+
+
+def is_selected(name: str) -> bool:
+    """Arguments select tests by a part of their names."""
+    return any(part in name for part in sys.argv[1:] or [""])
+
+
+def run_tests(module: Json) -> None:
+    tests = [test for name, test in module.items() if name.startswith("test_") and is_selected(name)]
+    assert tests, "no test has such a name"
+    with Bed() as bed:
+        for test in tests:
+            began = time.monotonic()
+            test(bed)
+            print(f"passed in {time.monotonic() - began:.0f} s: {test.__name__}")
+
+
+if __name__ == "__main__":
+    cluster.start()
+    print("the bed is ready")
+    threading.Event().wait()

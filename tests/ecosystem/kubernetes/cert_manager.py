@@ -2,44 +2,44 @@
 
 import base64
 
-from objects import spawn
+from api import Json
+from bed import Background, Bed
 
 USAGES = {"client auth": "clientAuth", "server auth": "serverAuth"}
 
 
-def define(bed, group, *kinds):
+def define(bed: Bed, group: str, *kinds: str) -> None:
     """Makes the API server store objects of these kinds, without checking them."""
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     for kind in kinds:
         plural = f"{kind.lower()}s"
-        spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}}
+        spec: Json = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}}
         spec["versions"] = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
         definition = {"metadata": {"name": f"{plural}.{group}"}, "spec": spec}
-        bed.api("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
-        bed.wait(f"{kind} is served", lambda it=plural: bed.api.call("GET", f"/apis/{group}/v1/{it}")[0] == 200)
+        bed.api.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+        bed.kubectl("wait", "--for=condition=Established", f"crd/{plural}.{group}")
 
 
-class CertManager:
-    def __init__(self, bed):
-        self.bed, self.folder, self.issued = bed, bed.folder / "cert-manager", set()
-        self.path = f"/apis/cert-manager.io/v1/namespaces/{bed.namespace}"
+class CertManager(Background):
+    pause_seconds = 1
+
+    def __init__(self, bed: Bed) -> None:
+        super().__init__(bed)
+        self.folder, self.path = bed.folder / "cert-manager", f"/apis/cert-manager.io/v1/namespaces/{bed.namespace}"
+        self.issued: set[str] = set()
         self.folder.mkdir()
         define(bed, "cert-manager.io", "Issuer", "Certificate")
-        bed.kubelet.threads.append(spawn(self.run))
 
-    def run(self):
-        while not self.bed.stopped.wait(1):
-            issuers = {
-                it["metadata"]["name"]: it["spec"] for it in self.bed.api("GET", f"{self.path}/issuers")["items"]
-            }
-            for certificate in self.bed.api("GET", f"{self.path}/certificates")["items"]:
-                spec = certificate["spec"]
-                issuer = issuers.get(spec["issuerRef"]["name"])
-                authority = issuer and issuer.get("ca", {}).get("secretName")
-                if issuer and spec["secretName"] not in self.issued and authority in (None, *self.issued):
-                    self.issue(spec, authority)
+    def step(self) -> None:
+        issuers = {it["metadata"]["name"]: it["spec"] for it in self.bed.api("GET", f"{self.path}/issuers")["items"]}
+        for certificate in self.bed.api("GET", f"{self.path}/certificates")["items"]:
+            spec = certificate["spec"]
+            issuer = issuers.get(spec["issuerRef"]["name"], {})
+            authority = issuer.get("ca", {}).get("secretName", "")
+            if issuer and spec["secretName"] not in self.issued and authority in ("", *self.issued):
+                self.issue(spec, authority)
 
-    def issue(self, spec, authority):
+    def issue(self, spec: Json, authority: str) -> None:
         name = spec["secretName"]
         own, signer = self.folder / name, self.folder / (authority or name)
         kinds = {"uris": "URI", "dnsNames": "DNS", "ipAddresses": "IP"}

@@ -1,4 +1,6 @@
-"""An application that keeps writing while a test changes the cluster."""
+"""Applications that keep writing while a test changes the cluster."""
+
+from __future__ import annotations
 
 import contextlib
 import http.client
@@ -6,35 +8,45 @@ import itertools
 import json
 import ssl
 import threading
+import time
+from collections.abc import Callable
 
-from control_plane import CONNECTION_ERRORS
-from objects import spawn
+from api import CONNECTION_ERRORS
+from bed import Bed, spawn
+from rangedb import Client, RangeDBError
 
-CLIENTS, PAUSE_SECONDS = 4, 0.1
-# A write may have to wait for an election, but not for a quorum that was lost.
+PAUSE_SECONDS = 0.3
+# A write over REST may have to wait for an election, but not for a quorum that was lost.
 TIMEOUT_MS = 15_000
 
 
 class Writer:
-    """Writes new keys over REST through the gateways' service, each once and on a new connection.
+    """Writes each new key once: with the Python client's defaults, and over REST on new connections.
 
-    At the end of the `with` block no write may have failed, and every one must be readable.
+    After the `with` block every acknowledged write must be readable, and unless `may_fail` none may have failed.
     """
 
-    def __init__(self, bed, release, prefix="load"):
-        self.bed, self.release, self.prefix = bed, release, prefix
+    def __init__(self, bed: Bed, release: str, prefix: str = "load", may_fail: bool = False, rest: bool = True) -> None:
+        self.bed, self.release, self.prefix, self.may_fail = bed, release, prefix, may_fail
         folder = bed.credentials(release)
+        self.client = Client(f"{bed.gateway(release)}:8081", certs_dir=folder)
         self.context = ssl.create_default_context(cafile=folder / "ca.crt")
         self.context.load_cert_chain(folder / "client.crt", folder / "client.key")
-        self.written, self.failures, self.stopped = {}, [], threading.Event()
+        self.puts = [self.client.put, self.put_over_rest] if rest else [self.client.put]
+        self.written: dict[str, str] = {}
+        self.failures: dict[str, str] = {}
+        self.numbers, self.stopped = itertools.count(), threading.Event()
+        # The longest time between two acknowledgements to one application, in seconds.
+        self.pause_max = 0.0
 
-    def __enter__(self):
-        self.numbers = itertools.count()
-        self.threads = [spawn(self.run) for _ in range(CLIENTS)]
+    def __enter__(self) -> Writer:
+        # A test can be repeated on a cluster that is kept.
+        self.earlier = self.stored()
+        self.threads = [spawn(self.run, put) for put in self.puts]
         self.wait_for_writes()
         return self
 
-    def __exit__(self, failure, *_):
+    def __exit__(self, failure: object, *_: object) -> None:
         try:
             if not failure:
                 self.wait_for_writes()
@@ -42,36 +54,42 @@ class Writer:
             self.stopped.set()
             for thread in self.threads:
                 thread.join()
+            self.client.close()
+        print(f"{len(self.written)} writes, {len(self.failures)} failed, longest pause {self.pause_max:.1f} s")
         if not failure:
-            assert not self.failures, f"{len(self.failures)} writes failed: {self.failures[:5]}"
+            assert self.may_fail or not self.failures, list(self.failures.values())[:5]
             self.check_stored()
-            print(f"{len(self.written)} writes, none failed or lost")
 
-    def wait_for_writes(self):
+    def wait_for_writes(self) -> None:
         before = len(self.written)
-        self.bed.wait("more keys are written", lambda: len(self.written) >= before + 5 or self.failures)
+        self.bed.wait("more keys are written", lambda: len(self.written) >= before + 5)
 
-    def check_stored(self):
+    def stored(self) -> dict[str, str]:
         lines = self.bed.run([*self.bed.cli_command(self.release), "range", "--prefix", f"{self.prefix}/"])
-        stored = {entry["key"]: entry["value"] for entry in map(json.loads, lines.splitlines())}
-        assert stored == self.written, sorted(stored.items() ^ self.written.items())[:5]
+        return {entry["key"]: entry["value"] for entry in map(json.loads, lines.splitlines())}
 
-    def run(self):
+    def check_stored(self) -> None:
+        """A write that has failed may be stored or not."""
+        differences = self.stored().items() ^ (self.earlier | self.written).items()
+        wrong = sorted(it for it in differences if it[0] not in self.failures)
+        assert not wrong, wrong[:5]
+
+    def run(self, put: Callable[[str, str], object]) -> None:
+        last = time.monotonic()
         while not self.stopped.wait(PAUSE_SECONDS):
-            number = next(self.numbers)
-            key, value = f"{self.prefix}/{number:06}", f"value {number}"
-            status, answer = self.put(key, value)
-            if status == 200:
-                self.written[key] = value
+            key, value = f"{self.prefix}/{next(self.numbers):06}", str(time.time())
+            try:
+                put(key, value)
+            except (RangeDBError, *CONNECTION_ERRORS) as error:
+                self.failures[key] = f"{time.strftime('%T')} {put.__name__}: {error!r}"
             else:
-                self.failures.append((key, status, answer))
+                self.written[key] = value
+                self.pause_max, last = max(self.pause_max, time.monotonic() - last), time.monotonic()
 
-    def put(self, key, value):
-        connection = http.client.HTTPSConnection(self.bed.gateway(self.release), 8080, timeout=90, context=self.context)
-        try:
-            with contextlib.closing(connection):
-                connection.request("PUT", f"/keys/{key}?timeout_ms={TIMEOUT_MS}", value)
-                response = connection.getresponse()
-                return response.status, response.read()
-        except CONNECTION_ERRORS as error:
-            return 0, repr(error)
+    def put_over_rest(self, key: str, value: str) -> None:
+        connection = http.client.HTTPSConnection(self.bed.gateway(self.release), 8080, timeout=30, context=self.context)
+        with contextlib.closing(connection):
+            connection.request("PUT", f"/keys/{key}?timeout_ms={TIMEOUT_MS}", value)
+            response = connection.getresponse()
+            if response.status != 200:
+                raise http.client.HTTPException(response.status, response.read())

@@ -1,129 +1,120 @@
 """A cluster that the operator manages, and the threads that watch it and kill it."""
 
-import json
+import contextlib
+import os
 import signal
-import threading
 import time
+from collections.abc import Sequence
+from random import Random
+from typing import Any
 
-from objects import spawn
+from api import Json
+from bed import Background, Bed
 
 RELEASE = "db"
-OPERATOR_IMAGE = "rangedb-operator:local"
+
+
+def is_running(pod: Json) -> bool:
+    states = [it["state"] for it in pod["status"].get("containerStatuses", [])]
+    return "deletionTimestamp" not in pod["metadata"] and any("running" in it for it in states)
 
 
 class Cluster:
-    def __init__(self, bed):
+    def __init__(self, bed: Bed) -> None:
         self.bed = bed
         self.path = f"/apis/rangedb.io/v1alpha1/namespaces/{bed.namespace}/rangedbclusters/{RELEASE}"
 
-    def resource(self):
+    def resource(self) -> Any:
         return self.bed.api("GET", self.path)
 
-    def patch(self, check=True, **spec):
-        change = json.dumps({"spec": spec})
-        return self.bed.kubectl("patch", "rangedb", RELEASE, "--type=merge", "--patch", change, check=check)
+    def patch(self, **spec: object) -> None:
+        self.bed.api("PATCH", self.path, {"spec": spec})
 
-    def condition(self, name):
+    def condition(self, name: str) -> Json:
         """Empty until the operator has seen the last change."""
         resource = self.resource()
         conditions = resource.get("status", {}).get("conditions", [])
         current = [it for it in conditions if it["observedGeneration"] == resource["metadata"]["generation"]]
         return next((it for it in current if it["type"] == name), {})
 
-    def wait(self, name, status="True"):
-        def holds():
+    def wait(self, name: str, status: str = "True") -> Json:
+        def holds() -> Json:
             condition = self.condition(name)
-            return condition.get("status") == status and condition
+            return condition if condition.get("status") == status else {}
 
         return self.bed.wait(f"{name} is {status}", holds)
 
-    def admin(self, *arguments):
+    def admin(self, *arguments: str) -> Any:
         """Repeated, since the gateway may stop or placement may hold an election."""
         (answer,) = self.bed.wait(
             f"admin {arguments} succeeds",
-            lambda: [it for it in [self.bed.cli(RELEASE, "admin", *arguments, check=False)] if it is not None],
+            lambda: [it for it in [self.bed.try_cli(RELEASE, "admin", *arguments)] if it is not None],
         )
         return answer
 
-    def listed(self, kind):
+    def listed(self, kind: str) -> dict[int, Json]:
         """The nodes or the members, by their ids."""
         return {it.get("node_id") or it["id"]: it for it in self.admin(kind, "list")}
 
-    def objects(self, kind):
+    def objects(self, kind: str) -> Json:
         """The pods of members and nodes, or their claims, by their names."""
         selector = f"app.kubernetes.io/instance={RELEASE},app.kubernetes.io/component in (placement,storage)"
-        return {it["metadata"]["name"]: it for it in self.bed.get(kind, labelSelector=selector)}
+        return {it["metadata"]["name"]: it for it in self.bed.list(kind, labelSelector=selector)}
 
-    def uids(self, kind):
+    def uids(self, kind: str) -> Json:
         return {name: it["metadata"]["uid"] for name, it in self.objects(kind).items()}
 
-    def events(self):
-        return self.bed.get("events", fieldSelector="involvedObject.kind=RangeDBCluster")
+    def events(self) -> Sequence[Json]:
+        return self.bed.list("events", fieldSelector="involvedObject.kind=RangeDBCluster")
 
-    def log(self):
-        return "".join(it.read_text() for it in self.bed.folder.glob(f"pods/{RELEASE}-operator-*/*.log"))
-
-
-class Background:
-    """Repeats `step` during a `with` block. The bed reports an exception in it."""
-
-    def __init__(self, cluster):
-        self.cluster, self.bed, self.stopped = cluster, cluster.bed, threading.Event()
-
-    def __enter__(self):
-        self.thread = spawn(self.run)
-        return self
-
-    def __exit__(self, *_):
-        self.stopped.set()
-        self.thread.join()
-
-    def run(self):
-        while not self.stopped.wait(0.02):
-            self.step()
+    def log(self) -> str:
+        return self.bed.all_logs(f"{RELEASE}-operator-")
 
 
 class Killer(Background):
     """Kills the operator at a random time after its start, or just after one of its steps."""
 
-    def __init__(self, cluster, random):
-        super().__init__(cluster)
+    def __init__(self, bed: Bed, random: Random) -> None:
+        super().__init__(bed)
         self.random, self.kills, self.fruitless = random, 0, 0
 
-    def step(self):
-        pods = [it for it in list(self.bed.kubelet.pods.values()) if it.name.startswith(f"{RELEASE}-operator-")]
-        container = pods[-1].containers[0]
-        process = container.process
-        if not process or process.poll() is not None:
+    def step(self) -> None:
+        running = [name for name, it in self.bed.pods.items() if is_running(it)]
+        pod = next((it for it in running if it.startswith(f"{RELEASE}-operator-")), None)
+        if not pod or not (pid := self.bed.find_pid(pod)):
             return
 
-        def has_event():
-            return b"event" in container.log.read_bytes()[container.log_start :]
+        def has_event() -> bool:
+            return "event" in self.bed.all_logs(pod)
 
         # On a busy machine a round takes seconds, so the limit grows until one has ended.
         deadline = time.monotonic() + self.random.uniform(0, 2 * 1.5**self.fruitless)
         after_step = self.random.random() < 0.6
-        while time.monotonic() < deadline and not self.stopped.wait(0.02):
+        while time.monotonic() < deadline and not self.stopped.wait(0.05):
             if after_step and has_event():
                 self.stopped.wait(self.random.choice([0, self.random.uniform(0, 0.3)]))
                 break
         self.fruitless = 0 if has_event() else self.fruitless + 1
-        # Without the pauses between restarts.
-        container.crashes = 0
-        process.send_signal(signal.SIGKILL)
-        process.wait()
-        self.kills += 1
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+            self.kills += 1
+        # A new pod starts without the kubelet's pauses between restarts.
+        self.bed.api.call("DELETE", f"{self.bed.path('pod')}/{pod}")
 
 
 class ClaimGuard(Background):
     """When a claim is deleted, placement must list nothing at its address, and no range may name an unlisted node."""
 
-    def __init__(self, cluster):
-        super().__init__(cluster)
-        self.known, self.deleted = {}, []
+    pause_seconds = 0.3
 
-    def step(self):
-        claims = [it["metadata"] for it in self.bed.provisioner.claims.all()]
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster.bed)
+        self.cluster = cluster
+        self.known: dict[str, str] = {}
+        self.deleted: list[str] = []
+
+    def step(self) -> None:
+        claims = [it["metadata"] for it in self.bed.list("pvcs")]
         present = {it["uid"]: it["name"] for it in claims if "deletionTimestamp" not in it}
         for name in [name for uid, name in self.known.items() if uid not in present]:
             nodes, pod = self.cluster.listed("nodes"), name.removeprefix("data-")
@@ -138,17 +129,13 @@ class ClaimGuard(Background):
 class RestartGuard(Background):
     """At most one member or node may be stopped at a time. `order` has their pods."""
 
-    def __init__(self, cluster):
-        super().__init__(cluster)
-        self.names, self.order = set(cluster.objects("pods")), []
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster.bed)
+        self.names = set(cluster.objects("pods"))
+        self.order: list[str] = []
 
-    def step(self):
-        ready = {
-            it["metadata"]["name"]
-            for it in self.bed.kubelet.objects.all()
-            if "deletionTimestamp" not in it["metadata"]
-            and any(container["started"] for container in it["status"].get("containerStatuses", []))
-        }
+    def step(self) -> None:
+        ready = {name for name, it in self.bed.pods.items() if is_running(it)}
         stopped = sorted(self.names - ready)
         assert len(stopped) <= 1, f"{stopped} are stopped together"
         self.order += [it for it in stopped if it not in self.order]

@@ -1,50 +1,61 @@
-"""The operator on a real control plane, in a pod with its own service account, and under load.
+"""The operator on real kubelets, in a pod with its own service account, and under load.
 
 One cluster passes through all tests. It begins with the previous release (`RANGEDB_PREVIOUS_BIN_DIR`), and is upgraded
 to the tested programs and then to `rangedb-next`. `RANGEDB_TEST_SEED` repeats the delays of the kills.
 """
 
-import argparse
 import contextlib
 import json
 import os
 import random
 import signal
 import time
-from pathlib import Path
+from collections.abc import Iterator
 
-from bed import CHART, Bed
-from launcher import program, scratch_folder
+import images
+from api import Json
+from bed import CHART, Bed, is_selected
 from load import Writer
-from operated import OPERATOR_IMAGE, RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
+from manual import commands
+from operated import RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
+from separate import PAGE, follow, with_few_cores
 
 # The newest feature level of each release, and its image.
 PREVIOUS, THIS, NEXT = 4, 5, 6
-IMAGES = {PREVIOUS: "rangedb:previous", THIS: "rangedb:local", NEXT: "rangedb:next"}
+IMAGES = {PREVIOUS: "rangedb:0.3.0", THIS: "rangedb:0.4.0", NEXT: "rangedb:next"}
 RANGES = 8
 
 
-def install(bed, image):
-    bed.kubectl("apply", "--filename", CHART.parents[1] / "operator/crd.yaml")
-    bed.kubectl("wait", "--for=condition=Established", "crd/rangedbclusters.rangedb.io")
-    values = f"operator.enabled=true,image.tag={image.partition(':')[2]}"
-    bed.helm("install", RELEASE, CHART, "--wait", "--timeout", "9m", "--set", values)
-    cluster = Cluster(bed)
-    cluster.wait("Reconciled")
+def image_values(image: str) -> str:
+    return "image.repository={},image.tag={}".format(*image.split(":"))
+
+
+def install(bed: Bed, values: str) -> None:
+    (script,) = commands("Use the operator", PAGE)
+    follow(
+        bed,
+        with_few_cores(script).replace(
+            "operator.enabled=true", f"operator.enabled=true,commonLabels.team=shop,{values}"
+        ),
+    )
+    assert bed.get("configmap", f"{RELEASE}-placement-members")["metadata"]["labels"]["team"] == "shop"
+
+
+def split(cluster: Cluster) -> None:
+    bed = cluster.bed
     cluster.admin("config", "set", "range_merge_size", "0B")
 
-    def has_all_ranges():
+    def has_all_ranges() -> bool:
         count = len(cluster.admin("ranges", "list"))
         if count < RANGES:
             key = f"load/{2 * count - 1:02}/000100"
-            bed.cli(RELEASE, "admin", "ranges", "split", "--at", key, "--wait", check=False)
+            bed.try_cli(RELEASE, "admin", "ranges", "split", "--at", key, "--wait")
         return count >= RANGES
 
     bed.wait("the keys are split", has_all_ranges)
-    return cluster
 
 
-def check_settled(cluster):
+def check_settled(cluster: Cluster) -> None:
     """The database, the pods and the claims are as the resource says, and all replicas are equal."""
     cluster.wait("Reconciled")
     spec = cluster.resource()["spec"]
@@ -58,9 +69,9 @@ def check_settled(cluster):
 
 
 @contextlib.contextmanager
-def nothing_changes(cluster):
-    def state():
-        workloads = [*cluster.bed.get("statefulsets"), *cluster.bed.get("deployments")]
+def nothing_changes(cluster: Cluster) -> Iterator[None]:
+    def state() -> object:
+        workloads = [*cluster.bed.list("statefulsets"), *cluster.bed.list("deployments")]
         return cluster.uids("pods"), cluster.uids("pvcs"), [it["spec"] for it in workloads]
 
     before = state()
@@ -68,7 +79,7 @@ def nothing_changes(cluster):
     assert state() == before
 
 
-def check_image_is_refused(cluster, image, reason):
+def check_image_is_refused(cluster: Cluster, image: str, reason: str) -> None:
     running = cluster.resource()["spec"]["image"]
     with nothing_changes(cluster):
         cluster.patch(image=image)
@@ -79,7 +90,7 @@ def check_image_is_refused(cluster, image, reason):
     assert not cluster.bed.get("pod", f"{RELEASE}-trial")
 
 
-def test_bad_input_is_refused_and_changes_nothing(cluster):
+def test_bad_input_is_refused_and_changes_nothing(cluster: Cluster) -> None:
     generation = cluster.resource()["metadata"]["generation"]
     for spec, reason in [
         ({"placement": {"replicas": 4}}, "an even number of members"),
@@ -90,21 +101,36 @@ def test_bad_input_is_refused_and_changes_nothing(cluster):
         ({"storage": {"volumeSize": "lots"}}, "spec.storage.volumeSize"),
         ({"workloads": {"gateway": {"spec": None}}}, "spec.workloads.gateway.spec"),
     ]:
-        result = cluster.patch(check=False, **spec)
-        assert result.returncode != 0 and reason in result.stderr, (spec, result.stderr)
-    result = cluster.bed.kubectl("scale", "rangedb", RELEASE, "--replicas=2", check=False)
+        status, answer = cluster.bed.api.call("PATCH", cluster.path, {"spec": spec})
+        assert status == 422 and reason in answer["message"], (spec, answer)
+    small = cluster.bed.attempt("helm", "install", "small", CHART, "--set=form=small,operator.enabled=true")
+    assert "the operator does not manage form=small" in small.stderr, small.stderr
+    result = cluster.bed.attempt("kubectl", "scale", "rangedb", RELEASE, "--replicas=2")
     assert "fewer storage nodes" in result.stderr, result.stderr
     assert cluster.resource()["metadata"]["generation"] == generation
-    check_image_is_refused(cluster, "rangedb:misspelt", "ErrImagePull")
+    check_image_is_refused(cluster, "localhost/rangedb:misspelt", "ImagePull")
     if cluster.resource()["status"]["featureLevel"] == PREVIOUS:
         check_image_is_refused(cluster, IMAGES[NEXT], "skips a release")
 
 
-def test_the_operator_has_rights_on_its_own_objects_only(cluster):
+def test_a_pod_without_a_machine_is_reported(cluster: Cluster) -> None:
+    cluster.bed.kubectl("cordon", "--selector=kubernetes.io/hostname")
+    cluster.patch(storage={"replicas": 4})
+    cluster.bed.wait(
+        "the condition has the scheduler's reason",
+        lambda: "were unschedulable" in cluster.condition("Reconciled").get("message", ""),
+    )
+    cluster.patch(storage={"replicas": 3})
+    cluster.wait("Reconciled")
+    cluster.bed.kubectl("delete", "pvc", "data-db-storage-3")
+    cluster.bed.kubectl("uncordon", "--selector=kubernetes.io/hostname")
+
+
+def test_the_operator_has_rights_on_its_own_objects_only(cluster: Cluster) -> None:
     account = f"--as=system:serviceaccount:{cluster.bed.namespace}:{RELEASE}-operator"
 
-    def may(request):
-        answer = cluster.bed.kubectl("auth", "can-i", account, *request.split(), check=False).stdout
+    def may(request: str) -> bool:
+        answer = cluster.bed.attempt("kubectl", "auth", "can-i", account, *request.split()).stdout
         return {"yes": True, "no": False}[answer.split()[0]]
 
     assert may("delete pvc/data-db-storage-4") and may("delete pod/db-placement-0")
@@ -117,7 +143,7 @@ def test_the_operator_has_rights_on_its_own_objects_only(cluster):
         assert not may(request), request
 
 
-def test_a_rolling_upgrade(cluster):
+def test_a_rolling_upgrade(cluster: Cluster) -> None:
     level = cluster.resource()["status"]["featureLevel"]
     image, claims = IMAGES[level + 1], cluster.uids("pvcs")
     with RestartGuard(cluster) as guard:
@@ -133,7 +159,7 @@ def test_a_rolling_upgrade(cluster):
     check_image_is_refused(cluster, IMAGES[level], f"feature level {level + 1} is needed")
 
 
-def test_three_nodes_become_five_and_three_again(cluster):
+def test_three_nodes_become_five_and_three_again(cluster: Cluster) -> None:
     pods, first = cluster.uids("pods"), set(cluster.listed("nodes"))
     with ClaimGuard(cluster) as guard:
         cluster.bed.kubectl("scale", "rangedb", RELEASE, "--replicas=5")
@@ -147,34 +173,34 @@ def test_three_nodes_become_five_and_three_again(cluster):
     assert cluster.uids("pods") == pods and set(cluster.listed("nodes")) == first
 
 
-def check_replaced(cluster, lose, kinds):
+@contextlib.contextmanager
+def one_is_replaced(cluster: Cluster, *kinds: str) -> Iterator[None]:
     before = {kind: set(cluster.listed(kind)) for kind in kinds}
-    lose()
-    for kind, ids in before.items():
-        cluster.bed.wait(
-            f"one of {kind} {ids} is replaced", lambda kind=kind, ids=ids: len(ids ^ set(cluster.listed(kind))) == 2
-        )
+    yield
+    cluster.bed.wait(
+        f"one of each of {before} is replaced",
+        lambda: all(len(ids ^ set(cluster.listed(kind))) == 2 for kind, ids in before.items()),
+    )
     check_settled(cluster)
 
 
-def test_a_deleted_volume_of_a_node_and_of_a_member(cluster):
+def test_a_deleted_volume_of_a_node_and_of_a_member(cluster: Cluster) -> None:
     for claim, kind in (("data-db-storage-1", "nodes"), ("data-db-placement-0", "placement")):
         others = {name: uid for name, uid in cluster.uids("pvcs").items() if name != claim}
-        check_replaced(cluster, lambda claim=claim: cluster.bed.kubectl("delete", "pvc", claim, "--wait=false"), [kind])
+        with one_is_replaced(cluster, kind):
+            cluster.bed.kubectl("delete", "pvc", claim, "--wait=false")
         assert others.items() < cluster.uids("pvcs").items()
 
 
-def test_a_node_and_a_member_lose_their_disks_together(cluster):
-    def lose():
+def test_a_node_and_a_member_lose_their_disks_together(cluster: Cluster) -> None:
+    claims = cluster.uids("pvcs")
+    with one_is_replaced(cluster, "nodes", "placement"):
         for claim in ("data-db-storage-2", "data-db-placement-2"):
             cluster.bed.lose_volume(claim)
-
-    claims = cluster.uids("pvcs")
-    check_replaced(cluster, lose, ["nodes", "placement"])
     assert {name for name, _ in cluster.uids("pvcs").items() - claims.items()} == {"data-db-placement-2"}
 
 
-def test_three_members_become_five_and_three_again(cluster):
+def test_three_members_become_five_and_three_again(cluster: Cluster) -> None:
     with ClaimGuard(cluster) as guard:
         for count in (5, 3):
             cluster.patch(placement={"replicas": count})
@@ -182,9 +208,9 @@ def test_three_members_become_five_and_three_again(cluster):
         cluster.bed.wait("the guard has checked both claims", lambda: len(guard.deleted) == 2)
 
 
-def test_helm_changes_the_template_and_grows_the_volumes(cluster):
+def test_helm_changes_the_template_and_grows_the_volumes(cluster: Cluster) -> None:
     image = cluster.resource()["spec"]["image"]
-    values = f"image.tag={image.partition(':')[2]},storage.volume.size=200Gi,storage.memory=3Gi"
+    values = f"{image_values(image)},storage.volume.size=200Gi,storage.memory=3Gi"
     with RestartGuard(cluster) as guard:
         cluster.bed.helm("upgrade", RELEASE, CHART, "--reuse-values", "--force-conflicts", "--set", values)
         check_settled(cluster)
@@ -193,12 +219,12 @@ def test_helm_changes_the_template_and_grows_the_volumes(cluster):
     assert sizes == ["10Gi"] * 3 + ["200Gi"] * 3, sizes
 
 
-def test_conditions_and_events_have_the_words_of_the_doctor(cluster):
-    def reported():
+def test_conditions_and_events_have_the_words_of_the_doctor(cluster: Cluster) -> None:
+    def reported() -> list[Json]:
         return [it for it in cluster.resource()["status"]["problems"] if it["rule"] in ("setting", "blocked_change")]
 
-    def doctor():
-        found = cluster.bed.run([*cluster.bed.cli_command(RELEASE), "admin", "doctor"], check=False)
+    def doctor() -> list[Json]:
+        found = cluster.bed.attempt(*cluster.bed.cli_command(RELEASE), "admin", "doctor")
         return [it for it in json.loads(found.stdout)["problems"] if it["rule"] == "setting"]
 
     cluster.patch(replicationFactor=2)
@@ -206,8 +232,7 @@ def test_conditions_and_events_have_the_words_of_the_doctor(cluster):
     cluster.patch(replicationFactor=3)
     cluster.wait("Reconciled")
     cluster.wait("Healthy")
-    frozen = cluster.bed.kubelet.find(cluster.bed.namespace, "db-storage-0")
-    frozen.signal(signal.SIGSTOP)
+    cluster.bed.signal("db-storage-0", signal.SIGSTOP)
     try:
         assert "remedy: " in cluster.wait("Healthy", "False")["message"]
         cluster.bed.wait(
@@ -215,18 +240,17 @@ def test_conditions_and_events_have_the_words_of_the_doctor(cluster):
             lambda: [it for it in cluster.events() if it["reason"] == "NoResponse" and "db-storage-0" in it["message"]],
         )
     finally:
-        frozen.signal(signal.SIGCONT)
+        cluster.bed.signal("db-storage-0", signal.SIGCONT)
     cluster.wait("Healthy")
 
 
-def check_uninstalling_keeps_the_data(cluster):
+def check_uninstalling_keeps_the_data(cluster: Cluster) -> None:
     bed, claims, members = cluster.bed, cluster.uids("pvcs"), set(cluster.listed("placement"))
-    tag = cluster.resource()["spec"]["image"].partition(":")[2]
+    image = cluster.resource()["spec"]["image"]
     bed.cli(RELEASE, "put", "kept", "yes")
     bed.helm("uninstall", RELEASE, "--wait")
     bed.wait("the pods are gone", lambda: not cluster.objects("pods"))
-    values = f"operator.enabled=true,image.tag={tag},storage.volume.size=200Gi"
-    bed.helm("install", RELEASE, CHART, "--wait", "--timeout", "9m", "--set", values)
+    install(bed, f"{image_values(image)},storage.volume.size=200Gi")
     check_settled(cluster)
     assert (cluster.uids("pvcs"), set(cluster.listed("placement"))) == (claims, members)
     assert bed.cli(RELEASE, "get", "kept")["value"] == "yes"
@@ -242,6 +266,7 @@ CHANGES = [
 TESTS = [
     (test_bad_input_is_refused_and_changes_nothing, False),
     (test_the_operator_has_rights_on_its_own_objects_only, False),
+    (test_a_pod_without_a_machine_is_reported, False),
     (test_conditions_and_events_have_the_words_of_the_doctor, False),
     (test_a_rolling_upgrade, False),
     *[(test, is_killed) for is_killed in (False, True) for test in CHANGES],
@@ -250,56 +275,40 @@ TESTS = [
 ]
 
 
-def next_release(folder, source):
-    """The image of `rangedb-next`, whose first argument names the program."""
-    files = {"/bin/sh": "/bin/sh", "/usr/bin/rangedb-next": source, "/usr/bin/rangedb-cli": program("rangedb-cli")}
-    for name in ("rangedb-placement", "rangedb-storage-node", "rangedb-gateway"):
-        files[f"/usr/bin/{name}"] = script = folder / name
-        script.write_text(f'#!/bin/sh\nexec rangedb-next {name} "$@"\n')
-        script.chmod(0o755)
-    return files
-
-
-def run(cluster, tests, seed):
+def run(cluster: Cluster, seed: int) -> None:
     delays = random.Random(seed)
-    for number, (name, test, is_killed) in enumerate(tests):
-        began = time.monotonic()
-        with Writer(cluster.bed, RELEASE, f"load/{number:02}"), contextlib.ExitStack() as stack:
-            killer = is_killed and stack.enter_context(Killer(cluster, delays))
-            test(cluster)
-        assert not killer or killer.kills >= 2, killer.kills
-        print(f"ok {name}, {killer and killer.kills:d} kills, {time.monotonic() - began:.0f} s")
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--operator", type=Path, required=True, help="the program")
-    parser.add_argument("--next", type=Path, default=program("rangedb-next"), help="the program")
-    parser.add_argument("names", nargs="*", help="parts of the names of tests; default: all")
-    options = parser.parse_args()
     named = [(f"{'killed' if is_killed else 'plain'}:{test.__name__}", test, is_killed) for test, is_killed in TESTS]
-    tests = [it for it in named if any(part in it[0] for part in options.names or [""])]
-    seed = int(os.environ.get("RANGEDB_TEST_SEED", random.randrange(1 << 32)))
+    tests = [it for it in named if is_selected(it[0])]
+    assert tests or is_selected("uninstalling"), "no test has such a name"
+    for number, (name, test, is_killed) in enumerate(tests):
+        began, killer = time.monotonic(), Killer(cluster.bed, delays)
+        with Writer(cluster.bed, RELEASE, f"load/{number:02}"), killer if is_killed else contextlib.nullcontext():
+            test(cluster)
+        assert not is_killed or killer.kills >= 2, killer.kills
+        print(f"ok {name}, {killer.kills} kills, {time.monotonic() - began:.0f} s")
+    if is_selected("uninstalling"):
+        check_uninstalling_keeps_the_data(cluster)
+        print("ok uninstalling keeps the data")
+
+
+def main() -> None:
+    assert images.OPERATOR.exists(), "set RANGEDB_TEST_OPERATOR to the operator's program"
+    has_previous = images.PREVIOUS.exists()
+    assert has_previous or not is_selected(""), "set RANGEDB_PREVIOUS_BIN_DIR to the programs of the previous release"
+    seed = int(os.environ["RANGEDB_TEST_SEED"])
     print(f"seed {seed}")
-    previous = os.environ.get("RANGEDB_PREVIOUS_BIN_DIR")
-    assert previous or options.names, "set RANGEDB_PREVIOUS_BIN_DIR to the programs of the previous release"
-    with scratch_folder() as folder:
-        images = {
-            OPERATOR_IMAGE: [options.operator],
-            IMAGES[PREVIOUS]: previous,
-            IMAGES[NEXT]: next_release(folder, options.next),
-        }
-        with Bed(folder, images) as bed:
-            try:
-                cluster = install(bed, IMAGES[PREVIOUS if previous else THIS])
-                run(cluster, tests, seed)
-                if any(part in "uninstalling" for part in options.names or [""]):
-                    check_uninstalling_keeps_the_data(cluster)
-                    print("ok uninstalling keeps the data")
-                assert "forbidden" not in cluster.log()
-            finally:
-                events = [it for it in Cluster(bed).log().splitlines() if " started " not in it]
-                print(*events[-300:], bed.kubectl("get", "rangedb", "--output=wide", check=False).stdout, sep="\n")
+    with Bed() as bed:
+        cluster = Cluster(bed)
+        try:
+            if not bed.get("deployment", f"{RELEASE}-operator"):
+                install(bed, image_values(IMAGES[PREVIOUS if has_previous else THIS]))
+            split(cluster)
+            run(cluster, seed)
+            assert "forbidden" not in cluster.log()
+        except AssertionError:
+            events = [it for it in cluster.log().splitlines() if " started " not in it]
+            print(*events[-100:], bed.attempt("kubectl", "get", "rangedb", "--output=wide").stdout, sep="\n")
+            raise
 
 
 if __name__ == "__main__":

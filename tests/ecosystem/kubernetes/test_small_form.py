@@ -126,7 +126,9 @@ def test_scaling_restarts_no_founder(bed: Bed) -> None:
         follow(bed, grow)
         bed.wait(
             "five servers have replicas",
-            lambda: len({it["node_id"] for of in bed.cli("db", "admin", "ranges", "list") for it in of["replicas"]}) == 5,
+            lambda: (
+                len({it["node_id"] for of in bed.cli("db", "admin", "ranges", "list") for it in of["replicas"]}) == 5
+            ),
         )
         check_refused(bed, "server.replicas=3", "admin servers remove")
         follow(bed, shrink)
@@ -232,7 +234,9 @@ def check_etcd_port(bed: Bed) -> None:
 def check_monitor(bed: Bed) -> None:
     (monitor,) = bed.api("GET", f"/apis/monitoring.coreos.com/v1/namespaces/{bed.namespace}/podmonitors")["items"]
     (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
-    pod, _, _ = bed.list("pods", labelSelector=",".join(map("=".join, monitor["spec"]["selector"]["matchLabels"].items())))
+    pod, _, _ = bed.list(
+        "pods", labelSelector=",".join(map("=".join, monitor["spec"]["selector"]["matchLabels"].items()))
+    )
     ports = {it["name"]: it["containerPort"] for it in pod["spec"]["containers"][0]["ports"]}
     secret = endpoint["tlsConfig"]["ca"]["secret"]
     context = ssl.create_default_context(cadata=bed.secret(secret["name"])[secret["key"]].decode())

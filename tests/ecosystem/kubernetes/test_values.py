@@ -1,6 +1,7 @@
 """The chart without a cluster: `helm lint`, what values render, and refusals. Arguments are those of `unittest`."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -10,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from bed import CHART, TOOLS
-
+CHART = Path(__file__).resolve().parents[3] / "deploy/helm/rangedb"
+TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rangedb/helm-4/bin"
 EVERYTHING = (
     "tls.mode=cert-manager,tls.hosts={db.example,192.0.2.1},etcd.enabled=true,encryption.keySecret=keys,"
     "backup.enabled=true,backup.url=s3://b/p,backup.envSecret=s3,backup.keySecret=key,"
@@ -61,11 +62,11 @@ SMALL = "--set=form=small,operator.enabled=false"
 Json = dict[str, Any]
 
 
-def helm(*arguments):
+def helm(*arguments: Any) -> subprocess.CompletedProcess[str]:
     return subprocess.run([TOOLS / "helm", *arguments], capture_output=True, text=True)
 
 
-def render(*arguments, release="db"):
+def render(*arguments: str, release: str = "db") -> subprocess.CompletedProcess[str]:
     return helm("template", release, CHART, *arguments)
 
 
@@ -73,7 +74,7 @@ def objects(values: Json, *arguments: str) -> list[Json]:
     """All objects of a release with the operator, and the workloads within its resource."""
     result = render("--set-json", json.dumps(values), "--set", "operator.enabled=true", *arguments)
     assert result.returncode == 0, result.stderr
-    to_json = [TOOLS / "kubectl", "patch", "--local", "-f-", "--type=merge", "--patch={}", r'-ojsonpath={@}{"\n"}']
+    to_json = [f"{TOOLS}/kubectl", "patch", "--local", "-f-", "--type=merge", "--patch={}", r'-ojsonpath={@}{"\n"}']
     found = [json.loads(it) for it in subprocess.check_output(to_json, input=result.stdout, text=True).splitlines()]
     return found + [workload for it in found for workload in it.get("spec", {}).get("workloads", {}).values()]
 
@@ -94,12 +95,12 @@ def containers(pod: Json) -> list[Json]:
 
 
 class Values(unittest.TestCase):
-    def test_helm_lint_passes(self):
+    def test_helm_lint_passes(self) -> None:
         for values in ("tls.mode=chart", "tls.mode=none,operator.enabled=true", EVERYTHING, f"{EVERYTHING},form=small"):
             result = helm("lint", "--strict", CHART, "--set", values)
             self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
-    def test_bad_values_are_refused_with_the_reason(self):
+    def test_bad_values_are_refused_with_the_reason(self) -> None:
         with ThreadPoolExecutor(2) as pool:
             results = pool.map(lambda values: render("--set", values), REFUSALS)
         for (values, reason), result in zip(REFUSALS.items(), results):
@@ -108,14 +109,14 @@ class Values(unittest.TestCase):
                 self.assertIn(reason, result.stderr)
         self.assertIn("is part of host names", render(release="1.db").stderr)
 
-    def test_a_key_without_entries_is_an_empty_one(self):
+    def test_a_key_without_entries_is_an_empty_one(self) -> None:
         keys = [f"storage.{it}" for it in ("settings", "nodeSelector", "tolerations", "podAnnotations")]
         keys += ["imagePullSecrets", "gateway.service.annotations", "monitoring.labels"]
         result = render("--set", ",".join(f"{it}=null" for it in keys))
         self.assertEqual((result.returncode, result.stdout), (0, render().stdout), result.stderr)
 
-    def test_all_pods_of_a_namespace_have_one_selinux_level(self):
-        def levels(*arguments, **options):
+    def test_all_pods_of_a_namespace_have_one_selinux_level(self) -> None:
+        def levels(*arguments: str, **options: str) -> set[str]:
             text = render("--set", "operator.enabled=true", *arguments, **options).stdout
             found = re.findall(r'seLinuxOptions: {level: "(.*)"}', text)
             self.assertIn(len(found), (0, text.count("runAsNonRoot")))
@@ -128,7 +129,7 @@ class Values(unittest.TestCase):
         self.assertEqual(levels("--set-literal", "seLinuxLevel=s0:c1,c2"), {"s0:c1,c2"})
         self.assertEqual(levels("--set", "seLinuxLevel=none"), set())
 
-    def test_settings_stay_text_and_numbers_stay_whole(self):
+    def test_settings_stay_text_and_numbers_stay_whole(self) -> None:
         settings = r'gateway.settings={"routes_max": 2000000, "log.filter": "a: \"$(POD_IP)\"\n- b"}'
         result = render("--set-json", settings, "--show-only", "templates/gateway.yaml")
         rendered = " ".join(result.stdout.split())
@@ -247,7 +248,9 @@ class Values(unittest.TestCase):
                 self.assertNotRegex(json.dumps(pod), "persistentVolumeClaim|podAffinity")
 
     def test_scaling_the_small_form_changes_no_pod(self) -> None:
-        three, five = (pods(objects({"server": {"replicas": it, "nodeSelector": {"a": "b"}}}, SMALL), 5) for it in (3, 5))
+        three, five = (
+            pods(objects({"server": {"replicas": it, "nodeSelector": {"a": "b"}}}, SMALL), 5) for it in (3, 5)
+        )
         self.assertEqual(three, five)
         self.assertEqual([pod["spec"]["nodeSelector"] for _, _, pod in three], [{"a": "b"}] * 5)
 
