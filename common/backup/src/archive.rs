@@ -24,7 +24,12 @@ impl Archive {
     /// Opens the archive of a cluster, and creates it if there is none.
     pub async fn create(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
         let archive = Self { store, cluster: cluster.to_owned(), key, other_clusters: Vec::new() };
-        archive.write(layout::MARKER, (), PutMode::Create).await?;
+        let written = archive.write(layout::MARKER, (), PutMode::Create).await;
+        // A full location must accept a schedule that keeps less.
+        if matches!(written, Err(Error::Full { .. })) && archive.exists(layout::MARKER).await? {
+            return archive.check().await.map(|()| archive);
+        }
+        written?;
         archive.check().await?;
         Ok(archive)
     }
@@ -150,6 +155,10 @@ impl Archive {
         let mut numbers: Vec<_> = names.iter().flat_map(|name| name.parse()).collect();
         numbers.sort_unstable();
         Ok(numbers)
+    }
+
+    pub(crate) async fn exists(&self, name: &str) -> Result<bool> {
+        self.store.exists(&self.path(name)).await
     }
 
     pub(crate) async fn has_files(&self, folder: &str) -> Result<bool> {

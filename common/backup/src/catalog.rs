@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 pub const INCREMENTALS_MAX: usize = 32;
 
 /// What an archive held when it was read.
+#[derive(Clone)]
 pub struct Catalog {
     archive: Archive,
     /// By version. An error is the reason why the backup cannot be used.

@@ -17,6 +17,8 @@ pub enum Error {
     /// The store did not do what was asked; it may later.
     #[error("cannot access {file}: {why}")]
     Unavailable { file: String, why: String },
+    #[error("there is no space for {file}: {why}")]
+    Full { file: String, why: String },
     #[error("{0}")]
     Invalid(String),
     /// The request does not fit what is stored.
@@ -27,6 +29,6 @@ pub enum Error {
 impl Error {
     /// True if the same request may succeed later.
     pub const fn is_retryable(&self) -> bool {
-        matches!(self, Self::Unavailable { .. })
+        matches!(self, Self::Unavailable { .. } | Self::Full { .. })
     }
 }

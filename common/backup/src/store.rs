@@ -11,6 +11,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
 use std::fmt::Display;
+use std::io::{self, ErrorKind};
 use std::panic::AssertUnwindSafe;
 use std::path::{Component, PathBuf};
 use std::sync::Arc;
@@ -52,7 +53,25 @@ fn local_files() -> Arc<dyn ObjectStore> {
     Arc::new(LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true))
 }
 
+/// True if a write has failed because a disk is full or a quota is used up.
+fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(cause) = error.source() {
+        return is_full(cause);
+    }
+    if let Some(error) = error.downcast_ref::<io::Error>() {
+        return matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    }
+    // `object_store` gives the status and the body of a response only as text.
+    let text = error.to_string();
+    text.contains("507 Insufficient Storage") || text.contains("QuotaExceeded</Code>")
+}
+
 impl Store {
+    /// A store of any other kind. `url` names it in messages.
+    pub fn of_objects(url: &str, objects: Arc<dyn ObjectStore>) -> Self {
+        Self { url: url.to_owned(), objects }
+    }
+
     /// Opens `/FOLDER`, `file:///FOLDER` or `s3://BUCKET/PATH`. S3 is configured by the `AWS_` variables of this process.
     /// Wrong environment variables give `Unavailable`, because another process may have the right ones.
     pub fn open(url: &str) -> Result<Self> {
@@ -135,6 +154,9 @@ impl Store {
                 Ok(_) => return Ok(()),
                 // Also stands for every HTTP 409, with which S3 refuses a write that has met another operation.
                 Err(conflict @ AlreadyExists { .. }) => conflict,
+                Err(error) if is_full(&error) => {
+                    return Err(Error::Full { file: self.shown(name), why: error.to_string() });
+                }
                 // File systems without hard links report that by many different errors.
                 Err(error) if creates && !self.is_s3() => {
                     return self.create_without_link(name, bytes, &error).await;
@@ -162,6 +184,8 @@ impl Store {
         match self.timed(name, put).await? {
             Ok(_) => Ok(true),
             Err(AlreadyExists { .. }) => Ok(false),
+            // The next backup probes again.
+            Err(error) if is_full(&error) => Ok(false),
             Err(error) => Err(self.error(name, error)),
         }
     }
@@ -170,7 +194,7 @@ impl Store {
         self.url.starts_with("s3://")
     }
 
-    async fn exists(&self, name: &str) -> Result<bool> {
+    pub(crate) async fn exists(&self, name: &str) -> Result<bool> {
         match self.timed(name, self.objects.head(&Path::from(name))).await? {
             Ok(_) => Ok(true),
             Err(NotFound { .. }) => Ok(false),

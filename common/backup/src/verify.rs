@@ -7,8 +7,9 @@ use crate::layout::MetadataFile;
 use crate::log::{ChangeLog, LogFile};
 use crate::reader::{data_files, read_data, read_metadata};
 use crate::records::{Entry, Manifest};
-use futures::{StreamExt as _, stream};
+use futures::StreamExt as _;
 use rangedb_types::{Span, Timestamp};
+use std::collections::BTreeSet;
 
 /// Further problems are only counted.
 const PROBLEMS_NAMED_MAX: usize = 10;
@@ -57,12 +58,12 @@ impl<'a> Verifier<'a> {
         }
         for (start, checkpoint) in &catalog.logs {
             let log = ChangeLog::new(self.archive, *start);
+            for hour in log.hours().await? {
+                self.check_hour(&log, hour).await?;
+            }
             let first = catalog.backups.range(start..).next().map(|(version, _)| *version);
             if let (Some(checkpoint), Some(first)) = (self.record(checkpoint.clone())?, first) {
                 self.record(log.files(first, Timestamp(checkpoint.until)).await)?;
-            }
-            for hour in log.hours().await? {
-                self.check_log(&log, log.files_of(hour).await?).await?;
             }
         }
         Ok(())
@@ -83,14 +84,37 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    /// Reads files of a change log.
-    pub async fn check_log(&mut self, log: &ChangeLog, files: Vec<LogFile>) -> Result<()> {
-        let mut reads =
-            stream::iter(files).map(|file| log.read(file)).buffered(CONCURRENT_MAX).boxed();
-        while let Some(changes) = reads.next().await {
-            self.record_file(changes.map(|changes| changes.entries))?;
+    /// Reads the changes above `after` up to `until`, as far as the first problem.
+    pub async fn check_log(&mut self, log: &ChangeLog, after: Timestamp, until: Timestamp) -> Result<()> {
+        let Some(mut reader) = self.record(log.reader(after, until).await)? else { return Ok(()) };
+        while let Some((_, mut changes)) = self.record(reader.next_file().await)?.flatten() {
+            changes.entries.retain(|entry| LogFile { after, until }.contains(entry));
+            (self.inspect)(&changes.entries);
         }
         Ok(())
+    }
+
+    /// Reads every file of an hour. Files that are merged meanwhile are in a new one, so the hour is listed until it has no
+    /// unread file that begins before the end of the first listing. The caller then looks for gaps.
+    async fn check_hour(&mut self, log: &ChangeLog, hour: u64) -> Result<()> {
+        let (mut files, mut intact_or_named) = (log.files_of(hour).await?, BTreeSet::new());
+        let end = files.iter().map(|file| file.until).max().unwrap_or(Timestamp::MAX);
+        let mut missing = BTreeSet::new();
+        loop {
+            let mut reads = log.read_each(files);
+            while let Some((file, read)) = reads.next().await {
+                // A missing file is a problem if it is listed again.
+                if !(matches!(read, Err(Error::Missing { .. })) && missing.insert(file)) {
+                    intact_or_named.insert(file);
+                    self.record_file(read.map(|changes| changes.entries))?;
+                }
+            }
+            files = log.files_of(hour).await?;
+            files.retain(|file| file.after < end && !intact_or_named.contains(file));
+            if files.is_empty() {
+                return Ok(());
+            }
+        }
     }
 
     /// Fails with `Refused`, which lists the problems, if the checks have found any.

@@ -39,6 +39,22 @@ impl BackupWriter {
         Ok(Self { archive: archive.clone(), version, plan })
     }
 
+    /// True if the backup of `version` has neither its manifest nor the complete metadata, which follows its data. So this
+    /// is false for a backup that has only lost its manifest, and for one whose writer is about to store it.
+    pub async fn lacks_data(archive: &Archive, version: Timestamp) -> Result<bool> {
+        Ok(!archive.exists(&layout::manifest(version)).await?
+            && !archive.exists(&layout::metadata(version, MetadataFile::Complete)).await?)
+    }
+
+    /// Deletes a backup that no job continues, if it [lacks data](Self::lacks_data). Returns whether it did.
+    pub async fn discard(archive: &Archive, version: Timestamp) -> Result<bool> {
+        let lacks_data = Self::lacks_data(archive, version).await?;
+        if lacks_data {
+            archive.delete_folder(&layout::backup(version)).await?;
+        }
+        Ok(lacks_data)
+    }
+
     pub fn parts(&self) -> Vec<(usize, Span)> {
         self.plan.parts()
     }

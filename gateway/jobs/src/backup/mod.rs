@@ -12,6 +12,7 @@ mod read_back;
 mod registry;
 mod requests;
 mod restore;
+mod retention;
 mod rewind;
 mod run;
 mod schedule;

@@ -3,7 +3,7 @@
 use crate::runner::{JobError, LocalCluster, deadline, decode};
 use rangedb_backup::{Archive, Catalog, MetadataFile};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_jobs::backup::{Change, Job, Location, Task};
+use rangedb_jobs::backup::{Change, Job, Location};
 use rangedb_placement_client::{AdminRpc, PlacementError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::v1::{EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, SetKeyspaceRequest};
@@ -53,12 +53,6 @@ impl Jobs {
         let (mut jobs, location) = (self.all().await?, location_of(archive));
         jobs.retain(|job| job.is_running() && job.task.location() == Some(&location));
         Ok(jobs)
-    }
-
-    /// The id of a running job that may fail if a backup of the archive is deleted.
-    pub(super) async fn reader_of(&self, archive: &Archive) -> Result<Option<u64>, JobError> {
-        let jobs = self.using(archive).await?;
-        Ok(jobs.iter().find(|job| !matches!(job.task, Task::Schedule(_))).map(|job| job.id))
     }
 
     /// The catalog of an archive, without the backups that jobs are writing.

@@ -14,7 +14,7 @@ use futures::future::join;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, LogFile,
+    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges,
     Manifest, MetadataChange, Verifier, data_files, read_data,
 };
 use rangedb_gateway_core::errors::Failure;
@@ -51,7 +51,8 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     let chain = catalog.chain(task.backup)?;
     let log = match catalog.log_after(task.backup) {
         _ if task.to == task.backup => None,
-        Some(log) => Some((log.files(task.backup, task.to).await?, log)),
+        // A gap is reported before the backups are read.
+        Some(log) => log.files(task.backup, task.to).await.map(|_| Some(log))?,
         None => return Err(JobError::Refused("the change log was deleted".to_owned())),
     };
     let restorer =
@@ -88,8 +89,8 @@ struct Restorer<'a> {
     task: &'a Restore,
     archive: Archive,
     chain: Vec<Manifest>,
-    /// The change log, with its files from the backup to the moment.
-    log: Option<(Vec<LogFile>, ChangeLog)>,
+    /// The change log that leads from the backup to the moment.
+    log: Option<ChangeLog>,
     /// The keys of the backup that are restored.
     source: Span,
 }
@@ -125,8 +126,8 @@ impl Restorer<'_> {
         for backup in &self.chain {
             verifier.check_backup(backup, &self.source).await?;
         }
-        if let Some((files, log)) = &self.log {
-            verifier.check_log(log, files.clone()).await?;
+        if let Some(log) = &self.log {
+            verifier.check_log(log, self.task.backup, self.task.to).await?;
         }
         verifier.finish()?;
         let refusal =
@@ -233,16 +234,14 @@ impl Restorer<'_> {
 
     /// Returns the last change of the metadata.
     async fn replay_log(&self) -> Result<Option<MetadataChange>, JobError> {
-        let Some((files, log)) = &self.log else { return Ok(None) };
+        let Some(log) = &self.log else { return Ok(None) };
         let (mut reached, to) =
             (self.run.progress().replayed_until.max(self.task.backup), self.task.to);
-        let read = |file: LogFile| async move { log.read(file).await.map(|read| (file, read)) };
         // Also the files that were replayed before, because they may have the metadata.
-        let files = stream::iter(files.clone());
-        let mut files = files.map(read).buffered(CONCURRENT_FILES_MAX).boxed();
+        let mut files = log.reader(self.task.backup, to).await?;
         let (mut changes, mut bytes) = (ChangeSet::default(), 0);
         let mut logged = metadata_restore::LoggedMetadata::default();
-        while let Some((file, LogChanges { entries, metadata })) = files.try_next().await? {
+        while let Some((file, LogChanges { entries, metadata })) = files.next_file().await? {
             logged.add(self.task, metadata);
             for entry in entries {
                 // All entries count: one that is kept holds the memory of its whole file.

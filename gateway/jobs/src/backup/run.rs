@@ -131,7 +131,8 @@ impl Run {
         if !matches!(activity, Activity::Metadata) {
             state.inherited_error.clear();
         }
-        let is_outage =
+        // A full location is full for every gateway.
+        let is_outage = !error.is_some_and(JobError::is_location_full) &&
             matches!(error, Some(JobError::Archive(it)) if it.is_retryable() || !state.has_archive);
         let outage = &mut state.store_outages[activity as usize];
         *outage = is_outage.then(|| (outage.map_or(now, |(first, _)| first), now));
@@ -145,9 +146,13 @@ impl Run {
 
     /// Shows an error to administrators, and pauses before the next attempt.
     pub(super) async fn pause_after(&self, activity: Activity, error: &JobError) {
+        self.show_error(activity, error);
+        sleep(ERROR_PAUSE).await;
+    }
+
+    pub(super) fn show_error(&self, activity: Activity, error: &JobError) {
         self.log_error(activity, error);
         self.set_error(activity, Some(error));
-        sleep(ERROR_PAUSE).await;
     }
 
     /// Warns once about consecutive errors. A change of leaders fails single attempts, so the first error of the cluster

@@ -1,4 +1,4 @@
-//! Executes the schedule: regular full backups, the change log, and the removal of what is too old.
+//! Executes the schedule: regular full backups, the change log, and the merging of its files.
 //!
 //! Invariants: no error ends the schedule; a file is written before the checkpoint that covers it, and the checkpoint
 //! before placement learns of it.
@@ -7,10 +7,12 @@ use super::create::back_up;
 use super::etcd_stores::{Numberings, ahead_of_log};
 use super::log_history::has_lost_changes;
 use super::metadata_log::MetadataLog;
+use super::retention::{before, delete_obsolete, make_space};
 use super::run::{Activity, Run};
-use crate::runner::{JobError, Retries};
+use crate::runner::{ErrorStreak, JobError, Retries};
+use parking_lot::Mutex;
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile,
+    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile, LogMerger, MergeReport,
 };
 use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::dispatch::ReadPolicy;
@@ -19,7 +21,7 @@ use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};
 use rangedb_jobs::backup::{JobState, LogPosition, Progress, Schedule};
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{FeatureLevel, Span, Timestamp};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +35,10 @@ const LOG_DELAY: Duration = Duration::from_secs(3);
 const HISTORY_PAGE_BYTES: u64 = 16 << 20;
 /// How often the schedule checks whether a backup is due.
 const DUE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often new files of the log are merged. The present hour then has up to 180 merged files.
+const MERGE_INTERVAL: Duration = Duration::from_secs(20);
+/// Merging may fail for this long without a warning: the log itself reports an outage of the store.
+const MERGE_ERRORS_TOLERATED: Duration = Duration::from_secs(600);
 
 /// Never returns.
 pub(super) async fn follow(
@@ -40,11 +46,23 @@ pub(super) async fn follow(
     schedule: &Schedule,
     metadata: &MetadataLog,
 ) -> Result<String, JobError> {
+    // The error of a log that has no space. Only the loop of backups deletes any, between its attempts.
+    let full_log = Mutex::new(None);
     let backups = async {
         loop {
-            match back_up_if_due(run, schedule).await {
-                Ok(()) => sleep(DUE_INTERVAL).await,
-                Err(error) => run.pause_after(Activity::Main, &error).await,
+            let began = Instant::now();
+            let result = back_up_if_due(run, schedule).await;
+            let log_error = full_log.lock().take();
+            match (result, log_error) {
+                (Err(full), _) if full.is_location_full() => {
+                    make_space(run, schedule, &full, began).await;
+                }
+                (Err(error), _) => run.pause_after(Activity::Main, &error).await,
+                (Ok(()), Some(full)) => {
+                    make_space(run, schedule, &full, Instant::now()).await;
+                    run.set_error(Activity::Main, None);
+                }
+                (Ok(()), None) => sleep(DUE_INTERVAL).await,
             }
         }
     };
@@ -56,12 +74,19 @@ pub(super) async fn follow(
             if matches!(error, JobError::Cluster(Failure::VersionTooOld { .. })) {
                 abandon_log(run, &error);
             }
+            if let JobError::Archive(full) = &error
+                && error.is_location_full()
+            {
+                *full_log.lock() = Some(JobError::Archive(full.clone()));
+            }
             run.pause_after(Activity::ChangeLog, &error).await;
+            *full_log.lock() = None;
         }
     });
     tokio::select! {
         never = backups => never,
         never = log, if schedule.log => never,
+        never = merge_log(run, schedule), if schedule.log => match never {},
         never = metadata.report_errors(run), if schedule.log => match never {},
     }
 }
@@ -79,11 +104,6 @@ fn abandon_log(run: &Run, error: &JobError) {
         tracing::error!(%error, "the change log has a gap; it begins again with a full backup");
     }
     run.update(|progress| progress.log = None);
-}
-
-fn before(version: Timestamp, time: Duration) -> Timestamp {
-    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Timestamp::new(version.physical_ms().saturating_sub(millis), 0)
 }
 
 /// A change log begins first, and is of use only from a backup on that is newer than its start.
@@ -126,19 +146,37 @@ async fn back_up_if_due(run: &Run, schedule: &Schedule) -> Result<(), JobError> 
     Ok(())
 }
 
-/// Leaves the work to the next backup if another job reads the archive.
-async fn delete_obsolete(run: &Run, schedule: &Schedule, now: Timestamp) -> Result<(), JobError> {
-    let Some(keep) = schedule.keep else { return Ok(()) };
-    let archive = run.archive(&schedule.location).await?;
-    let mut catalog = Catalog::read(&archive).await?;
-    for version in catalog.obsolete(before(now, keep)) {
-        if run.jobs.reader_of(&archive).await?.is_some() {
-            break;
+/// Runs beside the writer of the log, and never delays it. Its errors are not those of the job, because they lose nothing.
+async fn merge_log(run: &Run, schedule: &Schedule) -> Infallible {
+    // Not from the start of the log, which may be years ago: every new holder of the job repeats this.
+    let mut merger = LogMerger::after(run.progress().last_backup);
+    let mut errors = ErrorStreak::begin();
+    loop {
+        sleep(MERGE_INTERVAL).await;
+        let merged = async {
+            let is_allowed = run.jobs.dispatcher.levels.is_active(FeatureLevel::FIFTH);
+            let is_new = |log: &LogPosition| is_allowed && log.files_until > merger.reached();
+            let Some(position) = run.progress().log.filter(is_new) else {
+                return Ok(MergeReport::default());
+            };
+            let log = ChangeLog::new(&run.archive(&schedule.location).await?, position.start);
+            Ok::<_, JobError>(merger.advance(&log, position.files_until).await?)
+        };
+        match merged.await {
+            Ok(MergeReport { deleted_files, problem }) => {
+                errors = ErrorStreak::begin();
+                if deleted_files > 0 { tracing::debug!(deleted_files, "merged files of the change log"); }
+                if let Some(error) = problem {
+                    tracing::warn!(%error, "a file of the change log cannot be merged");
+                }
+            }
+            Err(error) => {
+                if errors.take_warning(MERGE_ERRORS_TOLERATED) {
+                    tracing::warn!(%error, "the change log is not merged, so restores take longer");
+                }
+            }
         }
-        catalog.delete(version).await?;
-        tracing::info!(%version, "deleted an old backup");
     }
-    Ok(())
 }
 
 /// Continues the change log, or begins one.

@@ -43,6 +43,10 @@ impl JobError {
         }
     }
 
+    pub const fn is_location_full(&self) -> bool {
+        matches!(self, Self::Archive(ArchiveError::Full { .. }))
+    }
+
     pub const fn is_keyspace_full(&self) -> bool {
         matches!(self, Self::Cluster(Failure::KeyspaceFull { .. }))
     }

@@ -1,5 +1,7 @@
 //! Backups and change logs in a folder, compared with a map.
 
+mod merging;
+
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use proptest::prelude::*;
@@ -137,6 +139,23 @@ async fn an_interrupted_backup_is_passed_over_only_with_a_change_log() -> Result
     assert_eq!(choose(None).await?, (10, 60));
     assert_eq!(log.files(Timestamp(26), Timestamp(60)).await?.len(), 2);
     assert!(matches!(log.files(Timestamp(10), Timestamp(61)).await, Err(Error::Refused(_))));
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_a_backup_that_lacks_data_is_discarded() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    for (version, lost) in [(10, "MANIFEST"), (20, "metadata/complete")] {
+        back_up(&archive, version, 0, &state(&[(1, 1)])).await?;
+        std::fs::remove_file(folder.path().join(format!("{CLUSTER}/base/{version}/{lost}"))).unwrap();
+    }
+    let kept = files(folder.path()).len();
+    BackupWriter::begin(&archive, Timestamp(30), Timestamp::ZERO, Vec::new()).await?;
+    for version in [10, 20, 30] {
+        assert_eq!(BackupWriter::discard(&archive, Timestamp(version)).await?, version == 30);
+    }
+    assert_eq!(files(folder.path()).len(), kept);
     Ok(())
 }
 
