@@ -331,6 +331,7 @@ case $part in
     sim-links)
         simulate links --jobs "$(nproc)" --barrier drop,reject,silent
         simulate run 1 --scenario rest
+        simulate run 1 --scenario heartbeat
         simulate run 1 --scenario packing
         for scenario in slow-disks hung-disk; do
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario"

@@ -128,7 +128,13 @@ impl ChangeLog {
         let mut gaps = Vec::new();
         loop {
             match self.list(after, until, excluded).await {
-                Err(gap) if !gap.is_retryable() && gaps.last() != Some(&gap) && gaps.len() < LISTINGS_MAX => gaps.push(gap),
+                Err(gap)
+                    if !gap.is_retryable()
+                        && gaps.last() != Some(&gap)
+                        && gaps.len() < LISTINGS_MAX =>
+                {
+                    gaps.push(gap)
+                }
                 listed => return listed,
             }
         }

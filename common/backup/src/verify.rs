@@ -85,7 +85,12 @@ impl<'a> Verifier<'a> {
     }
 
     /// Reads the changes above `after` up to `until`, as far as the first problem.
-    pub async fn check_log(&mut self, log: &ChangeLog, after: Timestamp, until: Timestamp) -> Result<()> {
+    pub async fn check_log(
+        &mut self,
+        log: &ChangeLog,
+        after: Timestamp,
+        until: Timestamp,
+    ) -> Result<()> {
         let Some(mut reader) = self.record(log.reader(after, until).await)? else { return Ok(()) };
         while let Some((_, mut changes)) = self.record(reader.next_file().await)?.flatten() {
             changes.entries.retain(|entry| LogFile { after, until }.contains(entry));

@@ -1,5 +1,6 @@
 //! Backups, restores and rewinds, by the commands of administrators on clusters of processes.
 
+mod age;
 mod broken;
 mod commands;
 mod guards;

@@ -148,7 +148,8 @@ async fn only_a_backup_that_lacks_data_is_discarded() -> Result<()> {
     let archive = archive(folder.path()).await?;
     for (version, lost) in [(10, "MANIFEST"), (20, "metadata/complete")] {
         back_up(&archive, version, 0, &state(&[(1, 1)])).await?;
-        std::fs::remove_file(folder.path().join(format!("{CLUSTER}/base/{version}/{lost}"))).unwrap();
+        std::fs::remove_file(folder.path().join(format!("{CLUSTER}/base/{version}/{lost}")))
+            .unwrap();
     }
     let kept = files(folder.path()).len();
     BackupWriter::begin(&archive, Timestamp(30), Timestamp::ZERO, Vec::new()).await?;

@@ -60,7 +60,8 @@ impl Logged {
         };
         let objects = Arc::new(InMemory::new());
         let slow = Arc::new(ThrottledStore::new(Arc::clone(&objects), steps));
-        let (store, key) = (Store::of_objects("/dev/null", slow), EncryptionKey::from_bytes(&[7; 32])?);
+        let (store, key) =
+            (Store::of_objects("/dev/null", slow), EncryptionKey::from_bytes(&[7; 32])?);
         let archive = Archive::create(store, CLUSTER, key).await?;
         back_up(&archive, at(START).0, 0, &state(&[])).await?;
         Ok(Self { objects, log: ChangeLog::new(&archive, at(START)), archive })
@@ -72,7 +73,10 @@ impl Logged {
             logged.log.append(file(after, after + 2), changes(after, after + 2)).await?;
         }
         let until = at(END).0;
-        logged.log.set_checkpoint(Checkpoint { files_until: until, until, metadata_after: 1 }).await?;
+        logged
+            .log
+            .set_checkpoint(Checkpoint { files_until: until, until, metadata_after: 1 })
+            .await?;
         Ok(logged)
     }
 
@@ -86,7 +90,8 @@ impl Logged {
     }
 
     async fn damage(&self, after: u64, until: u64) {
-        let name = format!("{CLUSTER}/log/{}/{}/{}-{}", at(START), until / 3_600, at(after), at(until));
+        let name =
+            format!("{CLUSTER}/log/{}/{}/{}-{}", at(START), until / 3_600, at(after), at(until));
         self.objects.put(&Path::from(name), "damaged".into()).await.expect("it is in memory");
     }
 
@@ -95,8 +100,10 @@ impl Logged {
         let (mut reached, to, mut read) = (at(START).0, at(second).0, LogChanges::default());
         let mut reader = self.log.reader(at(START), at(second)).await?;
         while let Some((file, LogChanges { entries, metadata })) = reader.next_file().await? {
-            read.entries.extend(entries.into_iter().filter(|it| it.version > reached && it.version <= to));
-            read.metadata.extend(metadata.into_iter().filter(|it| it.until > reached && it.after < to));
+            read.entries
+                .extend(entries.into_iter().filter(|it| it.version > reached && it.version <= to));
+            read.metadata
+                .extend(metadata.into_iter().filter(|it| it.until > reached && it.after < to));
             reached = file.until.0;
         }
         assert_eq!(read, changes(START, second));
@@ -105,7 +112,8 @@ impl Logged {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_merge_that_is_interrupted_at_any_request_loses_no_moment_and_is_completed() -> Result<()> {
+async fn a_merge_that_is_interrupted_at_any_request_loses_no_moment_and_is_completed() -> Result<()>
+{
     for steps in 0..=STEPS {
         let logged = Logged::sample().await?;
         let has_ended = timeout(STEP * steps, logged.merge(END)).await.is_ok();

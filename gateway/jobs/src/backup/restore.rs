@@ -14,8 +14,8 @@ use futures::future::join;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges,
-    Manifest, MetadataChange, Verifier, data_files, read_data,
+    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, Manifest,
+    MetadataChange, Verifier, data_files, read_data,
 };
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::backup::Restore;

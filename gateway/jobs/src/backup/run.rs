@@ -132,8 +132,8 @@ impl Run {
             state.inherited_error.clear();
         }
         // A full location is full for every gateway.
-        let is_outage = !error.is_some_and(JobError::is_location_full) &&
-            matches!(error, Some(JobError::Archive(it)) if it.is_retryable() || !state.has_archive);
+        let is_outage = !error.is_some_and(JobError::is_location_full)
+            && matches!(error, Some(JobError::Archive(it)) if it.is_retryable() || !state.has_archive);
         let outage = &mut state.store_outages[activity as usize];
         *outage = is_outage.then(|| (outage.map_or(now, |(first, _)| first), now));
     }

@@ -12,7 +12,8 @@ use super::run::{Activity, Run};
 use crate::runner::{ErrorStreak, JobError, Retries};
 use parking_lot::Mutex;
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile, LogMerger, MergeReport,
+    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile,
+    LogMerger, MergeReport,
 };
 use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::dispatch::ReadPolicy;
@@ -165,7 +166,9 @@ async fn merge_log(run: &Run, schedule: &Schedule) -> Infallible {
         match merged.await {
             Ok(MergeReport { deleted_files, problem }) => {
                 errors = ErrorStreak::begin();
-                if deleted_files > 0 { tracing::debug!(deleted_files, "merged files of the change log"); }
+                if deleted_files > 0 {
+                    tracing::debug!(deleted_files, "merged files of the change log");
+                }
                 if let Some(error) = problem {
                     tracing::warn!(%error, "a file of the change log cannot be merged");
                 }

@@ -7,6 +7,7 @@ mod disks;
 mod distance;
 mod distant_reads;
 mod elections;
+mod heartbeat;
 mod holders;
 mod idle;
 pub mod links;
@@ -57,6 +58,7 @@ pub enum Scenario {
     Time,
     Idle,
     Rest,
+    Heartbeat,
     StaleReads,
     DistantReads,
     Holders,
@@ -98,6 +100,9 @@ pub struct Parameters {
     /// For rest: the time without calls
     #[arg(long, default_value = "300", requires = "scenario")]
     idle_seconds: u64,
+    /// For heartbeat: the length of the change log
+    #[arg(long, default_value = "1440", requires = "scenario")]
+    log_minutes: u64,
     /// For slow-disks and hung-disk: run separate services instead of whole servers
     #[arg(long, requires = "scenario")]
     separate: bool,
@@ -152,6 +157,7 @@ impl Scenario {
             Self::Time => time::run().await,
             Self::Idle => idle::count_messages().await,
             Self::Rest => Box::pin(rest::run(Duration::from_secs(parameters.idle_seconds))).await,
+            Self::Heartbeat => Box::pin(heartbeat::run(parameters.log_minutes)).await,
             Self::StaleReads => idle::read_from_followers().await,
             Self::Holders => holders::run().await,
             Self::Pessimistic => pessimistic::run().await,

@@ -4,6 +4,7 @@ use crate::context::RunContext;
 use crate::journal;
 use crate::workloads::chain::call;
 use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
@@ -15,7 +16,9 @@ use rangedb_client::proto::{
 };
 use rangedb_client::{Client, FailoverChannel};
 use rangedb_sim_world::random;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// No machine has this folder, so a gateway without the simulated store cannot write real files.
 const URL: &str = "/dev/null/backups";
@@ -26,6 +29,7 @@ pub struct Jobs {
     /// One for each gateway. They have seen a version, so their writes need no timestamp of the gateway.
     pub intruders: Vec<Client>,
     location: BackupLocation,
+    store: Arc<dyn ObjectStore>,
 }
 
 impl Jobs {
@@ -34,6 +38,7 @@ impl Jobs {
             wait_put_per_call: random::millis(20..=300),
             wait_get_per_call: random::millis(1..=30),
             wait_list_per_call: random::millis(1..=30),
+            wait_delete_per_call: Duration::from_millis(100),
             ..ThrottleConfig::default()
         };
         let store: Arc<dyn ObjectStore> = Arc::new(ThrottledStore::new(InMemory::new(), latency));
@@ -45,7 +50,7 @@ impl Jobs {
             BackupLocation { url: URL.to_owned(), encryption_key, cluster_id: String::new() };
         let cluster = context.cluster();
         let intruders = (0..cluster.endpoints().len()).map(|it| cluster.client_of(it)).collect();
-        Self { context, client: cluster.client(), intruders, location }
+        Self { context, client: cluster.client(), intruders, location, store }
     }
 
     pub fn rpc(&self) -> BackupsClient<FailoverChannel> {
@@ -63,6 +68,13 @@ impl Jobs {
     pub async fn refresh(&self, job: &BackupJob) -> Result<BackupJob> {
         let mut jobs = self.status().await?.jobs.into_iter();
         jobs.find(|it| it.job_id == job.job_id).context("the job is not listed")
+    }
+
+    pub async fn log_files(&self) -> Result<BTreeSet<String>> {
+        let names = self.store.list(None).map_ok(|file| file.location.to_string());
+        let mut names: BTreeSet<_> = names.try_collect().await?;
+        names.retain(|name| name.contains("/log/"));
+        Ok(names)
     }
 
     /// Oldest first.

@@ -14,9 +14,13 @@ use rangedb_client::proto::{
 };
 use rangedb_client::{Client, Version};
 use rangedb_sim_world::random;
+use std::time::Duration;
 use target::RestoreTarget;
+use tokio::time::sleep;
 
 const PREFIX: &str = "backups/live/";
+/// Longer than the time between two merges of the change log.
+const MERGE_WAIT_SECONDS: u32 = 25;
 
 struct Backups {
     context: &'static RunContext,
@@ -65,7 +69,10 @@ impl Backups {
                 self.restore(self.choose_moment().await?).await?.damage_and_rewind().await?;
         }
         if has_log {
-            self.restore(self.await_whole_log().await?).await?;
+            let last = self.await_whole_log().await?;
+            self.await_merge().await?;
+            self.restore(self.choose_moment().await?).await?;
+            self.restore(last).await?;
         }
         let request = VerifyBackupsRequest { location: self.jobs.location() };
         let start = async || call(self.jobs.rpc().verify_backups(request.clone())).await;
@@ -121,6 +128,19 @@ impl Backups {
             Ok(last.max(Version(backups[0].version)))
         };
         self.context.eventually("the change log has all writes, without a gap", is_whole).await
+    }
+
+    /// Returns when a merge begins to delete files. None may come: the feature level may be too low, or no files be left.
+    async fn await_merge(&self) -> Result<()> {
+        let files = self.jobs.log_files().await?;
+        for _ in 0..MERGE_WAIT_SECONDS {
+            sleep(Duration::from_secs(1)).await;
+            if !files.is_subset(&self.jobs.log_files().await?) {
+                journal::reached("backups: a merged log is restored");
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// The version of a backup, or one in its log: at a write, or just before it.
