@@ -52,11 +52,10 @@ pub fn unescape(text: &[u8]) -> Result<Bytes, BadRecord> {
             Some(b'n') => b'\n',
             Some(b'r') => b'\r',
             Some(b'x') => {
-                let digits = [rest.next(), rest.next()].map(|digit| digit.and_then(hex));
-                match digits {
-                    [Some(high), Some(low)] => high << 4 | low,
-                    _ => return Err(BadRecord::invalid("\\x needs two hexadecimal digits")),
-                }
+                let digits = [rest.next(), rest.next()].map(Option::unwrap_or_default);
+                let [byte]: [u8; 1] = hex::FromHex::from_hex(digits)
+                    .map_err(|_| BadRecord::invalid("\\x needs two hexadecimal digits"))?;
+                byte
             }
             _ => {
                 return Err(BadRecord::invalid("invalid escape; use \\\\, \\t, \\n, \\r or \\xHH"));
@@ -64,10 +63,6 @@ pub fn unescape(text: &[u8]) -> Result<Bytes, BadRecord> {
         });
     }
     Ok(bytes.into())
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
 #[cfg(test)]

@@ -129,13 +129,12 @@ pub fn unquote(text: &[u8]) -> (Vec<u8>, Option<usize>) {
 
 /// The byte and the length of the escape at the start of the text.
 fn unescape(text: &[u8]) -> Option<(u8, usize)> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
     Some(match *text {
         [b'\\', b'n', ..] => (b'\n', 2),
         [b'\\', b'r', ..] => (b'\r', 2),
         [b'\\', b't', ..] => (b'\t', 2),
         [b'\\', same @ (b'\\' | b'"'), ..] => (same, 2),
-        [b'\\', b'x', high, low, ..] => ((digit(high)? * 16 + digit(low)?) as u8, 4),
+        [b'\\', b'x', high, low, ..] => (hex::decode([high, low]).ok()?[0], 4),
         _ => return None,
     })
 }

@@ -157,9 +157,7 @@ impl Placement for Services {
         self.leader_state()?;
         let key = self.consensus.read(|state| state.token_key().cloned());
         let key = key.ok_or_else(|| Status::unavailable("the cluster is being formed"))?;
-        let byte = |at: usize| u8::from_str_radix(&key[at..at + 2], 16);
-        let bytes: Result<Vec<u8>, _> = (0..key.len()).step_by(2).map(byte).collect();
-        let bytes = bytes.map_err(|_| Status::data_loss("the tokens' secret cannot be read"))?;
+        let bytes = hex::decode(key).map_err(|_| Status::data_loss("the tokens' secret cannot be read"))?;
         Ok(Response::new(wire::TokenKeyResponse { key: bytes.into() }))
     }
 

@@ -202,13 +202,11 @@ fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
     let shown = path.display();
     let text = text_file::read(path)
         .map_err(|error| Failure::usage(format!("cannot read {shown}: {error}")))?;
-    let digits: Option<Vec<u32>> = text.trim().chars().map(|digit| digit.to_digit(16)).collect();
-    let digits = digits.filter(|digits| digits.len() == KEY_DIGITS).ok_or_else(|| {
+    hex::decode(text.trim()).ok().filter(|key| 2 * key.len() == KEY_DIGITS).ok_or_else(|| {
         Failure::usage(format!(
             "{shown} must hold {KEY_DIGITS} hexadecimal digits; `openssl rand -hex 32` makes a key"
         ))
-    })?;
-    Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
+    })
 }
 
 #[cfg(test)]

@@ -68,11 +68,7 @@ impl fmt::Debug for MasterKeys {
 
 /// The start of the SHA-256 of the key's 64 digits in small letters, so that `sha256sum` gives it too.
 pub(crate) fn fingerprint(key: &Secret) -> String {
-    hexadecimal(&digest(&SHA256, hexadecimal(&key.0).as_bytes()).as_ref()[..FINGERPRINT_BYTES])
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest(&SHA256, hex::encode(key.0).as_bytes()).as_ref()[..FINGERPRINT_BYTES])
 }
 
 fn parse_line(line: usize, text: &str) -> Result<Option<Secret>, ParseError> {

@@ -135,16 +135,7 @@ fn milliseconds(value: Option<String>) -> Option<Duration> {
 }
 
 fn percent_decoded(text: &str) -> String {
-    let mut parts = text.trim().split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let escape = part.split_at_checked(2);
-        match escape.and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest))) {
-            Some((byte, rest)) => bytes.extend(std::iter::once(byte).chain(rest.bytes())),
-            None => bytes.extend(std::iter::once(b'%').chain(part.bytes())),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_encoding::percent_decode_str(text.trim()).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 use rangedb_gateway_core::errors::Failure;
 
 /// Accepts texts with and without padding. Encodes without.
@@ -26,28 +27,15 @@ pub enum Part {
 
 /// Decodes `%XX` once. `field` names the text in the error.
 pub fn percent_decode(field: &'static str, text: &str, part: Part) -> Result<Vec<u8>, Failure> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        decoded.push(match byte {
-            b'%' => {
-                let (high, low) = (rest.next().and_then(digit), rest.next().and_then(digit));
-                let (Some(high), Some(low)) = (high, low) else {
-                    let message = "a percent sign must be followed by two hexadecimal digits; write `%25` for the \
-                                   sign itself";
-                    return Err(Failure::invalid(field, message));
-                };
-                high << 4 | low
-            }
-            b'+' if part == Part::Query => b' ',
-            byte => byte,
-        });
+    let is_plus_a_space = part == Part::Query && text.contains('+');
+    let spaced = is_plus_a_space.then(|| text.replace('+', " "));
+    let decoded: Vec<u8> = percent_decode_str(spaced.as_deref().unwrap_or(text)).collect();
+    // The library keeps an invalid escape as it is. A valid one becomes two bytes shorter.
+    if decoded.len() + 2 * text.matches('%').count() != text.len() {
+        let message = "a percent sign must be followed by two hexadecimal digits; write `%25` for the sign itself";
+        return Err(Failure::invalid(field, message));
     }
     Ok(decoded)
-}
-
-fn digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
 /// The key that percent-decoded bytes stand for: themselves, or what they contain as base64url.
