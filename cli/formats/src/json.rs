@@ -11,7 +11,7 @@ const RESPONSE_MEMBERS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"
 
 /// What encloses the next byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Enclosure {
     Top,
     Array,
     Response,
@@ -20,7 +20,7 @@ enum Place {
 
 pub struct Objects {
     lines: Lines,
-    place: Place,
+    place: Enclosure,
     /// No comma precedes the next item.
     is_first: bool,
     accepts_responses: bool,
@@ -35,7 +35,7 @@ impl Objects {
     pub const fn new(lines: Lines, accepts_responses: bool) -> Self {
         Self {
             lines,
-            place: Place::Top,
+            place: Enclosure::Top,
             is_first: true,
             accepts_responses,
             saw_array: false,
@@ -49,28 +49,30 @@ impl Objects {
     pub fn next_object(&mut self) -> Result<Option<Object>, ReadError> {
         loop {
             match (self.place, self.skip_blanks()?) {
-                (Place::Top, None) => return Ok(None),
+                (Enclosure::Top, None) => return Ok(None),
                 (_, None) => return Err(self.unexpected("more JSON")),
-                (Place::Top, Some(b'[')) => {
+                (Enclosure::Top, Some(b'[')) => {
                     self.saw_array = true;
-                    self.pass_bracket(Place::Array, true);
+                    self.pass_bracket(Enclosure::Array, true);
                 }
-                (Place::Top, Some(_)) => {
+                (Enclosure::Top, Some(_)) => {
                     if !self.begins_response()? {
                         return self.object().map(Some);
                     }
                     (self.saw_response, self.cut_off_in) = (true, None);
-                    self.pass_bracket(Place::Response, true);
+                    self.pass_bracket(Enclosure::Response, true);
                 }
-                (Place::Array, Some(b']')) | (Place::Response, Some(b'}')) => {
-                    self.pass_bracket(Place::Top, false);
+                (Enclosure::Array, Some(b']')) | (Enclosure::Response, Some(b'}')) => {
+                    self.pass_bracket(Enclosure::Top, false);
                 }
-                (Place::ArrayInResponse, Some(b']')) => self.pass_bracket(Place::Response, false),
+                (Enclosure::ArrayInResponse, Some(b']')) => {
+                    self.pass_bracket(Enclosure::Response, false)
+                }
                 (place, Some(_)) => {
                     if !std::mem::take(&mut self.is_first) {
                         self.expect(b',', "a comma")?;
                     }
-                    if place != Place::Response {
+                    if place != Enclosure::Response {
                         return self.object().map(Some);
                     }
                     self.member_of_response()?;
@@ -79,7 +81,7 @@ impl Objects {
         }
     }
 
-    fn pass_bracket(&mut self, place: Place, is_first: bool) {
+    fn pass_bracket(&mut self, place: Enclosure, is_first: bool) {
         self.lines.consume(1);
         (self.place, self.is_first) = (place, is_first);
     }
@@ -104,7 +106,7 @@ impl Objects {
         let (next, line) = (self.skip_blanks()?, self.lines.line());
         if name == b"\"kvs\"" && next != Some(b'n') {
             self.expect(b'[', "an array")?;
-            (self.place, self.is_first) = (Place::ArrayInResponse, true);
+            (self.place, self.is_first) = (Enclosure::ArrayInResponse, true);
             return Ok(());
         }
         self.read_value()?;

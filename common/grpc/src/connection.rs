@@ -9,7 +9,7 @@
 use crate::PREFACE_BYTES;
 use crate::authority::AuthorityRewriter;
 use crate::connections::{COUNTS, ConnectionSlot};
-use crate::turn::Turn;
+use crate::turn::ReadQuota;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub struct Connection<T> {
     /// The timer of a write that waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
     authority_rewriter: Option<AuthorityRewriter>,
-    turn: Option<Arc<Turn>>,
+    turn: Option<Arc<ReadQuota>>,
 }
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl<T> Connection<T> {
     }
 
     /// Like [`Self::with_any_authority`], and reads only as many calls at a time as `turn` allows.
-    pub(crate) fn with_turn(self, turn: Arc<Turn>) -> Self {
+    pub(crate) fn with_turn(self, turn: Arc<ReadQuota>) -> Self {
         Self { turn: Some(turn), ..self.with_any_authority() }
     }
 

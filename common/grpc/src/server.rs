@@ -4,7 +4,7 @@
 use crate::accept::{AcceptedConnection, Acceptor};
 use crate::corked::Corked;
 use crate::peer::early_status;
-use crate::turn::Turn;
+use crate::turn::ReadQuota;
 use crate::{
     APPLICATION_KEEPALIVE_TIMEOUT, CONNECTION_AGE_MIN, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, Port, PortService, STREAM_WINDOW_BYTES, Security,
@@ -117,7 +117,7 @@ async fn serve_connection(
     service: Arc<dyn PortService>,
     end: CancellationToken,
 ) {
-    let turn = Arc::new(Turn::default());
+    let turn = Arc::new(ReadQuota::default());
     let io = Corked::new(if port == Port::Internal { io } else { io.with_turn(Arc::clone(&turn)) });
     let accepted_at = Instant::now();
     let builder = builder(port, service.calls_max());

@@ -14,9 +14,9 @@ use std::task::{Context, Poll};
 /// calls would stay in the sockets, where the service can neither see nor refuse it.
 const CALLS_MAX: usize = 128;
 
-/// The turn of one connection.
+/// Counts the calls that one connection has read in its turn.
 #[derive(Debug, Default)]
-pub struct Turn {
+pub struct ReadQuota {
     /// Calls that were read in this turn.
     received: AtomicUsize,
     /// Calls that were handed over, and whose tasks have not run yet.
@@ -24,9 +24,9 @@ pub struct Turn {
     reader: AtomicWaker,
 }
 
-struct UnstartedCall(Arc<Turn>);
+struct UnstartedCall(Arc<ReadQuota>);
 
-impl Turn {
+impl ReadQuota {
     /// Begins the next turn if all calls have started. Called between two polls of the connection, when the library has
     /// handed over all that it has decoded.
     pub fn renew(&self) {
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_full_turn_ends_when_its_calls_have_started_or_are_dropped() {
-        let (turn, wakes) = (Arc::new(Turn::default()), Arc::new(WakeCount::default()));
+        let (turn, wakes) = (Arc::new(ReadQuota::default()), Arc::new(WakeCount::default()));
         let waker = Waker::from(Arc::clone(&wakes));
         let mut cx = Context::from_waker(&waker);
         let mut endless = Box::pin(turn.track(std::future::pending::<()>()));
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_turn_whose_calls_were_not_handed_over_ends_at_once() {
-        let (turn, wakes) = (Turn::default(), Arc::new(WakeCount::default()));
+        let (turn, wakes) = (ReadQuota::default(), Arc::new(WakeCount::default()));
         let waker = Waker::from(Arc::clone(&wakes));
         let cx = Context::from_waker(&waker);
         turn.count_received(CALLS_MAX);

@@ -72,7 +72,7 @@ fn shortened(text: &str) -> String {
 #[error("the audit log cannot be written: {0}; changes of the cluster are refused until it can")]
 pub struct AuditError(pub String);
 
-pub struct Line {
+pub struct AuditLine {
     event: AuditEvent,
     /// For lines that must be on disk.
     written: Option<oneshot::Sender<Result<(), AuditError>>>,
@@ -84,7 +84,7 @@ pub enum AuditLog {
     /// To the log of the process.
     Process(Arc<Mutex<Second>>),
     /// To a file, which a thread of its own writes.
-    File(mpsc::Sender<Line>),
+    File(mpsc::Sender<AuditLine>),
 }
 
 impl AuditLog {
@@ -97,10 +97,11 @@ impl AuditLog {
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut changes = AuditFile::open(path.to_owned())?;
         let mut refusals = changes.open_for_refusals()?;
-        let (lines, mut waiting) = mpsc::channel::<Line>(WAITING_MAX);
+        let (lines, mut waiting) = mpsc::channel::<AuditLine>(WAITING_MAX);
         let run = move || {
             let mut second = Second::default();
-            while let Some(Line { event, written }) = rangedb_host::thread::block_on(waiting.recv())
+            while let Some(AuditLine { event, written }) =
+                rangedb_host::thread::block_on(waiting.recv())
             {
                 let file = refusals.as_mut().filter(|_| event.is_refusal()).unwrap_or(&mut changes);
                 let result = match second.admit(&event) {
@@ -123,7 +124,7 @@ impl AuditLog {
             Self::Process(second) => return log(&event, second),
             Self::File(lines) => lines,
         };
-        if lines.try_send(Line { event, written: None }).is_err() {
+        if lines.try_send(AuditLine { event, written: None }).is_err() {
             metrics::AUDIT_DROPPED.inc();
         }
     }
@@ -141,7 +142,10 @@ impl AuditLog {
         let (written, result) = oneshot::channel();
         let stopped = |()| AuditError("its thread has stopped".to_owned());
         let writing = async {
-            lines.send(Line { event, written: Some(written) }).await.map_err(|_| stopped(()))?;
+            lines
+                .send(AuditLine { event, written: Some(written) })
+                .await
+                .map_err(|_| stopped(()))?;
             result.await.map_err(|_| stopped(()))?
         };
         tokio::time::timeout(WRITE_TIMEOUT, writing).await.unwrap_or_else(|_| {

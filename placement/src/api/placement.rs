@@ -157,7 +157,8 @@ impl Placement for Services {
         self.leader_state()?;
         let key = self.consensus.read(|state| state.token_key().cloned());
         let key = key.ok_or_else(|| Status::unavailable("the cluster is being formed"))?;
-        let bytes = hex::decode(key).map_err(|_| Status::data_loss("the tokens' secret cannot be read"))?;
+        let bytes =
+            hex::decode(key).map_err(|_| Status::data_loss("the tokens' secret cannot be read"))?;
         Ok(Response::new(wire::TokenKeyResponse { key: bytes.into() }))
     }
 

@@ -171,10 +171,10 @@ impl OtherClients {
 }
 
 /// A period of time.
-type Window = (Instant, Instant);
+type TimeWindow = (Instant, Instant);
 
 /// A percentile of the calls that began within the windows.
-fn percentile_within(times: &Times, windows: &[Window], hundredths: usize) -> f64 {
+fn percentile_within(times: &Times, windows: &[TimeWindow], hundredths: usize) -> f64 {
     let inside = |begun| windows.iter().any(|(from, to)| (from..to).contains(&begun));
     let inside = times.iter().filter(|(begun, _)| inside(begun));
     let mut inside: Vec<Duration> = inside.map(|(_, time)| *time).collect();
@@ -231,7 +231,7 @@ async fn a_large_transaction_commits_and_a_larger_one_is_refused() -> Result<()>
     );
     let (turns, quiet, behind) = if full() { (4, 20, 10) } else { (1, 3, 1) };
     let others = OtherClients::start(&client, 8);
-    let mut windows: [Vec<Window>; 3] = Default::default();
+    let mut windows: [Vec<TimeWindow>; 3] = Default::default();
     for _ in 0..turns {
         let begun = Instant::now();
         wait::let_run(Duration::from_secs(quiet)).await;

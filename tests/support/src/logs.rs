@@ -128,16 +128,16 @@ impl<S: tracing::Subscriber> Layer<S> for LogCollector {
     fn on_event(&self, event: &tracing::Event<'_>, _context: Context<'_, S>) {
         let metadata = event.metadata();
         if *metadata.level() <= tracing::Level::WARN {
-            let mut line = Line(format!("{} {}", metadata.level(), metadata.target()));
+            let mut line = EventText(format!("{} {}", metadata.level(), metadata.target()));
             event.record(&mut line);
             self.lines.lock().push(line.0);
         }
     }
 }
 
-struct Line(String);
+struct EventText(String);
 
-impl Visit for Line {
+impl Visit for EventText {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         self.0.push_str(&format!(" {field}={value:?}"));
     }

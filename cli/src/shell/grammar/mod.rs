@@ -133,7 +133,10 @@ impl Grammar {
         let words = prefix_flag::respelled(&self.root, words);
         let arranged = Arranged::new(&self.root, line, &words);
         let semicolon = notes::on_semicolon(&self.root, line, &words, &arranged);
-        match (Line { text: line, outline, arranged }.statement(base, in_transaction), semicolon) {
+        match (
+            CommandLine { text: line, outline, arranged }.statement(base, in_transaction),
+            semicolon,
+        ) {
             (Ok(mut statement), semicolon) => {
                 statement.notes.extend(semicolon);
                 Ok(Some(statement))
@@ -145,13 +148,13 @@ impl Grammar {
 }
 
 /// A line that names a command.
-struct Line<'a> {
+struct CommandLine<'a> {
     text: &'a str,
     outline: Outline,
     arranged: Arranged<'a>,
 }
 
-impl Line<'_> {
+impl CommandLine<'_> {
     fn statement(mut self, base: &Options, in_transaction: bool) -> Result<Statement, Failure> {
         self.check_size()?;
         let arranged = &mut self.arranged;
@@ -259,7 +262,7 @@ fn refusal(error: &clap::Error) -> Failure {
 /// The outer error is that of clap, which may also be a request for help.
 type Parsed = Result<Result<(Action, Options), Failure>, clap::Error>;
 
-fn action(line: &Line<'_>, base: &Options, in_transaction: bool) -> Parsed {
+fn action(line: &CommandLine<'_>, base: &Options, in_transaction: bool) -> Parsed {
     let arranged = &line.arranged;
     let name = arranged.path.first().copied().unwrap_or_default();
     let arguments = arranged.arguments();

@@ -21,7 +21,7 @@ const WINDOW_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Consecutive records of the file.
 #[derive(Debug)]
-pub struct Window {
+pub struct ImportWindow {
     /// Sorted by key, without duplicates, not empty.
     pub records: Vec<Record>,
     /// The progress of the import once they are written.
@@ -38,7 +38,7 @@ pub struct Windows {
     digest: Digest,
     last_key: Bytes,
     /// The windows that were read and not consumed.
-    ready: VecDeque<Window>,
+    ready: VecDeque<ImportWindow>,
     next_bytes: usize,
     bytes_max: usize,
     /// The error of the source, which follows the records before it.
@@ -64,7 +64,7 @@ impl Windows {
     /// Passes windows to `take` until the source ends or fails, or `take` gives one back. That one stays the next.
     pub async fn consume(
         &mut self,
-        mut take: impl AsyncFnMut(Window) -> Result<Option<Window>, Failure>,
+        mut take: impl AsyncFnMut(ImportWindow) -> Result<Option<ImportWindow>, Failure>,
     ) -> Result<(), Failure> {
         self.read_ahead().await?;
         while let Some(window) = self.ready.pop_front() {
@@ -102,7 +102,7 @@ impl Windows {
         .await?;
         self.digest = digest;
         let progress = Progress::new(self.records, &self.last_key, digest);
-        self.ready.push_back(Window { records, progress, was_in_order });
+        self.ready.push_back(ImportWindow { records, progress, was_in_order });
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use super::claim::{Acquisition, Claim, Standing};
 use super::error::LockError;
 use super::held::Lock;
-use super::line::{Line, WAIT_MAX};
+use super::line::{LockWaiter, WAIT_MAX};
 use crate::{Client, Error, RetryAdvice};
 use bytes::Bytes;
 use rangedb_host::Backoff;
@@ -91,7 +91,7 @@ impl Client {
         options: LockOptions,
     ) -> Result<Lock, LockError> {
         let claim = Claim::new(self.clone(), name.into(), options.ttl, options.value)?;
-        let (began, mut line) = (Instant::now(), Line::new(&claim));
+        let (began, mut line) = (Instant::now(), LockWaiter::new(&claim));
         let left = || options.timeout.saturating_sub(began.elapsed());
         let mut is_newcomer = !options.timeout.is_zero();
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);

@@ -33,7 +33,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(60);
 const EXPIRY_MARGIN: Duration = Duration::from_millis(30);
 
 /// One caller's part in the line. Dropping it leaves the line in the background.
-pub struct Line<'a> {
+pub struct LockWaiter<'a> {
     claim: &'a Claim,
     /// False if the name of the lock is too long for the keys of a line.
     exists: bool,
@@ -42,7 +42,7 @@ pub struct Line<'a> {
     overtaken: BTreeSet<Bytes>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> LockWaiter<'a> {
     pub fn new(claim: &'a Claim) -> Self {
         let exists = limits::key(&claim.keys.place(Version(0), Duration::ZERO)).is_ok();
         Self { claim, exists, place: None, overtaken: BTreeSet::new() }
@@ -138,7 +138,7 @@ impl<'a> Line<'a> {
     }
 }
 
-impl Drop for Line<'_> {
+impl Drop for LockWaiter<'_> {
     fn drop(&mut self) {
         if Handle::try_current().is_ok() {
             drop(self.leave());

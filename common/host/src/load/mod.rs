@@ -7,7 +7,7 @@ mod reading;
 pub use reading::{ASYNC_POOL, SATURATED_PERMILLE};
 
 use crate::host::{ProcessorUse, current};
-use reading::{Reading, ThreadTimes, Window};
+use reading::{Reading, RecentReadings, ThreadTimes};
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -73,7 +73,7 @@ pub fn count_oracle_request() {
 /// Starts the thread that measures until the process ends, and passes each result to `publish`. Call it once.
 pub fn start_measuring(publish: fn(&ProcessorUse)) -> io::Result<()> {
     let measure = move || {
-        let (mut window, began) = (Window::default(), Instant::now());
+        let (mut window, began) = (RecentReadings::default(), Instant::now());
         loop {
             let measured = window.add(read(began.elapsed()));
             let is_idle = measured.as_ref().is_some_and(|it| it.used_permille < IDLE_PERMILLE);

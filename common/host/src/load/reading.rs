@@ -45,12 +45,12 @@ pub(super) struct Reading {
 
 /// The recent readings. Invariant: all have the same limits.
 #[derive(Default)]
-pub(super) struct Window {
+pub(super) struct RecentReadings {
     readings: VecDeque<Reading>,
     limited_since: Option<Duration>,
 }
 
-impl Window {
+impl RecentReadings {
     /// `None` for the first reading under new limits.
     pub(super) fn add(&mut self, new: Reading) -> Option<ProcessorUse> {
         let limits = |it: &Reading| (it.processors, it.quota.map(|quota| quota.micros));
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_new_quota_is_compared_only_with_the_time_since() {
-        let mut window = Window::default();
+        let mut window = RecentReadings::default();
         let mut add = |second, quota| {
             let measured = window.add(reading(second, [160, 0, 0, 3_000], quota));
             measured.map(|it| (it.used_permille, it.limited_for.as_secs()))

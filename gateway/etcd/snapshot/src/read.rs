@@ -77,7 +77,7 @@ impl<R: Read + Seek> Snapshot<R> {
         self.index.keys.iter().map(|(key, place)| (&key[..], place.value_bytes))
     }
 
-    fn read_key(&mut self, key: &[u8], place: &Place) -> Result<KeyValue, Error> {
+    fn read_key(&mut self, key: &[u8], place: &RecordLocation) -> Result<KeyValue, Error> {
         let read: KeyValue =
             decode(Bytes::from(read_at(&mut self.file, place.offset, place.bytes)?))?;
         require(read.key == key, "it has changed while it was read")?;
@@ -95,7 +95,7 @@ impl<R: Read + Seek> Iterator for Snapshot<R> {
 }
 
 /// Where the file has the newest record of a key.
-struct Place {
+struct RecordLocation {
     offset: u64,
     bytes: u64,
     value_bytes: usize,
@@ -106,7 +106,7 @@ struct Place {
 struct Index {
     revision: i64,
     requires_login: bool,
-    keys: BTreeMap<Box<[u8]>, Place>,
+    keys: BTreeMap<Box<[u8]>, RecordLocation>,
     leases: Vec<Lease>,
     memory_bytes: u64,
 }
@@ -153,7 +153,7 @@ impl Index {
             is_valid && (1..i64::MAX).contains(&version) && !key.is_empty(),
             "a key is invalid",
         )?;
-        let place = Place { offset, bytes: record.len() as u64, value_bytes: value.len() };
+        let place = RecordLocation { offset, bytes: record.len() as u64, value_bytes: value.len() };
         self.keys.insert(key[..].into(), place);
         self.memory_bytes += memory_bytes;
         Ok(())

@@ -13,7 +13,7 @@ const KINDS_PATTERN: &str =
     "^(put|delete|expire|delete_range)(,(put|delete|expire|delete_range))*$";
 
 #[derive(Clone, Copy)]
-enum Place {
+enum ParameterLocation {
     Path,
     Query,
     RequiredQuery,
@@ -27,7 +27,7 @@ macro_rules! parameters {
 
         impl IntoParams for $type {
             fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-                vec![describe(Place::$place, $name, $schema, $description)]
+                vec![describe(ParameterLocation::$place, $name, $schema, $description)]
             }
         }
     )*};
@@ -89,12 +89,17 @@ parameters! {
     Id: Path "id", name(), "The id of the API key";
 }
 
-fn describe(place: Place, name: &str, schema: ObjectBuilder, description: &str) -> Parameter {
+fn describe(
+    place: ParameterLocation,
+    name: &str,
+    schema: ObjectBuilder,
+    description: &str,
+) -> Parameter {
     let (place, required) = match place {
-        Place::Path => (ParameterIn::Path, Required::True),
-        Place::Query => (ParameterIn::Query, Required::False),
-        Place::RequiredQuery => (ParameterIn::Query, Required::True),
-        Place::Header => (ParameterIn::Header, Required::False),
+        ParameterLocation::Path => (ParameterIn::Path, Required::True),
+        ParameterLocation::Query => (ParameterIn::Query, Required::False),
+        ParameterLocation::RequiredQuery => (ParameterIn::Query, Required::True),
+        ParameterLocation::Header => (ParameterIn::Header, Required::False),
     };
     let parameter = ParameterBuilder::new().name(name).parameter_in(place).required(required);
     parameter.description(Some(description)).schema(Some(schema)).build()

@@ -22,7 +22,7 @@ use cuts::Grain;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use window::{WARM, Window, own_use, use_by_requests};
+use window::{LoadWindow, WARM, own_use, use_by_requests};
 
 /// How long the measurements of nodes take to show a change.
 const LAG: Duration = Duration::from_secs(12);
@@ -64,7 +64,7 @@ pub(crate) struct LoadPlacement {
     deadline: MonotonicTime,
     /// Some node is warm.
     is_warm: bool,
-    window: Option<Window>,
+    window: Option<LoadWindow>,
     /// In the last window, reads caused no work on the nodes of followers.
     reads_spare_followers: bool,
     layouts_in_a_row: u32,
@@ -184,7 +184,7 @@ impl LoadPlacement {
             self.layouts_in_a_row = 0;
             return None;
         }
-        self.window.get_or_insert_with(|| Window::new(inputs.now)).add(inputs);
+        self.window.get_or_insert_with(|| LoadWindow::new(inputs.now)).add(inputs);
         let window = self.window.take_if(|window| window.is_complete(inputs.now))?;
         let mut needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
         let requests = window.requests();

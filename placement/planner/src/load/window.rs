@@ -54,7 +54,7 @@ struct RangeSums {
     split_keys: Vec<Vec<SplitKey>>,
 }
 
-pub(super) struct Window {
+pub(super) struct LoadWindow {
     since: MonotonicTime,
     next_sample_at: MonotonicTime,
     samples: f64,
@@ -63,7 +63,7 @@ pub(super) struct Window {
     ranges: BTreeMap<RangeId, RangeSums>,
 }
 
-impl Window {
+impl LoadWindow {
     pub(super) fn new(now: MonotonicTime) -> Self {
         let (nodes, ranges) = (BTreeMap::new(), BTreeMap::new());
         Self { since: now, next_sample_at: now, samples: 0.0, nodes, ranges }

@@ -13,7 +13,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 const INTENT_BYTES: usize = 192;
 
 /// The first part of a span, in the direction of a scan, in which no intent blocks the read.
-pub(super) struct Window {
+pub(super) struct ScanWindow {
     /// The intents that the read sees, in the order of the scan.
     pub visible: Vec<(Vec<u8>, LockRecord)>,
     /// The intent before which the window ends, with its key or the span that it deletes. It either blocks the read, or
@@ -23,7 +23,7 @@ pub(super) struct Window {
     pub work: PageWork,
 }
 
-impl Window {
+impl ScanWindow {
     /// The window has at most `intents_max` intents, including those that the read skips.
     pub fn read(
         snapshot: &dyn Snapshot,

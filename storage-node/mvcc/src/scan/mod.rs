@@ -13,7 +13,7 @@ pub use intents::{check_no_intents, keys_of_visible_intents};
 
 use crate::{MvccError, PageWork, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
-use intents::Window;
+use intents::ScanWindow;
 use rangedb_engine::Snapshot;
 use rangedb_types::{Span, Timestamp};
 use std::borrow::Cow;
@@ -87,7 +87,7 @@ pub fn scan(
     let mut work = PageWork::default();
     while !work.is_spent() {
         let window =
-            Window::read(snapshot, tombstones, &rest, &context, reverse, WINDOW_INTENTS_MAX)?;
+            ScanWindow::read(snapshot, tombstones, &rest, &context, reverse, WINDOW_INTENTS_MAX)?;
         let found = match window.part_of(&rest, reverse) {
             Some(part) => {
                 merge::scan(snapshot, tombstones, &part, window.visible, context, &left, &mut work)?

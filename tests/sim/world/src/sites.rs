@@ -16,7 +16,7 @@ const SEGMENT_BYTES: usize = 16 << 10;
 /// The largest send buffer of Linux.
 const IN_FLIGHT_BYTES_MAX: u64 = 4 << 20;
 
-struct Line {
+struct SiteLink {
     delay: Duration,
     mbit: Option<NonZeroU64>,
     busy_until: Duration,
@@ -25,7 +25,7 @@ struct Line {
 #[derive(Default)]
 struct Sites {
     of_machines: BTreeMap<Machine, u64>,
-    lines: BTreeMap<(u64, u64), Line>,
+    lines: BTreeMap<(u64, u64), SiteLink>,
 }
 
 thread_local! {
@@ -40,12 +40,12 @@ pub fn place(machine: Machine, site: u64) {
 /// Joins two sites by a line in each direction, of so many Mbit/s.
 pub fn join(one: u64, other: u64, round_trip: Duration, mbit: Option<NonZeroU64>) {
     for ends in [(one, other), (other, one)] {
-        let line = Line { delay: round_trip / 2, mbit, busy_until: Duration::ZERO };
+        let line = SiteLink { delay: round_trip / 2, mbit, busy_until: Duration::ZERO };
         SITES.with_borrow_mut(|sites| sites.lines.insert(ends, line));
     }
 }
 
-fn with_line<T>(from: Machine, to: Machine, access: impl FnOnce(&mut Line) -> T) -> Option<T> {
+fn with_line<T>(from: Machine, to: Machine, access: impl FnOnce(&mut SiteLink) -> T) -> Option<T> {
     SITES.with_borrow_mut(|sites| {
         let ends = (*sites.of_machines.get(&from)?, *sites.of_machines.get(&to)?);
         sites.lines.get_mut(&ends).map(access)

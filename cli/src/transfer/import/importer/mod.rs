@@ -13,7 +13,7 @@ use super::resume::{Digest, Progress, Section, StateFile};
 use super::sort_file::SortFile;
 use super::source::{self, Skipped, Source};
 use super::temporary;
-use super::window::{Window, Windows};
+use super::window::{ImportWindow, Windows};
 use super::write::RecordStore;
 use crate::support::exit::Failure;
 use crate::support::user_file::{shown, try_blocking};
@@ -81,8 +81,8 @@ impl<S: RecordStore> Importer<S> {
     /// Returns the window if a section begins with it.
     async fn write_unless_sorted_first(
         &mut self,
-        window: Window,
-    ) -> Result<Option<Window>, Failure> {
+        window: ImportWindow,
+    ) -> Result<Option<ImportWindow>, Failure> {
         if self.sort_space.is_some() && (!window.was_in_order || self.done.section.is_some()) {
             return Ok(Some(window));
         }
@@ -108,7 +108,7 @@ impl<S: RecordStore> Importer<S> {
         };
         self.notify(&format!("sorting the records in {folder}"));
         let mut end = None;
-        let append = async |window: Window| {
+        let append = async |window: ImportWindow| {
             if file.segments() == windows_max {
                 return Ok(Some(window));
             }
@@ -138,7 +138,7 @@ impl<S: RecordStore> Importer<S> {
     async fn write_section(&mut self, file: &SortFile, end: Progress) -> Result<(), Failure> {
         let (source_position, source_bytes) = (self.bar.position(), self.bar.length());
         let mut merged = self.resume_section(file, end.records).await?;
-        let write = async |Window { records, progress: written, .. }| {
+        let write = async |ImportWindow { records, progress: written, .. }| {
             self.store.write(records).await?;
             let section = Section { end: end.records, written };
             self.save(self.done.with_section(Some(section))).await.map(|()| None)

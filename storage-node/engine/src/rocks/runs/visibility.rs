@@ -17,7 +17,7 @@ pub(in crate::rocks) struct Visibility {
 }
 
 /// The right to ingest runs, which one thread has at a time.
-pub(super) struct Turn<'a> {
+pub(super) struct IngestGuard<'a> {
     visibility: &'a Visibility,
     _lock: MutexGuard<'a, ()>,
 }
@@ -38,12 +38,12 @@ impl Visibility {
         }
     }
 
-    pub(super) fn take_turn(&self) -> Turn<'_> {
-        Turn { visibility: self, _lock: self.turn.lock() }
+    pub(super) fn take_turn(&self) -> IngestGuard<'_> {
+        IngestGuard { visibility: self, _lock: self.turn.lock() }
     }
 }
 
-impl Turn<'_> {
+impl IngestGuard<'_> {
     /// Shows all changes of `change` at once, at its end.
     pub(super) fn hide<T>(self, engine: &RocksEngine, change: impl FnOnce() -> T) -> T {
         let mut before_ingestion = self.visibility.before_ingestion.write();
@@ -53,7 +53,7 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for IngestGuard<'_> {
     fn drop(&mut self) {
         self.visibility.before_ingestion.write().take();
     }

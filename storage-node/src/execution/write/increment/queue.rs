@@ -41,7 +41,7 @@ struct RoundKey {
 }
 
 /// An increment's place in a round.
-struct Place {
+struct RoundPosition {
     members: Members,
     at: usize,
     result: oneshot::Receiver<IncrementResult>,
@@ -87,7 +87,7 @@ impl Incrementer {
 
     /// Adds an increment to the round (a group of increments that are written together) that waits for the key's latch.
     /// Begins a new round if none waits, or if the waiting one is full.
-    fn join(self: &Arc<Self>, increment: Increment) -> Result<Place, RequestError> {
+    fn join(self: &Arc<Self>, increment: Increment) -> Result<RoundPosition, RequestError> {
         let target = &increment.target;
         let key = RoundKey {
             range_id: target.range_id(),
@@ -116,7 +116,7 @@ impl Incrementer {
             let round = Arc::clone(self).run_round(key, Arc::clone(&members), target, latch);
             self.tasks.spawn(traces::follow(boxed(round)));
         }
-        Ok(Place { members, at, result })
+        Ok(RoundPosition { members, at, result })
     }
 
     async fn run_round(
@@ -166,7 +166,7 @@ impl Incrementer {
     }
 }
 
-impl Place {
+impl RoundPosition {
     async fn wait(mut self, deadline: Instant) -> IncrementResult {
         let mut result = timeout_at(deadline, &mut self.result).await;
         if result.is_err() {
