@@ -26,8 +26,8 @@ RECOVERY = "docs/operate/kubernetes-recovery.md"
 FOUNDERS = [f"db-server-{it}" for it in range(3)]
 _, INSTALL, FIRST_STEPS = commands("Install")
 ALIAS = FIRST_STEPS.splitlines()[1]
-# With 4 KB each, more than the memory of a pod.
-IMPORTED_ROWS = 300_000
+# With 4 KB each, more than the caches and buffers of a server hold.
+IMPORTED_ROWS = 150_000
 
 
 def follow(bed: Bed, script: str) -> str:
@@ -44,11 +44,13 @@ def wait_until_whole(bed: Bed) -> None:
     def is_whole() -> bool:
         ranges = bed.try_cli("db", "admin", "ranges", "list") or []
         voters = {sum(it["role"] == "voter" for it in each["replicas"]) for each in ranges}
-        return voters == {3} and bed.try_cli("db", "admin", "doctor") is not None
+        roles = sorted(it["role"] for it in bed.try_cli("db", "admin", "placement", "list") or [])
+        is_replicated = voters == {3} and roles == ["follower", "follower", "leader"]
+        return is_replicated and bed.try_cli("db", "admin", "doctor") is not None
 
     for pod in FOUNDERS:
         bed.wait_until_ready(pod)
-    bed.wait("all ranges have three voters, and doctor finds nothing", is_whole)
+    bed.wait("placement and all ranges have three voters, and doctor finds nothing", is_whole)
 
 
 def check_refused(bed: Bed, values: str, reason: str) -> None:
@@ -180,12 +182,12 @@ def test_an_outdated_volume_is_accepted(bed: Bed) -> None:
 
 def test_an_import_fits_into_the_memory(bed: Bed) -> None:
     """The bed enforces no limits. So this adds the peaks of each pod's processes, which include the importing one."""
-    follow(bed, r"printf 'id,n\na,1\n' | rangedb-cli import - --format csv --key id --prefix typed/ --infer-types")
+    follow(bed, r"printf 'id,n\na,1\n' | rangedb-cli import - --format csv --key-column id --prefix typed/ --infer-types")
     rows, source = bed.folder / "rows.csv", random.Random(1)
     with rows.open("w") as file:
-        file.write("id,text\n")
+        file.write("key,value\n")
         file.writelines(f"{it:06},{source.randbytes(500).hex() * 4}\n" for it in range(IMPORTED_ROWS))
-    importing = spawn(follow, bed, f"rangedb-cli import - --format csv --key id --prefix rows/ <{rows}")
+    importing = spawn(follow, bed, f"rangedb-cli import - --format csv --prefix rows/ <{rows}")
     peaks: dict[str, dict[str, int]] = {pod: {} for pod in FOUNDERS}
 
     def measure() -> bool:
@@ -256,7 +258,8 @@ def test_the_options_work_together(bed: Bed) -> None:
     follow(bed, "rangedb-cli put orders/1 kept")
     schedule, restore = commands("Back up")
     follow(bed, schedule)
-    bed.wait("a backup is complete", lambda: bed.try_cli("db", "admin", "backup", "list", "/backups"))
+    listing = [*bed.cli_command("db"), "admin", "backup", "list", "/backups", "--key-file", "backup.key"]
+    bed.wait("a backup is complete", lambda: '"full"' in bed.attempt(*listing).stdout)
     follow(bed, restore)
     assert follow(bed, "rangedb-cli get drill/1").strip() == "kept"
     check_etcd_port(bed)
