@@ -124,7 +124,7 @@ case $part in
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console nginx go ;;
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
-    kubernetes) run_steps operator-unit etcd-kubernetes helm operator ;;
+    kubernetes) run_steps operator-unit etcd-kubernetes helm-small helm operator ;;
     upgrade) run_steps upgrade-servers released-planted released-tests released-clients ;;
     packages) run_steps packages-use release install without-rocksdb ;;
     services) run_steps docker compose systemd ;;
@@ -226,6 +226,10 @@ case $part in
         ;;
     many-ranges) RANGEDB_BENCH_PARTS=many-ranges deploy/bench.sh ;;
     helm-values) tests/ecosystem/kubernetes/run.sh test_values ;;
+    helm-small)
+        build_tests dev
+        tests/ecosystem/kubernetes/run.sh test_small_form "$programs"
+        ;;
     helm)
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
         export RANGEDB_PREVIOUS_BIN_DIR

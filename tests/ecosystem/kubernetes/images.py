@@ -32,7 +32,7 @@ def build_next_release() -> None:
 def build_all() -> None:
     os.environ["RANGEDB_HAPROXY_IMAGE"] = "unused"
     start_docker()
-    run("docker tag rangedb:local rangedb:0.4.0")
+    run("docker tag rangedb:local rangedb:0.4.0; docker tag rangedb:local rangedb:0.4.1")
     if PREVIOUS.exists():
         run(f"""RANGEDB_BIN_DIR={PREVIOUS} {PREVIOUS}/deploy/image.sh
             docker tag rangedb:local rangedb:0.3.0

@@ -182,7 +182,9 @@ def test_an_outdated_volume_is_accepted(bed: Bed) -> None:
 
 def test_an_import_fits_into_the_memory(bed: Bed) -> None:
     """The bed enforces no limits. So this adds the peaks of each pod's processes, which include the importing one."""
-    follow(bed, r"printf 'id,n\na,1\n' | rangedb-cli import - --format csv --key-column id --prefix typed/ --infer-types")
+    follow(
+        bed, r"printf 'id,n\na,1\n' | rangedb-cli import - --format csv --key-column id --prefix typed/ --infer-types"
+    )
     rows, source = bed.folder / "rows.csv", random.Random(1)
     with rows.open("w") as file:
         file.write("key,value\n")
