@@ -7,10 +7,10 @@ use super::identity::Identity;
 use super::types::Member;
 use crate::state::StoreId;
 use openraft::error::{InitializeError, RaftError};
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemRandom, join_few};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
-use rangedb_types::{ClusterId, PlacementId, Random as _, SupportedLevels};
+use rangedb_types::{ClusterId, PlacementId, Random as _, SupportedLevels, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -91,10 +91,10 @@ impl OwnState<'_> {
 
     fn wrong_member_text(&self, expected: PlacementId, found: PlacementId) -> String {
         let address = self.peers.get(&expected).map_or("", String::as_str);
-        // Every server with --cluster-init takes the id 1, and its data folder keeps that id.
+        // A server with --cluster-init takes the id 1 if it is the first of its own --peers.
         if !self.formed && self.id == PlacementId(1) && found == self.id {
             return format!(
-                "{address} answers as placement member 1 too; start only one server with --cluster-init --peers, and the others with --join and new data folders (for separate services: correct --id or --peers)"
+                "{address} answers as placement member 1 too; give all servers the same --peers, in the same order (for separate services: correct --id or --peers)"
             );
         }
         format!(
@@ -241,7 +241,8 @@ pub(super) async fn run(core: Arc<Core>, joins: bool) {
             Decision::Done => return warn_of_other_clusters(&state, &answers),
             Decision::Refuse(failure) => return core.fail(failure),
             Decision::Form(members) => match initialize(&core, members).await {
-                Ok(()) => return,
+                Ok(true) => return,
+                Ok(false) => {}
                 Err(failure) => return core.fail(failure),
             },
             Decision::Misdirected(reason) => {
@@ -287,8 +288,8 @@ async fn probe_peers(core: &Core) -> BTreeMap<PlacementId, PeerAnswer> {
 }
 
 /// Forms the quorum. The cluster id is durable before any other process receives it, so that the same cluster is formed
-/// after a crash.
-async fn initialize(core: &Core, members: BTreeMap<PlacementId, Member>) -> Result<(), Failure> {
+/// after a crash. False if a member has not recorded the id yet.
+async fn initialize(core: &Core, members: BTreeMap<PlacementId, Member>) -> Result<bool, Failure> {
     let cluster_id = match core.own.cluster_id() {
         Some(cluster_id) => cluster_id,
         None => {
@@ -297,10 +298,18 @@ async fn initialize(core: &Core, members: BTreeMap<PlacementId, Member>) -> Resu
             cluster_id
         }
     };
+    // A majority could serve without a member that has never heard of the cluster. If that majority then lost its
+    // folders, all members would look new, and form a second cluster.
+    let others = members.iter().filter(|(id, _)| **id != core.own.id);
+    let bindings: Vec<_> =
+        others.map(|(id, member)| core.network.bind(*id, member, PROBE_TIMEOUT)).collect();
+    if !planted!("quorum-forms-before-all-know-it") && join_few(bindings).await.contains(&false) {
+        return Ok(false);
+    }
     tracing::info!(%cluster_id, members = members.len(), "forming the quorum");
     match core.raft.initialize(members).await {
         // Not allowed: the log has entries, so the quorum was initialised before.
-        Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+        Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(true),
         Err(error) => Err(Failure(format!("the quorum cannot be formed: {error}"))),
     }
 }
@@ -451,7 +460,7 @@ mod tests {
         let text = refusal(decision(1, None, false, &[fresh(4)]));
         assert!(text.contains("member 4 answers there"), "{text}");
         let text = refusal(decision(1, None, false, &[fresh(1)]));
-        assert!(text.contains("only one server with --cluster-init"), "{text}");
+        assert!(text.contains("in the same order"), "{text}");
         let other = PeerAnswer { peer_ids: [PlacementId(1), PlacementId(2)].into(), ..fresh(2) };
         let text = refusal(decision(1, None, false, &[other, fresh(3)]));
         assert!(text.contains("same list"), "{text}");

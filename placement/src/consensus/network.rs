@@ -136,6 +136,16 @@ impl Network {
         }
     }
 
+    /// Makes a member record the cluster in its folder, as any first message does. A vote check changes nothing else.
+    /// False if it has not answered in time.
+    pub(super) async fn bind(&self, id: PlacementId, member: &Member, timeout: Duration) -> bool {
+        let Ok(mut client) = self.client(&member.address) else { return false };
+        let envelope = Some(self.envelope(id, member.store_id, Default::default()));
+        let checks = futures::stream::iter([wire::VoteCheckRequest { envelope, round: 0 }]);
+        let answer = tokio::time::timeout(timeout, client.vote_check(self.request(checks))).await;
+        matches!(answer, Ok(Ok(_)))
+    }
+
     /// Asks the process at an address for its identity and state. `None` if it does not answer in time.
     pub(super) async fn probe(
         &self,
