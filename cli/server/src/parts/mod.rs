@@ -152,6 +152,11 @@ impl Parts {
         }
     }
 
+    pub fn is_ready(&self) -> bool {
+        self.others.iter().all(|it| it.reason().is_none())
+            && self.gateway.as_ref().is_some_and(|it| it.not_ready_reason().is_none())
+    }
+
     pub fn needs_restart(&self) -> bool {
         self.nodes.iter().any(Running::needs_restart)
     }

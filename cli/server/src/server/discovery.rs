@@ -2,23 +2,49 @@
 
 use super::role::{Applicant, MemberReply, NoRole, Role};
 use crate::error::ServerError;
+use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_host::join_few;
 use rangedb_proto::internal::v1::placement_client::PlacementClient;
 use rangedb_proto::internal::v1::servers_client::ServersClient;
 use rangedb_proto::internal::v1::{HelloRequest, ServerAddresses};
-use rangedb_service::grpc::{self, ProcessKind, Security};
+use rangedb_service::grpc::{self, PortService, ProcessKind, Security};
+use rangedb_service::server::SharedPort;
 use rangedb_service::{Health, error_chain};
 use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use std::collections::BTreeSet;
 use std::error::Error as _;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
+use tonic::codegen::http::{HeaderValue, Request, Response};
+use tonic::service::AxumBody;
 
 const REPLY_TIMEOUT: Duration = FIRST_ANSWER_TIMEOUT_MIN;
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// The reason to wait is logged when it changes, and at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const HELLO_PATH: &str = "/rangedb.internal.v1.Placement/Hello";
+const FOUNDER_METADATA: &str = "rangedb-founder";
+
+/// The peer port of a founder. Every answer to `Hello` says so, also the error while no member runs. By that, a later
+/// founder in `--peers` knows whether this server will number the members, or waits with `--join`.
+pub struct FounderPort(pub Arc<SharedPort>);
+
+impl PortService for FounderPort {
+    fn serve(
+        self: Arc<Self>,
+        request: Request<AxumBody>,
+    ) -> BoxFuture<'static, Response<AxumBody>> {
+        let is_hello = request.uri().path() == HELLO_PATH;
+        let response = Arc::clone(&self.0).serve(request);
+        let mark = |mut response: Response<AxumBody>| {
+            response.headers_mut().insert(FOUNDER_METADATA, HeaderValue::from_static("true"));
+            response
+        };
+        if is_hello { response.map(mark).boxed() } else { response }
+    }
+}
 
 /// Why an address has given no reply.
 struct NoReply {
@@ -27,6 +53,7 @@ struct NoReply {
     is_wrong_server: bool,
     /// The address, if a server has answered that has no parts yet.
     starting: Option<String>,
+    is_founder: bool,
 }
 
 /// Waits without a limit: the other servers may be started at any time. `health` says what is missing.
@@ -39,10 +66,11 @@ pub async fn find_role(
 ) -> Result<Role, ServerError> {
     let known = own.stored.iter().flat_map(|stored| stored.members.values());
     let addresses: BTreeSet<_> = known.chain(own.others).filter(|it| *it != own.address).collect();
+    let unconfirmed = if own.stored.is_none() { own.others } else { &[] };
     let mut logged = (String::new(), Instant::now());
     loop {
         let ask_all = async |addresses: &BTreeSet<&String>| {
-            join_few(addresses.iter().map(|address| ask(address, own, security))).await
+            join_few(addresses.iter().map(|address| ask(address, unconfirmed, security))).await
         };
         let (mut replies, mut silent) = (Vec::new(), Vec::new());
         for answer in ask_all(&addresses).await {
@@ -67,19 +95,25 @@ pub async fn find_role(
         }
         let replies = without_replaced_quorums(&replies, own, generation);
         let starting: Vec<_> = silent.iter().filter_map(|it| it.starting.clone()).collect();
-        // A founder needs every address. A server that joins may also have been given servers that are no members.
+        let waiting =
+            silent.iter().filter(|it| !it.is_founder).filter_map(|it| it.starting.clone());
+        let numbered = replies.iter().filter(|it| !it.is_founder).map(|it| it.address.clone());
+        let joining: Vec<_> = waiting.chain(numbered).collect();
+        // Founding needs every address. A server that joins may also have been given servers that are no members.
         let wrong: Vec<_> = silent.iter().filter(|it| it.is_wrong_server).collect();
-        let is_hopeless = own.stored.is_none() && (own.founds || wrong.len() == addresses.len());
+        let founds = own.founds() && replies.iter().all(|it| it.cluster_id.is_none());
+        let is_hopeless = own.stored.is_none() && (founds || wrong.len() == addresses.len());
         if let Some(wrong) = wrong.first().filter(|_| is_hopeless) {
-            let flag = if own.founds { "--peers" } else { "--join" };
+            let flag = own.flag();
             let advice = "the --peer-address of servers that are placement members, not their --client-address";
             return Err(ServerError::Usage(format!("{}; {flag} takes {advice}", wrong.reason)));
         }
-        let what = match (Applicant { starting: &starting, ..*own }).role(&replies) {
-            Ok(role) => return Ok(role),
-            Err(NoRole::Refuse(line)) => return Err(ServerError::Other(line)),
-            Err(NoRole::Wait(what)) => format!("waiting for {what}"),
-        };
+        let what =
+            match (Applicant { starting: &starting, joining: &joining, ..*own }).role(&replies) {
+                Ok(role) => return Ok(role),
+                Err(NoRole::Refuse(line)) => return Err(ServerError::Other(line)),
+                Err(NoRole::Wait(what)) => format!("waiting for {what}"),
+            };
         if what != logged.0 || logged.1.elapsed() >= LOG_INTERVAL {
             let silent = silent.into_iter().map(|it| it.reason).collect::<Vec<_>>().join("; ");
             tracing::info!(silent, "{what}");
@@ -88,6 +122,12 @@ pub async fn find_role(
         }
         sleep(ROUND_PAUSE).await;
     }
+}
+
+/// True if a member of a quorum answers at one of the addresses.
+pub async fn has_quorum_formed(addresses: &[String], security: &Security) -> bool {
+    let answers = join_few(addresses.iter().map(|address| ask(address, &[], security))).await;
+    answers.iter().flatten().any(|reply| reply.cluster_id.is_some())
 }
 
 /// Leaves out members from before a recovery of placement, which do not list the recovered member.
@@ -105,40 +145,50 @@ fn without_replaced_quorums(
     replies.iter().filter(is_current).cloned().collect()
 }
 
+/// Also asks which of the `unconfirmed` addresses the member's cluster knows.
 async fn ask(
     address: &str,
-    own: &Applicant<'_>,
+    unconfirmed: &[String],
     security: &Security,
 ) -> Result<MemberReply, NoReply> {
     let silent = |why: &str| NoReply {
         reason: format!("{address}: {why}"),
         is_wrong_server: false,
         starting: None,
+        is_founder: false,
     };
     let endpoint = grpc::endpoint(address).map_err(|error| silent(&error.to_string()))?;
     let channel = endpoint.with_security(security, ProcessKind::Placement).connect_lazy();
     let mut client = PlacementClient::new(channel.clone());
     let answer = timeout(REPLY_TIMEOUT, client.hello(HelloRequest::default())).await;
     let hello = answer.map_err(|_| silent("no answer in time"))?.map_err(|status| {
+        let is_founder = status.metadata().contains_key(FOUNDER_METADATA);
         match (status.source(), status.code()) {
             (Some(source), _) => silent(&error_chain(source)),
-            (None, Code::Unavailable) => {
-                NoReply { starting: Some(address.to_owned()), ..silent(status.message()) }
-            }
+            (None, Code::Unavailable) => NoReply {
+                starting: Some(address.to_owned()),
+                is_founder,
+                ..silent(status.message())
+            },
             (None, Code::ResourceExhausted | Code::Cancelled | Code::Unknown) => {
                 silent(status.message())
             }
             (None, _) => NoReply {
                 reason: format!("the server at {address} is no placement member"),
-                is_wrong_server: true,
+                // A founder may have given up its seat.
+                is_wrong_server: !is_founder,
+                is_founder,
                 starting: None,
             },
         }
     })?;
+    let is_founder = hello.metadata().contains_key(FOUNDER_METADATA);
     let hello = hello.into_inner();
+    // Members record the cluster before its quorum is formed, and have no roles until then.
+    let is_formed = hello.members.iter().any(|member| !member.role.is_empty());
     let mut recognised = Vec::new();
-    if own.stored.is_none() && !hello.cluster_id.is_empty() {
-        let (mut client, addresses) = (ServersClient::new(channel), own.others.to_vec());
+    if is_formed && !unconfirmed.is_empty() {
+        let (mut client, addresses) = (ServersClient::new(channel), unconfirmed.to_vec());
         // An older release does not have the call.
         if let Ok(Ok(known)) =
             timeout(REPLY_TIMEOUT, client.recognise(ServerAddresses { addresses })).await
@@ -149,7 +199,8 @@ async fn ask(
     let own = hello.members.iter().find(|member| member.id == hello.member_id);
     Ok(MemberReply {
         address: address.to_owned(),
-        cluster_id: hello.cluster_id.parse().ok(),
+        cluster_id: hello.cluster_id.parse().ok().filter(|_| is_formed),
+        is_founder,
         member_id: hello.member_id,
         generation: hello.generation,
         recognised,

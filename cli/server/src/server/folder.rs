@@ -43,8 +43,18 @@ impl ServerFolder {
 
     /// The member whose data the folder has, whether it still has a seat or not.
     pub fn member_id(&self) -> Option<u64> {
+        self.member_identity()?.get("node_id")?.as_u64()
+    }
+
+    /// As [`Self::member_id`], if that member has recorded a cluster.
+    pub fn bound_member_id(&self) -> Option<u64> {
+        let identity = self.member_identity().filter(|it| !it["cluster_id"].is_null())?;
+        identity.get("node_id")?.as_u64()
+    }
+
+    fn member_identity(&self) -> Option<serde_json::Value> {
         let identity = std::fs::read(self.path.join(PLACEMENT_DIR).join(IDENTITY_FILE)).ok()?;
-        serde_json::from_slice::<serde_json::Value>(&identity).ok()?.get("node_id")?.as_u64()
+        serde_json::from_slice(&identity).ok()
     }
 
     /// Makes room for a new member. The last member that has caught up is kept, for a recovery.

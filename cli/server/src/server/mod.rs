@@ -1,5 +1,6 @@
 //! `server`: a placement member, a storage node and a gateway in one process (`docs/operate/deploying.md`).
 
+mod admission;
 mod discovery;
 mod folder;
 mod listeners;
@@ -11,16 +12,17 @@ mod settings;
 mod siblings;
 
 pub(crate) use folder::lock as lock_folder;
+pub use folder::{NODE_DIR, PLACEMENT_DIR};
+pub use process::ServerProcess;
 pub use recovered::StoppedServer;
+pub use settings::Settings;
 
 use crate::error::ServerError;
 use crate::parts::settings::{GatewayArguments, SharedEngine, share_encryption};
-use process::ServerProcess;
 use rangedb_service::CommonArgs;
 use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::server;
 use serde::Serialize;
-use settings::Settings;
 use std::path::{Path, PathBuf};
 
 const HELP: &str = "\
@@ -29,8 +31,8 @@ A single node:
 
 Three servers, any one of which may fail. Start them in any order, and later with the same command lines:
   rangedb-cli server --cluster-init --peers A,B,C --peer-address A --client-address HOST:PORT
-  rangedb-cli server --join A,B,C --peer-address B --client-address HOST:PORT
-  rangedb-cli server --join A,B,C --peer-address C --client-address HOST:PORT
+  rangedb-cli server --cluster-init --peers A,B,C --peer-address B --client-address HOST:PORT
+  rangedb-cli server --cluster-init --peers A,B,C --peer-address C --client-address HOST:PORT
 
 A, B and C are HOST:PORT. Further servers --join with an address of their own, as storage nodes and gateways;
 `admin servers remove` hands the seat of a server in placement to one of them.
@@ -47,7 +49,7 @@ pub struct ServerArguments {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     cluster_init: bool,
 
-    /// With --cluster-init: the peer addresses of all founding servers, this one included [default: only this one]
+    /// With --cluster-init: the peer addresses of all founding servers, in the same order everywhere; any other server joins them [default: only this one]
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     peers: Vec<String>,
 

@@ -2,29 +2,26 @@
 //!
 //! Invariant: a member's place is stored only after it belongs to its quorum.
 
-use super::discovery::find_role;
+use super::admission::take_place;
+use super::discovery::FounderPort;
 use super::folder::{NODE_DIR, ServerFolder};
-use super::listeners::{InternalPorts, Listeners};
-use super::role::{Applicant, Members, Membership, Role};
+use super::listeners::Listeners;
+use super::role::{Membership, Role};
 use super::seat::Seat;
 use super::settings::Settings;
 use super::siblings;
 use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
 use crate::parts::{CHECK_INTERVAL, Composition, Parts, check_engine};
-use rangedb_host::net::Listener;
 use rangedb_host::{Tasks, boxed};
-use rangedb_placement::Deployment;
-use rangedb_placement::process::founding::former_cluster;
-use rangedb_service::grpc::{Port, ProcessKind, serve_port};
-use rangedb_service::server::{DirectCalls, GrpcPort, Ports, Running};
-use rangedb_service::{Health, error_chain, http};
+use rangedb_service::grpc::{Port, PortService, ProcessKind, serve_port};
+use rangedb_service::server::{DirectCalls, Ports, Running};
+use rangedb_service::{Health, error_chain};
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 /// A new cluster of this many servers or more is ready when its first range has as many voters …
 const FIRST_VOTERS: usize = 3;
@@ -33,6 +30,7 @@ const FIRST_VOTERS_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long the connections of the peer port may take to end, after the parts have stopped.
 const CONNECTIONS_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The process of `rangedb-cli server`.
 pub struct ServerProcess {
     parts: Parts,
     /// Locked by the one call of `failure`.
@@ -54,25 +52,27 @@ impl ServerProcess {
         let folder = Arc::new(ServerFolder::open(settings.data_dir())?);
         let (peer_port, security) = (Tasks::default(), internal.security.clone());
         let (shared, stop) = (Arc::new(internal.shared.clone()), peer_port.cancel.clone());
-        peer_port.tracker.spawn(boxed(serve_port(shared, peer, Port::Internal, security, stop)));
-        let role = settle_role(&settings, &folder, &internal, early_http).await?;
+        let service: Arc<dyn PortService> =
+            if settings.is_founder() { Arc::new(FounderPort(shared)) } else { shared };
+        peer_port.tracker.spawn(boxed(serve_port(service, peer, Port::Internal, security, stop)));
+        let node_ports = internal.of(ProcessKind::StorageNode)?;
+        let data_dir = folder.path.join(NODE_DIR);
+        check_engine(&rangedb_storage_node::Settings {
+            data_dir,
+            ..settings.storage_node.clone()
+        })?;
+        let direct = DirectCalls::at([settings.peer_address().to_owned()]);
+        let health = Health::new();
+        health.set_ready(true);
+        let mut seat =
+            Seat { member: None, folder, settings, ports: internal, memory, direct, health };
+        let role = take_place(&mut seat, early_http).await?;
         let founding = Health::new();
         match role {
             Role::Settled(_) => founding.set_ready(true),
             Role::Candidate { .. } => founding.set_not_ready("the first range is being replicated"),
         }
-        let direct = DirectCalls::at([settings.peer_address().to_owned()]);
-        let health = Health::new();
-        health.set_ready(true);
-        let composition = Composition {
-            direct: direct.clone(),
-            conditions: vec![health.clone(), founding.clone()],
-            ..compose(&settings, &role, (&internal, gateway), memory.clone())?
-        };
-        composition.nodes.iter().try_for_each(|(node, _)| check_engine(node))?;
-        let mut seat =
-            Seat { member: None, folder, settings, ports: internal, memory, direct, health };
-        start_own_member(&mut seat, &role).await?;
+        let composition = compose(&seat, &role, (node_ports, gateway), founding.clone());
         let parts = match Parts::start(composition).await {
             Ok(parts) => parts,
             Err(failure) => {
@@ -82,6 +82,11 @@ impl ServerProcess {
         };
         let (seat, has_outdated_members) = (seat.into(), Cell::new(false));
         Ok(Self { parts, seat, role, founding, has_outdated_members, peer_port })
+    }
+
+    /// As its HTTP port reports it.
+    pub fn is_ready(&self) -> bool {
+        self.parts.is_ready()
     }
 
     /// Follows a candidate into its quorum, and then placement's decisions about its seat. Resolves only if the process
@@ -167,76 +172,13 @@ impl Running for ServerProcess {
     }
 }
 
-/// Determines the role, and in the meantime answers health checks and asks clients to try again.
-async fn settle_role(
-    settings: &Settings,
-    folder: &ServerFolder,
-    ports: &InternalPorts,
-    http_port: Listener,
-) -> Result<Role, ServerError> {
-    let (stored, others) = (folder.membership()?, settings.others());
-    let shown = folder.path.display().to_string();
-    let own = Applicant {
-        address: settings.peer_address(),
-        founds: settings.cluster_init,
-        others: &others,
-        starting: &[],
-        wanted_id: settings.member_id,
-        folder: &shown,
-        stored: stored.as_ref(),
-        has_member_data: folder.has_member_data(),
-    };
-    let (health, stop, security) =
-        (Health::new(), CancellationToken::new(), ports.security.clone());
-    let routes = http::router(&health).merge(rangedb_gateway::starting_routes(&settings.gateway));
-    // It ends by itself once it has answered its open requests.
-    drop(http::serve_clients(http_port, routes, http::ClientKind::Servers, security, stop.clone()));
-    let _stops = stop.drop_guard();
-    let role = find_role(&own, folder.placement_generation(), &ports.security, &health).await?;
-    if own.founds && own.stored.is_none() && !own.has_member_data {
-        let port = GrpcPort::Shared(ports.shared.clone());
-        if let Some(calls) = former_cluster(port, own.address, &ports.security).await {
-            let address = own.address;
-            return Err(ServerError::Other(format!(
-                "{calls}, but the data folder {shown} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin servers remove {address} --lost`, and start this server again with --join in place of --cluster-init; to found a new cluster, stop the servers of the old one first"
-            )));
-        }
-    }
-    match &role {
-        Role::Settled(membership) => {
-            // Only the first write must succeed, so that a full disk does not prevent a restart.
-            if stored.as_ref() != Some(membership) {
-                folder.store(membership).or_else(|why| stored.as_ref().map(drop).ok_or(why))?;
-            }
-            let Membership { cluster_id, member_id, members } = membership;
-            tracing::info!(%cluster_id, ?member_id, folder = shown, "this server belongs to a cluster");
-            if own.founds && others.len() >= members.len() {
-                tracing::warn!(
-                    "the cluster exists already, so --peers adds no placement members; `rangedb-cli admin placement grow` does"
-                );
-            }
-        }
-        Role::Candidate { members, .. } if own.founds => {
-            tracing::info!(
-                folder = shown,
-                ?members,
-                "the data folder belongs to no cluster: founding a new one"
-            );
-        }
-        Role::Candidate { member_id, .. } => {
-            tracing::info!(folder = shown, member_id, "joining as a placement member");
-        }
-    }
-    Ok(role)
-}
-
 fn compose(
-    settings: &Settings,
+    seat: &Seat,
     role: &Role,
-    (internal, gateway_ports): (&InternalPorts, Ports),
-    memory: MemoryShares,
-) -> Result<Composition, ServerError> {
-    let (_, members, cluster_id) = place_of(role);
+    (node_ports, gateway_ports): (Ports, Ports),
+    founding: Health,
+) -> Composition {
+    let (settings, (_, members, cluster_id)) = (&seat.settings, role.place());
     let (address, certs_dir) = (settings.peer_address().to_owned(), &settings.certs_dir);
     let node = rangedb_storage_node::Settings {
         data_dir: settings.data_dir().join(NODE_DIR),
@@ -258,37 +200,16 @@ fn compose(
         etcd_create_store: settings.gateway.etcd_create_store.or(Some(true)),
         ..settings.gateway.clone()
     };
-    Ok(Composition {
+    Composition {
         placement: None,
-        nodes: vec![(node, Some(internal.of(ProcessKind::StorageNode)?))],
+        nodes: vec![(node, Some(node_ports))],
         gateway: (gateway, Some(gateway_ports)),
-        direct: DirectCalls::default(),
-        peer_port: Some(internal.shared.clone()),
-        memory,
+        direct: seat.direct.clone(),
+        peer_port: Some(seat.ports.shared.clone()),
+        memory: seat.memory.clone(),
         cluster_id,
-        conditions: Vec::new(),
-    })
-}
-
-/// The own member, all members, and the cluster.
-const fn place_of(role: &Role) -> (Option<u64>, &Members, Option<rangedb_types::ClusterId>) {
-    match role {
-        Role::Settled(it) => (it.member_id, &it.members, Some(it.cluster_id)),
-        Role::Candidate { member_id, members, cluster_id } => {
-            (Some(*member_id), members, *cluster_id)
-        }
+        conditions: vec![seat.health.clone(), founding],
     }
-}
-
-/// Starts the member that the role has, if any.
-async fn start_own_member(seat: &mut Seat, role: &Role) -> Result<(), ServerError> {
-    let (Some(id), members, cluster_id) = place_of(role) else { return Ok(()) };
-    let peers = if matches!(role, Role::Settled(_)) { &Members::new() } else { members };
-    let deployment =
-        if members.len() == 1 { Deployment::SingleServer } else { Deployment::Cluster };
-    let health = seat.start_member(id, peers, deployment, cluster_id).await?.health();
-    seat.health.follow(Some(health));
-    Ok(())
 }
 
 /// The client address with a host name that others can use, and that the certificate is likely to have.

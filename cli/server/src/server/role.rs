@@ -1,7 +1,8 @@
 //! Decides what a `server` is in its cluster, from its flags, its data folder and the answers of the others. Pure.
 //!
-//! The founder is placement member 1, and numbers the other addresses of `--peers`. A server that joins asks for that
-//! list: it is the member with its address, and otherwise a storage node and a gateway until placement offers it a seat.
+//! The first server in `--peers` that has `--cluster-init` is placement member 1, and numbers the other addresses. Every
+//! other server asks for that list: it is the member with its address, and otherwise a storage node and a gateway until
+//! placement offers it a seat.
 //!
 //! Invariants: without a founder no cluster is formed, because only the member with the lowest id forms a quorum; a
 //! folder that belongs to a cluster never founds or joins another one; an empty folder never takes a member's place.
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 /// The addresses of placement's members, by id.
 pub type Members = BTreeMap<u64, String>;
 
-const FOUNDER_ID: u64 = 1;
+pub const FOUNDER_ID: u64 = 1;
 
 /// The place of a server in a cluster that exists. It is stored in the data folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,18 @@ pub enum Role {
     },
 }
 
+impl Role {
+    /// The own member, all members, and the cluster.
+    pub const fn place(&self) -> (Option<u64>, &Members, Option<ClusterId>) {
+        match self {
+            Self::Settled(it) => (it.member_id, &it.members, Some(it.cluster_id)),
+            Self::Candidate { member_id, members, cluster_id } => {
+                (Some(*member_id), members, *cluster_id)
+            }
+        }
+    }
+}
+
 /// Why a server does not start now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoRole {
@@ -54,6 +67,8 @@ pub struct MemberReply {
     pub cluster_id: Option<ClusterId>,
     pub member_id: u64,
     pub is_leader: bool,
+    /// Its server has `--cluster-init`, and is in its own `--peers`.
+    pub is_founder: bool,
     pub members: Members,
     /// Grows with every recovery of placement.
     pub generation: u64,
@@ -65,58 +80,80 @@ pub struct MemberReply {
 #[derive(Clone, Copy)]
 pub struct Applicant<'a> {
     pub address: &'a str,
-    pub founds: bool,
+    /// The founding servers in their order; empty without `--cluster-init`.
+    pub founders: &'a [String],
     /// The other addresses in its flags.
     pub others: &'a [String],
     /// The addresses at which a server answers that is starting, and may be looking for the same cluster.
     pub starting: &'a [String],
+    /// The addresses at which a server answers that founds no cluster by itself.
+    pub joining: &'a [String],
     /// `--member-id`.
     pub wanted_id: Option<u64>,
     pub folder: &'a str,
     pub stored: Option<&'a Membership>,
     pub has_member_data: bool,
+    /// The member in the folder, if it has recorded a cluster. It casts no vote before that.
+    pub bound_id: Option<u64>,
 }
 
 impl Applicant<'_> {
+    pub fn founds(&self) -> bool {
+        self.founders.iter().any(|it| it == self.address)
+    }
+
     pub fn role(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
         match self.stored {
             Some(stored) => self.resume(stored, replies),
-            None if self.founds => self.found(replies),
+            None if self.founds() => self.found(replies),
             None => self.join(replies),
         }
     }
 
     fn found(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
-        let (folder, first) = (self.folder, replies.iter().find(|it| it.member_id == FOUNDER_ID));
-        let formed = replies.iter().find_map(|reply| Some((reply, reply.cluster_id?)));
-        if let Some((reply, cluster_id)) = formed.filter(|_| !self.has_member_data) {
-            return Err(self.own_id(reply).map_or_else(
-                || NoRole::Refuse(format!(
-                    "{} belongs to cluster {cluster_id} already, and the data folder {folder} is empty; replace --cluster-init --peers by --join to join it",
-                    reply.address
-                )),
-                |id| self.lost_folder(id, cluster_id),
-            ));
+        if self.bound_id == Some(FOUNDER_ID) || self.others.is_empty() {
+            return Ok(self.first_member());
         }
-        if let Some(other) = first {
-            return Err(NoRole::Refuse(format!(
-                "{} was started with --cluster-init too; start only one server with it, and the others with --join",
-                other.address
-            )));
+        if replies.iter().any(|it| it.cluster_id.is_some() || it.member_id == FOUNDER_ID) {
+            return Self { has_member_data: self.bound_id.is_some(), ..*self }.join(replies);
         }
+        if let Some(member_id) = self.bound_id {
+            // It has stopped during the founding. The first member may be lost, so that the quorum needs this one.
+            let members: Members = (FOUNDER_ID..).zip(self.founders.iter().cloned()).collect();
+            if members.get(&member_id).is_some_and(|it| it == self.address) {
+                return Ok(Role::Candidate { member_id, members, cluster_id: None });
+            }
+            return self.join(replies);
+        }
+        let mut earlier = self.founders.iter().take_while(|it| *it != self.address);
+        match earlier.find(|it| !self.joining.contains(it)) {
+            None => Ok(self.first_member()),
+            Some(first) => Err(NoRole::Wait(format!(
+                "{first}, which comes earlier in --peers; all founders need that list in the same order"
+            ))),
+        }
+    }
+
+    fn first_member(&self) -> Role {
         let addresses = std::iter::once(self.address.to_owned()).chain(self.others.iter().cloned());
         let members = (FOUNDER_ID..).zip(addresses).collect();
-        Ok(Role::Candidate { member_id: FOUNDER_ID, members, cluster_id: None })
+        Role::Candidate { member_id: FOUNDER_ID, members, cluster_id: None }
+    }
+
+    /// The flag that names the other servers.
+    pub const fn flag(&self) -> &'static str {
+        if self.founders.is_empty() { "--join" } else { "--peers" }
     }
 
     fn join(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
+        let flag = self.flag();
         let formed = replies.iter().filter_map(|reply| Some((reply, reply.cluster_id?)));
         let Some((best, cluster_id)) = formed.clone().max_by_key(|(it, _)| it.is_leader) else {
             return self.join_founder(replies);
         };
         if let Some((other, other_id)) = formed.clone().find(|(_, id)| *id != cluster_id) {
             return Err(NoRole::Refuse(format!(
-                "{} belongs to cluster {cluster_id} and {} to cluster {other_id}; give --join the addresses of one cluster",
+                "{} belongs to cluster {cluster_id} and {} to cluster {other_id}; give {flag} the addresses of one cluster",
                 best.address, other.address
             )));
         }
@@ -146,7 +183,7 @@ impl Applicant<'_> {
         let counted = self.others.iter().filter(|address| !abstains(address));
         if 2 * self.others.iter().filter(belongs).count() <= counted.count() {
             return Err(NoRole::Wait(format!(
-                "most addresses in --join to confirm cluster {cluster_id}, whose placement members are {}",
+                "most addresses in {flag} to confirm cluster {cluster_id}, whose placement members are {}",
                 list(&members)
             )));
         }
@@ -157,8 +194,14 @@ impl Applicant<'_> {
     fn join_founder(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
         let founds = |reply: &&MemberReply| reply.members.keys().next() == Some(&reply.member_id);
         let Some(founder) = replies.iter().find(founds) else {
-            let what = "a cluster, or the server with --cluster-init, at an address in --join";
-            return Err(NoRole::Wait(what.to_owned()));
+            let (flag, address) = (self.flag(), self.address);
+            let what =
+                format!("a cluster, or the server with --cluster-init, at an address in {flag}");
+            return Err(NoRole::Wait(if self.founders.is_empty() || self.founds() {
+                what
+            } else {
+                format!("{what}; {address} is not in that list, so this server only joins")
+            }));
         };
         let members = founder.members.clone();
         match self.own_id(founder) {
@@ -234,9 +277,14 @@ impl Applicant<'_> {
 
     fn lost_folder(&self, member_id: u64, cluster_id: ClusterId) -> NoRole {
         let Self { address, folder, .. } = self;
-        NoRole::Refuse(format!(
-            "{address} is placement member {member_id} of cluster {cluster_id}, but the data folder {folder} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin servers remove {address} --lost`, and start this server again with --join"
-        ))
+        let problem = format!(
+            "{address} is placement member {member_id} of cluster {cluster_id}, but the data folder {folder} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin servers remove {address} --lost`"
+        );
+        if self.founders.is_empty() || self.stored.is_some() {
+            NoRole::Refuse(format!("{problem}, and start this server again with --join"))
+        } else {
+            NoRole::Wait(format!("the removal of a lost member: {problem}"))
+        }
     }
 }
 
@@ -259,13 +307,39 @@ mod tests {
         let (members, is_leader) = (members("a,b,c"), cluster_id.is_some() && member_id == 2);
         let address = members[&member_id].clone();
         let (generation, recognised) = (0, Vec::new());
-        MemberReply { address, cluster_id, member_id, is_leader, members, generation, recognised }
+        MemberReply {
+            address,
+            cluster_id,
+            member_id,
+            is_leader,
+            is_founder: true,
+            members,
+            generation,
+            recognised,
+        }
     }
 
     fn empty<'a>(address: &'a str, founds: bool, others: &'a [String]) -> Applicant<'a> {
         let (wanted_id, stored, has_member_data) = (None, None, false);
-        let (starting, folder) = (&[][..], "d");
-        Applicant { address, founds, others, starting, wanted_id, folder, stored, has_member_data }
+        let (starting, joining, folder, bound_id) = (&[][..], &[][..], "d", None);
+        let founders: &[String] = if founds { addresses("a,b,c").leak() } else { &[] };
+        Applicant {
+            address,
+            founders,
+            others,
+            starting,
+            joining,
+            wanted_id,
+            folder,
+            stored,
+            has_member_data,
+            bound_id,
+        }
+    }
+
+    #[track_caller]
+    fn assert_waits(role: Result<Role, NoRole>, what: &str) {
+        assert!(matches!(&role, Err(NoRole::Wait(line)) if line.contains(what)), "{role:?}");
     }
 
     fn addresses(list: &str) -> Vec<String> {
@@ -294,16 +368,32 @@ mod tests {
         {
             assert!(matches!(empty(address, false, &others).role(&replies), Err(NoRole::Wait(_))));
         }
-        assert_refused(empty("c", true, &others).role(&[reply(1, None)]), "only one server");
+        let third = empty("c", true, &others);
+        assert_eq!(third.role(&[reply(1, None)]), candidate(3));
+        assert_eq!(Applicant { bound_id: Some(3), ..third }.role(&[]), candidate(3));
+    }
+
+    #[test]
+    fn a_founder_is_the_first_member_only_if_all_before_it_join() {
+        let others = addresses("a,b");
+        let role = |joining| Applicant { joining, ..empty("c", true, &others) }.role(&[]);
+        assert_waits(role(&others[..0]), "a, which comes earlier");
+        assert_waits(role(&others[..1]), "b, which comes earlier");
+        let first = Role::Candidate { member_id: 1, members: members("c,a,b"), cluster_id: None };
+        assert_eq!(role(&others[..]), Ok(first));
+        assert_waits(empty("d", true, &others).role(&[]), "only joins");
     }
 
     #[test]
     fn an_empty_folder_neither_founds_a_second_cluster_nor_replaces_a_member() {
         let (others, replies) = (addresses("b,c"), [reply(2, Some(OURS))]);
-        for founds in [true, false] {
-            assert_refused(empty("a", founds, &others).role(&replies), "servers remove a --lost");
+        assert_refused(empty("a", false, &others).role(&replies), "servers remove a --lost");
+        // A member that it has started while the others were silent is not the lost one.
+        for has_member_data in [false, true] {
+            let own = Applicant { has_member_data, ..empty("a", true, &others) };
+            assert_waits(own.role(&replies), "servers remove a --lost");
         }
-        assert_refused(empty("d", true, &others).role(&replies), "by --join");
+        assert_eq!(empty("d", true, &others).role(&replies), Ok(Role::Settled(membership(None))));
     }
 
     #[test]

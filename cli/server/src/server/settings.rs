@@ -112,13 +112,20 @@ impl Settings {
 
     /// The addresses in `--peers` and `--join` without the own one, each once, in their order.
     pub fn others(&self) -> Vec<String> {
-        let mut others = Vec::new();
-        for address in self.peers.iter().chain(&self.join) {
-            if address != self.peer_address() && !others.contains(address) {
-                others.push(address.clone());
-            }
+        distinct(self.peers.iter().chain(&self.join).filter(|it| *it != self.peer_address()))
+    }
+
+    /// The founding servers, each once, in their order. Empty without `--cluster-init`.
+    pub fn founders(&self) -> Vec<String> {
+        match (self.cluster_init, self.peers.is_empty()) {
+            (false, _) => Vec::new(),
+            (true, true) => vec![self.peer_address().to_owned()],
+            (true, false) => distinct(self.peers.iter()),
         }
-        others
+    }
+
+    pub fn is_founder(&self) -> bool {
+        self.founders().iter().any(|it| it == self.peer_address())
     }
 
     /// Refuses flags that contradict each other, and invalid addresses.
@@ -134,12 +141,10 @@ impl Settings {
         let (own, has_list) =
             (self.peer_address(), !self.peers.is_empty() || !self.join.is_empty());
         let problem = if self.cluster_init && !self.join.is_empty() {
-            "--cluster-init founds a cluster and --join joins one; start one server with --cluster-init --peers, and the others with --join".to_owned()
+            "--cluster-init founds a cluster and --join joins one; give the founders to --peers, and omit --join".to_owned()
         } else if has_list && self.peer_address.is_none() {
             "give --peer-address HOST:PORT, the address at which the other servers reach this one"
                 .to_owned()
-        } else if self.cluster_init && has_list && !self.peers.iter().any(|it| it == own) {
-            format!("--peers lists all founding servers; add {own}, written as in --peer-address")
         } else if !self.cluster_init && self.join.is_empty() && has_list {
             "--peers needs --cluster-init; the other servers take the list with --join".to_owned()
         } else if !self.join.is_empty() && self.others().is_empty() {
@@ -157,6 +162,11 @@ impl Settings {
         };
         Err(ServerError::Usage(problem))
     }
+}
+
+fn distinct<'a>(addresses: impl Iterator<Item = &'a String>) -> Vec<String> {
+    let mut seen = std::collections::BTreeSet::new();
+    addresses.filter(|it| seen.insert(*it)).cloned().collect()
 }
 
 pub fn default_data_dir(peer_address: Option<&str>) -> PathBuf {
@@ -193,7 +203,6 @@ mod tests {
         for (given, advice) in [
             (json!({"cluster_init": true, "join": "b:1", "peer_address": "a:1"}), "joins one"),
             (json!({"join": "b:1"}), "give --peer-address"),
-            (json!({"cluster_init": true, "peers": "b:1", "peer_address": "a:1"}), "add a:1"),
             (json!({"peers": "a:1,b:1", "peer_address": "a:1"}), "needs --cluster-init"),
             (json!({"join": "a:1", "peer_address": "a:1"}), "only this server"),
             (json!({"join": "b", "peer_address": "a:1"}), "--join: `b`"),

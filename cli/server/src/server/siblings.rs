@@ -17,7 +17,7 @@ pub fn check(settings: &Settings) -> Result<(), ServerError> {
     }
     let (running, stopped): (Vec<_>, Vec<_>) =
         unlisted_folders(settings).into_iter().partition(|folder| is_in_use(folder));
-    let (own, joins) = (own.display(), !settings.join.is_empty());
+    let (own, joins) = (own.display(), !settings.is_founder() && !settings.others().is_empty());
     if !joins && !stopped.is_empty() {
         return Err(ServerError::Usage(format!(
             "the data folder {own} is new, but a server with another --peer-address has left data; continue with --data-dir {}, or found an empty cluster with --cluster-init --data-dir {own}",
