@@ -109,6 +109,9 @@ pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Fai
     if let Subject::Recover(recover::Command::Server(arguments)) = &arguments.subject {
         return recover::server::run(arguments, options).await;
     }
+    if let Subject::Recover(recover::Command::AcceptOutdated(arguments)) = &arguments.subject {
+        return recover::outdated::run(arguments, options).await;
+    }
     let surveys = matches!(
         arguments.subject,
         Subject::Doctor

@@ -17,6 +17,8 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use rangedb_folder_check::OVERRIDE_FILE;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why placement was not recovered, with what to do.

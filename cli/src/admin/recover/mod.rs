@@ -1,6 +1,7 @@
 //! `admin recover`. Recovers a cluster that has lost a majority. Invariant: reaching the deadline ends the wait, but
 //! not the recovery.
 
+pub mod outdated;
 mod placement;
 pub mod server;
 mod source;
@@ -72,6 +73,8 @@ pub enum Command {
     Status,
     /// Drop a plan that was not applied; its nodes may join again
     Cancel,
+    /// Let an outdated copy of a data folder start once. Acknowledged writes may be lost
+    AcceptOutdated(outdated::Arguments),
 }
 
 impl Command {
@@ -99,7 +102,9 @@ impl Command {
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let (action, lost_node_ids, create_empty) = match command {
-        Command::Server(_) => unreachable!("it runs without a gateway"),
+        Command::Server(_) | Command::AcceptOutdated(_) => {
+            unreachable!("it runs without a gateway")
+        }
         Command::Plan { lost, .. } => (Action::Plan, lost, false),
         Command::Apply { create_empty, confirmation, .. } => {
             check_apply(confirmation, create_empty, &mut admin).await?;

@@ -15,7 +15,7 @@ pub(crate) const FILE: &str = "INCARNATIONS";
 /// process also starts on a full disk.
 const PREPARED_FILE: &str = "INCARNATIONS.prepared";
 /// An administrator creates it to start an outdated folder once.
-pub(crate) const OVERRIDE_FILE: &str = "ACCEPT_OUTDATED";
+pub const OVERRIDE_FILE: &str = "ACCEPT_OUTDATED";
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

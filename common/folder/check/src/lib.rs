@@ -30,6 +30,7 @@ mod tests;
 pub use callers::{Callers, listen_for_callers, listen_for_former_cluster};
 pub use calls::outdated_since_ms;
 pub use check::{FolderCheck, FolderCheckOptions};
+pub use file::OVERRIDE_FILE;
 pub use refusal::Refusal;
 pub use rounds::Peers;
 pub use service::Service;
