@@ -337,6 +337,8 @@ case $part in
         simulate run 1 --scenario rest
         simulate run 1 --scenario heartbeat
         simulate run 1 --scenario packing
+        simulate batch --jobs "$(nproc)" --seeds 200 --scenario founders
+        simulate batch --jobs "$(nproc)" --seeds 20 --scenario restarts
         for scenario in slow-disks hung-disk; do
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario"
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario" --separate

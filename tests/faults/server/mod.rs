@@ -2,6 +2,7 @@
 
 mod broken_links;
 mod diagnosis;
+mod founders;
 mod new_address;
 mod recovery;
 mod regions;
@@ -169,19 +170,21 @@ async fn a_server_that_lost_its_folder_founds_no_second_cluster_and_is_replaced(
     client.put("key", "kept").await?;
     servers[0].child()?.kill()?;
     std::fs::remove_dir_all(servers[0].data_dir())?;
-    servers[0].expect_refusal("admin servers remove").await?;
+    servers[0].start()?;
+    servers[0].wait_for_log("admin servers remove").await?;
+    servers[0].stop().await?;
 
     // While the others are down it cannot know, so it waits for them.
     servers[1..].iter_mut().try_for_each(|server| server.child()?.kill())?;
     servers[0].start()?;
     servers[0].wait_for_log("waiting for placement member").await?;
     start_all(&mut servers[1..]).await?;
-    servers[0].expect_failure("admin servers remove").await?;
+    servers[0].wait_for_log("the removal of a lost member").await?;
+    servers[0].stop().await?;
     std::fs::remove_dir_all(servers[0].data_dir())?;
 
     let placement = format!("--endpoints {} admin placement", servers[1].client);
     cli(&format!("{placement} remove 1")).await?;
-    servers[0].expect_refusal("--join").await?;
     servers[0].flags = format!("--join {} --member-id 4", peer_list(&servers));
     servers[0].start()?;
     servers[0].wait_for_log("the cluster to add this member").await?;
@@ -259,8 +262,8 @@ async fn a_single_server_restarts_refuses_mistakes_and_accepts_separate_processe
 
     let mut second = Server::new(folder.path(), &format!("--join {}", single.client))?;
     second.expect_refusal("not their --client-address").await?;
-    second.flags = format!("--cluster-init --peers {},{}", second.peer, single.peer);
-    second.expect_refusal("--join").await?;
+    second.flags = format!("--cluster-init --peers {},{}", second.peer, single.client);
+    second.expect_refusal("--peers takes the --peer-address").await?;
     second.flags = format!("--cluster-init --data-dir {}", single.data_dir().display());
     second.expect_refusal("in use by another process").await?;
     second.client.clone_from(&single.client);

@@ -246,6 +246,12 @@ fn a_distant_oracle_has_a_lease_that_its_successor_waits_out() {
     trace_of("1 --scenario=oracle-lease");
 }
 
+/// The long tests run more seeds, and the scenario `restarts`.
+#[test]
+fn founders_with_one_command_line_form_one_cluster_and_never_a_second() {
+    trace_of("1 --scenario=founders");
+}
+
 /// The long tests sweep more moments, and other lengths.
 #[test]
 fn placement_elects_a_leader_whenever_a_survivor_stalls() {

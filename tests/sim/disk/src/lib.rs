@@ -156,13 +156,18 @@ impl SimDisk {
 
 impl Disk for SimDisk {
     /// RocksDB flushes what it recovers when it is opened. raft-engine does not.
-    fn store(&self, _: &Path, kind: TypeId) -> Option<Box<dyn Any>> {
+    fn store(&self, path: &Path, kind: TypeId) -> Option<Box<dyn Any>> {
         if kind == TypeId::of::<Arc<dyn Engine>>() {
             self.has_engine.set(true);
             self.tables.sync();
             Some(Box::new(DiskEngine::open(&self.tables)))
         } else if kind == TypeId::of::<Box<dyn Database>>() {
             let tables = self.second_tables.get().unwrap_or(&self.tables);
+            // A server gives each of its members a new folder.
+            if self.second_tables.get().is_some() && fs::File::create_new(path.join("USED")).is_ok()
+            {
+                tables.replace(Tables::default());
+            }
             tables.sync();
             Some(Box::new(DiskDatabase::open(tables)))
         } else if kind == TypeId::of::<Arc<dyn RaftLog>>() {

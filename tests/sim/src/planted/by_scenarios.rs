@@ -19,6 +19,13 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "--scenario=rest --idle-seconds=10",
     },
     Bug {
+        name: "quorum-forms-before-all-know-it",
+        description: "the first member forms the quorum before all others have recorded the cluster",
+        workload: Workload::Keys,
+        checkers: &["founders"],
+        flags: "--scenario=founders",
+    },
+    Bug {
         name: "notice-overtakes-message",
         description: "a release or a commit notice overtakes an earlier message of its range",
         workload: Workload::Keys,

@@ -7,6 +7,7 @@ mod disks;
 mod distance;
 mod distant_reads;
 mod elections;
+mod founders;
 mod heartbeat;
 mod holders;
 mod idle;
@@ -77,6 +78,8 @@ pub enum Scenario {
     HungDisk,
     Elections,
     OracleLease,
+    Founders,
+    Restarts,
 }
 
 /// Flags that single scenarios read.
@@ -177,6 +180,8 @@ impl Scenario {
             }
             Self::Elections => elections::run(parameters.sweep, sync_time).await,
             Self::OracleLease => oracle_lease::run().await,
+            Self::Founders => Box::pin(founders::run()).await,
+            Self::Restarts => Box::pin(founders::restarts::run()).await,
             Self::HungDisk => disks::hung(parameters.layout()).await,
         };
         if let Err(error) = result {
