@@ -4,14 +4,19 @@ use super::{Change, Database, DatabaseError, Row, Table, WRITE_BUFFER_BYTES};
 use rangedb_rocksdb_env::{EncryptedEnv, trim_torn_files};
 use rangedb_service::encryption::Keyring;
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, Options,
-    WriteBatch, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, LogLevel,
+    Options, WriteBatch, WriteOptions,
 };
 use std::path::Path;
 use std::time::Duration;
 
 /// RocksDB's default is 4 MiB, more than the manifest of so few files ever needs.
 const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
+/// The manifest grows with every flush, and is rewritten at this size. RocksDB's default is 1 GiB.
+const MANIFEST_BYTES_MAX: usize = 1 << 20;
+/// Without a size, RocksDB rotates its `LOG` only at a start.
+const INFO_LOG_BYTES_MAX: usize = 1 << 20;
+const INFO_LOGS_KEPT: usize = 4;
 /// Pause between two attempts to write while the disk is full. RocksDB recovers by itself.
 const DISK_FULL_PAUSE: Duration = Duration::from_millis(50);
 
@@ -115,7 +120,11 @@ fn database_options() -> Options {
     options.set_paranoid_checks(true);
     options.set_max_total_wal_size(WRITE_BUFFER_BYTES as u64);
     options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
-    options.set_keep_log_file_num(4);
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+    options.set_stats_dump_period_sec(0);
+    options.set_log_level(LogLevel::Warn);
+    options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
+    options.set_keep_log_file_num(INFO_LOGS_KEPT);
     options.set_max_background_jobs(2);
     options
 }
@@ -130,6 +139,17 @@ fn table_options() -> Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ordinary_work_adds_nothing_to_the_info_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let rocks = Rocks::open(folder.path(), None).unwrap();
+        rocks.db.put("key", "value").unwrap();
+        rocks.db.flush().unwrap();
+        drop(rocks);
+        let log = std::fs::read_to_string(folder.path().join("LOG")).unwrap();
+        assert!(!log.contains("flush_started") && !log.contains("DUMPING STATS"), "{log}");
+    }
 
     #[test]
     fn only_errors_from_which_rocksdb_recovers_are_waited_out() {
