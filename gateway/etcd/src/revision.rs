@@ -24,6 +24,12 @@ impl Revisions {
         Some(Self { base: Timestamp(base) })
     }
 
+    /// The greatest revision after which a store can begin at `now`. It grows as fast as the revisions of every store,
+    /// so no store becomes too old to be imported.
+    pub const fn imported_max(now: Timestamp) -> i64 {
+        Self { base: Timestamp::ZERO }.revision(now) - 1
+    }
+
     /// The newest revision that a read at this version sees.
     pub const fn revision(self, version: Timestamp) -> i64 {
         rangedb_types::etcd::revision(self.base, version)
@@ -39,6 +45,18 @@ impl Revisions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_store_of_any_age_can_be_imported() {
+        let after = |years: u64| Timestamp::new((55 + years) * 365 * 86_400_000, 0);
+        let store = Revisions::starting_at(1, after(0)).unwrap();
+        for now in [0, 5, 100].map(after) {
+            let max = Revisions::imported_max(now);
+            assert!(store.revision(now) <= max);
+            assert!(Revisions::starting_at(max + 1, now).is_some());
+            assert!(Revisions::starting_at(max + 2, now).is_none());
+        }
+    }
 
     #[test]
     fn versions_are_rounded_down_to_revisions() {

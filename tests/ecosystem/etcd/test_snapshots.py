@@ -1,6 +1,7 @@
 """Snapshot files between RangeDB and etcd. `kubernetes.py snapshot` makes the same round trip with a large store."""
 
 import base64
+import hashlib
 import json
 import subprocess
 import unittest
@@ -62,6 +63,15 @@ def import_file(system, file):
     return imported
 
 
+def aged(file, years):
+    """Gives the snapshot of an empty store the revision that the store has at this age, and returns it."""
+    pages, revision = file.read_bytes()[:-32], years * 365 * 86_400 * 64_000
+    present = pages.partition(b"finishedCompactRev")[2][:9]
+    pages = pages.replace(present, revision.to_bytes(8, "big") + b"_")
+    file.write_bytes(pages + hashlib.sha256(pages).digest())
+    return revision
+
+
 class Snapshots(WithDev):
     def test_a_store_goes_into_etcd_and_comes_back(self):
         newest = fill(self.dev, 2000, large_values=1)
@@ -87,6 +97,19 @@ class Snapshots(WithDev):
         too_long = save(etcd, self.folder / "too-long")
         self.assert_refused("9000 bytes", "admin", "etcd", "import", "--from-snapshot", too_long, "other/")
         self.assertEqual(int(self.native_keys("other/")), 0)
+
+    def test_the_snapshot_of_an_old_store_is_imported(self):
+        file = save(self.dev, self.folder / "empty")
+        aged(file, years=1000)
+        self.assert_refused("revision is above", "admin", "etcd", "import", "--from-snapshot", file, "other/")
+        revision = aged(file, years=10)
+        self.cli("admin", "etcd", "remove", STORE)
+        import_file(self.dev, file)
+        self.assertGreater(write(self.dev, ("a", "a value")), revision)
+        wanted, own = state(self.dev), save(self.dev, self.folder / "own")
+        self.cli("admin", "etcd", "remove", STORE)
+        import_file(self.dev, own)
+        self.assertEqual(state(self.dev), wanted)
 
     def test_a_bad_file_is_refused_before_anything_is_written(self):
         save(self.dev, self.folder / "empty")

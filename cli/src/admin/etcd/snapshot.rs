@@ -6,13 +6,14 @@ use crate::support::progress::{self, Progress};
 use crate::support::user_file::{self, try_blocking};
 use bytes::Bytes;
 use rangedb_client::Client;
-use rangedb_etcd::stores::IMPORTED_REVISION_MAX;
-use rangedb_etcd::{KeySpan, Keys, LeaseId, wire};
+use rangedb_etcd::{KeySpan, Keys, LeaseId, Revisions, wire};
 use rangedb_etcd_snapshot::{KeyValue, Snapshot};
+use rangedb_types::Timestamp;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 /// Limits of the keys that are in memory with their values.
 const PAGE_BYTES_MAX: usize = 16 << 20;
@@ -70,8 +71,10 @@ impl CheckedFile {
         }
         let file = File::open(&path).map_err(|error| refused(&path, error))?;
         let snapshot = Snapshot::open(file).map_err(|error| refused(&path, error))?;
-        if snapshot.revision() > IMPORTED_REVISION_MAX {
-            return Err(refused(&path, format!("its revision is above {IMPORTED_REVISION_MAX}")));
+        let now = rangedb_host::wall_time().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let revision_max = Revisions::imported_max(Timestamp::new(now.as_secs() * 1_000, 0));
+        if snapshot.revision() > revision_max {
+            return Err(refused(&path, format!("its revision is above {revision_max}")));
         }
         snapshot.value_sizes().try_for_each(|(key, bytes)| check_size(keys, key, bytes))?;
         Ok(Self { path, snapshot })

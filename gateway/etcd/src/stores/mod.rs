@@ -7,7 +7,7 @@
 pub mod metadata;
 pub mod registry;
 
-use crate::{Keys, Metadata};
+use crate::{Keys, Metadata, Revisions};
 use bytes::Bytes;
 use rangedb_gateway_core::cluster::Cluster;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, first_attempt};
@@ -29,8 +29,6 @@ const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(10);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The time in which gateways learn of a removal, and calls that have passed their check end.
 const CLOSING_TIME: Duration = Duration::from_secs(1);
-/// Larger revisions would soon have 15 digits, which some clients round.
-pub const IMPORTED_REVISION_MAX: i64 = 10_000_000_000_000;
 /// What an administrator must know about a closed store. It follows the name of the store.
 pub const CLOSED_ADVICE: &str = "is closed, because its keys may have needed a login: it accepts only the cluster's credentials. Create its users with those, and run `etcdctl auth enable`. Without --certs-dir, or if it needs no login, open it to every client with `admin etcd create PREFIX --open`";
 
@@ -96,10 +94,6 @@ impl Stores {
         deadline: Instant,
     ) -> Result<EtcdStore, Failure> {
         check_key(&request.prefix).map_err(|it| Failure::invalid("prefix", it.to_string()))?;
-        if !(0..=IMPORTED_REVISION_MAX).contains(&request.imported_revision) {
-            let message = format!("the imported revision is at most {IMPORTED_REVISION_MAX}");
-            return Err(Failure::invalid("imported_revision", message));
-        }
         let was_listed = self.is_listed(&request.prefix, deadline).await?;
         let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
         let mut creation = Creation::default();
@@ -139,6 +133,11 @@ impl Stores {
         let (dispatcher, keys) = (&self.dispatcher, Keys::new(prefix.clone()));
         // Not aligned while the store may not exist: an older placement refuses such a request.
         let now = dispatcher.timestamp(deadline).await?;
+        let revision_max = Revisions::imported_max(now);
+        if !(0..=revision_max).contains(&imported_revision) {
+            let message = format!("the imported revision is at most {revision_max}");
+            return Err(Failure::invalid("imported_revision", message));
+        }
         let contents = self.contents(&keys, now, deadline).await?;
         check_contents(contents, request)?;
         creation.is_adopted |=
