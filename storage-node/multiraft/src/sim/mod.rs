@@ -34,6 +34,7 @@ mod settings;
 mod splits;
 mod streams;
 mod support;
+mod turnover;
 
 use self::checker::InvariantChecker;
 use self::clients::Clients;

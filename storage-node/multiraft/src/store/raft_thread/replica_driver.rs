@@ -252,9 +252,11 @@ impl ReplicaDriver {
 
     /// Records the node of a peer: an uninitialised replica knows no members yet.
     pub fn record_peer_node(&mut self, replica_id: ReplicaId, node_id: NodeId) {
-        if self.peer_nodes.len() < PEERS_MAX {
-            self.peer_nodes.insert(replica_id.get(), node_id);
+        // Former members must not crowd out a new leader. Present peers are recorded again with their next message.
+        if self.peer_nodes.len() >= PEERS_MAX {
+            self.peer_nodes.clear();
         }
+        self.peer_nodes.insert(replica_id.get(), node_id);
     }
 
     /// Publishes the state to the handle.
