@@ -265,14 +265,17 @@ impl SharedParts {
         stop: CancellationToken,
     ) -> Heartbeat {
         let Self { opened, states, connections, .. } = self;
-        let outbox = Arc::clone(&connections.outbox);
+        let (outbox, store) = (Arc::clone(&connections.outbox), self.store.clone());
         let commands = CommandHandler {
             replicas: Arc::new(manager) as Arc<dyn ManagedReplicas>,
             settings: context.cluster_settings.clone(),
             keyspaces: Arc::clone(&states.keyspaces),
             indexes: Arc::clone(&states.indexes),
             write_guards: Arc::clone(&states.write_guards),
-            addresses: Box::new(move |addresses| outbox.set_addresses(addresses)),
+            addresses: Box::new(move |addresses| {
+                outbox.set_addresses(addresses.clone());
+                store.retain_nodes(|node_id| addresses.contains_key(&node_id));
+            }),
         };
         let (folder, capacity) =
             (opened.data_dir.path().to_owned(), context.settings.disk_capacity.0);

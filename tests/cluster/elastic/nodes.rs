@@ -133,7 +133,18 @@ async fn a_cluster_grows_and_shrinks() -> Result<()> {
         // A node that still runs when it is removed exits with an error.
         cluster.nodes[index].stop().await?;
         let node_id = node_id(&client, address).await?;
+        let series = format!("rangedb_node_peer_round_trip_seconds_count{{peer=\"{node_id}\"}}");
+        let is_exported = async || {
+            let (_, page) = http::get(&cluster.nodes[2].http, "/metrics").await?;
+            anyhow::Ok(page.contains(&series))
+        };
+        ensure!(is_exported().await?, "{series} is missing");
         client.admin().remove_node(RemoveNodeRequest { node_id, dry_run: false }).await?;
+        wait::until("the metrics of the node are dropped", LIMIT, async || {
+            ensure!(!is_exported().await?, "{series} is exported");
+            Ok(())
+        })
+        .await?;
     }
     verify_and_finish(cluster, workload, &client, begun).await
 }

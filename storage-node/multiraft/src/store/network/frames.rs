@@ -8,7 +8,7 @@ use crate::transport::{FrameHeader, Inbound, RaftReceiver};
 use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
 use rangedb_replica::support::{SupportEpoch, SupportTable};
 use rangedb_types::slow_disk::{RecentWaits, STALL_MAX};
-use rangedb_types::{MonotonicTime, NodeId, RangeId};
+use rangedb_types::{DiskState, MonotonicTime, NodeId, RangeId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +16,15 @@ impl Store {
     /// The lease promises that this node has given to other nodes, and received from them.
     pub fn support(&self) -> &SupportTable {
         &self.shared.support
+    }
+
+    /// Drops the metrics and disk states of the nodes that have left the cluster. Promises to them stay valid.
+    pub fn retain_nodes(&self, is_member: impl Fn(NodeId) -> bool) {
+        for node_id in self.shared.support.nodes().into_iter().filter(|it| !is_member(*it)) {
+            self.shared.peers.set_disk_state(node_id, DiskState::default());
+            // The series is missing if an earlier call has removed it.
+            let _ = metrics::ROUND_TRIP.remove_label_values(&[&node_id.get().to_string()]);
+        }
     }
 
     pub fn rounds(&self) -> Rounds {
