@@ -165,7 +165,7 @@ impl State {
             let why = format!("there is no etcd store `{}`", prefix.escape_ascii());
             return Err(Rejection::EtcdStore { why });
         }
-        self.auth.decide(change, self.revision() + 1).map_err(Rejection::Auth)
+        self.decide_auth(change).map_err(Rejection::Auth)
     }
 
     /// Why there can be no such store; `None` if there can.

@@ -4,6 +4,7 @@
 //! from it. All input is passed as arguments. Invariants: the same commands give the same metadata, byte for byte, on
 //! every member. A command that changes the metadata raises the revision by exactly one; all others leave it unchanged.
 
+mod api_keys;
 mod backup;
 mod claims;
 mod command;
