@@ -6,7 +6,7 @@
 use super::KeyValueService;
 use super::short_errors::ErrorLength;
 use crate::api::{Entrance, Interface, waiting_call};
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::http::{Request, Response};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either};
@@ -14,12 +14,15 @@ use rangedb_proto::internal::gateway::key_value_server::KeyValueServer;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::PortService;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
+use std::pin::Pin;
 use std::sync::Arc;
-use tonic::Status;
+use std::task::{Poll, ready};
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
+use tonic::{Code, Status};
 
 const KEY_VALUE: &str = "/rangedb.v1.KeyValue/";
+const COMMIT: &str = "/rangedb.v1.Transactions/Commit";
 const ETCD: &str = "/etcdserverpb.";
 const ETCD_ADVICE: &str = "rangedb: this port serves RangeDB's own API; etcd's is at --etcd-listen";
 
@@ -55,11 +58,30 @@ impl GrpcRouter {
         }
         let served = if request.uri().path().starts_with(ETCD) {
             async { Status::unimplemented(ETCD_ADVICE).into_http::<Body>() }.boxed()
+        } else if request.uri().path() == COMMIT {
+            Arc::clone(&self.others).serve(request.map(fail_if_cut))
         } else {
             Arc::clone(&self.others).serve(request)
         };
         Either::Right(served.map(move |response| errors.apply(response)))
     }
+}
+
+/// Makes a request fail that its caller or a proxy resets. tonic takes a reset with CANCEL for the end of the request,
+/// and hyper one with NO_ERROR, so a Commit would apply the messages that it has received so far.
+fn fail_if_cut(mut body: Body) -> Body {
+    let cut = || Status::aborted("the request was cancelled before its end");
+    Body::from_stream(futures::stream::poll_fn(move |context| {
+        Poll::Ready(match ready!(Pin::new(&mut body).poll_frame(context)) {
+            Some(Ok(frame)) => Some(Ok(frame.into_data().unwrap_or_default())),
+            Some(Err(error)) => {
+                let status = Status::from_error(error.into());
+                Some(Err(if status.code() == Code::Cancelled { cut() } else { status }))
+            }
+            None if body.is_end_stream() => None,
+            None => Some(Err(cut())),
+        })
+    }))
 }
 
 impl PortService for GrpcRouter {
