@@ -109,7 +109,7 @@ def test_a_failed_condition_fits(start, typescript, prefix, size):
 
 
 def test_a_conflict_on_a_long_key_fits(start, prefix):
-    nginx, key = start(DEFAULTS), prefix.ljust(4000, "k")
+    nginx, key = start(DEFAULTS), prefix.encode().ljust(4000, b"\xfb")
     with Client(nginx.address) as db:
         transaction = db.begin()
         transaction.get(key)
@@ -170,7 +170,7 @@ def test_small_calls_succeed_although_their_pipeline_is_too_large(start, prefix)
 
 @pytest.mark.parametrize("status", [502, 503, 504])
 def test_an_outage_stays_retryable_or_unknown(start, typescript, status):
-    outage = f"location ~ /(Get|Put|CommitStatus|keys/k)$ {{ return {status}; }} location / "
+    outage = f"location ~ /(Get|Put|CommitStatus|keys) {{ return {status}; }} location / "
     nginx = start(DEFAULTS.replace("location / ", outage))
     with Client(nginx.address, timeout=1) as db:
         with pytest.raises(Unavailable):
