@@ -301,8 +301,7 @@ async fn initialize(core: &Core, members: BTreeMap<PlacementId, Member>) -> Resu
     // A majority could serve without a member that has never heard of the cluster. If that majority then lost its
     // folders, all members would look new, and form a second cluster.
     let others = members.iter().filter(|(id, _)| **id != core.own.id);
-    let bindings: Vec<_> =
-        others.map(|(id, member)| core.network.bind(*id, member, PROBE_TIMEOUT)).collect();
+    let bindings = others.map(|(id, member)| core.network.bind(*id, member, PROBE_TIMEOUT));
     if !planted!("quorum-forms-before-all-know-it") && join_few(bindings).await.contains(&false) {
         return Ok(false);
     }
