@@ -261,8 +261,9 @@ class Gateways:
         if (now := time.monotonic()) >= self._refresh_at or not self._gateways:
             self._refresh_at = now + _REFRESH_INTERVAL
             self.credentials.reload_certificates()
-            self._create_gateways()
+            # In this order: gRPC keeps all closed event loops in memory until it has no channel of asyncio.
             await self._close_retired(now)
+            self._create_gateways()
         return self._gateways
 
     def leave(self, gateway: Gateway) -> None:
@@ -314,6 +315,7 @@ class Gateways:
         """Drops all that belongs to an event loop that has been closed, as Flask's is after each request."""
         self._retired = dict.fromkeys([*self._retired, *self._gateways], 0.0)
         self._gateways, self._secrets, self._refresh_at = [], None, 0.0
+        self.cluster.forget_channels()
         self.cluster.forget_comparison()
         self._surveys = Surveys(self.runtime, len(self._addresses))
         if self.credentials.login:
