@@ -231,8 +231,8 @@ def check_etcd_port(bed: Bed) -> None:
     credentials = grpc.ssl_channel_credentials(files["ca.crt"], files["client.key"], files["client.crt"])
     key, value = b"\x0a\x01k", b"\x12\x05value"
     with grpc.secure_channel(f"{bed.gateway('db')}:2379", credentials) as channel:
-        channel.unary_unary("/etcdserverpb.KV/Put")(key + value, timeout=60)
-        assert b"value" in channel.unary_unary("/etcdserverpb.KV/Range")(key, timeout=60)
+        channel.unary_unary("/etcdserverpb.KV/Put", bytes, bytes)(key + value, timeout=60)
+        assert b"value" in channel.unary_unary("/etcdserverpb.KV/Range", bytes, bytes)(key, timeout=60)
 
 
 def check_monitor(bed: Bed) -> None:
