@@ -255,7 +255,7 @@ impl Attempts {
         let lacked_time = self.attempt_began + self.allowance / 2 >= self.unapplied_deadline
             && matches!(error, Error::Unavailable { .. });
         match &self.failed {
-            Some(before) if lacked_time => before.clone(),
+            Some(before) if lacked_time || before.explains(&error) => before.clone(),
             _ => self.failed.insert(error).clone(),
         }
     }

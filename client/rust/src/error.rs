@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 
 /// Start of the message if the connection failed during a call.
 const CONNECTION_BROKE: &str = "the connection broke";
+const TLS_REFUSED: &str = "the gateway has refused the connection";
 
 /// The `field` of [`Error::Invalid`] for each [`IncrementRefusal`].
 const NOT_A_NUMBER_FIELD: &str = "increment.value";
@@ -224,6 +225,13 @@ impl Error {
             || matches!(self, Self::Invalid { field, .. } if field == "endpoints" || field == PROXY_FIELD)
     }
 
+    /// True for a refusal by TLS, if `later` is only a failed connection. The alert is often lost with its connection.
+    pub(crate) fn explains(&self, later: &Self) -> bool {
+        let begins = |error: &Self, start: &str| matches!(error, Self::Unavailable { message } if message.starts_with(start));
+        begins(self, TLS_REFUSED)
+            && (begins(later, CONNECTION_BROKE) || matches!(later, Self::NoGateway { .. }))
+    }
+
     /// Completes the error of a first call. A gateway with TLS closes plain connections without a response.
     pub(crate) fn with_tls_hint(self, uses_tls: bool) -> Self {
         match self {
@@ -275,9 +283,7 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
     }
     let message = status.message().to_owned();
     let message = if let Some(alert) = tls_alert(&status) {
-        format!(
-            "the gateway has refused the connection ({alert}); check the certificate client.crt"
-        )
+        format!("{TLS_REFUSED} ({alert}); check the certificate client.crt")
     } else if is_connection_broken(&status) {
         format!("{CONNECTION_BROKE}: {message}")
     } else {

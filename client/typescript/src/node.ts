@@ -77,7 +77,12 @@ class Connections {
         request(url, { agent, method, headers, signal }, answered).on("error", failed).end(body);
       });
       return new Response(this.#bodyOf(answer), { status: answer.statusCode, headers: answer.headers });
-    } catch (cause) {
+    } catch (thrown) {
+      const cause = thrown as Error & { code?: unknown };
+      // The alert of a gateway that refuses a certificate may be lost with its connection.
+      if (this.#loaded.texts.cert && (cause.code === "ECONNRESET" || cause.code === "EPIPE")) {
+        cause.message += "; if the gateway is running, check the certificate client.crt";
+      }
       throw new TypeError("fetch failed", { cause });
     }
   }
