@@ -16,8 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// A larger put is a call of its own. A proxy can refuse that with 413, whereas it can only break an open stream.
+const STREAMED_VALUE_BYTES_MAX: usize = 1_000_000;
+
 /// A stream to a gateway that carries many operations concurrently. This is the fastest way to execute many small
-/// operations: those that are submitted at the same time share a message. Operations are not ordered.
+/// operations: those that are submitted at the same time share a message. Operations are not ordered. A put of more
+/// than 1 MB is sent beside the stream, and does not count towards its limit of open operations.
 ///
 /// If the stream breaks, it is reopened, if necessary to another gateway, and open operations are retried; writes keep
 /// their request ids. Cheap to clone. The stream closes when the last clone is dropped.
@@ -160,6 +164,9 @@ impl Pipeline {
 
     async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
         let (client, began) = (&self.handle.client, Instant::now());
+        if request.value.len() > STREAMED_VALUE_BYTES_MAX {
+            return Box::pin(client.send_put(request)).await;
+        }
         let response = self.write(&request.key, |context| {
             Operation::Put(PutRequest { context, ..request.clone() })
         });
