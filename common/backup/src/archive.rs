@@ -9,7 +9,7 @@ use bytes::Bytes;
 use object_store::PutMode;
 use prost::Message;
 use rangedb_host::blocking;
-use rangedb_types::ClusterId;
+use rangedb_types::{ClusterId, Timestamp};
 
 /// The backups and change logs of one cluster.
 #[derive(Clone)]
@@ -157,6 +157,11 @@ impl Archive {
         Ok(numbers)
     }
 
+    /// The versions of all backups that have a folder, even an empty one.
+    pub async fn begun_backups(&self) -> Result<Vec<Timestamp>> {
+        Ok(self.numbers(layout::BACKUPS).await?.into_iter().map(Timestamp).collect())
+    }
+
     pub(crate) async fn exists(&self, name: &str) -> Result<bool> {
         self.store.exists(&self.path(name)).await
     }
@@ -179,6 +184,7 @@ impl Archive {
 
     pub(crate) async fn delete_folder(&self, folder: &str) -> Result<()> {
         let files = self.files(folder).await?;
-        self.delete(files.into_iter().map(|(name, _)| name).collect()).await
+        self.delete(files.into_iter().map(|(name, _)| name).collect()).await?;
+        self.store.remove_folder(&self.path(folder)).await
     }
 }

@@ -240,6 +240,17 @@ impl Store {
         Ok(files)
     }
 
+    /// Removes what failed writes have left in a folder, and no listing shows: empty folders and temporary files.
+    pub(crate) async fn remove_folder(&self, folder: &str) -> Result<()> {
+        if self.is_s3() {
+            return Ok(());
+        }
+        let path = PathBuf::from(self.shown(folder));
+        let removed = rangedb_host::blocking(move || std::fs::remove_dir_all(path));
+        // The folder may be gone already. One that stays has no backup.
+        self.timed(folder, removed).await.map(drop)
+    }
+
     /// Deletes files, if they exist.
     pub(crate) async fn delete(&self, names: Vec<String>) -> Result<()> {
         let paths = stream::iter(names).map(|name| Ok(Path::from(name)));

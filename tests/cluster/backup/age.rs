@@ -36,12 +36,16 @@ async fn a_schedule_on_a_full_disk_deletes_only_what_it_can_spare_and_goes_on() 
     fill(&client, KEYS).await?;
     let (oldest, newer) = (create(&admin, &url).await?, create(&admin, &url).await?);
     let complete = files_with(&url, "/base/");
+    let base = complete.iter().flat_map(|it| it.ancestors()).find(|it| it.ends_with("base"));
+    let base = base.context("no backups")?;
     let keeps_all = async |flags: &str, says: &str| {
         let schedule = admin.run(&format!("backup schedule {url}{flags}")).await?;
         wait_for_error(&admin, &schedule, says).await?;
         admin.fails("backup status", 1, "there is no space").await?;
         wait::until("the attempt leaves no file and no hold", LIMIT, async || {
-            ensure!(files_with(&url, "/base/") == complete);
+            ensure!(
+                files_with(&url, "/base/") == complete && std::fs::read_dir(base)?.count() == 2
+            );
             let holds = admin.run("holds list").await?;
             ensure!(holds.as_array().is_some_and(Vec::is_empty), "{holds}");
             Ok(())

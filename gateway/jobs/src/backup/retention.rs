@@ -56,9 +56,9 @@ async fn delete_attempts(run: &Run, archive: &Archive) -> Result<(), JobError> {
     }
     run.report(JobState::Running).await?;
     // In this order: placement stores the version of a backup before its first file is written.
-    let catalog = Catalog::read(archive).await?;
+    let versions = archive.begun_backups().await?;
     let jobs = run.jobs.all().await?;
-    for version in catalog.backups.into_keys() {
+    for version in versions {
         // What `create` has left is for its administrator to delete.
         let is_owner = |job: &Job| {
             job.progress.backing_up == version
