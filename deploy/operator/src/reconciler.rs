@@ -3,7 +3,7 @@
 //! Invariant: the status is written before each step, on the condition that the resource is unchanged, so no step is
 //! made for a resource that was changed during the round. What the loop remembers affects only events and pauses.
 
-use crate::action::Step;
+use crate::action::{Action, Step};
 use crate::driver::Driver;
 use crate::kubernetes::{Error, Kind};
 use crate::plan::plan;
@@ -25,8 +25,8 @@ pub struct Reconciler {
     /// The name of the resource.
     name: String,
     generation: Value,
-    /// The steps of the last round, with their results.
-    last: Vec<(Step, Event)>,
+    /// The actions of the last round, and why they have failed.
+    last: Vec<(Action, Option<String>)>,
 }
 
 impl Reconciler {
@@ -72,11 +72,14 @@ impl Reconciler {
         let state = self.driver.observe(&resource).await?;
         let plan = plan(&state);
         let mut repeated = std::mem::take(&mut self.last);
-        repeated.retain(|(step, _)| plan.steps.contains(step));
+        // The message of a step may change in every round, for example with the age of a heartbeat.
+        repeated.retain(|(action, _)| plan.steps.iter().any(|it| it.action == *action));
         let now = format!("{:.0}", Timestamp::now());
-        let failure =
-            repeated.iter().find(|(_, result)| result.is_warning).map(|it| &*it.1.message);
-        let status = status::status(&state, &plan, failure, &now);
+        let failure = plan.steps.iter().find_map(|step| {
+            let (_, why) = repeated.iter().find(|(action, _)| *action == step.action)?;
+            why.as_deref().map(|why| event_of(step, Some(why)).message)
+        });
+        let status = status::status(&state, &plan, failure.as_deref(), &now);
         if status != state.status || !plan.steps.is_empty() {
             resource["status"] = json!(status);
             self.driver.kubernetes.replace_status(&self.name, &resource).await?;
@@ -93,11 +96,12 @@ impl Reconciler {
                 Ok(()) | Err(Error::Conflict(_)) => None,
                 Err(error) => Some(error.to_string()),
             };
-            let result = event_of(&step, failure.as_deref());
-            if repeated.iter().all(|(_, before)| *before != result) {
-                events.push(result.clone());
+            let event = event_of(&step, failure.as_deref());
+            let result = (step.action, failure);
+            if !repeated.contains(&result) {
+                events.push(event);
             }
-            self.last.push((step, result));
+            self.last.push(result);
         }
         for event in &events {
             self.driver.publish(&resource, event, &now).await;
