@@ -126,12 +126,9 @@ def test_scaling_restarts_no_founder(bed: Bed) -> None:
     with Writer(bed, "db", "scaling", may_fail=True):
         bed.cli("db", "admin", "ranges", "split", *(f"--at=scaling/{it:06}" for it in range(20, 200, 20)))
         follow(bed, grow)
-        bed.wait(
-            "five servers have replicas",
-            lambda: (
-                len({it["node_id"] for of in bed.cli("db", "admin", "ranges", "list") for it in of["replicas"]}) == 5
-            ),
-        )
+        assert [it["state"] for it in bed.cli("db", "admin", "nodes", "list")] == ["up"] * 5
+        # Placement's leader keeps the few ranges that it leads, so a new server in its zone may stay empty.
+        bed.wait("replicas move", lambda: sum(it["replicas"] > 0 for it in bed.cli("db", "admin", "nodes", "list")) > 3)
         check_refused(bed, "server.replicas=3", "admin servers remove")
         follow(bed, shrink)
         check_refused(bed, "server.volume.size=20Gi", "--cascade=orphan")
@@ -247,7 +244,9 @@ def check_monitor(bed: Bed) -> None:
     connection = socket.create_connection((pod["status"]["podIP"], ports[endpoint["port"]]), 60)
     with context.wrap_socket(connection, server_hostname=endpoint["tlsConfig"]["serverName"]) as scrape:
         scrape.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
-        assert re.search(rf"(?m)^rangedb_process_memory_limit_bytes\S* {768 << 20}$", scrape.makefile().read())
+        (limit,) = re.findall(r'rangedb_process_memory_limit_bytes{server="gateway"} (\d+)', scrape.makefile().read())
+    # The gateway has a quarter of the server's 768 MiB.
+    assert round(int(limit) / 2**20) == 192
 
 
 def test_the_options_work_together(bed: Bed) -> None:
@@ -257,6 +256,8 @@ def test_the_options_work_together(bed: Bed) -> None:
     bed.kubectl("create", "secret", "generic", "keys", f"--from-literal=keys={os.urandom(32).hex()}")
     bed.shell(f"{INSTALL.strip()},encryption.keySecret=keys,etcd.enabled=true,monitoring.podMonitor=true")
     assert [it["encrypted"] for it in bed.cli("db", "admin", "nodes", "list")] == [True] * 3
+    check_etcd_port(bed)
+    check_monitor(bed)
     follow(bed, "rangedb-cli put orders/1 kept")
     schedule, restore = commands("Back up")
     follow(bed, schedule)
@@ -264,8 +265,6 @@ def test_the_options_work_together(bed: Bed) -> None:
     bed.wait("a backup is complete", lambda: '"full"' in bed.attempt(*listing).stdout)
     follow(bed, restore)
     assert follow(bed, "rangedb-cli get drill/1").strip() == "kept"
-    check_etcd_port(bed)
-    check_monitor(bed)
     bed.remove("db")
     bed.kubectl("delete", "pvc,secret", "--all")
 
