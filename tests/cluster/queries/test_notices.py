@@ -149,6 +149,8 @@ class Notices(unittest.TestCase):
         db.load({"links/3": "3"})
         for sql, cursor in cursors.items():
             self.assertEqual(self.query(sql + "2", cursor=cursor)["rows"], [[2], [4]])
+        # A version stays readable until garbage is removed.
+        db.cli("delete", "links/4")
         db.cli("admin", "reclaim", "links/", "--yes")
         for sql, cursor in cursors.items():
             self.assertIn("version_too_old", db.post(json.dumps({"sql": sql + "1", "cursor": cursor}))[1])
