@@ -5,7 +5,9 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use rangedb_cli_server::server::{NODE_DIR, PLACEMENT_DIR};
 use rangedb_placement::process::recovery::OVERRIDE_FILE;
-use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
+use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, LOCK_FILE};
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Args)]
@@ -20,8 +22,8 @@ pub struct Arguments {
 pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure> {
     let Arguments { data_dir, confirmation } = arguments;
     let paths = [data_dir.clone(), data_dir.join(NODE_DIR), data_dir.join(PLACEMENT_DIR)];
-    let folders = paths.iter().filter(|it| it.join(IDENTITY_FILE).exists()).map(|it| lock(it));
-    let folders: Vec<_> = folders.collect::<Result<_, _>>()?;
+    let folders: Vec<_> = paths.iter().filter(|it| it.join(IDENTITY_FILE).exists()).collect();
+    let _locks: Vec<_> = folders.iter().map(|it| lock(it)).collect::<Result<_, _>>()?;
     if folders.is_empty() {
         return Err(Failure::not_met(format!(
             "{} is not the data folder of a server, a storage node or a placement member",
@@ -33,7 +35,7 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
             .await?;
     }
     for folder in &folders {
-        std::fs::File::create(folder.path().join(OVERRIDE_FILE))?;
+        File::create(folder.join(OVERRIDE_FILE))?;
     }
     eprintln!(
         "the next start accepts this folder; run `rangedb-cli admin ranges verify --all` afterwards"
@@ -42,10 +44,35 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
 }
 
 /// Refuses a folder that is in use: its permission would be left for some later start.
-fn lock(path: &Path) -> Result<DataDir, Failure> {
-    match DataDir::open(path, "storage-node", FORMAT_VERSION) {
-        Err(DataDirError::OtherKind { .. }) => DataDir::open(path, "placement", FORMAT_VERSION),
-        opened => opened,
+/// Writes nothing, because the server could not read a file that root has replaced. A copy may lack the lock file.
+fn lock(path: &Path) -> Result<Option<File>, Failure> {
+    let file = match File::options().write(true).open(path.join(LOCK_FILE)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        opened => opened.map_err(TryLockError::Error),
+    };
+    let error = match file.and_then(|file| file.try_lock().map(|()| file)) {
+        Ok(file) => return Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => DataDirError::InUse { path: path.to_owned() },
+        Err(TryLockError::Error(source)) => DataDirError::Io { path: path.to_owned(), source },
+    };
+    Err(Failure::not_met(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_service::data_dir::{DataDir, FORMAT_VERSION};
+    use std::os::unix::fs::MetadataExt as _;
+
+    #[test]
+    fn the_lock_replaces_no_file_of_the_server() {
+        let folder = tempfile::tempdir().unwrap();
+        let running = DataDir::open(folder.path(), "placement", FORMAT_VERSION).unwrap();
+        let inode = || folder.path().join(IDENTITY_FILE).metadata().unwrap().ino();
+        let before = inode();
+        assert!(lock(folder.path()).is_err());
+        drop(running);
+        assert!(lock(folder.path()).is_ok());
+        assert_eq!(inode(), before);
     }
-    .map_err(|error| Failure::not_met(error.to_string()))
 }
