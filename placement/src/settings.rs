@@ -39,7 +39,7 @@ pub struct Settings {
     pub certs_dir: Option<PathBuf>,
     /// Permits addresses that other machines can reach without certificates.
     pub insecure: bool,
-    /// With TLS, a cluster without users gets an administrator of this name, who needs a client certificate.
+    /// With TLS, a cluster without users and API keys gets an administrator of this name, who needs a client certificate.
     pub first_admin: Option<String>,
     pub heartbeat_interval: Period,
     pub election_timeout_min: Period,

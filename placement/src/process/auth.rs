@@ -76,10 +76,12 @@ fn cluster_secret(state: &State) -> Option<&[u8]> {
     state.token_key().map(|key| key.as_bytes())
 }
 
-/// The user of the setting `first_admin`. Once there are other users, it may be deleted for good.
+/// The user of the setting `first_admin`. Once there are other users or API keys, it may be deleted for good.
 fn missing_user(state: &State, name: &str) -> Option<Change> {
     let is_founded = cluster_secret(state).is_some();
-    (is_founded && state.auth().users().next().is_none()).then(|| Change::PutUser {
+    let has_logins = state.auth().users().next().is_some()
+        || state.auth().api_keys().any(|(_, key)| key.first_admin.is_none());
+    (is_founded && !has_logins).then(|| Change::PutUser {
         name: name.to_owned(),
         password_hash: None,
         roles: Some(vec![ADMIN_ROLE.to_owned()]),
@@ -175,6 +177,28 @@ mod tests {
         assert_eq!(user.roles, [ADMIN_ROLE]);
         assert!(user.password_hash.0.is_empty());
         assert_eq!(missing_user(&state, "bob"), None);
+    }
+
+    #[test]
+    fn a_first_admin_that_an_api_key_has_replaced_stays_deleted() {
+        let mut state = State::default();
+        state.apply(&Command::SetTokenKey { key: "a1".repeat(32) });
+        state.apply(&Command::ExtendTimestamps { until: Timestamp::new(1_000_000, 0) });
+        for change in missing_changes(&state) {
+            state.apply(&Command::ChangeAuth(change));
+        }
+        let mut key = state.auth().api_keys().next().unwrap().1.clone();
+        key.first_admin = None;
+        let changes = [
+            missing_user(&state, "ann").unwrap(),
+            Change::CreateApiKey { id: ApiKey::derived(b"other", 1).id().to_owned(), key },
+            Change::DeleteUser { name: "ann".to_owned() },
+        ];
+        for change in changes {
+            let (response, _) = state.apply(&Command::ChangeAuth(change));
+            assert!(matches!(response, Response::Done { .. }), "{response:?}");
+        }
+        assert_eq!(missing_user(&state, "ann"), None);
     }
 
     #[test]
