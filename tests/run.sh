@@ -335,7 +335,7 @@ case $part in
     sim-links)
         simulate links --jobs "$(nproc)" --barrier drop,reject,silent
         simulate run 1 --scenario rest
-        simulate run 1 --scenario heartbeat
+        simulate run 1 --scenario heartbeat --log-minutes 70
         simulate run 1 --scenario packing
         simulate batch --jobs "$(nproc)" --seeds 200 --scenario founders
         simulate batch --jobs "$(nproc)" --seeds 20 --scenario restarts
