@@ -23,6 +23,8 @@ from wan import Wan
 PASSWORD = "correct horse"
 # Every client has read its files twice within this many seconds.
 RELOAD_SECONDS = 8
+# The life of a certificate that expires in a test. All programs must start within it, also on a busy machine.
+SHORT_SECONDS = 60
 DAY = 86_400
 
 
@@ -140,7 +142,7 @@ def check_links(standby: Site, site: Site) -> None:
 
 
 def test_programs_outlive_the_expiry_of_renewed_certificates(site: Site, residents: Residents) -> None:
-    expiry = site.certify(site.with_certificate, 25)
+    expiry = site.certify(site.with_certificate, SHORT_SECONDS)
     site.admit(residents, "certificate")
     site.certify(site.with_certificate)
     site.cli("cert", "create-node", "--out", site.node_certs)
@@ -204,10 +206,10 @@ def test_programs_and_links_outlive_a_replaced_authority(site: Site, standby: Si
 
 
 def test_an_expired_certificate_is_named(site: Site, standby: Site, residents: Residents) -> None:
-    expiry = site.certify(site.with_certificate, 25)
+    expiry = site.certify(site.with_certificate, SHORT_SECONDS)
     create_links(standby, site)
     site.admit(residents, "certificate")
-    work_for(residents, expiry - 4 - time.time())
+    work_for(residents, expiry - 15 - time.time())
     wait_until("the certificate has expired", lambda: time.time() > expiry + 1)
     residents.check_failure("client.crt has expired")
     standby.wait_for_link("certified", lambda it: "client.crt has expired" in (it["error"] or ""))
