@@ -22,6 +22,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = FIRST_ANSWER_TIMEOUT_MIN;
 /// The reason to wait is logged again after this many rounds.
 const PROBES_PER_LOG: u32 = 100;
+/// The peers cannot tell whether the cluster that they have recorded has served without them.
+const INTERRUPTED_ADVICE: &str = "; if this member lost its folder during the founding, and the cluster was never ready, stop all its processes and start them with new data folders";
 
 /// What a peer answered to a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,13 +172,14 @@ fn decide_among_members(
             own.levels.min, old.id, old.levels
         ));
     }
+    let lowest = own.peers.keys().next().copied().unwrap_or(own.id);
     if clusters.iter().any(|cluster| Some(*cluster) != own.cluster_id) {
+        let advice = if lowest == own.id { INTERRUPTED_ADVICE } else { "" };
         return Decision::Wait(format!(
-            "the cluster to add this member (`rangedb-cli admin placement add {} HOST:PORT` if it is a new one)",
+            "the cluster to add this member (`rangedb-cli admin placement add {} HOST:PORT` if it is a new one){advice}",
             own.id
         ));
     }
-    let lowest = own.peers.keys().next().copied().unwrap_or(own.id);
     if lowest != own.id {
         return Decision::Wait(format!("placement member {lowest} to form the quorum"));
     }
@@ -402,7 +405,8 @@ mod tests {
     #[test]
     fn an_emptied_folder_never_forms_a_second_cluster() {
         // The peer that answers has no membership; the one that has it does not answer.
-        assert!(matches!(decision(1, None, false, &[in_cluster(2, 7, None)]), Decision::Wait(_)));
+        let waits = decision(1, None, false, &[in_cluster(2, 7, None)]);
+        assert!(matches!(waits, Decision::Wait(what) if what.contains("during the founding")));
         assert!(matches!(decision(1, None, false, &[fresh(2)]), Decision::Wait(_)));
     }
 

@@ -148,7 +148,7 @@ async fn find_role_unless_lost(
         let restart = if own.others.is_empty() {
             ", and start this server again with --join in place of --cluster-init"
         } else {
-            ""
+            "; if the cluster was never ready, stop all its servers and start them with new data folders"
         };
         let reason = format!(
             "{calls}, but the data folder {folder} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin servers remove {address} --lost`{restart}; to found a new cluster, stop the servers of the old one first"
