@@ -1,4 +1,4 @@
-"""The locks of pessimistic transactions (`docs/internals/pessimistic.md`).
+"""The locks of pessimistic transactions (`docs/internals/transactions.md`).
 
 Invariant: calls that change the token never overlap, and only a rollback follows a failed Acquire.
 """
