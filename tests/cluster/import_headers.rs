@@ -143,6 +143,10 @@ async fn one_column_with_separators_in_its_values_loses_no_row() -> Result<()> {
         let read = dry_run(text, &format!("--key-row-number {flags}")).await?;
         ensure!(read.stdout.contains(r#"{"name":"Ada","#), "{read:?}");
     }
+    for flags in ["--key-column 2 --row-as-json", "--key-column 1 --value-column 2 --header yes"] {
+        let read = dry_run("Staff\nname,town\nAda,London\nGrace,York\n", flags).await?;
+        ensure!(read.code == Some(0) && read.stdout.lines().count() == 2, "{read:?}");
+    }
     Ok(())
 }
 

@@ -100,6 +100,7 @@ impl<'a> Head<'a> {
         let is_unsplit = |row: &Row| row.cells.len() == 1 && !row.is_comment();
         let title = self.rows[..header].iter().rposition(is_unsplit)?;
         let is_table = separator == b'\t'
+            || self.options.selects_later_column()
             || (separator != b'|' && self.is_set_off(title, header))
             || self.rows[header].cells.iter().any(|cell| cell.is_quoted)
             || self.look(header) == Look::Names

@@ -163,6 +163,12 @@ impl ReadOptions {
         self.key_columns.first()?.parse().ok()
     }
 
+    /// True if a column after the first is selected by its number.
+    pub(super) fn selects_later_column(&self) -> bool {
+        let mut selected = self.key_columns.iter().chain(&self.value_column);
+        selected.any(|column| column.parse::<usize>().is_ok_and(|number| number > 1))
+    }
+
     /// True if the file is read exactly as `range` prints it, with no detection.
     pub(super) fn is_literal_tsv(&self) -> bool {
         self.format == Some(Format::Tsv) && !self.describes_table() && !self.selects_columns()
