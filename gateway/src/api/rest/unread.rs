@@ -19,7 +19,7 @@ use rangedb_service::http::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -34,8 +34,9 @@ pub struct Receivers {
     pub stop: CancellationToken,
 }
 
-/// A body that leaves what nobody has read.
+/// A body that leaves what nobody has read, and fails if it is cut.
 struct ReturnedBody {
+    version: Version,
     body: Option<Body>,
     rest: Arc<Mutex<Option<Body>>>,
 }
@@ -48,7 +49,13 @@ impl HttpBody for ReturnedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
+        let Some(body) = self.body.as_mut() else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(body).poll_frame(cx));
+        // hyper takes a reset with NO_ERROR for the end, so a PUT could store the first part of its value.
+        if frame.is_none() && self.version == Version::HTTP_2 && !self.is_end_stream() {
+            return Poll::Ready(Some(Err(axum::Error::new("the request was reset"))));
+        }
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -74,8 +81,8 @@ pub async fn receive_rest(
 ) -> Response {
     let (version, expects) = (request.version(), request.headers().contains_key(header::EXPECT));
     let rest = Arc::new(Mutex::new(None));
-    let request =
-        request.map(|body| Body::new(ReturnedBody { body: Some(body), rest: Arc::clone(&rest) }));
+    let request = request
+        .map(|body| Body::new(ReturnedBody { version, body: Some(body), rest: Arc::clone(&rest) }));
     let mut response = next.run(request).await;
     let Some(mut body) = rest.lock().take() else { return response };
     // With `Expect: 100-continue`, reading would ask the client for a body that it need not send.
@@ -139,6 +146,20 @@ mod tests {
             let response = router.call(request).await.unwrap();
             assert_eq!(response.status(), StatusCode::FORBIDDEN);
             assert_eq!(sent.load(Ordering::SeqCst), received);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_body_of_http_2_needs_its_end() {
+        // Like a body that was reset, or the chunks of HTTP/1.1, a stream never reports its end.
+        let unended = || Body::from_stream(stream::iter([Ok::<_, Infallible>("part")]));
+        for (version, body, is_whole) in [
+            (Version::HTTP_2, unended(), false),
+            (Version::HTTP_2, Body::from("whole"), true),
+            (Version::HTTP_11, unended(), true),
+        ] {
+            let body = Body::new(ReturnedBody { version, body: Some(body), rest: Arc::default() });
+            assert_eq!(axum::body::to_bytes(body, 100).await.is_ok(), is_whole);
         }
     }
 }
