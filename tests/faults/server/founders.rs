@@ -41,7 +41,13 @@ async fn one_command_line_founds_a_cluster_replaces_a_lost_folder_and_adds_a_ser
 
     cli(&format!("--endpoints {} {remove} --wait", servers[1].client)).await?;
     servers[0].wait_until_ready().await?;
-    ensure!(member_ids(&client).await? == [2, 3, 4]);
+    // The removal may end before the server asks for a seat, and a withdrawn offer uses up an id.
+    wait::until("it has a new seat", READY_LIMIT, async || {
+        let ids = member_ids(&client).await?;
+        ensure!(matches!(ids[..], [2, 3, _]), "{ids:?}");
+        Ok(())
+    })
+    .await?;
     servers.push(Server::new(folder.path(), &servers[0].flags)?);
     start_all(&mut servers[3..]).await?;
     wait_for_nodes(&client, 4).await?;
