@@ -1,4 +1,4 @@
-"""Checks that released programs keep working (`docs/internals/interface.md`)."""
+"""Checks that released programs keep working (`docs/internals/extending.md#released-programs`)."""
 
 import argparse
 import re
