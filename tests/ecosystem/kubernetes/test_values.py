@@ -261,6 +261,12 @@ class Values(unittest.TestCase):
         self.assertLess({"*.db-server.default.svc.cluster.local", "db-gateway", "db.example"}, set(spec["dnsNames"]))
         self.assertEqual(set(re.findall(r"db-\w+-tls", json.dumps(found))), {"db-server-tls", "db-admin-tls"})
 
+    def test_the_record_of_a_recovered_folder_outlives_the_release(self) -> None:
+        found = objects({"placement": {"folder": "recovered"}})
+        (record,) = [it for it in found if it["metadata"]["name"] == "db-placement-folder"]
+        self.assertEqual(record["metadata"]["annotations"], {"helm.sh/resource-policy": "keep"})
+        self.assertEqual(record["data"], {"folder": "recovered"})
+
     def test_maintenance_stops_one_kind_and_waits_for_no_gateway(self) -> None:
         found = objects({"maintenance": ["db-placement-1"]}, "--set=operator.enabled=false")
         named = {(it["kind"], it["metadata"]["name"]): it.get("spec", {}) for it in found}

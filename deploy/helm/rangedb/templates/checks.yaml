@@ -173,10 +173,12 @@ templates before it changes anything. Without access to the cluster `lookup` fin
       {{- fail (printf "placement.replicas would change from %d to %d, which does not change the quorum: use `admin placement add` or `remove`, and name the members in placement.ids" $count $members) }}
     {{- end }}
   {{- end }}
-  {{- if and (eq $component "placement") (dig "spec" "replicas" 0 $set) }}
+  {{- if and (eq $component "placement") $count }}
     {{- $folder := $values.placement.folder | default "placement" }}
-    {{- if not (has (printf "/data/%s" $folder) (first $set.spec.template.spec.containers).args) }}
-      {{- fail (printf "placement.folder is %s, but the members have their data in another one: change it only in a recovery, while `maintenance` has stopped them" $folder) }}
+    {{- $used := lookup "v1" "ConfigMap" $namespace (printf "%s-folder" $name) | dig "data" "folder" "placement" }}
+    {{- $isRecovery := and (dig "metadata" "annotations" "rangedb/replicas" "" $set) (ne $folder "placement") }}
+    {{- if and (ne $folder $used) (not $isRecovery) }}
+      {{- fail (printf "placement.folder is %s, but the members use %s: only a recovery changes it, while `maintenance` has stopped them" $folder $used) }}
     {{- end }}
   {{- end }}
   {{- with dig "metadata" "annotations" "rangedb/engine" "" $set }}

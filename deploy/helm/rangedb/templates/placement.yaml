@@ -53,3 +53,13 @@ data:
   {{ $.Release.Name }}-placement-{{ $ordinal }}.json: {{ dict "id" (int $id) "peers" $peers | toJson | quote }}
   {{- end }}
 {{- end }}
+{{- if ne (.Values.placement.folder | default "placement") "placement" }}
+---
+# Outlives the release like the claims, which still have the folder from before the recovery.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- $kept := dict "annotations" (dict "helm.sh/resource-policy" "keep") }}
+  {{- include "rangedb.metadata" (list . "placement" "placement-folder" $kept) | nindent 2 }}
+data: {folder: {{ quote .Values.placement.folder }}}
+{{- end }}
