@@ -186,7 +186,7 @@ def test_an_import_fits_into_the_memory(bed: Bed) -> None:
     with rows.open("w") as file:
         file.write("key,value\n")
         file.writelines(f"{it:06},{source.randbytes(500).hex() * 4}\n" for it in range(IMPORTED_ROWS))
-    importing = spawn(follow, bed, f"rangedb-cli import - --format csv --prefix rows/ <{rows}")
+    importing = spawn(follow, bed, f"rangedb-cli --timeout 2m import - --format csv --prefix rows/ <{rows}")
     peaks: dict[str, dict[str, int]] = {pod: {} for pod in FOUNDERS}
 
     def measure() -> bool:
