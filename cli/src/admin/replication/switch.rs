@@ -1,5 +1,5 @@
 //! `admin replication switch`: a standby and its source exchange their roles
-//! (docs/internals/decisions/074-switch-in-the-cli.md).
+//! (docs/internals/replication.md).
 //!
 //! The clusters store all state, and every call may be repeated, so the command can end anywhere and run again.
 //! Invariant: the standby opens only after the source has closed, and the source opens again only after the standby has

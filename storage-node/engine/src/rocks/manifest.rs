@@ -1,5 +1,5 @@
 //! Removes table files from the manifest of a closed database, which RocksDB's C interface cannot do
-//! (`docs/internals/decisions/044-damaged-files-are-removed-at-a-restart.md`).
+//! (`docs/internals/damage.md`).
 //!
 //! This module implements only as much of the manifest's format as is needed to append a version edit. Invariant: the
 //! manifest is replaced atomically.
