@@ -1,4 +1,4 @@
-//! Hands calls for keys and single leases to the gateway beside their leader (`docs/internals/forwarding.md`).
+//! Hands calls for keys and single leases to the gateway beside their leader (`docs/internals/gateway.md`).
 //!
 //! Locks, elections and streams of renewals consist of such calls, so their waiting stays in this gateway.
 

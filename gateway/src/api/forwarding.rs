@@ -1,4 +1,4 @@
-//! Hands native calls to the gateway beside the leaders of their keys (`docs/internals/forwarding.md`).
+//! Hands native calls to the gateway beside the leaders of their keys (`docs/internals/gateway.md`).
 //!
 //! Each call describes its steps. These are estimates: a wrong one costs time, and changes no result.
 

@@ -1,5 +1,5 @@
 //! Forms the quorum exactly once, and checks the peers of members that return. `docs/internals/placement.md` describes
-//! the protocol, and the effect of a crash at each of its steps.
+//! the protocol.
 
 use super::core::Core;
 use super::error::Failure;

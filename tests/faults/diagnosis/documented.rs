@@ -73,7 +73,6 @@ fn every_documented_command_parses() -> Result<()> {
         "docs/operate",
         "docs/reference",
         "docs/internals",
-        "docs/internals/decisions",
         "client/python",
     ] {
         for page in pages(folder)? {

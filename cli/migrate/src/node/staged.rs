@@ -1,4 +1,4 @@
-//! Copies a staged snapshot, with converted intents. The files are described in `docs/internals/snapshots.md`.
+//! Copies a staged snapshot, with converted intents. The files are described in `docs/internals/ranges.md`.
 
 use super::intent;
 use crate::Pass;

@@ -1,5 +1,5 @@
-//! How busy this process is (`docs/internals/load.md`). One thread reads the kernel's counters; readers get its last
-//! result. The state is global, as the process is what is measured.
+//! How busy this process is (`docs/internals/scheduling.md`). One thread reads the kernel's counters; readers get its
+//! last result. The state is global, as the process is what is measured.
 
 mod kernel;
 mod reading;

@@ -1,4 +1,4 @@
-//! Hands calls of several steps to the gateway beside the leaders of their keys (`docs/internals/forwarding.md`).
+//! Hands calls of several steps to the gateway beside the leaders of their keys (`docs/internals/gateway.md`).
 //!
 //! Each step of a distant coordinator crosses the link, while a forwarded call crosses it once. This module is the
 //! sending side: `choice` decides whether forwarding saves time, and `peer` tracks which gateways accept calls.

@@ -1,4 +1,4 @@
-//! The internal `Forwarding` service: coordinates calls for distant gateways (`docs/internals/forwarding.md`).
+//! The internal `Forwarding` service: coordinates calls for distant gateways (`docs/internals/gateway.md`).
 //!
 //! A call runs through the handler of the public one, with the grants of its caller. The first gateway has charged its
 //! rate limit, and counts it in its metrics. Invariant: a call is declined only if it has had no effect.

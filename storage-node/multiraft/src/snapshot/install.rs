@@ -1,4 +1,4 @@
-//! Installs staged snapshots, and finishes interrupted installations after a crash: see docs/internals/snapshots.md.
+//! Installs staged snapshots, and finishes interrupted installations after a crash: see docs/internals/ranges.md.
 
 use super::{Result, SnapshotError, chunk, stage};
 use rangedb_engine::{Durability, Engine, Family, WriteBatch};

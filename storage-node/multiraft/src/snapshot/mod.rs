@@ -2,8 +2,7 @@
 //! interrupts is finished at the next start.
 //!
 //! This module has the chunk format, sending, staging and installing, none of which may run on a Raft
-//! thread. The states, the steps and the result of a crash at each step are described in
-//! docs/internals/snapshots.md.
+//! thread. The invariants of an installation are in docs/internals/ranges.md.
 
 mod chunk;
 mod error;

@@ -1,4 +1,4 @@
-//! How busy the node is, and each range's share of that (`docs/internals/load.md`). Pure.
+//! How busy the node is, and each range's share of that (`docs/internals/scheduling.md`). Pure.
 //!
 //! The processor time of the process is measured. It is shared out in proportion to estimates of work, so an error that
 //! all estimates have in common cancels out.

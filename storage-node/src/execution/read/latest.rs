@@ -3,7 +3,7 @@
 //! Invariant: a get (each key of an independent one) returns the state of one version,
 //! which is not below any that was allocated before the get began.
 //! So gets have one order with all other reads and writes, on any keys
-//! (`docs/internals/decisions/049-reads-wait-for-writers.md`).
+//! (`docs/internals/consistency.md`).
 
 use super::cached::report_read;
 use super::intent_wait::waiting_for_intents;

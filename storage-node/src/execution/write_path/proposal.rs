@@ -137,7 +137,7 @@ impl Proposal {
     ///
     /// The early answer is given only for new versions with a timestamp, because all reads wait for their latches or
     /// timestamps, which the replica keeps until the entry is applied
-    /// (`docs/internals/decisions/078-answer-at-the-commit.md`).
+    /// (`docs/internals/storage-node.md`).
     pub fn send_until_committed(
         self,
     ) -> impl Future<Output = Result<Timestamp, RequestError>> + Send {

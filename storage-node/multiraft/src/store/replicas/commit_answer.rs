@@ -1,5 +1,5 @@
 //! Answers a write when its entry is committed, and keeps its latches until it is applied
-//! (`docs/internals/decisions/078-answer-at-the-commit.md`).
+//! (`docs/internals/storage-node.md`).
 
 use crate::store::metrics;
 use parking_lot::Mutex;
