@@ -1,5 +1,5 @@
 //! Revokes the leases whose time is over. Every gateway of a store does so
-//! (`docs/internals/decisions/068-every-gateway-reaps.md`).
+//! (`docs/internals/etcd.md#leases`).
 //!
 //! The reaper follows the records of all leases. While a deadline is near it probes: it has the changes delivered up to a
 //! new timestamp. A lease is revoked only after a probe that began after its deadline, and only if its record is

@@ -1,4 +1,4 @@
-//! Divides the free bytes of one key space among the nodes (docs/internals/decisions/048-allowances.md).
+//! Divides the free bytes of one key space among the nodes (docs/internals/caching.md#allowances).
 //!
 //! Pure. Invariant: the free bytes suffice even if every node uses the larger one of its old and its new allowance.
 

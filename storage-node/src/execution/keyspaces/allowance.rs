@@ -1,4 +1,4 @@
-//! How much this node may add to one key space with a byte limit (docs/internals/decisions/048-allowances.md).
+//! How much this node may add to one key space with a byte limit (docs/internals/caching.md#allowances).
 //!
 //! A write is pending from its admission until it is measured. Invariants: every admitted byte is pending or part of
 //! the growth; ranges that come or leave do not increase what may be added.
