@@ -194,6 +194,7 @@ def test_scaling_fails_no_write(bed: Bed) -> None:
     with Writer(bed, "db", "scaling"):
         follow(bed, grow)
         check_refused(bed, "storage.replicas=3", "drain them")
+        check_refused(bed, "placement.replicas=1", "does not change the quorum")
         follow(bed, shrink.replace("ID", node_in(bed, "db-storage-3")))
         larger = {"spec": {"resources": {"requests": {"storage": "200Gi"}}}}
         for ordinal in range(3):
@@ -275,7 +276,6 @@ def test_harmful_changes_are_refused_and_change_nothing(bed: Bed) -> None:
         "image.tag=v0.2.9": "only consecutive releases",
         "image.tag=2.0.0": "only consecutive releases",
         "form=small": "its data would be left behind",
-        "placement.replicas=1,placement.ids=null": "does not change the quorum",
         "storage.volume.size=1Ti": "--cascade=orphan",
         "storage.engine=btree": "keeps its first engine",
         "tls.mode=none": "could not connect",
