@@ -12,12 +12,14 @@ use rangedb_proto::v1::PlacementMember;
 use std::cmp::Ordering;
 use std::ops::ControlFlow::Continue;
 
-/// The id under which the other members have refused the pod, because they know it with another data folder. The line
-/// is the only trace: such a process ends before it can be asked, and a wiped disk leaves its claim unchanged.
+/// The id under which the pod cannot start, because its data folder is lost. The line is the only trace: such a process
+/// ends before it can be asked, and a wiped disk leaves its claim unchanged. Its beginning depends on whether the process
+/// has asked the other members or was called by them first.
 fn refused_id(pod: &Pod) -> Option<u64> {
     let failure = pod.failure.as_ref()?;
-    let (before, _) = failure.split_once(" is known to its cluster with another data folder")?;
-    before.rsplit(' ').next()?.parse().ok()
+    let (_, remedy) = failure.split_once(" was wiped or replaced")?;
+    let (_, id) = remedy.split_once("admin placement remove ")?;
+    id.split('`').next()?.parse().ok()
 }
 
 impl<'a> Planner<'a> {

@@ -360,9 +360,15 @@ impl World {
                 return pod.failure = Some("the data folder belongs to another id".into());
             }
             Placement if *owner == 0 && is_member && is_founded => {
-                self.refused.insert(claim.id.uid.clone(), id);
+                // The first member listens for calls before it writes to its folder.
+                let cause = if id == 1 {
+                    "cluster c still calls a (from b), so the data folder d".to_owned()
+                } else {
+                    self.refused.insert(claim.id.uid.clone(), id);
+                    format!("member {id} is known to its cluster with another data folder, so it")
+                };
                 let line = format!(
-                    "placement member {id} is known to its cluster with another data folder (…)"
+                    "{cause} was wiped or replaced; run `rangedb-cli admin placement remove {id}`"
                 );
                 return pod.failure = Some(line);
             }
