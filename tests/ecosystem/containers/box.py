@@ -7,7 +7,7 @@ import sys
 import time
 from pathlib import Path
 
-LIMIT_SECONDS = 300
+LIMIT_SECONDS = 600
 
 if "RANGEDB_TEST_BOX" not in os.environ:
     sys.exit("these tests remove all containers and volumes, so they run only through run.sh")

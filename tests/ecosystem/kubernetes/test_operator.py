@@ -18,7 +18,7 @@ from bed import CHART, Bed, is_selected
 from load import Writer
 from manual import commands
 from operated import RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
-from separate import PAGE, follow, with_few_cores
+from separate import FEW_CORES, PAGE, follow, with_few_cores
 
 # The newest feature level of each release, and its image.
 PREVIOUS, THIS, NEXT = 4, 5, 6
@@ -193,11 +193,13 @@ def test_a_deleted_volume_of_a_node_and_of_a_member(cluster: Cluster) -> None:
 
 
 def test_a_node_and_a_member_lose_their_disks_together(cluster: Cluster) -> None:
-    claims = cluster.uids("pvcs")
+    """The member with the lowest id notices its loss in another way than the others, if they call it in time."""
+    claims, (_, lowest) = cluster.uids("pvcs"), min(cluster.listed("placement").items())
+    member = f"data-{lowest['address'].split('.')[0]}"
     with one_is_replaced(cluster, "nodes", "placement"):
-        for claim in ("data-db-storage-2", "data-db-placement-2"):
+        for claim in ("data-db-storage-2", member):
             cluster.bed.lose_volume(claim)
-    assert {name for name, _ in cluster.uids("pvcs").items() - claims.items()} == {"data-db-placement-2"}
+    assert {name for name, _ in cluster.uids("pvcs").items() - claims.items()} == {member}
 
 
 def test_three_members_become_five_and_three_again(cluster: Cluster) -> None:
@@ -256,6 +258,19 @@ def check_uninstalling_keeps_the_data(cluster: Cluster) -> None:
     assert bed.cli(RELEASE, "get", "kept")["value"] == "yes"
 
 
+def check_the_operator_can_be_removed(cluster: Cluster) -> None:
+    """As before a recovery, when the chart's hooks could not succeed."""
+    bed, image, members = cluster.bed, cluster.resource()["spec"]["image"], cluster.listed("placement")
+    ids = [str(json.loads(it)["id"]) for it in bed.get("configmap", f"{RELEASE}-placement-members")["data"].values()]
+    bed.remove(RELEASE, claims=False)
+    bed.kubectl("delete", "configmap", f"{RELEASE}-placement-members")
+    values = f"{FEW_CORES},{image_values(image)},storage.volume.size=200Gi,placement.ids={{{','.join(ids)}}}"
+    bed.helm("install", RELEASE, CHART, "--no-hooks", "--set", values)
+    cluster.admin("doctor")
+    assert set(cluster.listed("placement")) == set(members)
+    assert bed.cli(RELEASE, "get", "kept")["value"] == "yes"
+
+
 CHANGES = [
     test_three_nodes_become_five_and_three_again,
     test_a_deleted_volume_of_a_node_and_of_a_member,
@@ -288,6 +303,7 @@ def run(cluster: Cluster, seed: int) -> None:
         print(f"ok {name}, {killer.kills} kills, {time.monotonic() - began:.0f} s")
     if is_selected("uninstalling"):
         check_uninstalling_keeps_the_data(cluster)
+        check_the_operator_can_be_removed(cluster)
         print("ok uninstalling keeps the data")
 
 
