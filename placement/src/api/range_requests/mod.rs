@@ -165,7 +165,9 @@ fn right_neighbour(state: &State, left: &RangeView) -> Result<RangeId, Status> {
             "range {range_id} is the last one, and has no right neighbour; merge the one on its left"
         )));
     }
-    state.range_at(end).map(|right| right.range_id).ok_or_else(|| {
+    // The view learns of a split before the map, in which the left range then still contains `end`.
+    let right = state.range_at(end).filter(|right| right.span.start == *end);
+    right.map(|right| right.range_id).ok_or_else(|| {
         Status::not_found(format!(
             "the right neighbour of range {range_id} is not known yet; try again when its leader has reported it"
         ))
