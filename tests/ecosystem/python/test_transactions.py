@@ -136,6 +136,8 @@ def test_the_example_of_the_readme_runs(database, monkeypatch, capsys):
 def test_the_examples_of_the_manual_run(database, capsys):
     # The page about keys comes first, because it connects.
     pages = sorted((REPOSITORY / "docs/develop").glob("*.md"), key=lambda page: (page.stem[:4] != "keys", page))
+    # Its fixture starts a database of its own, and test_temporary.py runs it.
+    pages.remove(REPOSITORY / "docs/develop/testing.md")
     names = {}
     for page in pages:
         for example in page.read_text().split("```python\n")[1:]:
