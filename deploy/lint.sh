@@ -45,7 +45,8 @@ MYPYPATH=$repository/tests/support:$repository/tests/ecosystem/etcd "$tools/mypy
     --config-file "$repository/client/python/pyproject.toml" --untyped-calls-exclude launcher \
     "$repository/tests/ecosystem/distance"
 "$tools/mypy" --strict "$repository/tests/interface/programs"
-"$tools/mypy" --strict --follow-imports silent "$repository"/tests/ecosystem/{containers,kubernetes}
+"$tools/mypy" --strict --follow-imports silent --config-file "$repository/client/python/pyproject.toml" \
+    "$repository"/tests/ecosystem/{containers,kubernetes}
 
 cd "$repository"
 tools=$(deploy/node-tools.sh)
