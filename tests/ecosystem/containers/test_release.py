@@ -44,7 +44,7 @@ def content_of(image: str) -> dict[str, object]:
         for member in archive:
             file = archive.extractfile(member) if member.isfile() else None
             data = sha256(file.read()).hexdigest() if file else member.linkname
-            content[f"/{member.name}"] = (oct(member.mode), member.uid, member.gid, data)
+            content[f"/{member.name}"] = (oct(member.mode & 0o7777), member.uid, member.gid, data)
     return content
 
 
