@@ -480,7 +480,7 @@ impl Client {
     }
 
     /// Creates the id for all attempts of a new write, and returns the time for them. Fails without a seen version,
-    /// because nobody could determine the outcome of such a write.
+    /// because `commit_status` needs it to determine the outcome.
     pub(crate) async fn new_write(&self, key: &Bytes) -> Result<(WriteId, Duration), Error> {
         self.check_outside_keys([key]);
         if !self.shared.versions.needs_renewal() {

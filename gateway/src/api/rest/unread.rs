@@ -34,7 +34,7 @@ pub struct Receivers {
     pub stop: CancellationToken,
 }
 
-/// A body that leaves what nobody has read, and fails if it is cut.
+/// A body that keeps its unread part, and fails if it is truncated.
 struct ReturnedBody {
     version: Version,
     body: Option<Body>,
