@@ -121,7 +121,6 @@ async fn one_column_with_separators_in_its_values_loses_no_row() -> Result<()> {
         "name\nDrama\n\nComedy|Romance\nAction|Crime\n",
         "name\nDrama\nWar\nAction|Crime\n",
         "name\nComedy;Romance\nAction;Crime\nDrama\n",
-        "name\nLovelace, Ada\nHopper, Grace\nKnuth, Don\n",
         "price\n3\n1,5\n2,5\n",
     ] {
         for flags in ["--key-row-number", "--key-row-number --header yes"] {
@@ -146,6 +145,25 @@ async fn one_column_with_separators_in_its_values_loses_no_row() -> Result<()> {
     for flags in ["--key-column 2 --row-as-json", "--key-column 1 --value-column 2 --header yes"] {
         let read = dry_run("Staff\nname,town\nAda,London\nGrace,York\n", flags).await?;
         ensure!(read.code == Some(0) && read.stdout.lines().count() == 2, "{read:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_title_above_a_table_of_text_is_skipped_with_a_warning() -> Result<()> {
+    let table = "name,town\nAda,London\nGrace,York\n";
+    for text in [
+        format!("Staff\n{table}"),
+        format!("Staff\n{}", table.replace(',', "|")),
+        format!("Staff\n-----\nAs of last May\n{table}"),
+        // Nothing but its meaning tells this column from the first table.
+        "name\nLovelace, Ada\nHopper, Grace\nKnuth, Don\n".to_owned(),
+    ] {
+        for flags in [AS_JSON, "--key-column 1 --header yes", "--key-row-number --header yes"] {
+            let read = dry_run(&text, flags).await?;
+            ensure!(read.code == Some(0) && read.stdout.lines().count() == 2, "{read:?}");
+            ensure!(read.stderr.contains("--separator tab"), "{read:?}");
+        }
     }
     Ok(())
 }

@@ -108,6 +108,14 @@ impl<'a> Head<'a> {
         (!is_table).then_some(&self.rows[title])
     }
 
+    /// True if several rows are a single word. A list has such rows, whereas a table has at most one, as its title.
+    pub fn has_lone_words(&self) -> bool {
+        let is_word =
+            |text: &[u8]| !text.contains(&b' ') && !text.iter().all(u8::is_ascii_punctuation);
+        let unsplit = self.rows.iter().filter(|row| row.cells.len() == 1 && !row.is_comment());
+        unsplit.filter(|row| is_word(&row.cells[0].text)).count() > 1
+    }
+
     /// True if there is an empty line between two rows.
     fn is_set_off(&self, upper: usize, lower: usize) -> bool {
         self.rows[upper..=lower].windows(2).any(|it| it[0].next_line < it[1].line)

@@ -331,14 +331,17 @@ impl Sample<'_> {
             && let Some(title) = head.title_or_only_column(at, dialect.separator)
         {
             let why = format!(
-                "`{}` may be a title, or a row of one column whose values contain `{}`; use --separator tab for \
-                 one column, or --skip-lines {} if {} is the header",
+                "`{}` looks like a title, but may be a row of one column whose values contain `{}`; use --separator \
+                 tab for one column, or --skip-lines {} if {} is the header",
                 excerpt(&title.cells[0].text),
                 char::from(dialect.separator),
                 row.line - 1,
                 head.shown(at)
             );
-            return Err(ReadError::bad(title.line, why));
+            if head.has_lone_words() {
+                return Err(ReadError::bad(title.line, why));
+            }
+            doubts.push(format!("line {}: {why}", title.line));
         }
         doubts.extend(head.check(at)?.map(|doubt| format!("line {}: {doubt}", row.line)));
         Ok(Some(row.line))
