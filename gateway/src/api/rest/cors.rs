@@ -3,6 +3,8 @@
 //! This module answers preflights, and adds the headers that let a page read a response. Invariants: a request from any
 //! other origin passes unchanged, so that `browser` refuses it; a listed origin is no identity, and its calls need a
 //! login like all others; cookies and client certificates of the browser are not permitted.
+//!
+//! `tower-http` is not used: it answers every OPTIONS with 200, also that of an origin which must be refused.
 
 use axum::Router;
 use axum::extract::{Request, State};
