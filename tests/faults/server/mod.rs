@@ -11,6 +11,7 @@ mod stale_names;
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::ListPlacementRequest;
+use rangedb_client::proto::admin_client::AdminClient;
 use rangedb_client::{Client, Options};
 use rangedb_tests::certificates::{Certificates, write_pair};
 use rangedb_tests::child::{self, Child};
@@ -50,7 +51,8 @@ async fn survive(server: &mut Server, fault: Fault, workload: &Workload) -> Resu
 
 async fn member_ids(client: &Client) -> Result<Vec<u64>> {
     wait::until("placement lists its members", READY_LIMIT, async || {
-        let listed = client.admin().list_placement(ListPlacementRequest {}).await?.into_inner();
+        let mut admin = AdminClient::new(client.channel());
+        let listed = admin.list_placement(ListPlacementRequest {}).await?.into_inner();
         Ok(listed.members.iter().map(|member| member.id).collect())
     })
     .await

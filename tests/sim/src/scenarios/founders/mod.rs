@@ -9,6 +9,7 @@ use crate::cluster::admin;
 use crate::journal::{self, announce};
 use crate::triggers;
 use anyhow::{Result, ensure};
+use rangedb_client::proto::admin_client::AdminClient;
 use rangedb_client::proto::{FinaliseUpgradeRequest, RemoveServerRequest};
 use rangedb_sim_world::{Machine, network, random};
 use servers::{FOUNDERS, ServerSet};
@@ -77,7 +78,9 @@ async fn found_and_replace(set: &ServerSet) -> Result<()> {
     ensure!(!lost.is_ready(), "{} serves before its removal", lost.name);
     let removal = RemoveServerRequest { address: lost.address(), lost: true, dry_run: false };
     until("the replacement", async || {
-        let plan = client.admin().remove_server(removal.clone()).await?.into_inner();
+        // Unlike `Client::admin`, the channel leaves a server that refuses it.
+        let mut any_server = AdminClient::new(client.channel());
+        let plan = any_server.remove_server(removal.clone()).await?.into_inner();
         ensure!(plan.is_done, "{plan:?}");
         let members = admin::members(&client).await?;
         let voters = members.iter().filter(|it| it.role != "learner" && it.id != at as u64 + 1);
