@@ -2,7 +2,9 @@
 
 use super::{cli, expect_value, member_ids, wait_for_nodes};
 use anyhow::{Context as _, Result, ensure};
-use rangedb_client::Client;
+use rangedb_client::proto::ListPlacementRequest;
+use rangedb_client::proto::admin_client::AdminClient;
+use rangedb_client::{Client, Credentials, Options};
 use rangedb_tests::processes::READY_LIMIT;
 use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
 use rangedb_tests::{child, http, wait};
@@ -39,7 +41,7 @@ async fn one_command_line_founds_a_cluster_replaces_a_lost_folder_and_adds_a_ser
     ensure!(http::get(&address, "/health/ready").await?.0 == 503);
     ensure!(member_ids(&client).await? == [1, 2, 3]);
 
-    cli(&format!("--endpoints {} {remove} --wait", servers[1].client)).await?;
+    cli(&format!("--endpoints {} {remove} --wait", endpoints(&servers).join(","))).await?;
     servers[0].wait_until_ready().await?;
     // The removal may end before the server asks for a seat, and a withdrawn offer uses up an id.
     wait::until("it has a new seat", READY_LIMIT, async || {
@@ -52,6 +54,31 @@ async fn one_command_line_founds_a_cluster_replaces_a_lost_folder_and_adds_a_ser
     start_all(&mut servers[3..]).await?;
     wait_for_nodes(&client, 4).await?;
     expect_value(&Client::connect([&servers[0].client]).await?, "kept").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_server_does_not_hold_its_callers() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (mut servers, client) = found(folder.path()).await?;
+    lose_folder(&mut servers[2])?;
+    servers[2].start()?;
+    servers[2].wait_for_log("the removal of a lost member").await?;
+    wait::until("it refuses connections", READY_LIMIT, async || {
+        ensure!(std::net::TcpStream::connect(&servers[2].client).is_err());
+        Ok(())
+    })
+    .await?;
+    member_ids(&client).await?;
+    let in_order = Options { prefer_first: true, ..Options::default() };
+    let addresses = [&servers[2].client, &servers[0].client];
+    let client = Client::connect_lazy(addresses, &Credentials::default(), in_order)?;
+    AdminClient::new(client.channel()).list_placement(ListPlacementRequest {}).await?;
+
+    // Its port is free meanwhile, so another process may have it when the wait ends.
+    let _taken = std::net::TcpListener::bind(&servers[2].client)?;
+    let (through, lost) = (&servers[0].client, &servers[2].peer);
+    cli(&format!("--endpoints {through} admin servers remove {lost} --lost")).await?;
+    servers[2].expect_failure("another address with --client-address").await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,7 @@
 //! whose member could then not be removed.
 
 use super::discovery::{find_role, has_quorum_formed};
+use super::listeners::open_client_port;
 use super::role::{Applicant, FOUNDER_ID, Members, Membership, Role};
 use super::seat::Seat;
 use crate::error::ServerError;
@@ -12,17 +13,41 @@ use crate::parts::CHECK_INTERVAL;
 use rangedb_host::net::Listener;
 use rangedb_placement::Deployment;
 use rangedb_placement::process::founding::former_cluster;
-use rangedb_service::server::GrpcPort;
-use rangedb_service::{Health, http};
+use rangedb_service::server::{GrpcPort, Ports};
+use rangedb_service::{Health, error_chain, http};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// How often a founder that waits for the others asks whether they have a cluster already.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long gRPC clients wait in the backlog of the client port. An ordinary start is shorter.
+const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Returns when the member of the role runs, if it has one. Meanwhile answers health checks, and asks clients to try again.
-pub async fn take_place(seat: &mut Seat, http_port: Listener) -> Result<Role, ServerError> {
+/// Returns when the member of the role runs, if it has one. If that takes long, the client port is closed meanwhile, so
+/// that callers go to another server. An error status would not do: gRPC's libraries stay with an address that answers.
+pub async fn take_place(
+    seat: &mut Seat,
+    http_port: Listener,
+    gateway: Ports,
+) -> Result<(Role, Ports), ServerError> {
+    let mut starting = Box::pin(start_in_role(seat, http_port));
+    if let Ok(role) = timeout(BACKLOG_WAIT_MAX, &mut starting).await {
+        return Ok((role?, gateway));
+    }
+    drop(gateway.grpc);
+    let role = starting.await?;
+    match open_client_port(&gateway.grpc_address.to_string()) {
+        Ok(port) => Ok((role, Ports { grpc: GrpcPort::Own(port), ..gateway })),
+        Err(error) => {
+            seat.stop_member().await;
+            Err(ServerError::Other(error_chain(&error)))
+        }
+    }
+}
+
+/// Meanwhile answers health checks, and asks HTTP clients to try again.
+async fn start_in_role(seat: &mut Seat, http_port: Listener) -> Result<Role, ServerError> {
     let (health, stop, security) =
         (Health::new(), CancellationToken::new(), seat.ports.security.clone());
     let routes =

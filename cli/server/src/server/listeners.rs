@@ -55,7 +55,7 @@ impl Listeners {
             Some(address) => bind_for(address, "--peer-listen")?,
             None => bind_for(settings.peer_address(), "--peer-address")?,
         };
-        let client = bind_for(&settings.client_address, "--client-address")?;
+        let client = open_client_port(&settings.client_address)?;
         let http = bind_http(settings.http_listen.as_deref())?;
         let addresses = [peer.local_addr()?, client.local_addr()?, http.local_addr()?];
         let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
@@ -73,6 +73,10 @@ impl Listeners {
             InternalPorts { shared: SharedPort::default(), security, peer_address, http_address };
         Ok(Self { peer, gateway, early_http, internal })
     }
+}
+
+pub fn open_client_port(address: &str) -> Result<Listener, BindError> {
+    bind_for(address, "--client-address")
 }
 
 /// Takes a free port if the default address is in use, so that several servers fit on one machine.

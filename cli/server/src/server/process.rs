@@ -66,7 +66,7 @@ impl ServerProcess {
         health.set_ready(true);
         let mut seat =
             Seat { member: None, folder, settings, ports: internal, memory, direct, health };
-        let role = take_place(&mut seat, early_http).await?;
+        let (role, gateway) = take_place(&mut seat, early_http, gateway).await?;
         let founding = Health::new();
         match role {
             Role::Settled(_) => founding.set_ready(true),
