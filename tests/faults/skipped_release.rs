@@ -8,7 +8,9 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const ADVICE: &str = "or stop all of them and then start the new version";
-const EXPECTED: &[&str] = &[ADVICE, "no longer ready to serve", "an even number of placement"];
+const NODE_ADVICE: &str = "upgrade placement first, or finalise an upgrade to 0.3.0";
+const EXPECTED: &[&str] =
+    &[ADVICE, NODE_ADVICE, "no longer ready to serve", "an even number of placement"];
 
 /// The releases by their newest feature level.
 #[derive(Clone, Copy)]
@@ -57,7 +59,11 @@ async fn expect_refusal(server: &mut ServerProcess, old: &Old) -> Result<()> {
 
 async fn start_skipped(release: Release, placement: usize) -> Result<(ProcessCluster, Old)> {
     let topology = Topology { placement, nodes: 1, gateways: 1, ..Topology::default() };
-    let mut cluster = ProcessCluster::prepare(&topology)?;
+    start_old(release, &topology).await
+}
+
+async fn start_old(release: Release, topology: &Topology) -> Result<(ProcessCluster, Old)> {
+    let mut cluster = ProcessCluster::prepare(topology)?;
     cluster.servers().for_each(|server| choose(server, release));
     let addresses = cluster.servers().map(|server| server.grpc.clone()).collect();
     let cluster = cluster.start_all().await?;
@@ -107,6 +113,40 @@ async fn no_process_starts_beside_e2105349_until_all_have_the_previous_release()
     for server in [&mut cluster.placement[0], &mut cluster.nodes[0], &mut cluster.gateways[0]] {
         restart(server, Release::This).await?;
         server.wait_until_ready().await?;
+    }
+    finish(cluster).await
+}
+
+/// Each kind of process has a certificate for that kind only.
+async fn start_certified(release: Release) -> Result<ProcessCluster> {
+    let topology =
+        Topology { placement: 1, nodes: 1, gateways: 1, secure: true, ..Topology::default() };
+    Ok(start_old(release, &topology).await?.0)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_for_nodes_only_does_not_pass_the_check_of_releases() -> Result<()> {
+    let mut cluster = start_certified(Release::ThirdLevel).await?;
+    cluster.add_node()?;
+    for node in cluster.nodes.iter_mut().rev() {
+        restart(node, Release::This).await?;
+        node.wait_for_failure(LIMIT).await?;
+        let log = std::fs::read_to_string(&node.log)?;
+        ensure!(log.lines().next_back().is_some_and(|last| last.contains(NODE_ADVICE)), "{log}");
+    }
+    cluster.gateways[0].stop().await?;
+    for server in cluster.servers() {
+        restart(server, Release::This).await?;
+    }
+    finish(cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_for_nodes_only_starts_beside_the_finalised_previous_release() -> Result<()> {
+    let mut cluster = start_certified(Release::Previous).await?;
+    cluster.add_node()?;
+    for node in &mut cluster.nodes {
+        restart(node, Release::This).await?;
     }
     finish(cluster).await
 }

@@ -20,6 +20,7 @@ pub use client::{
 };
 pub use discovery::OtherServers;
 pub use error::PlacementError;
+pub use releases::{CHECKS_RELEASES_METADATA, ReleaseError, refuses_skipped_releases};
 pub use timestamps::{GuardedJobs, LocalOracle, TimestampClient};
 
 /// The metadata key of an error from a member that is not the leader. Its value is the leader's address, or empty.

@@ -3,7 +3,7 @@
 use crate::control::recovery::generation;
 use rangedb_host::blocking;
 use rangedb_placement_client::{
-    Leader, PlacementClient, PlacementError, is_misdirected, placement_client,
+    Leader, PlacementClient, PlacementError, ReleaseError, is_misdirected, placement_client,
 };
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::internal::v1::node_report::Report;
@@ -12,9 +12,7 @@ use rangedb_proto::internal::v1::{
 };
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
-use rangedb_types::{
-    ClusterId, ClusterLevels, FeatureLevel, NodeId, SkippedRelease, SupportedLevels,
-};
+use rangedb_types::{ClusterId, ClusterLevels, FeatureLevel, NodeId, SupportedLevels};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -54,7 +52,7 @@ pub enum SessionError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
-    SkippedRelease(#[from] SkippedRelease),
+    Release(#[from] ReleaseError),
     #[error("{0}")]
     Unreachable(String),
 }
@@ -118,7 +116,12 @@ impl PlacementConnector {
         let leader =
             self.client.leader(deadline).await.map_err(|error| self.no_leader_error(&error))?;
         let remaining = deadline.saturating_duration_since(Instant::now());
-        self.client.check_releases(&leader, self.data_dir.levels()).await?;
+        // A new node has the first level until it learns the cluster's. `persist_levels` repeats the check.
+        let may_be_new = self.data_dir.levels().cluster().target == FeatureLevel::FIRST;
+        match self.client.check_releases(&leader, self.data_dir.levels()).await {
+            Err(ReleaseError::Unknown { .. }) if may_be_new => {}
+            checked => checked?,
+        }
         let opened = timeout(remaining, self.register(&leader)).await;
         let (reports, commands) = match opened {
             Ok(Ok(opened)) => opened,
@@ -219,11 +222,13 @@ impl PlacementConnector {
     /// Persists the cluster's feature levels. Returns the report that confirms it.
     pub(super) async fn persist_levels(
         &self,
+        session: &PlacementSession,
         levels: ClusterLevels,
     ) -> Result<Report, SessionError> {
         let data_dir = Arc::clone(&self.data_dir);
         let persisted = blocking(move || data_dir.persist_levels(levels)).catch_panic().await;
         persisted.map_err(|error| SessionError::Unreachable(error.to_string()))??;
+        self.client.check_releases(&session.leader, self.data_dir.levels()).await?;
         let target = self.data_dir.levels().cluster().target;
         Ok(Report::PersistedLevel(PersistedLevel { target: target.get().into() }))
     }
