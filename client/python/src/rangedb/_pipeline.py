@@ -1,7 +1,7 @@
 """Sends the small calls of one turn of the event loop in one Pipeline.
 
 It replaces methods of the generated stub, so retries and failover are those of separate calls. Invariant: a write
-without a result of its own fails as one that may have been applied, unless there was no connection.
+without a result of its own fails as one that may have been applied, unless the stream was refused.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from grpc import aio
 
 from rangedb._cluster import refusing_cluster
 from rangedb._runtime import Runtime
-from rangedb.errors import InvalidArgument, classify
+from rangedb.errors import InvalidArgument, NotAuthenticated, classify
 from rangedb.status_pb2 import Status
 from rangedb.v1 import key_value_pb2 as wire
 
@@ -79,7 +79,9 @@ class Pipeline:
             if isinstance(failure.error, InvalidArgument) and failure.error.field == "proxy":
                 # The calls are too large only together, so they are repeated.
                 return
-            is_unsent = failure.refused or refusing_cluster(error) is not None
+            # A gateway sends the results of all operations that it has started before it refuses the credentials.
+            is_denied = isinstance(failure.error, NotAuthenticated)
+            is_unsent = failure.refused or is_denied or refusing_cluster(error) is not None
             for operation, result in calls:
                 if is_unsent or operation.WhichOneof("operation") in ("get", "batch_get"):
                     _fail(result, error)
