@@ -1,5 +1,6 @@
 """Programs and links outlive each renewal of `docs/operate/security.md`, and doctor reports what is about to expire."""
 
+import asyncio
 import contextlib
 import json
 import math
@@ -16,6 +17,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from launcher import WAIT_SECONDS, free_address, program, wait_until
+from rangedb import AsyncClient, NotAuthenticated
 from regions import Region
 from residents import Residents
 from wan import Wan
@@ -131,19 +133,23 @@ def create_links(standby: Site, site: Site) -> None:
     for name, flags in (("certified", [site.with_certificate]), ("keyed", with_key)):
         site.replication("allow", name, "--prefix", f"{name}/")
         standby.replication("create", name, "--from", site.native[0], "--from-certs-dir", *flags)
+        standby.wait_for_state(name, "following")
     check_links(standby, site)
 
 
 def check_links(standby: Site, site: Site) -> None:
     for name in ("certified", "keyed"):
         site.put(f"{name}/k", value := str(site.now()))
-        standby.catch_up(name, site)
+        # The first copy was empty, so a link that has lost its position would count keys.
+        assert standby.catch_up(name, site)["copied_keys"] == 0
         assert standby.get(f"{name}/k") == value
 
 
-def test_programs_outlive_the_expiry_of_renewed_certificates(site: Site, residents: Residents) -> None:
+def test_programs_outlive_the_expiry_of_renewed_certificates_and_keys(site: Site, residents: Residents) -> None:
+    site.new_key("--expires", f"{SHORT_SECONDS}s")
     expiry = site.certify(site.with_certificate, SHORT_SECONDS)
-    site.admit(residents, "certificate")
+    site.admit(residents, "certificate", "key")
+    site.new_key()
     site.certify(site.with_certificate)
     site.cli("cert", "create-node", "--out", site.node_certs)
     work_for(residents, expiry + 2 - time.time())
@@ -205,6 +211,21 @@ def test_programs_and_links_outlive_a_replaced_authority(site: Site, standby: Si
     check_links(standby, site)
 
 
+def test_links_that_missed_a_new_authority_say_so_and_keep_their_positions(site: Site, standby: Site) -> None:
+    create_links(standby, site)
+    site.cli("cert", "create-ca", "--add")
+    site.cli("cert", "create-node", "--out", site.node_certs)
+    site.certify(site.with_certificate)
+    site.cli("cert", "retire-ca")
+    site.distribute_authorities()
+    site.reboot()
+    for name in ("certified", "keyed"):
+        site.put(f"{name}/missed", "value")
+        standby.wait_for_link(name, lambda it: "repeat `admin replication create`" in (it["error"] or ""))
+    create_links(standby, site)
+    assert standby.get("certified/missed") == standby.get("keyed/missed") == "value"
+
+
 def test_an_expired_certificate_is_named(site: Site, standby: Site, residents: Residents) -> None:
     expiry = site.certify(site.with_certificate, SHORT_SECONDS)
     create_links(standby, site)
@@ -237,6 +258,26 @@ def test_revoked_credentials_end_calls_watches_and_links(site: Site, standby: Si
     residents.check_failure("revoked", "watch")
     for name in ("certified", "keyed"):
         standby.wait_for_link(name, lambda it: "does not accept" in (it["error"] or ""))
+
+
+def test_a_deleted_user_ends_the_calls_and_watches_of_logins(site: Site, residents: Residents) -> None:
+    site.admit(residents, "login")
+    site.cli("auth", "user", "delete", "bob")
+    residents.check_failure("NotAuthenticated")
+    residents.check_failure("NotAuthenticated", "watch")
+
+
+def test_a_pipelined_write_with_a_revoked_key_has_a_known_outcome(site: Site) -> None:
+    async def run() -> None:
+        key = site.key_file.read_text()
+        async with AsyncClient(site.native[0], certs_dir=site.only_authority, api_key=key, pipeline=True) as db:
+            await db.put("key", "before")
+            site.cli("auth", "api-key", "delete", site.key_id)
+            with pytest.raises(NotAuthenticated, match="revoked"):
+                await db.put("key", "after")
+
+    asyncio.run(run())
+    assert site.get("key") == "before"
 
 
 def test_doctor_reports_credentials_in_use_until_they_are_replaced(
