@@ -176,6 +176,11 @@ fn idle_servers_make_few_syncs_keep_time_and_detect_hung_disks_and_copies() {
 }
 
 #[test]
+fn a_gateway_that_has_lost_its_job_completes_no_discarded_backup() {
+    trace_of("1 --scenario=backup-takeover");
+}
+
+#[test]
 fn idle_followers_answer_stale_reads_also_without_a_leader() {
     trace_of("1 --scenario=stale-reads");
 }

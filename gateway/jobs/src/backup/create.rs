@@ -7,7 +7,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{
     Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,
 };
-use rangedb_jobs::backup::Location;
+use rangedb_jobs::backup::{JobState, Location};
 use rangedb_types::{Span, Timestamp, planted};
 
 /// Ranges share a part until it has this size. An interrupted backup repeats the parts that were not finished.
@@ -41,6 +41,11 @@ pub(super) async fn back_up(
         .await?;
     // Last, because a recovery of placement needs the newest state.
     backup.write_metadata(MetadataFile::Complete).await?;
+    // A schedule discards a backup that no job owns and that then lacks this file. So if the job still owns it now, it is
+    // never discarded, however late the manifest arrives.
+    if !planted!("manifest-follows-lost-job") {
+        run.report(JobState::Running).await?;
+    }
     let Manifest { entries, stored_bytes, .. } = writer.finish().await?;
     run.update(|progress| (progress.backing_up, progress.last_backup) = (Timestamp::ZERO, version));
     let what = if parent.is_zero() { "keys" } else { "changed keys" };

@@ -55,7 +55,8 @@ async fn delete_attempts(run: &Run, archive: &Archive) -> Result<(), JobError> {
         run.update(|progress| progress.backing_up = Timestamp::ZERO);
     }
     run.report(JobState::Running).await?;
-    // In this order: placement stores the version of a backup before its first file is written.
+    // In this order: placement stores the version of a backup before its first file is written, and a writer confirms
+    // its job between the last two files, for which `discard` looks.
     let versions = archive.begun_backups().await?;
     let jobs = run.jobs.all().await?;
     for version in versions {

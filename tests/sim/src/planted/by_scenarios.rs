@@ -207,4 +207,11 @@ pub(super) const BUGS: &[Bug] = &[
         checkers: &["scenario"],
         flags: "--scenario=hot-etcd-key",
     },
+    Bug {
+        name: "manifest-follows-lost-job",
+        description: "a gateway that has lost its job completes a backup whose files are being deleted",
+        workload: Workload::Backups,
+        checkers: &["scenario"],
+        flags: "--scenario=backup-takeover",
+    },
 ];

@@ -1,6 +1,7 @@
 //! Fixed runs that have one fault that lasts, or count what a write costs. Simulated time passes only on links and disks,
 //! so with a long delay on the links the duration of a call is its number of round trips.
 
+mod backups;
 mod clients;
 mod contention;
 mod disks;
@@ -8,7 +9,6 @@ mod distance;
 mod distant_reads;
 mod elections;
 mod founders;
-mod heartbeat;
 mod holders;
 mod idle;
 pub mod links;
@@ -60,6 +60,7 @@ pub enum Scenario {
     Idle,
     Rest,
     Heartbeat,
+    BackupTakeover,
     StaleReads,
     DistantReads,
     Holders,
@@ -160,7 +161,8 @@ impl Scenario {
             Self::Time => time::run().await,
             Self::Idle => idle::count_messages().await,
             Self::Rest => Box::pin(rest::run(Duration::from_secs(parameters.idle_seconds))).await,
-            Self::Heartbeat => Box::pin(heartbeat::run(parameters.log_minutes)).await,
+            Self::Heartbeat => Box::pin(backups::heartbeat::run(parameters.log_minutes)).await,
+            Self::BackupTakeover => Box::pin(backups::takeover::run()).await,
             Self::StaleReads => idle::read_from_followers().await,
             Self::Holders => holders::run().await,
             Self::Pessimistic => pessimistic::run().await,

@@ -1,8 +1,9 @@
-//! One key is written every second, with the change log on. The log stays five seconds behind, and a restore of any moment
-//! makes few requests to the store.
+//! Schedules that back up one key, and a store in memory whose requests a scenario counts or holds.
 
-use super::setup::{self, until};
-use crate::plan::Shape;
+pub mod heartbeat;
+pub mod takeover;
+
+use super::setup::until;
 use anyhow::{Context as _, Result, ensure};
 use futures::stream::{BoxStream, StreamExt as _};
 use object_store::memory::InMemory;
@@ -13,63 +14,17 @@ use object_store::{
 };
 use rangedb_client::proto::backups_client::BackupsClient;
 use rangedb_client::proto::{
-    BackupLocation, BackupStatus, GetBackupStatusRequest, RestoreRequest, ScheduleBackupsRequest,
-    backup_job::State,
+    BackupLocation, BackupStatus, GetBackupStatusRequest, RestoreRequest, backup_job::State,
 };
 use rangedb_client::{Client, Version};
-use rangedb_sim_world::random;
-use rangedb_types::Timestamp;
+use rangedb_sim_world::Machine;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Duration;
-use tokio::time::sleep;
+use tokio::sync::{mpsc, oneshot};
 
 const KEY: &str = "heartbeat";
-const REQUESTS_MAX: usize = 2_000;
-/// Five seconds, the second until placement gets the next report, and the calls.
-const REPORTED_LAG_MAX: Duration = Duration::from_millis(6_500);
-/// No divisor of an hour, so that the restores of a day meet hours of every age.
-const RESTORE_INTERVAL_MINUTES: u64 = 23;
 /// S3 lists this many files with one request.
 const PAGE_FILES: usize = 1_000;
-
-pub async fn run(minutes: u64) -> Result<()> {
-    let mut plan = setup::plan();
-    plan.shape = Shape { members: 1, nodes: 1, gateways: 1, replicas: 1 };
-    let (cluster, store) = (setup::start(&plan).await?, CountingStore::default());
-    let (client, requests) = (cluster.client(), Arc::clone(&store.requests));
-    let store: Arc<dyn ObjectStore> = Arc::new(store);
-    for server in cluster.servers() {
-        server.disk().supply(Arc::clone(&store));
-    }
-    let (location, full_interval_ms) = (location(), 7 * 86_400_000);
-    let request =
-        ScheduleBackupsRequest { location, full_interval_ms, log: true, ..Default::default() };
-    BackupsClient::new(client.channel()).schedule_backups(request).await?;
-    sleep(REPORTED_LAG_MAX).await;
-    let (mut beats, mut most) = (Vec::new(), 0);
-    for minute in 1..=minutes {
-        for _ in 0..60 {
-            sleep(Duration::from_secs(1)).await;
-            beats.push(client.put(KEY, beats.len().to_string()).await?);
-        }
-        let restorable = status(&client).await?.restorable_version;
-        let lag = Timestamp(beats[beats.len() - 1].0).since(Timestamp(restorable));
-        ensure!(lag <= REPORTED_LAG_MAX, "the log is {lag:?} behind");
-        if minute.is_multiple_of(RESTORE_INTERVAL_MINUTES) || minute == minutes {
-            // The newest moment needs the most files.
-            let newest = beats.partition_point(|beat| beat.0 <= restorable) - 1;
-            for beat in [newest, random::number(0..=newest as u64 - 1) as usize] {
-                requests.store(0, Relaxed);
-                restore(&client, &format!("{minute}/{beat}/"), beat, beats[beat]).await?;
-                // This includes the requests of the schedule in that time.
-                most = most.max(requests.load(Relaxed));
-                ensure!(most <= REQUESTS_MAX, "{most} requests for heartbeat {beat}");
-            }
-        }
-    }
-    super::conclude(&[], format!("at most {most} requests for a restore within {minutes} minutes"))
-}
 
 fn location() -> Option<BackupLocation> {
     Some(BackupLocation { url: "/dev/null/backups".to_owned(), ..BackupLocation::default() })
@@ -104,32 +59,49 @@ async fn restore(client: &Client, into: &str, beat: usize, version: Version) -> 
 }
 
 #[derive(Debug, Default)]
-struct CountingStore {
+struct ObservedStore {
     files: InMemory,
     requests: Arc<AtomicUsize>,
+    /// While this has a receiver, that decides each write of the file that precedes a manifest.
+    held_writes: Option<mpsc::UnboundedSender<HeldWrite>>,
 }
 
-impl CountingStore {
+struct HeldWrite {
+    writer: Machine,
+    /// Dropping it lets the write succeed.
+    refusal: oneshot::Sender<object_store::Error>,
+}
+
+impl ObservedStore {
     fn counted(&self) -> &InMemory {
         self.requests.fetch_add(1, Relaxed);
         &self.files
     }
 }
 
-impl std::fmt::Display for CountingStore {
+impl std::fmt::Display for ObservedStore {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("CountingStore")
+        formatter.write_str("ObservedStore")
     }
 }
 
 #[tonic::async_trait]
-impl ObjectStore for CountingStore {
+impl ObjectStore for ObservedStore {
     async fn put_opts(
         &self,
         path: &Path,
         bytes: PutPayload,
         options: PutOptions,
     ) -> StoreResult<PutResult> {
+        if let Some(held) = &self.held_writes
+            && path.filename() == Some("complete")
+        {
+            let (refusal, refused) = oneshot::channel();
+            let is_held = held.send(HeldWrite { writer: Machine::current(), refusal }).is_ok();
+            if is_held && let Ok(error) = refused.await {
+                return Err(error);
+            }
+        }
         self.counted().put_opts(path, bytes, options).await
     }
 
