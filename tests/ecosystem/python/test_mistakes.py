@@ -181,7 +181,7 @@ def test_a_conflict_with_the_keys_of_a_lock_names_them(client, prefix):
             txn.put(name + "/total", str(len(txn.range(prefix=name + "/"))))
             client.set_ttl(name + "/.lock/lease", HOUR)
 
-        with warns("conflicts with itself"), pytest.raises(Conflict, match=f"`{name}/.lock/lease`"):
+        with pytest.raises(Conflict, match=f"`{name}/.lock/lease`"):
             lock.transact(run, timeout=0)
 
 

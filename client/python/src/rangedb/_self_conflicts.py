@@ -44,9 +44,10 @@ def check_outside_writes(
 class SelfConflicts:
     """Observes all runs of one `transact`, and warns at most once."""
 
-    def __init__(self, isolation: Isolation) -> None:
+    def __init__(self, isolation: Isolation, may_repeat: bool) -> None:
         self._isolation = isolation
-        self._has_warned = False
+        # A single run repeats nothing, and its caller expects the `Conflict`, also where warnings are exceptions.
+        self._may_warn = may_repeat
         self.running: AsyncTransaction | None = None
         # What the function has written outside the transaction, which may use these keys later.
         self.outside_writes: list[bytes | Span] = []
@@ -87,6 +88,6 @@ class SelfConflicts:
         return any(write in keys for keys in (*used, *spans))
 
     def _warn(self, message: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
+        if self._may_warn:
+            self._may_warn = False
             warn(message)

@@ -119,7 +119,7 @@ class Writer:
         limit = Limit(self.timeout) if timeout is None else Limit(self.timeout, total)
         pause, losses = _RETRY_PAUSE_FIRST, 0
         transaction: AsyncTransaction | None = None
-        conflicts = SelfConflicts(isolation)
+        conflicts = SelfConflicts(isolation, may_repeat=total > 0)
         observed: Function[Result] = partial(conflicts.call, partial(call_function, run))
         while True:
             bearer = self.gateways.credentials.bearer
