@@ -126,7 +126,8 @@ def test_scaling_restarts_no_founder(bed: Bed) -> None:
     with Writer(bed, "db", "scaling", may_fail=True):
         bed.cli("db", "admin", "ranges", "split", *(f"--at=scaling/{it:06}" for it in range(20, 200, 20)))
         follow(bed, grow)
-        assert [it["state"] for it in bed.cli("db", "admin", "nodes", "list")] == ["up"] * 5
+        # A new server is unreachable while the cluster's DNS remembers that its name did not exist.
+        bed.wait("five are up", lambda: [it["state"] for it in bed.cli("db", "admin", "nodes", "list")] == ["up"] * 5)
         # Placement's leader keeps the few ranges that it leads, so a new server in its zone may stay empty.
         bed.wait("replicas move", lambda: sum(it["replicas"] > 0 for it in bed.cli("db", "admin", "nodes", "list")) > 3)
         check_refused(bed, "server.replicas=3", "admin servers remove")
