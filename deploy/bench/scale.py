@@ -1,6 +1,7 @@
 """Three saturated `server`s with equal quotas and default settings, and more that join under load.
 
-Each workload and each larger size has a new cluster, which begins with three servers and gets no command."""
+Each workload and each larger size has two new clusters of three servers, which get no command. One of them grows.
+Both are measured in the same seconds, so that a change in the machine's speed does not alter their ratio."""
 
 from __future__ import annotations
 
@@ -10,8 +11,10 @@ import statistics
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from itertools import repeat
 
 import costs
 import quotas
@@ -33,6 +36,7 @@ PROGRESS_SECONDS = 5
 BUSY_SHARE = 0.25
 # Placement gets this many times longer for its next step while a server has no busy replica.
 PATIENCE = 2
+PORT_DISTANCE = 1000
 
 
 @dataclass(frozen=True)
@@ -43,7 +47,7 @@ class Work:
     # The call that ends an operation.
     method: str
     may_split: bool = True
-    # The load costs nearly as much for a get as the servers do, and has to fit into two processors beside nine quotas.
+    # The load costs nearly as much for a get as the servers do, and has to fit into two processors beside the quotas.
     quota_factor: float = 1
 
 
@@ -76,11 +80,14 @@ class Cluster:
         self.system, self.settings, self.groups = system, system.settings, groups
         self.servers = system.processes.running
         for name, process in self.servers.items():
-            groups.add(name, process.pid)
+            groups.add(self.group(name), process.pid)
+
+    def group(self, server: str) -> str:
+        return f"{self.settings.port_offset}-{server}"
 
     def limit(self, quota: float) -> None:
         for name in self.servers:
-            self.groups.limit(name, quota)
+            self.groups.limit(self.group(name), quota)
 
     def fill(self, work: Work) -> None:
         """Without the quotas, which saves time."""
@@ -97,11 +104,11 @@ class Cluster:
         joining = [f"server-{number + 1}" for number in range(len(self.servers), size)]
         for name in joining:
             start_one_server(self.settings, self.system.processes, name)
-            self.groups.add(name, self.servers[name].pid)
+            self.groups.add(self.group(name), self.servers[name].pid)
         for name in joining:
             addresses = server_addresses(self.settings, name)
             wait_until_ready(self.system.processes, [addresses.http])
-            self.groups.limit(name, self.settings.quota)
+            self.groups.limit(self.group(name), self.settings.quota)
             self.system.endpoints.append(addresses.client)
 
     @contextmanager
@@ -209,12 +216,6 @@ def summary(figures: Record) -> str:
     ).format(**figures)
 
 
-@contextmanager
-def founded(settings: Settings) -> Iterator[Cluster]:
-    with quotas.created() as groups, started("server", settings) as system:
-        yield Cluster(system, groups)
-
-
 def run(settings: Settings, results: Results) -> None:
     founders = len(FOUNDERS)
     if min(settings.servers) < founders:
@@ -223,43 +224,64 @@ def run(settings: Settings, results: Results) -> None:
         raise BenchError(f"RANGEDB_BENCH_API must be {' or '.join(WARMUP_SECONDS)}")
     if len(settings.parts) > 1 and not quotas.are_available():
         return say(f"SKIPPED: the part `{PART}` needs the right to write to {quotas.ROOT}")
-    sizes = sorted(set(settings.servers) - {founders}, reverse=True) or [founders]
+    larger = sorted(set(settings.servers) - {founders}, reverse=True) or [founders]
     for work in [it for it in ROWS if it.name in settings.rows] or ROWS:
-        for size in sizes if work.may_split else sizes[:1]:
+        for size in larger if work.may_split else larger[:1]:
+            sizes = sorted({founders, size}) if work.may_split and founders in settings.servers else [size]
+            with results.attempt(f"{work.name} on {size} servers"):
+                records = compare(replace(settings, quota=settings.quota * work.quota_factor), work, sizes)
+                before = [it["ops_per_second"] for it in records if it["servers"] < size]
+                for record in records:
+                    if record["servers"] == size and before:
+                        record["factor"] = record["ops_per_second"] / max(1, *before)
+                    if record["servers"] == size or size == larger[0]:
+                        results.add(PART, work.name, f"{record['servers']} servers", **record)
+
+
+def compare(settings: Settings, work: Work, sizes: list[int]) -> list[Record]:
+    # The servers end first, which also ends the threads.
+    with quotas.created() as groups, ThreadPoolExecutor() as threads, ExitStack() as stack:
+        clusters = []
+        for index, size in enumerate(sizes):
             folder = settings.folder / f"{PART}-{work.name}-{size}"
-            own = replace(settings, folder=folder, quota=settings.quota * work.quota_factor)
-            with results.attempt(f"{work.name} on {size} servers"), founded(own) as cluster:
-                if not work.may_split:
-                    splits.fix_ranges(cluster.system)
-                cluster.fill(work)
-                if size == founders or (size == sizes[0] and founders in settings.servers and work.may_split):
-                    settle_and_measure(cluster, work, time.monotonic(), results)
-                if size > founders:
-                    with cluster.load(work, max(settings.clients or CLIENTS)) as load:
-                        next(cluster.follow(work, load, time.monotonic()))
-                        began = time.monotonic()
-                        cluster.grow(size)
-                    settle_and_measure(cluster, work, began, results)
+            own = replace(settings, folder=folder, port_offset=settings.port_offset + index * PORT_DISTANCE)
+            clusters.append(Cluster(stack.enter_context(started("server", own)), groups))
+        states = list(threads.map(prepare, clusters, repeat(work), sizes))
+        records = []
+        for clients in sorted(settings.clients or CLIENTS, reverse=True):
+            records += threads.map(measure_rounds, clusters, repeat(work), states, repeat(clients))
+        return records
 
 
-def settle_and_measure(cluster: Cluster, work: Work, began: float, results: Results) -> None:
-    settings, size = cluster.settings, len(cluster.servers)
-    settled = cluster.settle(work, max(settings.clients or CLIENTS), began)
-    placement, name = cluster.placement(), f"{size} servers"
-    say(f"{work.name}, {name}: {'NOT settled' if settled is None else f'settled after {settled:.0f} s'}; {placement}")
-    state = {"servers": size, "quota": settings.quota, "settled_seconds": settled, **vars(placement)}
+def prepare(cluster: Cluster, work: Work, size: int) -> Record:
+    """Lets the cluster grow and settle under load, and returns its state."""
+    settings, began = cluster.settings, time.monotonic()
+    clients = max(settings.clients or CLIENTS)
+    if not work.may_split:
+        splits.fix_ranges(cluster.system)
+    cluster.fill(work)
+    if size > len(FOUNDERS):
+        with cluster.load(work, clients) as load:
+            next(cluster.follow(work, load, began))
+            began = time.monotonic()
+            cluster.grow(size)
+    settled, placement = cluster.settle(work, clients, began), cluster.placement()
+    outcome = "NOT settled" if settled is None else f"settled after {settled:.0f} s"
+    say(f"{work.name}, {size} servers: {outcome}; {placement}")
+    return {"servers": size, "quota": settings.quota, "settled_seconds": settled, **vars(placement)}
+
+
+def measure_rounds(cluster: Cluster, work: Work, state: Record, clients: int) -> Record:
+    settings, name = cluster.settings, f"{work.name}, {state['servers']} servers"
     rounds, seconds = settings.rounds or ROUNDS, math.ceil(settings.seconds or SECONDS)
-    for clients in sorted(settings.clients or CLIENTS, reverse=True):
-        # The rounds follow each other in one load, so that they share its warm-up.
-        figures = cluster.measure(work, clients, rounds * seconds)
-        say(f"{work.name}, {name}, {summary(figures)}")
-        if not (each := figures.pop("each_second")):
-            raise BenchError("the load's program is too old; RANGEDB_BENCH_LOAD can name another")
-        rates = [round(statistics.mean(each[it : it + seconds])) for it in range(0, len(each), seconds)]
-        figures["ops_per_second"] = statistics.median(rates)
-        results.add(PART, work.name, name, rounds=rates, **state, **figures)
-        say(f"the median of the rounds {rates} is {figures['ops_per_second']:,.0f}")
-    if (later := cluster.placement()).ranges != placement.ranges:
-        say(f"{work.name}, {name}: the ranges have CHANGED during the rounds; {later}")
+    # The rounds follow each other in one load, so that they share its warm-up.
+    figures = cluster.measure(work, clients, rounds * seconds)
+    if not (each := figures.pop("each_second")):
+        raise BenchError("the load's program is too old; RANGEDB_BENCH_LOAD can name another")
+    rates = [round(statistics.mean(each[it : it + seconds])) for it in range(0, len(each), seconds)]
+    say(f"{name}, {summary(figures)}; rounds {rates}")
+    if (later := cluster.placement()).ranges != state["ranges"]:
+        say(f"{name}: the ranges have CHANGED during the rounds; {later}")
     if not work.may_split:
         splits.check_count(cluster.system, 1)
+    return {**state, **figures, "rounds": rates, "ops_per_second": statistics.median(rates)}

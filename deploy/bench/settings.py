@@ -89,7 +89,7 @@ class Settings:
                 api=text("API", "client"),
                 warmup=float(text("WARMUP", "0")),
                 servers=[int(word) for word in words("SERVERS", "3 6 9")],
-                quota=float(text("QUOTA", "0.16")),
+                quota=float(text("QUOTA", "0.11")),
                 quiet_seconds=float(text("QUIET_SECONDS", "50")),
                 settle_seconds_max=float(text("SETTLE_SECONDS", "300")),
                 folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),

@@ -95,9 +95,9 @@ def scale_rates(results: Results) -> str:
     def cell(by_size: dict[int, Record], size: int) -> str:
         if size not in by_size:
             return NOTHING
-        rate, smallest = by_size[size]["ops_per_second"], min(by_size)
-        factor = f" ({rate / max(1, by_size[smallest]['ops_per_second']):.2f} ×)" if size > smallest else ""
-        return rate_text(rate, by_size[size]["errors"]) + factor
+        record = by_size[size]
+        factor = f" ({record['factor']:.2f} ×)" if "factor" in record else ""
+        return rate_text(record["ops_per_second"], record["errors"]) + factor
 
     best = scale_best(results)
     sizes = sorted({size for it in best.values() for size in it})
