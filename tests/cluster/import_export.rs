@@ -217,9 +217,11 @@ async fn an_import_is_written_in_runs_that_a_watch_a_count_and_an_export_see() -
     let changes = client.watch(WatchQuery::prefix("k/")).await?;
     shell.write("a.tsv", format!("k/000007\told\n{}", shuffled_lines(KEYS, "v")))?;
     shell.succeeds("cli import a.tsv").await?;
+    // The first row is written too if reading the file takes more than one window.
+    let changes = changes.try_filter(|it| std::future::ready(it.value == "v"));
     let changes = changes.take(KEYS).try_collect::<Vec<_>>();
     let changes = tokio::time::timeout(LIMIT, changes).await??;
-    let keys: BTreeSet<_> = changes.iter().filter(|it| it.value == "v").map(|it| &it.key).collect();
+    let keys: BTreeSet<_> = changes.iter().map(|it| &it.key).collect();
     ensure!(keys.len() == KEYS, "{} keys", keys.len());
     let versions: BTreeSet<_> = changes.iter().map(|change| change.version).collect();
     ensure!(versions.len() < 30, "{} versions", versions.len());
