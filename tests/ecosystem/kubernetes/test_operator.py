@@ -213,10 +213,13 @@ def test_three_members_become_five_and_three_again(cluster: Cluster) -> None:
 def test_helm_changes_the_template_and_grows_the_volumes(cluster: Cluster) -> None:
     image = cluster.resource()["spec"]["image"]
     values = f"{image_values(image)},storage.volume.size=200Gi,storage.memory=3Gi"
+    # After an upgrade through the resource, Helm also changes this label, and so the template of every pod.
+    version = cluster.objects("pods")["db-placement-0"]["metadata"]["labels"]["app.kubernetes.io/version"]
+    members = 0 if image.endswith(f":{version}") else 3
     with RestartGuard(cluster) as guard:
         cluster.bed.helm("upgrade", RELEASE, CHART, "--reuse-values", "--force-conflicts", "--set", values)
         check_settled(cluster)
-    assert guard.order == [f"db-storage-{it}" for it in range(3)]
+    assert guard.order[members:] == [f"db-storage-{it}" for it in range(3)], guard.order
     sizes = [it["spec"]["resources"]["requests"]["storage"] for it in cluster.objects("pvcs").values()]
     assert sizes == ["10Gi"] * 3 + ["200Gi"] * 3, sizes
 
