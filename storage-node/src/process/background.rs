@@ -32,6 +32,8 @@ use tokio::sync::watch;
 
 /// How often execution states are trimmed, and those of removed ranges dropped.
 const STATE_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the node looks for others with which it no longer shares a range.
+const NEIGHBOURS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the health checks find, for readiness and for the heartbeat.
 pub(super) struct HealthReports {
@@ -172,6 +174,11 @@ impl SharedParts {
         background
             .spawn(|stop| removals::confirm(store.clone(), Arc::clone(&context.placement), stop));
         background.spawn(|stop| points::keep(store.clone(), opened.data_dir.files(), stop));
+        let (replicas, outbox) = (store.clone(), Arc::clone(&self.connections.outbox));
+        background.every(NEIGHBOURS_INTERVAL, move || {
+            outbox.end_rounds(&replicas.forget_former_neighbours());
+            std::future::ready(())
+        });
         let merger = Merger::new(store.clone(), background.tracker.clone());
         background.spawn(|stop| merger.clone().thaw_abandoned(stop));
         merger

@@ -78,6 +78,7 @@ pub(super) fn start(
 fn present(connections: &PeerConnections, own: &FolderProcess) -> BTreeSet<String> {
     let PeerConnections { support, clock, addresses, outbox, .. } = connections;
     let mut nodes = support.nodes();
+    nodes.retain(|node_id| outbox.gets_rounds(*node_id));
     nodes.retain(|node_id| support.support_of(*node_id).is_some_and(|it| it.is_valid(clock.now())));
     outbox.attach(nodes.iter().map(|to| (*to, Attachment::Presentation(own.clone()))).collect());
     nodes.into_iter().filter_map(|node_id| addresses.get(node_id)).collect()

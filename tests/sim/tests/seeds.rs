@@ -186,6 +186,11 @@ fn idle_followers_answer_stale_reads_also_without_a_leader() {
 }
 
 #[test]
+fn nodes_support_each_other_only_while_they_share_a_range() {
+    trace_of("1 --scenario=former-neighbours");
+}
+
+#[test]
 fn gets_and_watches_over_long_links_miss_no_write() {
     trace_of("1 --scenario=distant-reads");
 }

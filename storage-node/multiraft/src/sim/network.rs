@@ -138,6 +138,10 @@ impl RaftSender for SimTransport {
         self.frames.lock().push((to, None));
     }
 
+    fn gets_rounds(&self, _node_id: NodeId) -> bool {
+        true
+    }
+
     fn is_unreachable(&self, node_id: NodeId) -> bool {
         self.unreachable.lock().contains(&node_id)
     }

@@ -13,7 +13,7 @@ use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -39,6 +39,8 @@ pub(super) struct PeerOutbox {
     pub queue: PeerQueue,
     /// The last connection attempt, or the stream, failed.
     pub unreachable: AtomicBool,
+    /// How often [`super::Outbox::end_rounds`] has named the node since the last message for it.
+    pub unused_checks: AtomicU8,
 }
 
 /// The task that keeps a stream open to one other node, and sends that node's queue.

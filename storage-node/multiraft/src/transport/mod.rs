@@ -148,6 +148,9 @@ pub trait RaftSender: Send + Sync {
     /// Sends a frame soon, even without a message.
     fn request_frame(&self, to: NodeId);
 
+    /// False once the support rounds for this node have ended. Any periodic frame would keep the support alive.
+    fn gets_rounds(&self, node_id: NodeId) -> bool;
+
     /// True if the stream to this node is broken. Leaders report this to Raft.
     fn is_unreachable(&self, node_id: NodeId) -> bool;
 }

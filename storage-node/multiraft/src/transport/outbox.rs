@@ -13,10 +13,14 @@ use rangedb_service::disk::SharedDiskState;
 use rangedb_types::{FeatureGate, NodeId};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
+
+/// A node gets no support rounds after this many calls of [`Outbox::end_rounds`]. With one, a message just before the call
+/// would not count.
+const UNUSED_CHECKS_MAX: u8 = 2;
 
 /// One queue and one connection task for each other node, created when there is a message for it.
 pub struct Outbox {
@@ -75,7 +79,7 @@ impl Outbox {
     }
 
     /// Starts the task for support rounds, which runs until [`Outbox::stop`]. Several times a second it calls
-    /// `begin_round`, and sends a frame to every peer if that returns true.
+    /// `begin_round`, and sends a frame to every peer in use if that returns true.
     pub fn start_rounds(self: &Arc<Self>, mut begin_round: impl FnMut() -> bool + Send + 'static) {
         let outbox = Arc::clone(self);
         let rounds = async move {
@@ -88,12 +92,25 @@ impl Outbox {
                     let mut nodes: BTreeSet<_> =
                         outbox.connections.read().keys().copied().collect();
                     nodes.extend(support.nodes());
+                    nodes.retain(|node_id| outbox.gets_rounds(*node_id));
                     nodes.into_iter().for_each(|node_id| outbox.request_frame(node_id));
                 }
             }
         };
         let _runtime = self.runtime.enter();
         self.tasks.run(rounds);
+    }
+
+    /// Ends the support rounds for nodes that this and the previous call name, unless a message was sent to them in
+    /// between. The next message resumes the rounds, and so does a call without the node. Their own rounds are answered.
+    pub fn end_rounds(&self, nodes: &BTreeSet<NodeId>) {
+        for (node_id, (peer, _)) in self.connections.read().iter() {
+            let next = |checks: u8| {
+                Some(if nodes.contains(node_id) { checks.saturating_add(1) } else { 0 })
+            };
+            let _before =
+                peer.unused_checks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        }
     }
 
     /// Replaces the addresses of all nodes. Streams to nodes whose address changed are reopened.
@@ -131,6 +148,7 @@ impl Outbox {
         let peer = Arc::new(PeerOutbox {
             queue: PeerQueue::new(self.queue_bytes_max),
             unreachable: AtomicBool::new(false),
+            unused_checks: AtomicU8::new(0),
         });
         let task = Tasks { cancel: self.tasks.cancel.child_token(), ..self.tasks.clone() };
         let connection = PeerConnection {
@@ -164,7 +182,10 @@ impl RaftSender for Outbox {
         while let Some(to) = messages.peek().map(|outbound| outbound.to_node) {
             let ours = std::iter::from_fn(|| messages.next_if(|outbound| outbound.to_node == to));
             match self.peer(to) {
-                Some(peer) => dropped_for(dropped::QUEUE_FULL, peer.queue.push(ours)),
+                Some(peer) => {
+                    peer.unused_checks.store(0, Ordering::Relaxed);
+                    dropped_for(dropped::QUEUE_FULL, peer.queue.push(ours));
+                }
                 None => dropped_for(dropped::NO_ADDRESS, ours.count()),
             }
         }
@@ -188,6 +209,12 @@ impl RaftSender for Outbox {
         if let Some(peer) = self.peer(to) {
             peer.queue.request_heartbeat();
         }
+    }
+
+    fn gets_rounds(&self, node_id: NodeId) -> bool {
+        let connections = self.connections.read();
+        let checks = connections.get(&node_id).map(|it| it.0.unused_checks.load(Ordering::Relaxed));
+        checks.is_none_or(|it| it < UNUSED_CHECKS_MAX)
     }
 
     fn is_unreachable(&self, node_id: NodeId) -> bool {

@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Time between two rounds of pings.
+/// Time between two rounds of pings. It is twice as long after a round with over half of [`PINGED_MAX`] nodes and no
+/// failure.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between two rounds: address changes within it share a round.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -62,9 +63,11 @@ impl ReachabilityChecker {
         loop {
             let known = changes.borrow_and_update().clone();
             let ended = round(own, addresses, known, &mut channels).await;
+            let is_long = ended.len() > PINGED_MAX / 2 && channels.len() == ended.len();
             *self.last.lock() = ended;
+            let pause = if is_long { 2 * INTERVAL } else { INTERVAL };
             tokio::select! {
-                () = tokio::time::sleep(INTERVAL) => {}
+                () = tokio::time::sleep(pause) => {}
                 changed = changes.changed() => {
                     if changed.is_err() {
                         return;

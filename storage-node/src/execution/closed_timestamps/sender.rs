@@ -114,10 +114,8 @@ impl ClosedTimestampSender {
     /// listed range that is not returned had its lease when the promises were read, and its listed log index covers
     /// every write at or below `version`.
     fn take_ranges_to_visit(&mut self, version: Timestamp) -> HashSet<RangeId> {
-        let (table, mut visited) = (self.store.support(), std::mem::take(&mut self.unsettled));
-        let supports = table.nodes().into_iter().filter_map(|it| Some((it, table.support_of(it)?)));
-        let supports = supports.filter(|(_, support)| support.is_valid(self.store.now())).collect();
-        let before = std::mem::replace(&mut self.supports, supports);
+        let mut visited = std::mem::take(&mut self.unsettled);
+        let before = std::mem::replace(&mut self.supports, self.store.supports_in_use());
         if !before.values().all(|support| self.counts(support)) {
             visited.extend(self.lists.listed().map(|closed| closed.range.range_id));
         }

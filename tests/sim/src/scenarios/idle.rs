@@ -1,14 +1,16 @@
 //! Idle ranges cost no messages, and still close timestamps, so that their followers answer stale reads.
 
 use super::setup::{self, until};
-use crate::cluster::Role;
+use crate::cluster::{Role, admin};
 use crate::counters::metric;
+use crate::leaders;
 use crate::plan::Plan;
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
-use rangedb_client::proto::SplitAtKeysRequest;
+use rangedb_client::proto::{MoveReplicaRequest, SplitAtKeysRequest};
 use rangedb_client::{Client, Consistency, RangeQuery};
 use rangedb_sim_world::network::{self, Barrier};
+use rangedb_sim_world::now;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -16,6 +18,8 @@ use tokio::time::sleep;
 const WINDOW: Duration = Duration::from_secs(6);
 /// The age of a closed timestamp, by `docs/internals/closed-timestamps.md`.
 pub const CLOSED_AGE_MAX: Duration = Duration::from_secs(3);
+/// Nodes that share no range end their rounds within this time.
+const PARTING_TIME: Duration = Duration::from_secs(25);
 const FEW_RANGES: u64 = 10;
 const MANY_RANGES: u64 = 300;
 
@@ -95,6 +99,49 @@ pub async fn read_from_followers() -> Result<()> {
     nodes[0].kill();
     sleep(Duration::from_secs(2)).await;
     get_all(&cluster.client(), Consistency::Stale(CLOSED_AGE_MAX + WINDOW)).await
+}
+
+/// A node that a range has left costs the others nothing, and supports the range's lease again when it returns.
+pub async fn move_away_and_back() -> Result<()> {
+    let mut plan = plan();
+    plan.shape.nodes = 4;
+    let cluster = setup::start(&plan).await?;
+    // The nodes' other timers get different phases, so that their frames together could keep a promise alive.
+    let nodes = cluster.servers_of(Role::Node);
+    nodes.iter().for_each(|node| node.kill());
+    for node in &nodes {
+        sleep(Duration::from_millis(1_250)).await;
+        node.start();
+    }
+    let client = cluster.client();
+    until("the range takes writes", async || put_all(&client).await).await?;
+    let rest = async || {
+        sleep(PARTING_TIME).await;
+        let cost = Cost::of(get_all(&client, Consistency::Linearizable)).await?;
+        ensure!(cost.messages == 0, "{cost:?} of reads, which should have a lease");
+        Ok(cost.bytes)
+    };
+    let (bytes_before, began) = (rest().await?, now());
+    let range = admin::ranges(&client).await?.remove(0);
+    let mut others = admin::nodes(&client).await?;
+    others.retain(|node| node.node_id != range.leader_node_id);
+    others.sort_by_key(|node| range.replicas.iter().any(|it| it.node_id == node.node_id));
+    let [spare, first, second] = [0, 1, 2].map(|at| others[at].node_id);
+    for (from_node_id, to_node_id) in [(first, spare), (second, first), (spare, second)] {
+        let range_id = range.range_id;
+        let request = MoveReplicaRequest { range_id, from_node_id, to_node_id, dry_run: false };
+        client.admin().move_replica(request).await.context("a move")?;
+        until("the replica has moved", async || {
+            let replicas = admin::ranges(&client).await?.remove(0).replicas;
+            ensure!(replicas.iter().all(|it| it.node_id != from_node_id), "{replicas:?}");
+            Ok(())
+        })
+        .await?;
+        let bytes = rest().await?;
+        ensure!(bytes <= bytes_before * 11 / 10, "{bytes} idle bytes, at first {bytes_before}");
+    }
+    ensure!(leaders::since(began).is_empty(), "a leader was elected");
+    put_all(&client).await
 }
 
 /// Waits until placement has spread the leaders of so many ranges, and returns the cost of an idle window.

@@ -6,9 +6,10 @@ use crate::store::shared::Shared;
 use crate::store::{Store, metrics, thread_index};
 use crate::transport::{FrameHeader, Inbound, RaftReceiver};
 use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
-use rangedb_replica::support::{SupportEpoch, SupportTable};
+use rangedb_replica::support::{Support, SupportEpoch, SupportTable};
 use rangedb_types::slow_disk::{RecentWaits, STALL_MAX};
 use rangedb_types::{DiskState, MonotonicTime, NodeId, RangeId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,14 @@ impl Store {
         &self.shared.support
     }
 
+    /// The valid promises of the nodes that get this node's rounds.
+    pub fn supports_in_use(&self) -> BTreeMap<NodeId, Arc<Support>> {
+        let Shared { support, sender, .. } = &*self.shared;
+        let nodes = support.nodes().into_iter().filter(|it| sender.gets_rounds(*it));
+        let supports = nodes.filter_map(|it| Some((it, support.support_of(it)?)));
+        supports.filter(|(_, it)| it.is_valid(self.now())).collect()
+    }
+
     /// Drops the metrics and disk states of the nodes that have left the cluster. Promises to them stay valid.
     pub fn retain_nodes(&self, is_member: impl Fn(NodeId) -> bool) {
         for node_id in self.shared.support.nodes().into_iter().filter(|it| !is_member(*it)) {
@@ -25,6 +34,22 @@ impl Store {
             // The series is missing if an earlier call has removed it.
             let _ = metrics::ROUND_TRIP.remove_label_values(&[&node_id.get().to_string()]);
         }
+    }
+
+    /// The nodes that were in contact with this one and share no range with it. Also drops their disk states, which no
+    /// frame may correct.
+    pub fn forget_former_neighbours(&self) -> BTreeSet<NodeId> {
+        let mut nodes = BTreeSet::from_iter(self.shared.support.nodes());
+        for replica in self.shared.registry.read().handles() {
+            if nodes.is_empty() {
+                break;
+            }
+            for member in &replica.descriptor().replicas {
+                nodes.remove(&member.node_id);
+            }
+        }
+        nodes.iter().for_each(|it| self.shared.peers.set_disk_state(*it, DiskState::default()));
+        nodes
     }
 
     pub fn rounds(&self) -> Rounds {
