@@ -41,7 +41,7 @@ const PENALTY_MAX: Duration = Duration::from_secs(256);
 /// Where a call is served with the least work.
 #[derive(Debug)]
 pub enum Target {
-    /// At any gateway. It follows the last call with a key, so that the shares of those balance it too.
+    /// At any gateway that gets calls with keys, so that the shares of those balance it too.
     Anywhere,
     /// Beside the leader of this key.
     Leader(Bytes),
@@ -96,8 +96,8 @@ impl Candidate {
 pub struct Locator {
     gateways: Vec<Candidate>,
     spans: Spans,
-    /// The choice for the last call with a key.
-    last_chosen: Option<usize>,
+    /// The gateways that the last two calls with a key offer to calls without one, newest first.
+    offers: [Option<usize>; 2],
     /// The calls with a target since `counted_since`, which lies in the future during a pause.
     calls: usize,
     counted_since: Instant,
@@ -111,7 +111,7 @@ impl Locator {
         Self {
             gateways,
             spans: Spans::default(),
-            last_chosen: None,
+            offers: [None; 2],
             calls: 0,
             counted_since: now,
             polled_at: now,
@@ -136,18 +136,28 @@ impl Locator {
 
     /// `None` if nothing speaks against the current gateway.
     pub fn choose(&mut self, target: &Target, random: &mut impl Random) -> Option<usize> {
-        self.last_chosen = match target {
-            Target::Anywhere => {
-                return self.last_chosen.filter(|it| self.gateways[*it].near_node().is_some());
-            }
+        let found = match target {
+            Target::Anywhere => return self.less_busy_offer(),
             Target::Leader(key) => self.beside_replica(key, || random.next_u64()),
             Target::Commit(key) => self
                 .beside_replica(key, || BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
         };
-        self.last_chosen
+        let (chosen, offer) = found.unzip();
+        self.offers = [offer, self.offers[0]];
+        chosen
     }
 
-    fn beside_replica(&mut self, key: &[u8], lot: impl FnOnce() -> u64) -> Option<usize> {
+    /// Spares the busiest group of servers, which holds up the callers of all others.
+    fn less_busy_offer(&self) -> Option<usize> {
+        let is_near = |index: &usize| self.gateways[*index].near_node().is_some();
+        let (last, earlier) = (self.offers[0].filter(is_near)?, self.offers[1].filter(is_near));
+        let busy = |index: usize| self.gateways[index].busy_percent;
+        Some(earlier.filter(|it| shares::excess(busy(last), busy(*it)) > 0).unwrap_or(last))
+    }
+
+    /// The gateway for this call, and one for calls without a key. All keys of a range offer the same one, because each
+    /// gateway that begins transactions keeps fetching timestamps.
+    fn beside_replica(&mut self, key: &[u8], lot: impl FnOnce() -> u64) -> Option<(usize, usize)> {
         let span = self.spans.find(key)?;
         let leads =
             |it: &Candidate| it.node_id == Some(span.leader_node_id) && it.is_near_for_leader();
@@ -157,7 +167,8 @@ impl Locator {
         };
         let shares = self.gateways[home].shares.iter().map(Share::permille).enumerate();
         let shares = shares.filter(|(index, share)| *share > 0 && helps(&self.gateways[*index]));
-        Some(shares::draw(shares, lot).unwrap_or(home))
+        let offer = shares.clone().next().map_or(home, |(index, _)| index);
+        Some((shares::draw(shares, lot).unwrap_or(home), offer))
     }
 
     /// Takes the answers of all gateways, in their order.

@@ -9,7 +9,13 @@ use std::time::Duration;
 pub const BUSY_PERCENT: i32 = 70;
 /// A call that moves costs a hop, so the other server must be less busy by this much. Between two saturated servers the
 /// share therefore falls.
-const GAP_PERCENT: i32 = 5;
+const GAP_PERCENT: i32 = 2;
+/// From this use on, a server takes more calls by forming fuller batches, and its figure hardly rises: at 93 % it may
+/// have room for a third more. So between two such servers, each percent of difference counts [`FULL_WEIGHT`] more.
+const FULL_PERCENT: i32 = 90;
+const FULL_WEIGHT: i32 = 3;
+/// With more, the shares of servers whose batches cannot grow oscillate.
+const FULL_EXTRA_MAX: i32 = 6;
 const WHOLE: u64 = 1000;
 /// One follower can take all calls, because the other may be busy or far.
 const PERMILLE_MAX: i32 = 1000;
@@ -36,15 +42,22 @@ impl Share {
 
     /// The share after a poll that has found the two servers this busy.
     pub fn next(self, home_percent: i32, other_percent: i32, since_last_poll: Duration) -> Self {
-        // The threshold counts twice, because a moved call changes the gap at both servers.
-        let excess =
-            (home_percent - other_percent - GAP_PERCENT).min(2 * (home_percent - BUSY_PERCENT));
+        let excess = excess(home_percent, other_percent);
         let least = if excess >= URGENT_EXCESS { PERMILLE_EQUAL } else { 0 };
         let integral = (self.integral + excess).clamp(least, PERMILLE_MAX);
         let gain = if since_last_poll < LAG { PROPORTIONAL_GAIN } else { 0 };
         let permille = (integral + gain * excess).clamp(0, PERMILLE_MAX);
         Self { integral, permille: permille.unsigned_abs() }
     }
+}
+
+/// Positive if calls should move from the first server to the second.
+pub fn excess(home_percent: i32, other_percent: i32) -> i32 {
+    let difference = home_percent - other_percent;
+    let weight = if home_percent.min(other_percent) >= FULL_PERCENT { FULL_WEIGHT } else { 0 };
+    let extra = (weight * difference).clamp(-FULL_EXTRA_MAX, FULL_EXTRA_MAX);
+    // The threshold counts twice, because a moved call changes the gap at both servers.
+    (difference + extra - GAP_PERCENT).min(2 * (home_percent - BUSY_PERCENT))
 }
 
 /// Chooses among gateways with their shares in permille, by a uniform number. `None` for the remaining share.

@@ -37,7 +37,8 @@ fn spread(locator: &mut Locator, target: &Target) -> [u32; 4] {
 fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
     for (busy, round_trips, expected) in [
         ([60, 0, 0, 0], [0; 4], &[0][..]),
-        ([100, 95, 100, 0], [0; 4], &[0]),
+        ([80, 78, 100, 0], [0; 4], &[0]),
+        ([100, 100, 100, 0], [0; 4], &[0]),
         ([100, 20, 20, 0], [0; 4], &[0, 1, 2]),
         ([100, 20, 20, 0], [21, 0, 21, 0], &[0, 1]),
         ([0; 4], [21, 0, 0, 0], &[CURRENT]),
@@ -55,16 +56,49 @@ fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
 }
 
 #[test]
-fn a_call_without_a_key_follows_the_last_one_unless_its_gateway_has_failed() {
-    let (mut locator, random) = (Locator::new(4, Instant::now()), &mut SeededRandom::new(1));
-    poll(&mut locator, [100, 20, 20, 0], [0; 4], Instant::now());
-    assert_eq!(locator.choose(&Target::Anywhere, random), None);
-    for _ in 0..100 {
-        let chosen = locator.choose(&Target::Leader(KEY), random).unwrap();
-        assert_eq!(locator.choose(&Target::Anywhere, random), Some(chosen));
+fn calls_without_a_key_go_to_one_gateway_of_a_range_unless_it_has_failed() {
+    for (busy, expected) in [([60, 20, 20, 0], 0), ([100, 20, 20, 0], 1), ([100, 100, 20, 0], 2)] {
+        let (mut locator, random) = (Locator::new(4, Instant::now()), &mut SeededRandom::new(1));
+        poll(&mut locator, busy, [0; 4], Instant::now());
+        assert_eq!(locator.choose(&Target::Anywhere, random), None);
+        for _ in 0..100 {
+            locator.choose(&Target::Leader(KEY), random);
+            assert_eq!(locator.choose(&Target::Anywhere, random), Some(expected), "{busy:?}");
+        }
+        locator.record_failure(expected, Instant::now());
+        assert_eq!(locator.choose(&Target::Anywhere, random), None);
     }
-    (0..CURRENT).for_each(|it| locator.record_failure(it, Instant::now()));
-    assert_eq!(locator.choose(&Target::Anywhere, random), None);
+}
+
+#[test]
+fn a_call_without_a_key_avoids_the_busier_of_two_ranges() {
+    for (busy, expected) in [([60, 0, 0, 20], 3), ([99, 99, 99, 97], 3), ([97, 99, 99, 99], 0)] {
+        let (mut locator, random) = (Locator::new(4, Instant::now()), &mut SeededRandom::new(1));
+        poll(&mut locator, busy, [0; 4], Instant::now());
+        locator.spans.insert(span("", "m", 1));
+        locator.spans.insert(span("m", "", 4));
+        let mut after = |keys: [&'static str; 2]| {
+            for key in keys {
+                locator.choose(&Target::Leader(key.into()), random);
+            }
+            locator.choose(&Target::Anywhere, random).unwrap()
+        };
+        let of_idle = if busy[0] < BUSY_PERCENT as u32 { 0 } else { expected };
+        assert_eq!([after(["a", "z"]), after(["z", "a"])], [expected, of_idle], "{busy:?}");
+    }
+}
+
+/// The figure of a follower is 92 % with a third of the calls, and reaches the leader's only with nearly half of them.
+#[test]
+fn followers_whose_batches_grow_get_calls_until_they_are_saturated() {
+    let (mut locator, mut calls) = (Locator::new(4, Instant::now()), [1000, 0, 0, 0]);
+    for _ in 0..25 {
+        let used =
+            |calls: u32| if calls < 333 { calls * 92 / 333 } else { 92 + (calls - 333) / 20 };
+        poll(&mut locator, [99, used(calls[1]), used(calls[2]), 0], [0; 4], Instant::now());
+        calls = spread(&mut locator, &Target::Leader(KEY));
+    }
+    assert!(calls[0] < 150, "{calls:?}");
 }
 
 /// Callers saturate the busiest server. A call costs its gateway one unit, and the leader `remote` if it comes from
@@ -73,7 +107,7 @@ fn a_call_without_a_key_follows_the_last_one_unless_its_gateway_has_failed() {
 fn shares_settle_where_the_followers_are_nearly_as_busy_as_the_leader() {
     for (remote, seconds, window) in [(0.3, 1, 4), (0.45, 1, 4), (0.3, 9, 1), (0.45, 9, 1)] {
         let (mut locator, mut recent) = (Locator::new(4, Instant::now()), vec![[0_u32; 4]; window]);
-        let mut now = Instant::now();
+        let (mut now, mut served) = (Instant::now(), 0.0);
         for number in 0..60 {
             now += Duration::from_secs(seconds);
             let sums = [0, 1, 2, 3].map(|server| recent.iter().map(|it| it[server]).sum::<u32>());
@@ -82,11 +116,14 @@ fn shares_settle_where_the_followers_are_nearly_as_busy_as_the_leader() {
             work[0] += remote * (work[1] + work[2]);
             let most = work.into_iter().fold(0.0, f64::max);
             let used = work.map(|it| (100.0 * it / most).round() as u32);
-            let is_settled = used[0] > 95 && used[1].min(used[2]) > 87;
+            let is_settled = used[..3].iter().all(|it| *it > 80);
             assert!(number < 20 || is_settled, "{remote} {window}: {used:?} in poll {number}");
+            served += if number < 20 { 0.0 } else { 1000.0 / most / 40.0 };
             assert!(number < 5 || used[1].min(used[2]) > 70, "{used:?} in poll {number}");
             recent[number % window] = used;
         }
+        let possible = 1.0 + 2.0 * (1.0 - remote);
+        assert!(served > 0.93 * possible, "{remote} {window}: {served} of {possible}");
     }
 }
 
