@@ -24,6 +24,7 @@ use crate::space::expiry::ExpirySweeper;
 use crate::space::gc::GarbageCollector;
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::removals;
+use rangedb_multiraft::store::Neighbours;
 use rangedb_proto::internal::v1::CallerReport;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -174,9 +175,10 @@ impl SharedParts {
         background
             .spawn(|stop| removals::confirm(store.clone(), Arc::clone(&context.placement), stop));
         background.spawn(|stop| points::keep(store.clone(), opened.data_dir.files(), stop));
-        let (replicas, outbox) = (store.clone(), Arc::clone(&self.connections.outbox));
+        let mut neighbours = Neighbours::new(store.clone());
+        let outbox = Arc::clone(&self.connections.outbox);
         background.every(NEIGHBOURS_INTERVAL, move || {
-            outbox.end_rounds(&replicas.forget_former_neighbours());
+            outbox.end_rounds(&neighbours.forget_former());
             std::future::ready(())
         });
         let merger = Merger::new(store.clone(), background.tracker.clone());

@@ -32,6 +32,7 @@ pub use faults::recovery::PointsSnapshot;
 pub use faults::recovery_task;
 pub use faults::rejoining::mark_rejoining;
 pub use network::frames::Rounds;
+pub use network::neighbours::Neighbours;
 pub use rangedb_replica::proposals::Sequence;
 pub use rangedb_replica::{ProposeError, ReadError, WrittenKeys};
 pub use replicas::change_feeds::ChangeFeed;

@@ -9,7 +9,7 @@ use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
 use rangedb_replica::support::{Support, SupportEpoch, SupportTable};
 use rangedb_types::slow_disk::{RecentWaits, STALL_MAX};
 use rangedb_types::{DiskState, MonotonicTime, NodeId, RangeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,22 +34,6 @@ impl Store {
             // The series is missing if an earlier call has removed it.
             let _ = metrics::ROUND_TRIP.remove_label_values(&[&node_id.get().to_string()]);
         }
-    }
-
-    /// The nodes that were in contact with this one and share no range with it. Also drops their disk states, which no
-    /// frame may correct.
-    pub fn forget_former_neighbours(&self) -> BTreeSet<NodeId> {
-        let mut nodes = BTreeSet::from_iter(self.shared.support.nodes());
-        for replica in self.shared.registry.read().handles() {
-            if nodes.is_empty() {
-                break;
-            }
-            for member in &replica.descriptor().replicas {
-                nodes.remove(&member.node_id);
-            }
-        }
-        nodes.iter().for_each(|it| self.shared.peers.set_disk_state(*it, DiskState::default()));
-        nodes
     }
 
     pub fn rounds(&self) -> Rounds {

@@ -2,4 +2,5 @@
 
 pub mod closed_lists;
 pub mod frames;
+pub mod neighbours;
 pub mod peers;
