@@ -1,7 +1,8 @@
 """Three saturated `server`s with equal quotas and default settings, and more that join under load.
 
 Each workload and each larger size has two new clusters of three servers, which get no command. One of them grows.
-Both are measured in the same seconds, so that a change in the machine's speed does not alter their ratio."""
+Both are measured in the same seconds, so that a change in the machine's speed does not alter their ratio. The three get
+each number of clients in turn, the larger cluster always the most, and the smallest ratio counts."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ CLIENTS = [144, 432]
 ROUNDS = 5
 SECONDS = 4
 # For each `--api`. The Rust client needs time to adapt its choice of gateways to their load.
-WARMUP_SECONDS = {"client": 15, "unary": 2}
+WARMUP_SECONDS = {"client": 30, "unary": 2}
 PROGRESS_SECONDS = 5
 # A range is busy if it has this part of the requests that each server would get in an even cluster.
 BUSY_SHARE = 0.25
@@ -230,10 +231,7 @@ def run(settings: Settings, results: Results) -> None:
             sizes = sorted({founders, size}) if work.may_split and founders in settings.servers else [size]
             with results.attempt(f"{work.name} on {size} servers"):
                 records = compare(replace(settings, quota=settings.quota * work.quota_factor), work, sizes)
-                before = [it["ops_per_second"] for it in records if it["servers"] < size]
                 for record in records:
-                    if record["servers"] == size and before:
-                        record["factor"] = record["ops_per_second"] / max(1, *before)
                     if record["servers"] == size or size == larger[0]:
                         results.add(PART, work.name, f"{record['servers']} servers", **record)
 
@@ -247,10 +245,14 @@ def compare(settings: Settings, work: Work, sizes: list[int]) -> list[Record]:
             own = replace(settings, folder=folder, port_offset=settings.port_offset + index * PORT_DISTANCE)
             clusters.append(Cluster(stack.enter_context(started("server", own)), groups))
         states = list(threads.map(prepare, clusters, repeat(work), sizes))
-        records = []
-        for clients in sorted(settings.clients or CLIENTS, reverse=True):
-            records += threads.map(measure_rounds, clusters, repeat(work), states, repeat(clients))
-        return records
+        counts = sorted(settings.clients or CLIENTS, reverse=True)
+        turns = [list(threads.map(measure_rounds, clusters, repeat(work), states, (it, counts[0]))) for it in counts]
+    if len(sizes) == 1:
+        return max(turns, key=lambda it: it[0]["ops_per_second"])
+    for small, large in turns:
+        large["factor"] = large["ops_per_second"] / max(1, small["ops_per_second"])
+        say(f"{work.name}: {large['factor']:.2f} times the rate of three servers with {small['clients']} clients")
+    return min(turns, key=lambda it: it[1]["factor"])
 
 
 def prepare(cluster: Cluster, work: Work, size: int) -> Record:
