@@ -82,13 +82,13 @@ def rates_markdown(records: list[Record]) -> str:
 
 def last_scale_runs(results: Results) -> dict[str, dict[int, Record]]:
     """For each workload and size, the record of the last run of that workload."""
-    best = {}
+    runs = {}
     for work in scale.ROWS:
         if found := [it for it in results.records if (it["part"], it["row"]) == (scale.PART, work.name)]:
             last = [it for it in found if it["run"] == found[-1]["run"]]
             last.sort(key=lambda it: it["servers"])
-            best[work.title] = {it["servers"]: it for it in last}
-    return best
+            runs[work.title] = {it["servers"]: it for it in last}
+    return runs
 
 
 def scale_rates(results: Results) -> str:
@@ -99,9 +99,9 @@ def scale_rates(results: Results) -> str:
         factor = f" ({record['factor']:.2f} ×)" if "factor" in record else ""
         return rate_text(record["ops_per_second"], record["errors"]) + factor
 
-    best = last_scale_runs(results)
-    sizes = sorted({size for it in best.values() for size in it})
-    lines = [[title, *(cell(by_size, it) for it in sizes)] for title, by_size in best.items()]
+    runs = last_scale_runs(results)
+    sizes = sorted({size for it in runs.values() for size in it})
+    lines = [[title, *(cell(by_size, it) for it in sizes)] for title, by_size in runs.items()]
     return table(["work", *(f"{it} servers" for it in sizes)], lines)
 
 
@@ -118,7 +118,8 @@ def scale_costs(results: Results) -> str:
         ]
 
     head = ["work", "busy servers", "ranges", "settled, s", "clients", "use, %", "µs", "frames", "syncs", "wake-ups"]
-    return table(head, [[title, *cells(it)] for title, sizes in last_scale_runs(results).items() for it in sizes.values()])
+    runs = last_scale_runs(results)
+    return table(head, [[title, *cells(it)] for title, sizes in runs.items() for it in sizes.values()])
 
 
 class Comparison:
