@@ -41,17 +41,20 @@ fn resume_merge(plan: &mut PlanBuilder<'_>, left: usize, right: usize) {
         colocate_to_thaw(plan, left, right);
         return;
     }
-    if right_range.frozen_for >= plan.policy.merge_timeout {
-        let seconds = right_range.frozen_for.as_secs();
-        let step = Step::AbortMerge { left_version: intent.left_version };
-        let why = format!("range {range_id} has been frozen for {seconds} s");
-        plan.add_operator(left, step, why);
+    let abort = Step::AbortMerge { left_version: intent.left_version };
+    // The left range may move before a leader of the frozen one has reported the freeze.
+    if !are_colocated(left_range, right_range) {
+        let why = format!("range {range_id} is frozen for it, but has replicas on other nodes");
+        plan.add_operator(left, abort, why);
         return;
     }
-    if !are_colocated(left_range, right_range) || right_range.leader.is_none() {
-        plan.explanation.add_pending(|| {
-            format!("range {range_id} is frozen, and its replicas are not on the nodes of its left neighbour")
-        });
+    if right_range.frozen_for >= plan.policy.merge_timeout {
+        let seconds = right_range.frozen_for.as_secs();
+        plan.add_operator(left, abort, format!("range {range_id} has been frozen for {seconds} s"));
+        return;
+    }
+    if right_range.leader.is_none() {
+        plan.explanation.add_pending(|| format!("range {range_id} is frozen, and has no leader"));
         return;
     }
     if left_range.leader == right_range.leader {

@@ -363,6 +363,10 @@ fn a_range_frozen_for_an_aborted_merge_is_colocated_again() {
         transfer,
         "another range is on the left now"
     );
+    let moved = part(1, "", "m", [4, 2, 3]);
+    let left_version = moved.descriptor.epoch.version;
+    let abort = Some((RangeId(1), Step::AbortMerge { left_version }));
+    assert_eq!(first_step(moved, left_version), abort, "the merge cannot continue");
     let add = Some((RangeId(1), Step::AddLearner { node_id: NodeId(1) }));
     assert_eq!(first_step(part(1, "", "m", [4, 5, 6]), 0), add);
     assert_eq!(
