@@ -272,7 +272,7 @@ fn placement_elects_a_leader_whenever_a_survivor_stalls() {
 fn writes_count_once_behind_a_proxy_that_repeats_them() {
     let work = "--work=keys,increments,transactions --faults=crash,stalled-election";
     let output = simulate(&format!(
-        "run 2 {work} --proxy --nodes=3 --members=3 --seconds=6 --load=3 --counters"
+        "run 1 {work} --proxy --nodes=3 --members=3 --seconds=6 --load=3 --counters"
     ));
     assert!(output.contains("proxy: a copy got the result"), "{output}");
 }

@@ -31,6 +31,10 @@ pub(super) struct Locking<'a> {
     pub(super) values: Vec<NodeValue>,
     /// The greatest version at which one of them was read.
     pub(super) version: Timestamp,
+    /// The least such version.
+    first_version: Timestamp,
+    /// The last write, deletion or expiry of one of these keys.
+    changed_at: Timestamp,
     /// The indexes of the writes whose intents this call has placed, with the versions of their steps.
     placed: Vec<(usize, u64)>,
 }
@@ -42,8 +46,24 @@ impl<'a> Locking<'a> {
         writes: &'a [Write],
         deadline: Instant,
     ) -> Self {
-        let (version, values, placed) = (Timestamp::ZERO, Vec::new(), Vec::new());
-        Self { dispatcher, transaction, writes, deadline, values, version, placed }
+        Self {
+            dispatcher,
+            transaction,
+            writes,
+            deadline,
+            values: Vec::new(),
+            version: Timestamp::ZERO,
+            first_version: Timestamp::MAX,
+            changed_at: Timestamp::ZERO,
+            placed: Vec::new(),
+        }
+    }
+
+    /// A version at which all values were the latest, even if the transaction has lost a lock between two steps.
+    pub(super) fn common_version(&self) -> Option<Timestamp> {
+        // Older nodes do not report deletions.
+        let is_unchanged = self.can_try() && self.changed_at <= self.first_version;
+        (is_unchanged || self.version == self.first_version).then_some(self.first_version)
     }
 
     /// Locks the first key, with those of its range that follow it and are free.
@@ -120,16 +140,19 @@ impl<'a> Locking<'a> {
     fn record(&mut self, results: Results) {
         let mut locked = Vec::new();
         for (part, result) in results {
-            let version = result.version;
+            let (version, absent_since) = (result.version, result.expiry_version);
             let placed = part.iter().zip(result.placed).filter(|(_, is_placed)| *is_placed);
             self.placed.extend(placed.map(|(at, _)| (*at, version)));
-            locked.extend(part.into_iter().zip(result.values).map(|(at, it)| (at, it, version)));
+            let values = part.into_iter().zip(result.values);
+            locked.extend(values.map(|(at, it)| (at, it, Timestamp(version), absent_since)));
         }
         locked.sort_unstable_by_key(|(at, ..)| *at);
-        for (at, value, version) in locked {
+        for (at, value, version, absent_since) in locked {
             if at == self.values.len() {
+                self.changed_at = self.changed_at.max(Timestamp(value.version.max(absent_since)));
+                self.first_version = self.first_version.min(version);
+                self.version = self.version.max(version);
                 self.values.push(value);
-                self.version = self.version.max(Timestamp(version));
             }
         }
     }

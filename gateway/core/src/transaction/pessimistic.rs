@@ -12,7 +12,7 @@ use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{
     commit_primary, execute_step, mark_in_background, resolve_spans, single_key_step, undecided,
 };
-use super::token::{PessimisticState, Token};
+use super::token::{Isolation, PessimisticState, Token};
 use super::write::Write;
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
@@ -61,6 +61,7 @@ pub fn acquire<'a>(
             }
         }
         record_call(state, &writes)?;
+        let sets_snapshot = read && state.snapshot.is_zero();
         let renew_now = || {
             let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
             let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
@@ -77,17 +78,19 @@ pub fn acquire<'a>(
             roll_back_in_background(dispatcher, &token);
         }
         locked?;
+        // While the call waited for some keys, its locks on others may have expired, or a copy of it may have lost a
+        // deadlock. All locks are valid as long as the primary's is, and all values are then still the latest.
+        let mut snapshot = locking.version;
         if began.elapsed() >= PESSIMISTIC_LIFETIME / 2 {
-            // While the call waited for some keys, its locks on others may have expired. All locks are valid as long as the
-            // primary's is, so renew the primary.
             renew_now().await?;
+        } else if let Some(version) = locking.common_version() {
+            snapshot = version;
+        } else if sets_snapshot && token.isolation != Isolation::ReadCommitted {
+            // The lifetime stays as it is, so this writes nothing.
+            renew(dispatcher, &token, now, deadline).await?;
         }
-        if let Some(state) = &mut token.pessimistic
-            && read
-            && state.snapshot.is_zero()
-        {
-            // All keys are locked, so at the largest read version all values are still the latest.
-            state.snapshot = locking.version;
+        if let Some(state) = token.pessimistic.as_mut().filter(|_| sets_snapshot) {
+            state.snapshot = snapshot;
         }
         Ok((locking.values, token))
     })

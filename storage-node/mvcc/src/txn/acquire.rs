@@ -24,6 +24,8 @@ pub struct AcquiredLock {
     own: Option<LockRecord>,
     /// The newest committed value. It does not change until the transaction ends.
     pub value: Option<Value>,
+    /// The newest write of another transaction, if that is later than the start of this one.
+    written_at: Timestamp,
 }
 
 /// Checks whether a pessimistic transaction may place an intent on a key, or change its existing one. A call with a
@@ -37,7 +39,9 @@ pub fn acquire(
     key: Bytes,
     write_op: WriteOp,
 ) -> Result<AcquiredLock> {
-    let own = check_writable(load_key_history(snapshot, tombstones, &key, txn.id)?, txn, &key)?;
+    let history = load_key_history(snapshot, tombstones, &key, txn.id)?;
+    let written_at = history.newest_foreign;
+    let own = check_writable(history, txn, &key)?;
     let write_op = match &own {
         Some(own) if own.sequence > txn.sequence && own.sequence != COMMIT_SEQUENCE => None,
         Some(own) if !own.pessimistic => {
@@ -55,7 +59,7 @@ pub fn acquire(
     };
     // No other transaction has an intent here, so the newest committed value is final.
     let value = get_committed(snapshot, tombstones, &key, Timestamp::MAX)?;
-    Ok(AcquiredLock { key, write_op, own, value })
+    Ok(AcquiredLock { key, write_op, own, value, written_at })
 }
 
 /// True if an intent has the content that `write_op` gives it.
@@ -102,6 +106,15 @@ impl AcquiredLock {
     /// True if the key has no intent of the transaction yet.
     pub const fn is_new(&self) -> bool {
         self.own.is_none()
+    }
+
+    /// If the key has no value at `version`, when it was deleted or has expired. May be zero if that was before the
+    /// start of the transaction.
+    pub fn absent_since(&self, version: Timestamp) -> Option<Timestamp> {
+        match &self.value {
+            Some(value) => value.expiry.filter(|expiry| *expiry <= version),
+            None => Some(self.written_at),
+        }
     }
 
     /// The key, unless its intent keeps its content.

@@ -179,6 +179,8 @@ pub enum StepResult {
         /// For each key: its intent is new.
         placed: Vec<bool>,
         version: Timestamp,
+        /// The keys without a value have had none since this version, or since the start of the transaction.
+        absent_since: Timestamp,
     },
     Committed(Timestamp),
     /// Replaces `Prewritten` and `Committed` for a link. `lost` counts the writes that lost under its conflict rule.

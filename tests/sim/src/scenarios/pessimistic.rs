@@ -31,6 +31,9 @@ pub async fn run() -> Result<()> {
     commit_saved_copy(client).await.context("a saved transaction")?;
     wait_in_order(client).await.context("a wait for the second key")?;
     unlock_late(client).await.context("a delayed copy of a call")?;
+    for value in [Some("later"), None] {
+        lose_first_lock(client, value).await.context("a rollback between the steps of a call")?;
+    }
     conclude(&[], "locks were awaited in order, and one set of writes was committed".to_owned())
 }
 
@@ -141,4 +144,25 @@ async fn unlock_late(client: &Client) -> Result<()> {
         anyhow::Ok(txn.commit().await?)
     };
     tokio::join!(copy.get_many_for_update(KEYS), overtake).1.map(drop)
+}
+
+/// A call has locked `a` when its transaction is rolled back, and a rival writes or deletes `a` and `m` together.
+async fn lose_first_lock(client: &Client, value: Option<&'static str>) -> Result<()> {
+    let write =
+        |value: Option<&'static str>| ["a", "m"].map(|key| (key.into(), value.map(Into::into)));
+    client.batch(write(Some("earlier"))).await?;
+    let holder = lock(client, &["m"]).await?;
+    let txn = client.begin_pessimistic(TransactionOptions::default()).await?;
+    let copy = client.resume_pessimistic(txn.save());
+    let stalled = points::stall_next("before later keys are unlocked", 2 * MOMENT);
+    let overtake = async {
+        timeout(LONG_WAIT, stalled).await??;
+        copy.get_for_update("a").await?;
+        tokio::try_join!(copy.rollback(), holder.rollback())?;
+        anyhow::Ok(client.batch(write(value)).await?)
+    };
+    let (found, written) = tokio::join!(txn.get_many_for_update(KEYS), overtake);
+    written?;
+    ensure!(!found.as_ref().is_ok_and(|it| it[0] != it[1]), "the call has read {found:?}");
+    Ok(())
 }
