@@ -342,10 +342,10 @@ impl Client {
         A: Future<Output = Result<T, AttemptError>>,
     {
         let endpoints = &self.shared.endpoints;
-        let _open = self.shared.retry_budget.begin_call();
+        let open = self.shared.retry_budget.begin_call();
         loop {
             let began = Instant::now();
-            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), began);
+            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
             let chosen = is_chosen.then(|| (&gateway, self.allowance()));
             let time = attempts.attempt_time(endpoints.len());
             let ended =
@@ -398,10 +398,10 @@ impl Client {
             .with_time_share(time_share)
             .with_target(Some(Target::Leader(key.clone())))
             .with_allowance(self.allowance());
-        let _open = self.shared.retry_budget.begin_call();
+        let open = self.shared.retry_budget.begin_call();
         loop {
             let began = Instant::now();
-            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), began);
+            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
             let chosen = is_chosen.then(|| (&gateway, self.allowance()));
             let time = attempts.attempt_time(endpoints.len());
             let sent = attempt(key_value(&gateway), write, attempts.maybe_applied(), time);

@@ -6,11 +6,12 @@
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error};
 use crate::locator::{Locator, POLL_INTERVAL, PollAnswer, Target};
+use crate::retry_budget::OpenCall;
 use crate::survey::cluster_of;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, FutureExt as _, join_all, select};
 use parking_lot::Mutex;
-use rangedb_host::{SystemRandom, boxed};
+use rangedb_host::boxed;
 use rangedb_proto::v1::LocateRequest;
 use rangedb_proto::v1::locations_client::LocationsClient;
 use std::pin::Pin;
@@ -25,14 +26,19 @@ const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 impl Endpoints {
     /// The gateway for an attempt, and whether it is another one than the current one.
-    pub fn gateway_for(&self, target: Option<Target>, now: Instant) -> (Gateway, bool) {
+    pub fn gateway_for(
+        &self,
+        target: Option<Target>,
+        call: &OpenCall<'_>,
+        now: Instant,
+    ) -> (Gateway, bool) {
         let (Some(shared), Some(target)) = (&self.locator, target) else {
             return (self.current(), false);
         };
         let current = self.choice.lock().current();
         let (keys, chosen) = {
             let mut locator = shared.lock();
-            (locator.count_call(now), locator.choose(&target, &mut SystemRandom))
+            (locator.count_call(now), locator.choose(&target, call.count()))
         };
         if let Some(keys) = keys {
             let gateways = (0..self.len()).map(|index| self.gateway(index)).collect();

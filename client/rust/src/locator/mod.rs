@@ -13,8 +13,7 @@ mod tests;
 use crate::choice::MARGIN;
 use bytes::Bytes;
 use rangedb_proto::v1::LocateResponse;
-use rangedb_types::Random;
-use shares::{BUSY_PERCENT, Share};
+use shares::{BUSY_PERCENT, Lots, Share};
 use spans::Spans;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -96,6 +95,7 @@ impl Candidate {
 pub struct Locator {
     gateways: Vec<Candidate>,
     spans: Spans,
+    lots: Lots,
     /// The gateways that the last two calls with a key offer to calls without one, newest first.
     offers: [Option<usize>; 2],
     /// The calls with a target since `counted_since`, which lies in the future during a pause.
@@ -111,6 +111,7 @@ impl Locator {
         Self {
             gateways,
             spans: Spans::default(),
+            lots: Lots::default(),
             offers: [None; 2],
             calls: 0,
             counted_since: now,
@@ -135,10 +136,13 @@ impl Locator {
     }
 
     /// `None` if nothing speaks against the current gateway.
-    pub fn choose(&mut self, target: &Target, random: &mut impl Random) -> Option<usize> {
+    pub fn choose(&mut self, target: &Target, open_calls: u32) -> Option<usize> {
         let found = match target {
             Target::Anywhere => return self.less_busy_offer(),
-            Target::Leader(key) => self.beside_replica(key, || random.next_u64()),
+            Target::Leader(key) => {
+                let lot = self.lots.next(open_calls);
+                self.beside_replica(key, || lot)
+            }
             Target::Commit(key) => self
                 .beside_replica(key, || BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
         };

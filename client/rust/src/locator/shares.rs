@@ -28,6 +28,11 @@ const PERMILLE_EQUAL: i32 = 333;
 const PROPORTIONAL_GAIN: i32 = 1;
 /// Polls that are further apart see little of that lag, and the proportional part would make their shares oscillate.
 const LAG: Duration = Duration::from_secs(2);
+/// A run has this part of the client's open calls, so that several gateways still work at the same time.
+const RUNS_IN_FLIGHT: u32 = 4;
+const RUN_CALLS_MAX: u32 = 128;
+/// Near the golden ratio of [`WHOLE`] and without a common divisor, so that even a few lots lie far apart.
+const LOT_STEP: u64 = 619;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Share {
@@ -58,6 +63,24 @@ pub fn excess(home_percent: i32, other_percent: i32) -> i32 {
     let extra = (weight * difference).clamp(-FULL_EXTRA_MAX, FULL_EXTRA_MAX);
     // The threshold counts twice, because a moved call changes the gap at both servers.
     (difference + extra - GAP_PERCENT).min(2 * (home_percent - BUSY_PERCENT))
+}
+
+/// The numbers for [`draw`]. A *run* of successive calls gets the same one, and so shares its frames to the gateway, to
+/// the leader and back.
+#[derive(Debug, Default)]
+pub struct Lots {
+    lot: u64,
+    calls: u32,
+}
+
+impl Lots {
+    pub fn next(&mut self, open_calls: u32) -> u64 {
+        if self.calls >= (open_calls / RUNS_IN_FLIGHT).min(RUN_CALLS_MAX) {
+            *self = Self { lot: (self.lot + LOT_STEP) % WHOLE, calls: 0 };
+        }
+        self.calls += 1;
+        self.lot
+    }
 }
 
 /// Chooses among gateways with their shares in permille, by a uniform number. `None` for the remaining share.

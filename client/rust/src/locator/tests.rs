@@ -1,7 +1,6 @@
 use super::*;
 use rangedb_proto::LOCATED_KEYS_MAX;
 use rangedb_proto::v1::SpanLocation;
-use rangedb_types::SeededRandom;
 
 const KEY: Bytes = Bytes::from_static(b"k");
 const CURRENT: usize = 3;
@@ -26,9 +25,9 @@ fn poll(locator: &mut Locator, busy: [u32; 4], round_trips_ms: [u64; 4], now: In
 
 /// How many of 1,000 calls each gateway gets.
 fn spread(locator: &mut Locator, target: &Target) -> [u32; 4] {
-    let (mut calls, mut random) = ([0; 4], SeededRandom::new(1));
+    let mut calls = [0; 4];
     for _ in 0..1000 {
-        calls[locator.choose(target, &mut random).unwrap_or(CURRENT)] += 1;
+        calls[locator.choose(target, 1).unwrap_or(CURRENT)] += 1;
     }
     calls
 }
@@ -56,32 +55,49 @@ fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
 }
 
 #[test]
+fn successive_calls_share_a_gateway_only_among_many_open_ones() {
+    for (open_calls, changes) in [(4, 9000..10_000), (200, 180..201), (100_000, 70..80)] {
+        let mut locator = Locator::new(4, Instant::now());
+        poll(&mut locator, [100, 20, 20, 0], [0; 4], Instant::now());
+        let alone = spread(&mut locator, &Target::Leader(KEY));
+        let choose = |_| locator.choose(&Target::Leader(KEY), open_calls).unwrap();
+        let chosen: Vec<_> = (0..10_000).map(choose).collect();
+        let changed = chosen.windows(2).filter(|pair| pair[0] != pair[1]).count();
+        assert!(changes.contains(&changed), "{changed} changes with {open_calls} open calls");
+        for (gateway, share) in alone.into_iter().enumerate() {
+            let calls = chosen.iter().filter(|it| **it == gateway).count();
+            assert!(calls.abs_diff(10 * share as usize) < 300, "{calls} calls for {share}");
+        }
+    }
+}
+
+#[test]
 fn calls_without_a_key_go_to_one_gateway_of_a_range_unless_it_has_failed() {
     for (busy, expected) in [([60, 20, 20, 0], 0), ([100, 20, 20, 0], 1), ([100, 100, 20, 0], 2)] {
-        let (mut locator, random) = (Locator::new(4, Instant::now()), &mut SeededRandom::new(1));
+        let mut locator = Locator::new(4, Instant::now());
         poll(&mut locator, busy, [0; 4], Instant::now());
-        assert_eq!(locator.choose(&Target::Anywhere, random), None);
+        assert_eq!(locator.choose(&Target::Anywhere, 1), None);
         for _ in 0..100 {
-            locator.choose(&Target::Leader(KEY), random);
-            assert_eq!(locator.choose(&Target::Anywhere, random), Some(expected), "{busy:?}");
+            locator.choose(&Target::Leader(KEY), 1);
+            assert_eq!(locator.choose(&Target::Anywhere, 1), Some(expected), "{busy:?}");
         }
         locator.record_failure(expected, Instant::now());
-        assert_eq!(locator.choose(&Target::Anywhere, random), None);
+        assert_eq!(locator.choose(&Target::Anywhere, 1), None);
     }
 }
 
 #[test]
 fn a_call_without_a_key_avoids_the_busier_of_two_ranges() {
     for (busy, expected) in [([60, 0, 0, 20], 3), ([99, 99, 99, 97], 3), ([97, 99, 99, 99], 0)] {
-        let (mut locator, random) = (Locator::new(4, Instant::now()), &mut SeededRandom::new(1));
+        let mut locator = Locator::new(4, Instant::now());
         poll(&mut locator, busy, [0; 4], Instant::now());
         locator.spans.insert(span("", "m", 1));
         locator.spans.insert(span("m", "", 4));
         let mut after = |keys: [&'static str; 2]| {
             for key in keys {
-                locator.choose(&Target::Leader(key.into()), random);
+                locator.choose(&Target::Leader(key.into()), 1);
             }
-            locator.choose(&Target::Anywhere, random).unwrap()
+            locator.choose(&Target::Anywhere, 1).unwrap()
         };
         let of_idle = if busy[0] < BUSY_PERCENT as u32 { 0 } else { expected };
         assert_eq!([after(["a", "z"]), after(["z", "a"])], [expected, of_idle], "{busy:?}");
@@ -147,7 +163,7 @@ fn a_gateway_that_keeps_failing_is_avoided_ever_longer() {
         let chosen_after = (1..1000).find(|_| {
             now += POLL_INTERVAL;
             poll(&mut locator, [0; 4], [0; 4], now);
-            locator.choose(&Target::Leader(KEY), &mut SeededRandom::new(1)) == Some(0)
+            locator.choose(&Target::Leader(KEY), 1) == Some(0)
         });
         assert_eq!(chosen_after, Some(expected));
         (0..3).for_each(|_| locator.record_failure(0, now));
