@@ -38,15 +38,13 @@ pub(crate) fn check(plan: &mut PlanBuilder<'_>, index: usize) {
         plan.set_busy(index);
         return;
     }
-    if plan.merge_pairs.is_merging(index) {
-        return;
-    }
+    // Also beside a frozen range, whose thaw may need a new replica of this one.
     if range.descriptor.is_joint() {
         let why = "a range must not stay in a joint configuration".to_owned();
         plan.add_operator(index, Step::LeaveJoint, why);
         return;
     }
-    if is_complete(plan, range) {
+    if plan.merge_pairs.is_merging(index) || is_complete(plan, range) {
         return;
     }
     let membership = Membership::of(range, &plan.cluster, plan.replication_factor());
