@@ -33,8 +33,8 @@ pub(super) struct Locking<'a> {
     pub(super) version: Timestamp,
     /// The least such version.
     first_version: Timestamp,
-    /// The last write, deletion or expiry of one of these keys.
-    changed_at: Timestamp,
+    /// The last commit or expiry on one of these keys. Above `first_version` if one of the later ones was taken.
+    touched_at: Timestamp,
     /// The indexes of the writes whose intents this call has placed, with the versions of their steps.
     placed: Vec<(usize, u64)>,
 }
@@ -54,16 +54,17 @@ impl<'a> Locking<'a> {
             values: Vec::new(),
             version: Timestamp::ZERO,
             first_version: Timestamp::MAX,
-            changed_at: Timestamp::ZERO,
+            touched_at: Timestamp::ZERO,
             placed: Vec::new(),
         }
     }
 
-    /// A version at which all values were the latest, even if the transaction has lost a lock between two steps.
+    /// A version at which all values were the latest, even if the transaction has lost a lock between two steps. No
+    /// earlier holder of the locks has committed after it.
     pub(super) fn common_version(&self) -> Option<Timestamp> {
-        // Older nodes do not report deletions.
-        let is_unchanged = self.can_try() && self.changed_at <= self.first_version;
-        (is_unchanged || self.version == self.first_version).then_some(self.first_version)
+        // Older nodes do not report when a key was touched.
+        let is_untouched = self.can_try() && self.touched_at <= self.first_version;
+        (is_untouched || self.version == self.first_version).then_some(self.first_version)
     }
 
     /// Locks the first key, with those of its range that follow it and are free.
@@ -101,6 +102,7 @@ impl<'a> Locking<'a> {
             let may_wait = end == self.values.len() + 1 || waits == SINGLE_WAITS_MAX;
             self.lock(end, if may_wait { Kind::Acquire } else { Kind::TryAcquire }).await?;
             if self.values.len() < end {
+                self.touched_at = Timestamp::MAX;
                 fault_point!(task "before later keys are unlocked");
                 if !planted!("lock-wait-holds-later-keys") {
                     self.unlock_from(self.values.len()).await?;
@@ -140,19 +142,18 @@ impl<'a> Locking<'a> {
     fn record(&mut self, results: Results) {
         let mut locked = Vec::new();
         for (part, result) in results {
-            let (version, absent_since) = (result.version, result.expiry_version);
+            let version = result.version;
+            self.touched_at = self.touched_at.max(Timestamp(result.expiry_version));
             let placed = part.iter().zip(result.placed).filter(|(_, is_placed)| *is_placed);
             self.placed.extend(placed.map(|(at, _)| (*at, version)));
-            let values = part.into_iter().zip(result.values);
-            locked.extend(values.map(|(at, it)| (at, it, Timestamp(version), absent_since)));
+            locked.extend(part.into_iter().zip(result.values).map(|(at, it)| (at, it, version)));
         }
         locked.sort_unstable_by_key(|(at, ..)| *at);
-        for (at, value, version, absent_since) in locked {
+        for (at, value, version) in locked {
             if at == self.values.len() {
-                self.changed_at = self.changed_at.max(Timestamp(value.version.max(absent_since)));
-                self.first_version = self.first_version.min(version);
-                self.version = self.version.max(version);
                 self.values.push(value);
+                self.first_version = self.first_version.min(Timestamp(version));
+                self.version = self.version.max(Timestamp(version));
             }
         }
     }

@@ -86,12 +86,14 @@ pub fn acquire<'a>(
         } else if let Some(version) = locking.common_version() {
             snapshot = version;
         } else if sets_snapshot && token.isolation != Isolation::ReadCommitted {
-            // The lifetime stays as it is, so this writes nothing.
+            // After a first call, this lifetime is the primary's already, so nothing is written.
             renew(dispatcher, &token, now, deadline).await?;
         }
         if let Some(state) = token.pessimistic.as_mut().filter(|_| sets_snapshot) {
             state.snapshot = snapshot;
         }
+        let has_expired = |value: &&mut NodeValue| (1..=snapshot.0).contains(&value.expiry_version);
+        locking.values.iter_mut().filter(has_expired).for_each(|it| *it = NodeValue::default());
         Ok((locking.values, token))
     })
 }

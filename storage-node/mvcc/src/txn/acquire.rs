@@ -24,8 +24,7 @@ pub struct AcquiredLock {
     own: Option<LockRecord>,
     /// The newest committed value. It does not change until the transaction ends.
     pub value: Option<Value>,
-    /// The newest write of another transaction, if that is later than the start of this one.
-    written_at: Timestamp,
+    newest_commit: Timestamp,
 }
 
 /// Checks whether a pessimistic transaction may place an intent on a key, or change its existing one. A call with a
@@ -40,7 +39,7 @@ pub fn acquire(
     write_op: WriteOp,
 ) -> Result<AcquiredLock> {
     let history = load_key_history(snapshot, tombstones, &key, txn.id)?;
-    let written_at = history.newest_foreign;
+    let newest_commit = history.newest_commit;
     let own = check_writable(history, txn, &key)?;
     let write_op = match &own {
         Some(own) if own.sequence > txn.sequence && own.sequence != COMMIT_SEQUENCE => None,
@@ -59,7 +58,7 @@ pub fn acquire(
     };
     // No other transaction has an intent here, so the newest committed value is final.
     let value = get_committed(snapshot, tombstones, &key, Timestamp::MAX)?;
-    Ok(AcquiredLock { key, write_op, own, value, written_at })
+    Ok(AcquiredLock { key, write_op, own, value, newest_commit })
 }
 
 /// True if an intent has the content that `write_op` gives it.
@@ -108,13 +107,11 @@ impl AcquiredLock {
         self.own.is_none()
     }
 
-    /// If the key has no value at `version`, when it was deleted or has expired. May be zero if that was before the
-    /// start of the transaction.
-    pub fn absent_since(&self, version: Timestamp) -> Option<Timestamp> {
-        match &self.value {
-            Some(value) => value.expiry.filter(|expiry| *expiry <= version),
-            None => Some(self.written_at),
-        }
+    /// The last commit on the key, or the expiry of its value up to `version`. May be zero if that was before the start
+    /// of the transaction.
+    pub fn untouched_since(&self, version: Timestamp) -> Timestamp {
+        let expiry = self.value.as_ref().and_then(|it| it.expiry).filter(|it| *it <= version);
+        expiry.unwrap_or_default().max(self.newest_commit)
     }
 
     /// The key, unless its intent keeps its content.

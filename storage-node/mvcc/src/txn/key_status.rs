@@ -33,6 +33,8 @@ pub(super) struct KeyHistory {
     pub(super) outcome: Option<KeyOutcome>,
     /// The newest version that another transaction or write made, including deletions of spans.
     pub(super) newest_foreign: Timestamp,
+    /// The same, including the commits of transactions that only locked or checked the key.
+    pub(super) newest_commit: Timestamp,
 }
 
 /// The status of one attempt of a transaction on a key.
@@ -64,11 +66,14 @@ pub(super) fn load_key_history(
 ) -> Result<KeyHistory> {
     let lock = load_intent(snapshot, key)?.or_else(|| tombstones.intent_over(key).cloned());
     let mut newest_foreign = tombstones.newest(key, Timestamp::MAX).unwrap_or_default();
-    let mut outcome = None;
+    let (mut newest_commit, mut outcome) = (newest_foreign, None);
     for_each_write_record(snapshot, key, id.start_ts, |version, record| {
         // A version of another attempt of the same transaction counts as foreign.
         if record.kind.is_version() && !record.id().matches(id) {
             newest_foreign = newest_foreign.max(version);
+        }
+        if record.kind != WriteKind::Rollback {
+            newest_commit = newest_commit.max(version);
         }
         if record.start_ts == id.start_ts {
             outcome = Some(match record.kind {
@@ -83,7 +88,7 @@ pub(super) fn load_key_history(
             });
         }
     })?;
-    Ok(KeyHistory { lock, outcome, newest_foreign })
+    Ok(KeyHistory { lock, outcome, newest_foreign, newest_commit })
 }
 
 /// The intent on a key, of any transaction.

@@ -324,8 +324,8 @@ impl TransactionStep {
                 let placed = locks.iter().map(AcquiredLock::is_new).collect();
                 let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
                 let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
-                let removals = locks.iter().filter_map(|lock| lock.absent_since(version));
-                let absent_since = removals.max().unwrap_or_default();
+                let touched = locks.iter().map(|lock| lock.untouched_since(version));
+                let untouched_since = touched.max().unwrap_or_default();
                 let age_ms =
                     version.physical_ms().saturating_sub(transaction.id.start_ts.physical_ms());
                 let lifetime_ms = transaction.lifetime_ms.max(age_ms + NEW_LOCK_LIFETIME_MS_MIN);
@@ -334,7 +334,7 @@ impl TransactionStep {
                     locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
                 (
                     mutations.collect(),
-                    StepResult::Acquired { values, placed, version, absent_since },
+                    StepResult::Acquired { values, placed, version, untouched_since },
                 )
             }
             (Self::DeleteSpan { transaction, .. }, Evaluation::Deletion(deletion)) => {

@@ -222,6 +222,17 @@ impl TransactionExecutor {
                         hand_over(waiter, None, target.limit(HANDOVER_TIME));
                         return Err(error);
                     }
+                    Ok(StepResult::Acquired { values, placed, version, .. })
+                        if waiter.is_some() =>
+                    {
+                        let untouched_since = version;
+                        return Ok(StepResult::Acquired {
+                            values,
+                            placed,
+                            version,
+                            untouched_since,
+                        });
+                    }
                     result => return result.inspect_err(|it| state.conflicts.record_refusal(it)),
                 },
             };

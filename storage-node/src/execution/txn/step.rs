@@ -179,8 +179,8 @@ pub enum StepResult {
         /// For each key: its intent is new.
         placed: Vec<bool>,
         version: Timestamp,
-        /// The keys without a value have had none since this version, or since the start of the transaction.
-        absent_since: Timestamp,
+        /// Since then, or since the start of the transaction, no key has had a commit or an expiry, or was waited for.
+        untouched_since: Timestamp,
     },
     Committed(Timestamp),
     /// Replaces `Prewritten` and `Committed` for a link. `lost` counts the writes that lost under its conflict rule.

@@ -34,6 +34,7 @@ pub async fn run() -> Result<()> {
     for value in [Some("later"), None] {
         lose_first_lock(client, value).await.context("a rollback between the steps of a call")?;
     }
+    follow_holder(client).await.context("a snapshot after a wait")?;
     conclude(&[], "locks were awaited in order, and one set of writes was committed".to_owned())
 }
 
@@ -165,4 +166,21 @@ async fn lose_first_lock(client: &Client, value: Option<&'static str>) -> Result
     written?;
     ensure!(!found.as_ref().is_ok_and(|it| it[0] != it[1]), "the call has read {found:?}");
     Ok(())
+}
+
+/// While a call waits for `m`, the value of `a` expires, and the holder writes another key than `m`.
+async fn follow_holder(client: &Client) -> Result<()> {
+    client.put_with_ttl("a", "brief", MOMENT).await?;
+    let holder = lock(client, &["m"]).await?;
+    let hold = async {
+        sleep(2 * MOMENT).await;
+        holder.put("x", "of the holder").await?;
+        anyhow::Ok(holder.commit().await?)
+    };
+    let txn = client.begin_pessimistic(TransactionOptions::default()).await?;
+    let (found, committed) = tokio::join!(txn.get_many_for_update(["a", "m"]), hold);
+    committed?;
+    ensure!(found?[0].is_none(), "an expired value was read");
+    ensure!(txn.get("x").await?.is_some(), "the write of the holder is missing");
+    Ok(txn.rollback().await?)
 }
