@@ -29,7 +29,6 @@ from systems import FOUNDERS, System, server_addresses, start_one_server, starte
 PART = "scale"
 CLIENTS = [144, 432]
 ROUNDS = 5
-SECONDS = 4
 # For each `--api`. The Rust client needs time to adapt its choice of gateways to their load.
 WARMUP_SECONDS = {"client": 30, "unary": 2}
 PROGRESS_SECONDS = 5
@@ -50,10 +49,12 @@ class Work:
     may_split: bool = True
     # The load costs nearly as much for a get as the servers do, and has to fit into two processors beside the quotas.
     quota_factor: float = 1
+    round_seconds: int = 4
 
 
 ROWS = [
-    Work("put", "put", "put", "put"),
+    # A flush of a write buffer halves the rate for some seconds, so the rounds must span several flushes.
+    Work("put", "put", "put", "put", round_seconds=20),
     Work("get", "get", "get", "get", quota_factor=0.75),
     Work("neighbours", "transfer between neighbouring keys", "transfer --neighbours", "commit"),
     Work("any", "transfer between any keys", "transfer", "commit"),
@@ -275,7 +276,7 @@ def prepare(cluster: Cluster, work: Work, size: int) -> Record:
 
 def measure_rounds(cluster: Cluster, work: Work, state: Record, clients: int) -> Record:
     settings, name = cluster.settings, f"{work.name}, {state['servers']} servers"
-    rounds, seconds = settings.rounds or ROUNDS, math.ceil(settings.seconds or SECONDS)
+    rounds, seconds = settings.rounds or ROUNDS, math.ceil(settings.seconds or work.round_seconds)
     # The rounds follow each other in one load, so that they share its warm-up.
     figures = cluster.measure(work, clients, rounds * seconds)
     if not (each := figures.pop("each_second")):
