@@ -11,7 +11,7 @@ use rangedb_mvcc::txn::{
     prepare_checked_write, prepare_write, roll_back,
 };
 use rangedb_mvcc::{
-    DEAD_RUN_KEYS_MIN, Mutation, PAGE_WORK_BYTES_MAX, ReadContext, SHORT_VALUE_BYTES_MAX,
+    DEAD_RUN_KEYS_MIN, Mutation, PAGE_WORK_BYTES_MAX, Page, ReadContext, SHORT_VALUE_BYTES_MAX,
     ScanOptions, delete, expire, get, multi_get, put,
 };
 use rangedb_types::key::next_key;
@@ -26,6 +26,13 @@ fn job(number: u64) -> Vec<u8> {
 
 fn queue() -> Span {
     Span::of_prefix(b"q/")
+}
+
+fn rest_after(resume: &[u8], reverse: bool) -> Span {
+    match reverse {
+        true => Span { end: resume.to_vec(), ..queue() },
+        false => Span { start: resume.to_vec(), ..queue() },
+    }
 }
 
 fn transaction(start_ts: Timestamp, primary: &[u8]) -> Transaction {
@@ -80,12 +87,20 @@ impl TestReplica {
         moves() - before
     }
 
-    /// Scans twice. A write overtakes each scan, so that the first cannot confirm a run.
+    /// Scans twice, each time through the pages up to the first entry. A write overtakes each scan, so that the first
+    /// cannot confirm a run.
     fn scan_twice(&mut self, reverse: bool) {
         for _ in 0..2 {
             let (view, read) = (self.view(), ReadContext::at(self.now()));
             self.apply(|now| put(b"other", b"v", 0, now, ID));
-            view.scan(&queue(), read, ScanOptions { reverse, limit: 1, ..ScanOptions::default() });
+            let options = ScanOptions { reverse, limit: 1, ..ScanOptions::default() };
+            let mut rest = Some(queue());
+            while let Some(span) = rest {
+                let page =
+                    rangedb_mvcc::scan(&*view.snapshot, &view.tombstones, &span, read, &options);
+                let Page { entries, resume, .. } = page.expect("readable");
+                rest = resume.filter(|_| entries.is_empty()).map(|it| rest_after(&it, reverse));
+            }
         }
     }
 
@@ -186,10 +201,7 @@ fn a_page_ends_by_the_bytes_that_it_passes_whatever_it_returns() {
                     let page =
                         rangedb_mvcc::scan(&*snapshot, &tombstones, &span, read, &options).unwrap();
                     found += page.count as u64;
-                    rest = page.resume.map(|bound| match reverse {
-                        true => Span { end: bound.to_vec(), ..queue() },
-                        false => Span { start: bound.to_vec(), ..queue() },
-                    });
+                    rest = page.resume.map(|it| rest_after(&it, reverse));
                 });
                 assert!((1..=PAGE_KEYS_MAX).contains(&moves), "{options:?}: {moves} moves");
             }
