@@ -294,7 +294,7 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
             result.resume = resume;
         }
         StepResult::Acquired { values, placed, version, untouched_since } => {
-            (result.placed, result.expiry_version) = (placed, untouched_since.0);
+            (result.placed, result.untouched_since) = (placed, untouched_since.0);
             // With a version and no values, the credit of the stream would take the answer for a very fast write.
             result.version = if values.is_empty() { 0 } else { version.0 };
             result.values = values.into_iter().map(super::encode::value).collect();

@@ -143,7 +143,7 @@ impl<'a> Locking<'a> {
         let mut locked = Vec::new();
         for (part, result) in results {
             let version = result.version;
-            self.touched_at = self.touched_at.max(Timestamp(result.expiry_version));
+            self.touched_at = self.touched_at.max(Timestamp(result.untouched_since));
             let placed = part.iter().zip(result.placed).filter(|(_, is_placed)| *is_placed);
             self.placed.extend(placed.map(|(at, _)| (*at, version)));
             locked.extend(part.into_iter().zip(result.values).map(|(at, it)| (at, it, version)));
