@@ -16,7 +16,6 @@ use rangedb_proto::internal::v1::FolderProcess;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_types::MonotonicClock as _;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -74,14 +73,13 @@ pub(super) fn start(
 }
 
 /// Sends `own`, the folder check's description of this process, over the Raft streams to the nodes whose support for
-/// this node is still valid. Returns their addresses, so that the folder check can skip its separate calls to them.
-fn present(connections: &PeerConnections, own: &FolderProcess) -> BTreeSet<String> {
-    let PeerConnections { support, clock, addresses, outbox, .. } = connections;
+/// this node is still valid.
+fn present(connections: &PeerConnections, own: &FolderProcess) {
+    let PeerConnections { support, clock, outbox, .. } = connections;
     let mut nodes = support.nodes();
     nodes.retain(|node_id| outbox.gets_rounds(*node_id));
     nodes.retain(|node_id| support.support_of(*node_id).is_some_and(|it| it.is_valid(clock.now())));
     outbox.attach(nodes.iter().map(|to| (*to, Attachment::Presentation(own.clone()))).collect());
-    nodes.into_iter().filter_map(|node_id| addresses.get(node_id)).collect()
 }
 
 /// The other nodes and the members of placement: the stored ones, until placement has sent the present ones.

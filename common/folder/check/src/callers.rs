@@ -1,6 +1,6 @@
 //! Finds the processes that expect a server at an address, before any server runs there.
 //!
-//! Every node and member presents itself to its peers once a second, also to those that do not answer. So a process
+//! Every node and member presents itself once a second to each peer that does not answer. So a process
 //! whose folder knows nothing about them can learn of them by listening.
 
 use crate::incarnation::kind_of;

@@ -4,7 +4,7 @@ use crate::counters::{self, CounterWriter};
 use crate::file::{self, IncarnationFile};
 use crate::incarnation::{FolderProcess, Lineage, SeenIncarnation, kind_of};
 use crate::refusal::Refusal;
-use crate::seen::{Observed, RANK_FIRST, SeenFolders};
+use crate::seen::{Observed, RANK_FIRST, SILENCE_MIN, SeenFolders};
 use parking_lot::Mutex;
 use rangedb_host::{SystemRandom, blocking};
 use rangedb_proto::internal::v1 as wire;
@@ -12,9 +12,9 @@ use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_types::{FeatureLevel, Random as _};
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, PoisonError, Weak};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -56,8 +56,6 @@ pub struct FolderCheck {
     /// Invariant: it is on disk before it is here.
     lineage: Mutex<Lineage>,
     pub(crate) seen: Mutex<SeenFolders>,
-    /// For the addresses of known peers: when their counter last arrived on a stream.
-    pub(crate) streamed: Mutex<BTreeMap<String, Instant>>,
     /// Also notifies when an incarnation of a peer is superseded.
     pub(crate) phase: watch::Sender<Phase>,
     /// Held while the file is written. It is a lock of std, for which a simulated thread can wait.
@@ -107,7 +105,6 @@ impl FolderCheck {
             data_dir: Arc::downgrade(data_dir),
             lineage: Mutex::new(lineage),
             seen: Mutex::new(SeenFolders::new(seen)),
-            streamed: Mutex::default(),
             phase: watch::Sender::new(phase),
             writing: std::sync::Mutex::default(),
         })
@@ -129,8 +126,13 @@ impl FolderCheck {
 
     /// The addresses of the running peers of this process's kind, including callers that it did not know.
     pub fn running_peers(&self) -> Vec<String> {
+        self.peers_heard_within(SILENCE_MIN)
+    }
+
+    pub(crate) fn peers_heard_within(&self, time: Duration) -> Vec<String> {
         let (seen, kind) = (self.seen.lock(), self.options.kind.name());
-        let peers = seen.running(Instant::now()).filter(|it| kind_of(&it.folder) == kind);
+        let peers =
+            seen.heard_within(time, Instant::now()).filter(|it| kind_of(&it.folder) == kind);
         peers.map(|peer| peer.address.clone()).collect()
     }
 
@@ -222,7 +224,6 @@ impl FolderCheck {
             seen.newest(&peer.folder).is_some_and(|it| it.incarnation.id == peer.incarnation_id);
         if is_known && peer.kind() == self.options.kind.name() {
             seen.observe(&peer, Instant::now());
-            self.streamed.lock().insert(peer.address, Instant::now());
         }
     }
 

@@ -24,15 +24,17 @@ use tonic::{Code, Request, Status};
 
 /// Time between two values of the counter. A copy that lacks less than this may pass for its original.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer whose counter has not arrived on a stream for this long is called again.
-const STREAMED_AGE_MAX: Duration = Duration::from_millis(1500);
+/// A node calls another node only if it has not heard from it for this long, by a stream or by a call of either. So two
+/// nodes without a stream have one call in two rounds, which is less than the silence that lets a folder move.
+const HEARD_AGE_MAX: Duration = Duration::from_millis(1500);
 /// How long a starting process waits for each peer.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a peer that has let a call time out, and for the last round before a stop.
 const SHORT_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 /// Pause of a starting process that has to wait.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long a starting process waits for more peers if few answer. Longer than the time between their calls.
+/// How long a starting process waits for more peers if few answer. Longer than the time between their calls to a
+/// silent peer.
 const MORE_PEERS_WAIT: Duration = Duration::from_millis(1500);
 /// Time between two log lines of a process that has to wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -82,15 +84,15 @@ impl FolderCheck {
     /// Gets this process [admitted](Self::admitted), and keeps its peers informed until `stop` is cancelled or the
     /// process is [refused](Self::refused). `peers` is asked before each round.
     pub async fn run(self: Arc<Self>, peers: impl Fn() -> Peers + Sync, stop: CancellationToken) {
-        self.run_with_streams(peers, |_| BTreeSet::new(), stop).await;
+        self.run_with_streams(peers, drop, stop).await;
     }
 
     /// As [`Self::run`], for a process that has streams to peers of its kind. `stream` sends a presentation on those that
-    /// work, and returns their addresses. Such a peer is not called while its own presentations arrive.
+    /// work, which spares those peers their calls.
     pub async fn run_with_streams(
         self: Arc<Self>,
         peers: impl Fn() -> Peers + Sync,
-        stream: impl Fn(wire::FolderProcess) -> BTreeSet<String> + Sync,
+        stream: impl Fn(wire::FolderProcess) + Sync,
         stop: CancellationToken,
     ) {
         if !self.options.is_enabled {
@@ -123,7 +125,7 @@ impl Rounds {
     async fn start_and_advance(
         &mut self,
         peers: &(impl Fn() -> Peers + Sync),
-        stream: &(impl Fn(wire::FolderProcess) -> BTreeSet<String> + Sync),
+        stream: &(impl Fn(wire::FolderProcess) + Sync),
     ) {
         let check = Arc::clone(&self.check);
         if check.phase() == Phase::Starting {
@@ -146,16 +148,23 @@ impl Rounds {
         }
         let mut ticks = interval(COUNTER_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut called = BTreeSet::new();
         loop {
             ticks.tick().await;
             check.advance().await;
             self.slow.clear();
-            let (mut peers, reached) = (peers(), stream(check.process().into()));
-            check.streamed.lock().retain(|_, at| at.elapsed() < STREAMED_AGE_MAX);
-            peers
-                .addresses
-                .retain(|it| !(reached.contains(it) && check.streamed.lock().contains_key(it)));
-            self.call_all(&peers.callees(check.options.kind), false, COUNTER_INTERVAL).await;
+            stream(check.process().into());
+            let kind = check.options.kind;
+            let mut callees = peers().callees(kind);
+            // Members get every value of the counter.
+            if kind == ProcessKind::StorageNode {
+                for address in check.peers_heard_within(HEARD_AGE_MAX) {
+                    callees.remove(&(address, kind.name()));
+                }
+            }
+            self.channels.retain(|it, _| callees.contains(it) || called.contains(it));
+            self.call_all(&callees, false, COUNTER_INTERVAL).await;
+            called = callees;
         }
     }
 
@@ -208,7 +217,6 @@ impl Rounds {
         limit: Duration,
     ) -> BoxFuture<'a, RoundResult> {
         Box::pin(async move {
-            self.channels.retain(|address, _| addresses.contains(address));
             let mut calls = Vec::new();
             for address in addresses {
                 let Some(channel) = self.channel(address) else { continue };
@@ -269,7 +277,14 @@ async fn call(
         claims,
         callee: callee.map(Into::into),
     };
-    let response = match client.exchange(request(None)).await {
+    // A node that this one calls does not call back, and would never learn that its own counter has gone back.
+    let known = check
+        .seen
+        .lock()
+        .node_at(address)
+        .filter(|_| kind == ProcessKind::StorageNode.name())
+        .cloned();
+    let response = match client.exchange(request(known)).await {
         Ok(response) => response.into_inner(),
         Err(status) => return answer_of(&status),
     };

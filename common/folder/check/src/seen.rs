@@ -2,7 +2,8 @@
 //!
 //! Invariant: the incarnation of a folder is replaced only by one whose lineage contains it.
 
-use crate::incarnation::{FolderProcess, SeenIncarnation};
+use crate::incarnation::{FolderProcess, SeenIncarnation, kind_of};
+use rangedb_service::grpc::ProcessKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -12,7 +13,7 @@ pub(crate) const FOLDERS_MAX: usize = 1024;
 /// A claim ends if it is not renewed within this time. Longer than a round of a starting process.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(5);
 /// A folder may start at a new address once its last process has been silent for this long.
-const SILENCE_MIN: Duration = Duration::from_secs(3);
+pub(crate) const SILENCE_MIN: Duration = Duration::from_secs(3);
 /// The rank of a rival to which every starting process gives way. Incarnation ids are greater.
 pub(crate) const RANK_FIRST: u64 = 1;
 
@@ -65,9 +66,21 @@ impl SeenFolders {
         self.0.get(folder)?.newest.as_ref()
     }
 
-    /// The processes that have presented themselves in the last seconds.
-    pub fn running(&self, now: Instant) -> impl Iterator<Item = &SeenIncarnation> {
-        let is_recent = move |at: Instant| now.saturating_duration_since(at) < SILENCE_MIN;
+    /// The storage node that has last presented itself at this address.
+    pub fn node_at(&self, address: &str) -> Option<&SeenIncarnation> {
+        let heard = self.0.values().filter_map(|it| Some((it.heard_at?, it.newest.as_ref()?)));
+        let is_node = |it: &SeenIncarnation| kind_of(&it.folder) == ProcessKind::StorageNode.name();
+        let there = heard.filter(|(_, it)| it.address == address && is_node(it));
+        there.max_by_key(|(heard_at, _)| *heard_at).map(|(_, it)| it)
+    }
+
+    /// The processes that have presented themselves less than `time` ago.
+    pub fn heard_within(
+        &self,
+        time: Duration,
+        now: Instant,
+    ) -> impl Iterator<Item = &SeenIncarnation> {
+        let is_recent = move |at: Instant| now.saturating_duration_since(at) < time;
         let heard = self.0.values().filter(move |folder| folder.heard_at.is_some_and(is_recent));
         heard.filter_map(|folder| folder.newest.as_ref())
     }

@@ -9,6 +9,7 @@ use rangedb_service::data_dir::IDENTITY_FILE;
 use rangedb_service::grpc::{self, ConnectionInfo, PeerIdentity, ProcessKind, Security};
 use rangedb_types::ClusterId;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -236,12 +237,59 @@ async fn a_stream_raises_only_the_counter_of_a_known_incarnation() {
     assert_eq!((one.outcome().await, other.outcome().await), (None, None));
     let counter = || Some(one.check.seen.lock().newest(&other.check.folder)?.incarnation.counter);
     one.check.observe_streamed(other.check.process().into());
-    assert!(counter().is_none() && one.check.streamed.lock().is_empty());
+    assert!(counter().is_none() && one.check.running_peers().is_empty());
     assert_eq!(one.check.observe(&other.check.process()).await, None);
     let before = counter();
     other.check.advance().await;
     one.check.observe_streamed(other.check.process().into());
-    assert!(counter() > before && one.check.streamed.lock().contains_key(&other.address));
+    assert!(counter() > before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_calls_another_only_while_it_hears_nothing_from_it() {
+    let (one_folder, other_folder) = (new_folder(), new_folder());
+    let other = Process::node(&other_folder, &[]).await;
+    assert_eq!(other.outcome().await, None);
+    let one = Process::listen(ProcessKind::StorageNode, &one_folder).await;
+    let is_streaming = Arc::new(AtomicBool::new(true));
+    let (rounds, mut counters) = tokio::sync::mpsc::unbounded_channel();
+    // The stream leads from the other to the one, so only calls raise the counter that the other knows.
+    let stream = {
+        let (checks, is_streaming) =
+            ([&one.check, &other.check].map(Arc::clone), Arc::clone(&is_streaming));
+        move |_| {
+            if is_streaming.load(Ordering::Relaxed) {
+                checks[0].observe_streamed(checks[1].process().into());
+            }
+            let known =
+                checks[1].seen.lock().newest(&checks[0].folder).map(|it| it.incarnation.counter);
+            let _ended = rounds.send(known);
+        }
+    };
+    let peers = Peers { addresses: [other.address.clone()].into(), ..Peers::default() };
+    tokio::spawn(Arc::clone(&one.check).run_with_streams(
+        move || peers.clone(),
+        stream,
+        one.stop.clone(),
+    ));
+    let first = counters.recv().await;
+    assert_eq!([counters.recv().await, counters.recv().await], [first; 2]);
+    is_streaming.store(false, Ordering::Relaxed);
+    let raised = async { while counters.recv().await == first {} };
+    tokio::time::timeout(LIMIT, raised).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_counter_has_gone_back_ends_when_it_is_called() {
+    let (one_folder, resumed_folder) = (new_folder(), new_folder());
+    let resumed = Process::node(&resumed_folder, &[]).await;
+    assert_eq!(resumed.outcome().await, None);
+    let one = Process::listen(ProcessKind::StorageNode, &one_folder).await;
+    let mut later = resumed.check.process();
+    (0..1000).for_each(|_| later.lineage = later.lineage.advanced());
+    assert_eq!(one.check.observe(&later).await, None);
+    let _one = one.call(&[&resumed]);
+    tokio::time::timeout(LIMIT, resumed.check.refused()).await.unwrap();
 }
 
 #[test]
