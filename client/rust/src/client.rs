@@ -346,10 +346,15 @@ impl Client {
         loop {
             let began = Instant::now();
             let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
-            let chosen = is_chosen.then(|| (&gateway, self.allowance()));
+            let allowance = is_chosen.then(|| self.allowance());
             let time = attempts.attempt_time(endpoints.len());
-            let ended =
-                await_attempt(pin!(attempt(&gateway, time)), attempt_limit(time), chosen).await;
+            let ended = await_attempt(
+                pin!(attempt(&gateway, time)),
+                attempt_limit(time),
+                &gateway,
+                allowance,
+            )
+            .await;
             match ended.unwrap_or_else(|| Err(no_response())) {
                 Ok(response) => {
                     self.record_success(&gateway, began);
@@ -402,10 +407,10 @@ impl Client {
         loop {
             let began = Instant::now();
             let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
-            let chosen = is_chosen.then(|| (&gateway, self.allowance()));
+            let allowance = is_chosen.then(|| self.allowance());
             let time = attempts.attempt_time(endpoints.len());
             let sent = attempt(key_value(&gateway), write, attempts.maybe_applied(), time);
-            let ended = await_attempt(pin!(sent), attempt_limit(time), chosen).await;
+            let ended = await_attempt(pin!(sent), attempt_limit(time), &gateway, allowance).await;
             match ended.map_or_else(|| Err(no_response()), |it| it.map_err(classify_status)) {
                 Ok(response) => {
                     let version = version_of(&response);

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rangedb_grpc as grpc;
 use rangedb_types::Random;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -32,6 +32,8 @@ pub struct GatewayHealth {
     pub silent_at: tokio::sync::Mutex<Option<Instant>>,
     /// The last connection attempt was refused.
     refused: AtomicBool,
+    /// The attempts that wait for its answer.
+    pub open_attempts: AtomicU32,
 }
 
 impl Gateway {
@@ -129,6 +131,11 @@ impl Endpoints {
 
     pub fn gateway(&self, index: usize) -> Gateway {
         self.gateways[index].clone()
+    }
+
+    /// In the order of the gateways.
+    pub fn open_attempts(&self) -> impl Iterator<Item = u32> {
+        self.gateways.iter().map(|it| it.health.open_attempts.load(Ordering::Relaxed))
     }
 
     pub const fn len(&self) -> usize {

@@ -16,6 +16,7 @@ use rangedb_proto::v1::LocateRequest;
 use rangedb_proto::v1::locations_client::LocationsClient;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -38,6 +39,7 @@ impl Endpoints {
         let current = self.choice.lock().current();
         let (keys, chosen) = {
             let mut locator = shared.lock();
+            locator.note_open_attempts(call.count(), self.open_attempts());
             (locator.count_call(now), locator.choose(&target, call.count()))
         };
         if let Some(keys) = keys {
@@ -89,19 +91,35 @@ async fn ask(gateway: Gateway, request: LocateRequest) -> PollAnswer {
     }
 }
 
-/// The result of an attempt; `None` after `limit`. `chosen` is its gateway unless that is the current one, with the
-/// client's allowance.
+/// Counts an attempt as open until it is dropped.
+struct OpenAttempt<'a>(&'a AtomicU32);
+
+impl<'a> OpenAttempt<'a> {
+    fn at(gateway: &'a Gateway) -> Self {
+        gateway.health.open_attempts.fetch_add(1, Ordering::Relaxed);
+        Self(&gateway.health.open_attempts)
+    }
+}
+
+impl Drop for OpenAttempt<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The result of an attempt; `None` after `limit`. `allowance` is the client's, unless the gateway is the current one.
 pub async fn await_attempt<A: Future>(
     mut attempt: Pin<&mut A>,
     limit: Duration,
-    chosen: Option<(&Gateway, Duration)>,
+    gateway: &Gateway,
+    allowance: Option<Duration>,
 ) -> Option<A::Output> {
-    let first = if chosen.is_some() { OVERDUE_AFTER } else { limit };
+    let _open = OpenAttempt::at(gateway);
+    let first = if allowance.is_some() { OVERDUE_AFTER } else { limit };
     if let Ok(ended) = timeout(first, &mut attempt).await {
         return Some(ended);
     }
-    let (gateway, allowance) = chosen?;
-    match select(attempt, until_abandoned(gateway, limit.saturating_sub(first), allowance)).await {
+    match select(attempt, until_abandoned(gateway, limit.saturating_sub(first), allowance?)).await {
         Either::Left((ended, _)) => Some(ended),
         Either::Right(_) => None,
     }

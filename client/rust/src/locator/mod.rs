@@ -63,6 +63,8 @@ struct Candidate {
     /// The node beside the gateway; `None` while the gateway must not be chosen.
     node_id: Option<u64>,
     busy_percent: i32,
+    /// The attempts of this client that were open there when the current run began.
+    open_attempts: u32,
     round_trip: Option<Duration>,
     /// By how much it is farther than the nearest. Zero for the current gateway, which gets the calls otherwise.
     detour: Duration,
@@ -135,16 +137,22 @@ impl Locator {
         )
     }
 
+    /// Takes the number of open attempts at each gateway, if the next call begins a run.
+    pub fn note_open_attempts(&mut self, open_calls: u32, attempts: impl Iterator<Item = u32>) {
+        if self.lots.is_run_complete(open_calls) {
+            self.gateways.iter_mut().zip(attempts).for_each(|(it, open)| it.open_attempts = open);
+        }
+    }
+
     /// `None` if nothing speaks against the current gateway.
     pub fn choose(&mut self, target: &Target, open_calls: u32) -> Option<usize> {
         let found = match target {
             Target::Anywhere => return self.less_busy_offer(),
             Target::Leader(key) => {
                 let lot = self.lots.next(open_calls);
-                self.beside_replica(key, || lot)
+                self.beside_replica(key, Some(lot))
             }
-            Target::Commit(key) => self
-                .beside_replica(key, || BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
+            Target::Commit(key) => self.beside_replica(key, None),
         };
         let (chosen, offer) = found.unzip();
         self.offers = [offer, self.offers[0]];
@@ -160,8 +168,8 @@ impl Locator {
     }
 
     /// The gateway for this call, and one for calls without a key. All keys of a range offer the same one, because each
-    /// gateway that begins transactions keeps fetching timestamps.
-    fn beside_replica(&mut self, key: &[u8], lot: impl FnOnce() -> u64) -> Option<(usize, usize)> {
+    /// gateway that begins transactions keeps fetching timestamps. Without a lot, the key alone decides.
+    fn beside_replica(&mut self, key: &[u8], lot: Option<u64>) -> Option<(usize, usize)> {
         let span = self.spans.find(key)?;
         let leads =
             |it: &Candidate| it.node_id == Some(span.leader_node_id) && it.is_near_for_leader();
@@ -172,7 +180,13 @@ impl Locator {
         let shares = self.gateways[home].shares.iter().map(Share::permille).enumerate();
         let shares = shares.filter(|(index, share)| *share > 0 && helps(&self.gateways[*index]));
         let offer = shares.clone().next().map_or(home, |(index, _)| index);
-        Some((shares::draw(shares, lot).unwrap_or(home), offer))
+        let hash = || BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
+        let Some(drawn) = shares::draw(shares.clone(), || lot.unwrap_or_else(hash)) else {
+            return Some((home, offer));
+        };
+        let open = |index: usize| self.gateways[index].open_attempts;
+        let other = lot.and_then(|_| shares::far_ahead_of(drawn, shares, open));
+        Some((other.unwrap_or(drawn.0), offer))
     }
 
     /// Takes the answers of all gateways, in their order.

@@ -33,6 +33,8 @@ const RUNS_IN_FLIGHT: u32 = 4;
 const RUN_CALLS_MAX: u32 = 128;
 /// Near the golden ratio of [`WHOLE`] and without a common divisor, so that even a few lots lie far apart.
 const LOT_STEP: u64 = 619;
+/// A smaller difference between the open attempts of two gateways is chance, so clients with few calls keep the shares.
+const LEAD_MIN: u64 = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Share {
@@ -74,8 +76,12 @@ pub struct Lots {
 }
 
 impl Lots {
+    pub fn is_run_complete(&self, open_calls: u32) -> bool {
+        self.calls >= (open_calls / RUNS_IN_FLIGHT).min(RUN_CALLS_MAX)
+    }
+
     pub fn next(&mut self, open_calls: u32) -> u64 {
-        if self.calls >= (open_calls / RUNS_IN_FLIGHT).min(RUN_CALLS_MAX) {
+        if self.is_run_complete(open_calls) {
             *self = Self { lot: (self.lot + LOT_STEP) % WHOLE, calls: 0 };
         }
         self.calls += 1;
@@ -87,14 +93,28 @@ impl Lots {
 pub fn draw(
     shares: impl Iterator<Item = (usize, u64)> + Clone,
     lot: impl FnOnce() -> u64,
-) -> Option<usize> {
+) -> Option<(usize, u64)> {
     let total = shares.clone().map(|(_, share)| share).reduce(|sum, share| sum + share)?;
     let mut point = lot() % WHOLE * total.max(WHOLE) / WHOLE;
     for (gateway, share) in shares {
         if point < share {
-            return Some(gateway);
+            return Some((gateway, share));
         }
         point -= share;
     }
     None
+}
+
+/// A gateway that has far fewer open attempts than the drawn one, and not because its share is smaller. No poll shows
+/// that a server is slow for some seconds, as in a flush, and the calls of all callers would gather there.
+pub fn far_ahead_of(
+    (drawn, drawn_share): (usize, u64),
+    mut shares: impl Iterator<Item = (usize, u64)>,
+    open_attempts: impl Fn(usize) -> u32,
+) -> Option<usize> {
+    let open = |gateway| u64::from(open_attempts(gateway));
+    let is_ahead = |&(other, share): &(usize, u64)| {
+        (open(other) + LEAD_MIN) * drawn_share.max(share) < open(drawn) * share
+    };
+    shares.find(is_ahead).map(|(other, _)| other)
 }

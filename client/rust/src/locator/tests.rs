@@ -72,6 +72,36 @@ fn successive_calls_share_a_gateway_only_among_many_open_ones() {
 }
 
 #[test]
+fn runs_avoid_a_follower_at_which_attempts_gather() {
+    let mut locator = Locator::new(4, Instant::now());
+    poll(&mut locator, [100, 20, 20, 0], [0; 4], Instant::now());
+    let (even, commits) =
+        (spread(&mut locator, &Target::Leader(KEY)), spread(&mut locator, &Target::Commit(KEY)));
+    let helped = even[1] + even[2];
+    for (open, expected) in [
+        ([0, 10, 0, 0], even),
+        ([90, 50, 60, 0], even),
+        ([0, 90, 30, 0], [even[0], 0, helped, 0]),
+        ([0, 30, 90, 0], [even[0], helped, 0, 0]),
+    ] {
+        locator.note_open_attempts(1, open.into_iter());
+        assert_eq!(spread(&mut locator, &Target::Leader(KEY)), expected, "{open:?}");
+        assert_eq!(spread(&mut locator, &Target::Commit(KEY)), commits, "{open:?}");
+    }
+}
+
+#[test]
+fn unequal_shares_divert_no_run_to_the_slower_or_the_busier_follower() {
+    let shares = [(1, 100), (2, 300)];
+    for (drawn, open, expected) in
+        [(0, [0, 50, 100], None), (1, [0, 50, 150], None), (1, [0, 20, 150], Some(1))]
+    {
+        let other = shares::far_ahead_of(shares[drawn], shares.into_iter(), |index| open[index]);
+        assert_eq!(other, expected, "{drawn} {open:?}");
+    }
+}
+
+#[test]
 fn calls_without_a_key_go_to_one_gateway_of_a_range_unless_it_has_failed() {
     for (busy, expected) in [([60, 20, 20, 0], 0), ([100, 20, 20, 0], 1), ([100, 100, 20, 0], 2)] {
         let mut locator = Locator::new(4, Instant::now());
