@@ -17,6 +17,9 @@ const SMALL_RANGE_RECORDS: u64 = 4096;
 const UNSTORED_RECORDS_MAX: u64 = 256;
 /// A larger range is collected if one of so many records may be garbage.
 const RECORDS_PER_GARBAGE: u64 = 32;
+/// While a larger range is overwritten all the time, so many passes read a version before one removes it. Its history
+/// grows by the same part.
+const PASSES_PER_VERSION: u64 = 4;
 /// The smallest size of a record. It converts the growth of a range into the greatest number of writes.
 const RECORD_BYTES_MIN: u64 = 32;
 /// Sizes are not stored, so an entry from before this leader counts as so many further writes.
@@ -144,7 +147,7 @@ impl LastPass {
 
     pub(super) fn next_pass(&mut self, now: &RangeProgress, safe_point: Timestamp) -> NextPass {
         self.size_bytes = self.size_bytes.or(now.size_bytes);
-        let GcCounts { position, visited, pending, oldest_recent, has_uncounted, .. } = self.counts;
+        let GcCounts { position, visited, pending, has_uncounted, .. } = self.counts;
         if has_uncounted || now.position.bounds_version != position.bounds_version {
             return NextPass::Now;
         }
@@ -159,15 +162,24 @@ impl LastPass {
         let is_late = now.at >= self.garbage_due;
         let is_enough = visited <= SMALL_RANGE_RECORDS
             || written.saturating_add(pending) >= visited / RECORDS_PER_GARBAGE;
-        // Nearly all later writes have newer versions, too.
-        let is_reached = safe_point >= oldest_recent;
+        let awaited = self.awaited_safe_point(is_late);
+        let is_reached = safe_point >= awaited;
         if (is_reached && (is_enough || is_late)) || (is_late && written > 0) {
             return NextPass::Now;
         }
         NextPass::Later(Wait {
             time: (!is_late).then_some(self.garbage_due),
-            safe_point: (!is_reached).then_some(oldest_recent),
+            safe_point: (!is_reached).then_some(awaited),
         })
+    }
+
+    /// The safe point that makes a part of the recent versions garbage. Nearly all later writes have newer versions, too.
+    fn awaited_safe_point(&self, is_late: bool) -> Timestamp {
+        let GcCounts { began_at, pending, oldest_recent, .. } = self.counts;
+        if is_late || pending <= SMALL_RANGE_RECORDS {
+            return oldest_recent;
+        }
+        Timestamp(oldest_recent.0 + began_at.0.saturating_sub(oldest_recent.0) / PASSES_PER_VERSION)
     }
 
     /// The entries since the pass began, without those that are expected to be no writes.
@@ -262,6 +274,23 @@ mod tests {
         assert_ne!(last.next_pass(&written, Timestamp(69)), NextPass::Now);
         assert_eq!(last.next_pass(&idle, Timestamp(70)), NextPass::Now);
         assert_eq!(last.next_pass(&after(began, 5, 0, DELAY_MAX), Timestamp(69)), NextPass::Now);
+    }
+
+    #[test]
+    fn a_range_that_is_overwritten_all_the_time_is_read_four_times_in_the_retention() {
+        let (retention, round) = (600, 30);
+        let began = RangeProgress { now: Timestamp::new(1_000_000, 0), ..RangeProgress::example() };
+        let (mut last, mut passes) = (None::<LastPass>, 0);
+        for second in (0..10 * retention).step_by(round) {
+            let now = after(began, 1_000 * second, 0, Duration::from_secs(second));
+            let safe_point = Timestamp::new(now.now.physical_ms() - 1_000 * retention, 0);
+            if last.as_mut().is_none_or(|it| it.next_pass(&now, safe_point) == NextPass::Now) {
+                let result =
+                    PassResult { pending: 300_000, oldest_recent: Some(safe_point), ..LARGE };
+                (last, passes) = (Some(LastPass::new(&result, &now, None, DOUBT)), passes + 1);
+            }
+        }
+        assert_eq!(passes, 10 * PASSES_PER_VERSION);
     }
 
     #[test]
