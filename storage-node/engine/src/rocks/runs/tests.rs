@@ -99,6 +99,8 @@ fn a_run_that_meets_a_damaged_file_is_written_to_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     engine.write(&run(1), Durability::Buffered).unwrap();
+    // RocksDB replaces an ingested file in the background.
+    engine.database.db().cancel_all_background_work(true);
     let files = engine.database.db().live_files().unwrap();
     let file = files.iter().find(|it| it.column_family_name == Family::Write.name()).unwrap();
     drop(engine);
