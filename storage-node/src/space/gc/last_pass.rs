@@ -176,7 +176,7 @@ impl LastPass {
     /// The safe point that makes a part of the recent versions garbage. Nearly all later writes have newer versions, too.
     fn awaited_safe_point(&self, is_late: bool) -> Timestamp {
         let GcCounts { began_at, pending, oldest_recent, .. } = self.counts;
-        if is_late || pending <= SMALL_RANGE_RECORDS {
+        if is_late || pending <= SMALL_RANGE_RECORDS || oldest_recent.is_zero() {
             return oldest_recent;
         }
         Timestamp(oldest_recent.0 + began_at.0.saturating_sub(oldest_recent.0) / PASSES_PER_VERSION)
