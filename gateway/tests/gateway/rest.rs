@@ -158,7 +158,8 @@ async fn a_stream_ends_with_a_last_line_or_an_error() {
     assert_eq!(keys(&complete), expected(0..30));
     assert_eq!(complete[3]["value"], "value 3");
 
-    fake.store.inject(3, [Fault::Refuse(Kind::Corrupt(Corrupt::default()))]);
+    // The damage lasts: a node that answers slowly is also read ahead, and the scan repeats an early read that fails.
+    fake.store.inject(3, vec![Fault::Refuse(Kind::Corrupt(Corrupt::default())); 100]);
     let mut broken = lines().await;
     let error = broken.pop().unwrap();
     assert_eq!(error["error"]["code"], "data_loss", "{error}");
