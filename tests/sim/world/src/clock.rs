@@ -8,10 +8,13 @@ use std::time::Duration;
 const BEGINNING: Duration = Duration::from_secs(1_893_456_000);
 /// Programs subtract from `Instant::now()`.
 const FIRST_UPTIME: Duration = Duration::from_secs(1_000_000);
+/// Added for each further machine, so that the loops of different machines do not tick together.
+const UPTIME_STEP: Duration = Duration::from_millis(350);
 const MILLION: i64 = 1_000_000;
 
 #[derive(Default)]
 pub(crate) struct Clock {
+    earlier_start: Duration,
     /// The true time and this clock's count when the drift last changed.
     anchor: Cell<(Duration, Duration)>,
     drift_ppm: Cell<i64>,
@@ -23,6 +26,10 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
+    pub fn of_machine(number: u32) -> Self {
+        Self { earlier_start: UPTIME_STEP * number, ..Self::default() }
+    }
+
     fn count(&self) -> Duration {
         let (since, count) = self.anchor.get();
         count + scale(now() - since, MILLION + self.drift_ppm.get(), MILLION)
@@ -34,7 +41,7 @@ impl Clock {
     }
 
     pub fn uptime(&self) -> Duration {
-        FIRST_UPTIME + self.count()
+        FIRST_UPTIME + self.earlier_start + self.count()
     }
 
     /// The clock of `Instant` and of all timers.

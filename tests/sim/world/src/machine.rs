@@ -72,7 +72,7 @@ impl Machine {
             id,
             name,
             generators: Generators { default, product, scheduler, network },
-            clock: Clock::default(),
+            clock: Clock::of_machine(id.0),
             has_power: Cell::new(true),
             suspended_at: Cell::default(),
             busy_percent: Cell::default(),
