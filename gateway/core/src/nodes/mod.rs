@@ -64,6 +64,8 @@ impl Node {
 /// All storage nodes listed by placement.
 pub struct Nodes {
     by_id: RwLock<HashMap<NodeId, Arc<Node>>>,
+    /// Their number, for the tasks that measure the round trips.
+    count: Arc<AtomicUsize>,
     stall_timeout: Duration,
     connections_per_node: usize,
     security: Security,
@@ -77,8 +79,8 @@ impl Nodes {
         security: Security,
         tasks: Tasks,
     ) -> Arc<Self> {
-        let by_id = RwLock::new(HashMap::new());
-        Arc::new(Self { by_id, stall_timeout, connections_per_node, security, tasks })
+        let (by_id, count) = (RwLock::new(HashMap::new()), Arc::default());
+        Arc::new(Self { by_id, count, stall_timeout, connections_per_node, security, tasks })
     }
 
     /// The node, if placement lists it.
@@ -167,6 +169,7 @@ impl Nodes {
         let listed: HashMap<NodeId, &str> =
             list.nodes.iter().map(|node| (NodeId(node.node_id), node.address.as_str())).collect();
         let mut by_id = self.by_id.write();
+        self.count.store(listed.len(), Ordering::Relaxed);
         by_id.retain(|id, node| {
             let stays = listed.get(id).is_some_and(|address| *address == node.address);
             if !stays {
@@ -225,7 +228,7 @@ impl Nodes {
             cancel: cancel.clone(),
         });
         if !is_local {
-            let measuring = boxed(round_trip::measure(Arc::clone(&node)));
+            let measuring = boxed(round_trip::measure(Arc::clone(&node), Arc::clone(&self.count)));
             self.tasks.tracker.spawn(cancel.run_until_cancelled_owned(measuring));
         }
         Ok(node)

@@ -11,14 +11,16 @@ use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_types::NodeId;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 /// The round trip rises only after this many slower probes in a row.
 const SAMPLES_MAX: usize = 32;
-/// The pause after a probe that confirms the round trip, and after any other.
-const PAUSE_STEADY: Duration = Duration::from_secs(2);
+/// The bounds of the pause after a probe that confirms the round trip, and the pause after any other.
+const PAUSE_STEADY_MIN: Duration = Duration::from_secs(2);
+const PAUSE_STEADY_MAX: Duration = Duration::from_secs(8);
 const PAUSE_UNSURE: Duration = Duration::from_millis(100);
 /// Leaves time to connect, with TLS, over the longest links.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,15 +59,21 @@ pub fn is_as_near(round_trip: Duration, nearest: Duration) -> bool {
 }
 
 /// Keeps the round trip of a node in another process current. Never returns.
-pub(super) async fn measure(node: Arc<Node>) {
+pub(super) async fn measure(node: Arc<Node>, node_count: Arc<AtomicUsize>) {
     let mut samples = Samples::default();
     loop {
         let is_up = node.connections.iter().any(|it| it.is_up());
         let sample = if is_up { probe(node.channel()).await } else { None };
         let is_steady = sample.is_some_and(|(took, is_busy)| samples.record(took, is_busy));
         *node.round_trip.lock() = sample.and_then(|_| samples.round_trip());
-        sleep(if is_steady { PAUSE_STEADY } else { PAUSE_UNSURE }).await;
+        let steady = steady_pause(node_count.load(Ordering::Relaxed));
+        sleep(if is_steady { steady } else { PAUSE_UNSURE }).await;
     }
+}
+
+/// A gateway probes about one node a second. Beyond the longest pause, keepalives would only take the probes' place.
+fn steady_pause(nodes: usize) -> Duration {
+    Duration::from_secs(nodes.saturating_sub(1) as u64).clamp(PAUSE_STEADY_MIN, PAUSE_STEADY_MAX)
 }
 
 /// Asks for the checksum of range 0, which does not exist. Nodes of every release answer that from memory, whereas
@@ -126,6 +134,11 @@ mod tests {
         }
         assert_eq!(record(80), (Some(80), false));
         assert_eq!(record(80), (Some(80), true));
+    }
+
+    #[test]
+    fn more_nodes_are_probed_less_often() {
+        assert_eq!([0, 3, 9, 1000].map(|it| steady_pause(it).as_secs()), [2, 2, 8, 8]);
     }
 
     #[test]
