@@ -27,7 +27,7 @@ pub use erased::{Erased, boxed, detached};
 pub use host::{Host, ProcessorUse, enter, supplied_store};
 pub use join::{JoinFew, join_few};
 pub use load::busy_percent;
-pub use polling::{poll_interval, poll_pause};
+pub use polling::{call_interval, poll_interval, poll_pause, until_next_calls};
 pub use random::{Backoff, SystemRandom};
 pub use resources::{disk_space, proc_path, processors};
 pub use tasks::{Periodic, Tasks};

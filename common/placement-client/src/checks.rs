@@ -8,12 +8,12 @@ use crate::TimestampClient;
 use crate::check_result::CheckResult;
 use crate::client::{Leader, PlacementClient};
 use crate::discovery::{claims_leadership, cluster_of};
-use rangedb_host::{SystemRandom, join_few};
+use rangedb_host::{SystemRandom, call_interval, join_few};
 use rangedb_proto::internal::v1::{CallerReport, HelloResponse};
 use rangedb_types::{ClusterId, NodeId, Random as _};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The leader counts as reached for this time after its last answer. Two checks may end two seconds apart, because a
@@ -25,8 +25,7 @@ impl PlacementClient {
     /// call; this function sets the other fields of the report.
     pub async fn check_members(self: Arc<Self>, describe: impl Fn() -> CallerReport + Send) {
         let process_id = SystemRandom.next_u64();
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = call_interval(CHECK_INTERVAL);
         loop {
             ticks.tick().await;
             let Some(cluster_id) = self.cluster_id() else { continue };

@@ -15,7 +15,7 @@ use futures::future::{BoxFuture, FutureExt as _, select_ok};
 use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation};
 use rangedb_gateway_core::routing::Route;
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, until_next_calls};
 use rangedb_proto::v1::{admin_server, key_value_server};
 use rangedb_service::http::ReadinessChange;
 use rangedb_service::{Health, Readiness};
@@ -28,14 +28,13 @@ use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-/// Pauses between probes: while the gateway is not ready, and while it is.
+/// The pause between probes while the gateway is not ready. A ready one is probed once a second.
 const PROBE_PERIOD: Duration = Duration::from_millis(100);
-const WATCH_PERIOD: Duration = Duration::from_secs(1);
 /// Time limit of each step of a probe.
 const PROBE_TIMEOUT: Duration = FIRST_ANSWER_TIMEOUT_MIN;
 /// A ready gateway becomes unready after probes have failed for this time, which is longer than an election of
-/// placement or of a range.
-const FAILURE_TOLERANCE: Duration = Duration::from_secs(5);
+/// placement or of a range. It ends just before a probe, so that chance does not add a second.
+const FAILURE_TOLERANCE: Duration = Duration::from_millis(4_900);
 /// How often a timestamp is fetched to keep the newest one recent, and the time limit of a fetch.
 const TIMESTAMP_PERIOD: Duration = Duration::from_secs(1);
 const TIMESTAMP_TIMEOUT: Duration = Duration::from_millis(900);
@@ -74,7 +73,7 @@ pub async fn watch(
                 }
                 None => {}
             }
-            let period = if health.is_ready() { WATCH_PERIOD } else { PROBE_PERIOD };
+            let period = if health.is_ready() { until_next_calls() } else { PROBE_PERIOD };
             tokio::time::sleep(period).await;
         }
     };

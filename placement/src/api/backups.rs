@@ -7,17 +7,20 @@ use crate::state::{
     BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, LINKS, Response as CommandResponse,
     State, settings,
 };
-use rangedb_host::blocking;
+use rangedb_host::{blocking, until_next_calls};
 use rangedb_jobs::backup::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
 use rangedb_proto::v1::ListEtcdStoresResponse;
 use rangedb_types::{FeatureLevel, SupportedLevels, Timestamp};
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Size of one message of an export.
 const CHUNK_BYTES: usize = 1 << 20;
+/// How long a call that follows the metadata waits for a change.
+const FOLLOW_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl PlacementBackups for Services {
     type ExportMetadataStream = ResponseStream<wire::MetadataBytes>;
@@ -35,7 +38,8 @@ impl PlacementBackups for Services {
                     events.is_ok_and(|events| events.is_empty())
                 })
         };
-        self.wait_while(&leader, is_unchanged).await?;
+        // All gateways are answered together, so their next calls share the confirmations of the leadership.
+        self.wait_while(&leader, until_next_calls(), is_unchanged).await?;
         let mut listed = self.consensus.read(|state| wire::ListJobsResponse {
             revision: state.revision(),
             jobs: state.meta_list(BACKUP_JOBS, "").map(|entry| entry.value).collect(),
@@ -112,7 +116,7 @@ impl PlacementBackups for Services {
         let is_active = |state: &State| state.levels().active >= FeatureLevel::SECOND;
         let is_unchanged =
             |state: &State| !state.has_portable_changes(after_revision, with_secrets);
-        let has_waited = self.wait_while(&leader, is_unchanged).await?;
+        let has_waited = self.wait_while(&leader, FOLLOW_WAIT_MAX, is_unchanged).await?;
         // Before the state is read, so that it has all changes up to this timestamp.
         let version = now(self).await?.0;
         let (revision, changed) = self.consensus.read(|state| match is_active(state) {

@@ -13,8 +13,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
-/// How long a call that polls for changes waits for one.
-const POLL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long an error waits for room in its stream. A member that stops waits longer than this for its streams.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -99,13 +97,14 @@ impl Services {
         Response::new(Box::pin(ReceiverStream::new(responses)))
     }
 
-    /// For a feed that its caller polls: waits up to a second while a condition holds. Returns whether it held at first.
+    /// For a feed that its caller polls: waits up to `wait_max` while a condition holds. Returns whether it held at first.
     pub(super) async fn wait_while(
         &self,
         leader: &LeaderState,
+        wait_max: Duration,
         holds: impl Fn(&State) -> bool + Copy + Send,
     ) -> Result<bool, Status> {
-        let (mut revisions, end) = (self.consensus.revisions(), Instant::now() + POLL_WAIT_MAX);
+        let (mut revisions, end) = (self.consensus.revisions(), Instant::now() + wait_max);
         if !self.consensus.read(holds) {
             return Ok(false);
         }

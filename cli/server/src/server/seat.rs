@@ -11,7 +11,7 @@ use super::settings::Settings;
 use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
 use crate::parts::{failed_to_start, stop_part};
-use rangedb_host::blocking;
+use rangedb_host::{blocking, call_interval};
 use rangedb_placement::{Deployment, Server};
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::servers_client::ServersClient;
@@ -22,7 +22,7 @@ use rangedb_service::server::{DirectCalls, SharedProcess};
 use rangedb_types::{ClusterId, invariant};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -108,7 +108,7 @@ impl Seat {
         let (cluster_id, direct) = (Some(stored.cluster_id), self.direct.clone());
         let placement = PlacementClient::within(addresses, cluster_id, security, direct);
         let mut refuses_until = Instant::now();
-        let mut pause = Duration::ZERO;
+        let (mut ticks, mut has_changed) = (call_interval(SYNC_INTERVAL), false);
         loop {
             invariant!(
                 self.member.is_none() || self.member_id() == stored.member_id,
@@ -116,7 +116,9 @@ impl Seat {
             );
             let accepts_seat = refuses_until <= Instant::now();
             let sync = async {
-                sleep(pause).await;
+                if !has_changed {
+                    ticks.tick().await;
+                }
                 self.sync(&placement, self.member_id(), accepts_seat).await
             };
             let answer = tokio::select! {
@@ -126,7 +128,7 @@ impl Seat {
                     answer => answer,
                 },
             };
-            pause = SYNC_INTERVAL;
+            has_changed = false;
             let Some(answer) = answer else { continue };
             let had = self.member_id();
             if let Err(failure) = self.follow(&answer, &mut stored, accepts_seat).await {
@@ -137,9 +139,7 @@ impl Seat {
                 refuses_until = Instant::now() + REFUSAL_PERIOD;
             }
             placement.set_members(&Vec::from_iter(stored.members.values().cloned()));
-            if self.member_id() != had {
-                pause = Duration::ZERO;
-            }
+            has_changed = self.member_id() != had;
         }
     }
 

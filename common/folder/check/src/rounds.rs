@@ -8,6 +8,7 @@ use crate::incarnation::{FolderProcess, SeenIncarnation};
 use crate::refusal::Refusal;
 use crate::seen::{RANK_FIRST, Rival};
 use futures::future::{BoxFuture, join_all};
+use rangedb_host::call_interval;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::incarnations_client::IncarnationsClient;
 use rangedb_service::grpc::{self, PeerChannel, ProcessKind, ProcessKinds};
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
@@ -25,7 +26,7 @@ use tonic::{Code, Request, Status};
 /// Time between two values of the counter. A copy that lacks less than this may pass for its original.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(1);
 /// A node calls another node only if it has not heard from it for this long, by a stream or by a call of either. So two
-/// nodes without a stream have one call in two rounds, which is less than the silence that lets a folder move.
+/// nodes without a stream have a call in every second round, which is less than the silence that lets a folder move.
 const HEARD_AGE_MAX: Duration = Duration::from_millis(1500);
 /// How long a starting process waits for each peer.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
@@ -146,8 +147,7 @@ impl Rounds {
             self.call_all(&peers().callees(check.options.kind), false, START_TIMEOUT).await;
             check.enter(Phase::Admitted);
         }
-        let mut ticks = interval(COUNTER_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = call_interval(COUNTER_INTERVAL);
         let mut called = BTreeSet::new();
         loop {
             ticks.tick().await;
