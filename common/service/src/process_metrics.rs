@@ -7,6 +7,8 @@ use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::{Counter, Gauge, IntGauge, proto};
 use rangedb_host::{ProcessorUse, proc_path};
+use std::fs::File;
+use std::io::Read as _;
 use std::sync::Once;
 
 /// Clock ticks per second in /proc. Always 100 for user space on the Linux platforms that RangeDB supports.
@@ -124,11 +126,12 @@ fn start_time_seconds() -> Option<f64> {
     Some(boot + stat_field(22)? / TICKS_PER_SECOND)
 }
 
+/// A leader asks for this with most frames, so it takes one read of the shortest file that has the figure.
 pub(crate) fn resident_bytes() -> Option<i64> {
-    let status = std::fs::read_to_string(proc_path("/proc/self/status")?).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kibibytes: i64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kibibytes.checked_mul(1024)
+    let mut line = [0; 256];
+    let length = File::open(proc_path("/proc/self/statm")?).ok()?.read(&mut line).ok()?;
+    let pages: i64 = str::from_utf8(&line[..length]).ok()?.split(' ').nth(1)?.parse().ok()?;
+    pages.checked_mul(rustix::param::page_size().try_into().ok()?)
 }
 
 fn open_files() -> Option<i64> {
