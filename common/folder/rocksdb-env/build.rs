@@ -4,10 +4,10 @@
 use std::env::var_os;
 use std::path::PathBuf;
 
-const SOURCES: [&str; 2] = ["src/log_start.cc", "src/provider.cc"];
+const SOURCES: [&str; 3] = ["src/log_start.cc", "src/pacing.cc", "src/provider.cc"];
 
 fn main() {
-    for file in SOURCES.into_iter().chain(["src/log_start.h"]) {
+    for file in SOURCES.into_iter().chain(["src/log_start.h", "src/pacing.h"]) {
         println!("cargo:rerun-if-changed={file}");
     }
     println!("cargo:rerun-if-env-changed=ROCKSDB_INCLUDE_DIR");

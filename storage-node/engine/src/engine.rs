@@ -87,6 +87,10 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// Limits each flush and compaction of the process to this processor time in a second, unless it would then fall
+    /// behind the writes, a caller waits for it, or the space of compactions is limited. `None` ends the limit.
+    fn pace_background_work(&self, _each_second: Option<Duration>) {}
+
     /// Reports how long the disk takes for a sync. On a slow one, [`Engine::write`] avoids work that needs several.
     fn record_sync_time(&self, _time: Duration) {}
 

@@ -90,6 +90,10 @@ impl Engine for IndexedEngine {
         self.inner.limit_compactions(bytes)
     }
 
+    fn pace_background_work(&self, each_second: Option<Duration>) {
+        self.inner.pace_background_work(each_second);
+    }
+
     fn record_sync_time(&self, time: Duration) {
         self.inner.record_sync_time(time);
     }

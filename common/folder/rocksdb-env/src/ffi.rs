@@ -4,6 +4,7 @@
 //! dropped once, after its last use; a header has `HEADER_BYTES` bytes; data is not empty, and no other thread uses it.
 #![allow(unsafe_code)]
 
+use crate::OBSERVER;
 use librocksdb_sys::rocksdb_env_t;
 use rangedb_encryption::{FileCipher, HEADER_BYTES, Keyring};
 use rocksdb::Env;
@@ -20,18 +21,22 @@ struct Callbacks {
     drop_keyring: unsafe extern "C" fn(*mut c_void),
 }
 
+/// The same as `RangedbReport` in `pacing.h`.
+type Report = extern "C" fn(u64);
+
 unsafe extern "C" {
     fn rangedb_encrypted_env(
         callbacks: *const Callbacks,
         keyring: *mut c_void,
+        report: Report,
     ) -> *mut rocksdb_env_t;
-    fn rangedb_plain_env() -> *mut rocksdb_env_t;
+    fn rangedb_plain_env(report: Report) -> *mut rocksdb_env_t;
 }
 
 /// The environment of a database that is not encrypted.
 pub fn plain_env() -> Env {
     // SAFETY: the result is a new environment, which has no other owner.
-    unsafe { Env::from_raw(rangedb_plain_env()) }
+    unsafe { Env::from_raw(rangedb_plain_env(report)) }
 }
 
 pub(crate) fn encrypted_env(keyring: Keyring) -> Env {
@@ -45,7 +50,13 @@ pub(crate) fn encrypted_env(keyring: Keyring) -> Env {
     };
     let keyring = into_shared(keyring);
     // SAFETY: the callbacks are copied during the call. The result is a new environment, which has no other owner.
-    unsafe { Env::from_raw(rangedb_encrypted_env(&raw const callbacks, keyring)) }
+    unsafe { Env::from_raw(rangedb_encrypted_env(&raw const callbacks, keyring, report)) }
+}
+
+extern "C" fn report(offset: u64) {
+    if let Some(observer) = OBSERVER.get() {
+        observer(offset);
+    }
 }
 
 /// The bounds let any of RocksDB's threads use and drop the value.

@@ -1,5 +1,5 @@
-//! Makes RocksDB encrypt its files (`docs/operate/encryption.md`), and start a log on a full disk
-//! (`docs/internals/disk-states.md`).
+//! Makes RocksDB encrypt its files (`docs/operate/encryption.md`), start a log on a full disk
+//! (`docs/internals/disk-states.md`), and report the progress of flushes and compactions.
 //!
 //! Invariant: every file names its key in its own header, so there is no registry of files, and renaming, linking and
 //! ingesting need nothing.
@@ -13,6 +13,16 @@ pub use torn_files::{empty_logs_without_header, trim_torn_files};
 use rangedb_encryption::{FileCipher, HEADER_BYTES, Keyring};
 use rocksdb::{Env, InfoLogger, LogLevel, Options};
 use std::io::{self, ErrorKind};
+use std::sync::OnceLock;
+
+static OBSERVER: OnceLock<fn(u64)> = OnceLock::new();
+
+/// Sets a function for the flushes and compactions of all databases. Their threads call it with the offset of each piece of
+/// a table file before they write it, but only for the first piece while other work waits for them. Only the first call
+/// of this function counts.
+pub fn observe_table_pieces(observer: fn(u64)) {
+    OBSERVER.get_or_init(|| observer);
+}
 
 /// The environment of an encrypted database. Clones share it.
 #[derive(Clone)]

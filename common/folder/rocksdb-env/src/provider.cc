@@ -6,6 +6,7 @@
 #include <string>
 
 #include "log_start.h"
+#include "pacing.h"
 #include "rocksdb/env.h"
 #include "rocksdb/env_encryption.h"
 
@@ -96,12 +97,14 @@ class Provider final : public rocksdb::EncryptionProvider {
 }  // namespace
 
 // The environment takes over `keyring`, and copies `callbacks`.
-extern "C" rocksdb_env_t* rangedb_encrypted_env(const RangedbCallbacks* callbacks, void* keyring) noexcept {
+extern "C" rocksdb_env_t* rangedb_encrypted_env(const RangedbCallbacks* callbacks, void* keyring,
+                                                RangedbReport report) noexcept {
   const auto provider = std::make_shared<Provider>(*callbacks, keyring);
   const auto files = rocksdb::NewEncryptedFS(NewLogStartFileSystem(callbacks->header_bytes), provider);
-  return new rocksdb_env_t{rocksdb::NewCompositeEnv(files).release(), false};
+  return new rocksdb_env_t{rocksdb::NewCompositeEnv(NewPacedFileSystem(files, report)).release(), false};
 }
 
-extern "C" rocksdb_env_t* rangedb_plain_env() noexcept {
-  return new rocksdb_env_t{rocksdb::NewCompositeEnv(NewLogStartFileSystem(0)).release(), false};
+extern "C" rocksdb_env_t* rangedb_plain_env(RangedbReport report) noexcept {
+  const auto files = NewPacedFileSystem(NewLogStartFileSystem(0), report);
+  return new rocksdb_env_t{rocksdb::NewCompositeEnv(files).release(), false};
 }

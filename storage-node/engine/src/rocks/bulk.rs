@@ -70,7 +70,9 @@ impl RocksBulkLoader {
         options.set_move_files(true);
         let (db, handle) = (self.database.db(), self.database.handle(family));
         let paths = self.families[family.index()].paths.clone();
-        db.ingest_external_file_cf_opts(handle, &options, paths).map_err(self.database.errors())
+        // RocksDB first flushes the write buffers that overlap the files.
+        super::pacing::unpaced(|| db.ingest_external_file_cf_opts(handle, &options, paths))
+            .map_err(self.database.errors())
     }
 
     fn start_file(&mut self, family: Family) -> Result<()> {

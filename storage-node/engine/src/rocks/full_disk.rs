@@ -33,7 +33,7 @@ impl RocksEngine {
             return result;
         }
         self.full_disk.waiting.fetch_add(1, Ordering::SeqCst);
-        let result = self.retry(attempt);
+        let result = super::pacing::unpaced(|| self.retry(attempt));
         self.full_disk.waiting.fetch_sub(1, Ordering::SeqCst);
         result
     }

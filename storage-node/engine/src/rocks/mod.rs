@@ -14,6 +14,7 @@ mod full_disk;
 mod manifest;
 mod open;
 mod options;
+mod pacing;
 mod runs;
 mod snapshot;
 mod stats;
@@ -88,8 +89,13 @@ impl Database {
         // compaction has written are not written again.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         if self.may_compact(family) {
-            self.db().compact_range_cf_opt(self.handle(family), Some(start), Some(end), &options);
+            self.compact_with(family, (start, end), &options);
         }
+    }
+
+    fn compact_with(&self, family: Family, (start, end): (&[u8], &[u8]), options: &CompactOptions) {
+        let (db, handle) = (self.db(), self.handle(family));
+        pacing::unpaced(|| db.compact_range_cf_opt(handle, Some(start), Some(end), options));
     }
 
     /// The conversion for all errors of an open database: it records damage.
@@ -129,9 +135,10 @@ pub(crate) struct RocksEngine {
 impl RocksEngine {
     pub(crate) fn open(path: &Path, settings: &EngineSettings) -> Result<Self> {
         std::fs::create_dir_all(path).map_err(|error| open::from_io(path, &error))?;
+        rangedb_rocksdb_env::observe_table_pieces(pacing::pause_before_piece);
         let tuning = Tuning::new(settings);
         let open::Opened { database, synced_sequence, options: counters } =
-            open::open(path, &tuning)?;
+            pacing::unpaced(|| open::open(path, &tuning))?;
         let mut buffered = WriteOptions::default();
         buffered.disable_wal(!settings.wal);
         let mut synced = WriteOptions::default();
@@ -246,9 +253,17 @@ impl RocksEngine {
     }
 }
 
+impl Drop for RocksEngine {
+    /// RocksDB waits for its running jobs when it is dropped.
+    fn drop(&mut self) {
+        pacing::set_share(None);
+    }
+}
+
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         self.check_open()?;
+        pacing::count_written(batch.byte_size());
         if self.write_as_runs(batch)? {
             return Ok(());
         }
@@ -301,7 +316,8 @@ impl Engine for RocksEngine {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let handles: Vec<_> = Family::ALL.map(|family| self.database.handle(family)).to_vec();
-        self.database.db().flush_cfs_opt(&handles, &options).map_err(self.database.errors())
+        pacing::unpaced(|| self.database.db().flush_cfs_opt(&handles, &options))
+            .map_err(self.database.errors())
     }
 
     fn approximate_size(&self, start: &[u8], end: &[u8]) -> u64 {
@@ -352,7 +368,7 @@ impl Engine for RocksEngine {
             // tombstone, which would slow down later reads of the span.
             let mut options = CompactOptions::default();
             options.set_exclusive_manual_compaction(false);
-            db.compact_range_cf_opt(handle, Some(start), Some(end), &options);
+            self.database.compact_with(family, (start, end), &options);
         }
         Ok(())
     }
@@ -378,6 +394,12 @@ impl Engine for RocksEngine {
     fn limit_compactions(&self, bytes: u64) -> Result<()> {
         self.check_open()?;
         self.set_compaction_limit(bytes)
+    }
+
+    fn pace_background_work(&self, each_second: Option<Duration>) {
+        // A slow compaction holds its disk space for longer.
+        let has_space = self.compactions_total_bytes.load(Ordering::Relaxed) == u64::MAX;
+        pacing::set_share(each_second.filter(|_| has_space));
     }
 
     fn record_sync_time(&self, time: Duration) {
@@ -451,7 +473,7 @@ impl Engine for RocksEngine {
         }
         let synced = self.sync_wal();
         self.closed.store(true, Ordering::Release);
-        self.database.db().cancel_all_background_work(true);
+        pacing::unpaced(|| self.database.db().cancel_all_background_work(true));
         synced
     }
 }

@@ -1,6 +1,7 @@
 //! The options of RocksDB. All families share the block cache and the memory for write buffers.
 
 use super::compaction_size::level0_files_max;
+use super::pacing::PIECE_BYTES;
 use crate::newest::VersionCache;
 use crate::{EngineSettings, Family, VERSION_BYTES, without_version};
 use rangedb_rocksdb_env::{EncryptedEnv, plain_env};
@@ -129,6 +130,7 @@ impl Tuning {
         options.set_atomic_flush(!settings.wal);
         options.set_max_background_jobs(to_i32(settings.background_jobs.max(2)));
         options.set_max_open_files(to_i32(settings.open_files_max.max(64)));
+        options.set_writable_file_max_buffer_size(PIECE_BYTES as u64);
         options.set_bytes_per_sync(BYTES_PER_SYNC);
         options.set_wal_bytes_per_sync(BYTES_PER_SYNC);
         options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
