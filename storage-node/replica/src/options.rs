@@ -18,7 +18,7 @@ pub struct ReplicaOptions {
     /// The range of the randomised election timeouts; the upper bound is exclusive.
     pub election_ticks_range: (usize, usize),
     /// How long writes, and appends to followers outside the quorum, may wait in order to be handled together. Zero:
-    /// they do not wait, and neither do committed entries on followers.
+    /// they do not wait, and neither do committed entries on followers. Writes wait longer in a throttled process.
     pub batch_delay: Duration,
     /// How long entries with only plain writes may stay unsynced (`docs/internals/durability.md`). `None`: not at all.
     pub sync_interval: Option<Duration>,

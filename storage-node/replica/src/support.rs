@@ -23,7 +23,7 @@ use rangedb_types::{MonotonicTime, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Names a period in which one node's promise to another one lasts without a gap.
@@ -182,6 +182,8 @@ pub struct SupportTable {
     /// The choices of fast followers. They are unrelated to promises, and are kept here only because all replicas of a
     /// node share this table.
     pub(crate) quorums: Quorums,
+    /// The process pauses whenever it has used its processor quota. Kept here for the same reason.
+    pub is_throttled: AtomicBool,
 }
 
 impl SupportTable {
@@ -194,6 +196,7 @@ impl SupportTable {
             started: now,
             state: Mutex::new(state),
             quorums: Quorums::default(),
+            is_throttled: AtomicBool::new(false),
         }
     }
 

@@ -9,7 +9,7 @@
 //!    which would otherwise queue behind the background entry. This wait stops when it does not pay off: a client that
 //!    needs the same keys sends nothing until the intents are resolved.
 //!
-//! Invariant: no write waits longer than [`crate::ReplicaOptions::batch_delay`], and none waits once the entry is full.
+//! Invariant: no write waits longer than the delay that was given with the last entry, and none waits once the entry is full.
 
 use rangedb_types::MonotonicTime;
 use std::time::Duration;

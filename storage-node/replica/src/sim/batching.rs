@@ -169,3 +169,20 @@ fn a_follower_that_catches_up_is_not_taken_for_a_slow_node() {
     cluster.process(leader);
     assert!(cluster.network.iter().any(|it| it.to == fast && !it.entries.is_empty()));
 }
+
+#[test]
+fn a_throttled_leader_lets_writes_wait_longer_for_a_slow_commit() {
+    let (mut cluster, leader, ..) = cluster();
+    let support = cluster.nodes[&leader].support.clone().unwrap();
+    support.is_throttled.store(true, std::sync::atomic::Ordering::Relaxed);
+    let before = cluster.replica(leader).last_index();
+    for value in 3..=4 {
+        cluster.propose(leader, value);
+        cluster.process(leader);
+    }
+    for (delays, entries) in [(5, 1), (1, 2)] {
+        advance(&mut cluster, delays * DELAY);
+        cluster.process(leader);
+        assert_eq!(cluster.replica(leader).last_index(), before + entries);
+    }
+}

@@ -96,6 +96,11 @@ impl Store {
         self.shared.apply_budget.used_bytes() * 100 / self.shared.settings.apply_queue_bytes.max(1)
     }
 
+    /// Tells the leaders whether the process exhausts its processor quota. They then fill their log entries for longer.
+    pub fn set_throttled(&self, is_throttled: bool) {
+        self.shared.support.is_throttled.store(is_throttled, Ordering::Relaxed);
+    }
+
     /// The other nodes that report contact with placement's leader, and are in two-way contact with this node.
     pub fn nodes_reaching_placement(&self) -> Vec<NodeId> {
         let (mut nodes, now) = (self.shared.peers.reaching_placement(), self.now());
