@@ -2,7 +2,8 @@
 
 Each workload and each larger size has two new clusters of three servers, which get no command. One of them grows.
 Both are measured in the same seconds, so that a change in the machine's speed does not alter their ratio. The three get
-each number of clients in turn, the larger cluster always the most, and the smallest ratio counts."""
+each number of clients in turn, the larger cluster always the most, and the smallest ratio counts. A cluster without
+splits is compared in the same way, with one of its own size that may split."""
 
 from __future__ import annotations
 
@@ -15,7 +16,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from itertools import repeat
 
 import costs
 import quotas
@@ -52,13 +52,14 @@ class Work:
     round_seconds: int = 4
 
 
+ANY_KEYS = Work("any", "transfer between any keys", "transfer", "commit")
 ROWS = [
     # A flush of a write buffer halves the rate for some seconds, so the rounds must span several flushes.
     Work("put", "put", "put", "put", round_seconds=20),
     Work("get", "get", "get", "get", quota_factor=0.75),
     Work("neighbours", "transfer between neighbouring keys", "transfer --neighbours", "commit"),
-    Work("any", "transfer between any keys", "transfer", "commit"),
-    Work("unsplit", "the same with splits turned off", "transfer", "commit", may_split=False),
+    ANY_KEYS,
+    replace(ANY_KEYS, name="unsplit", title="the same with splits turned off", may_split=False),
 ]
 
 
@@ -229,30 +230,36 @@ def run(settings: Settings, results: Results) -> None:
     larger = sorted(set(settings.servers) - {founders}, reverse=True) or [founders]
     for work in [it for it in ROWS if it.name in settings.rows] or ROWS:
         for size in larger if work.may_split else larger[:1]:
-            sizes = sorted({founders, size}) if work.may_split and founders in settings.servers else [size]
+            if work.may_split:
+                sizes = sorted({founders, size}) if founders in settings.servers else [size]
+                works = [work] * len(sizes)
+            else:
+                works, sizes = [ANY_KEYS, work], [size, size]
             with results.attempt(f"{work.name} on {size} servers"):
-                records = compare(replace(settings, quota=settings.quota * work.quota_factor), work, sizes)
-                for record in records:
-                    if record["servers"] == size or size == larger[0]:
+                records = compare(replace(settings, quota=settings.quota * work.quota_factor), works, sizes)
+                for measured, record in zip(works, records):
+                    if measured == work and (record["servers"] == size or size == larger[0]):
                         results.add(PART, work.name, f"{record['servers']} servers", **record)
 
 
-def compare(settings: Settings, work: Work, sizes: list[int]) -> list[Record]:
+def compare(settings: Settings, works: list[Work], sizes: list[int]) -> list[Record]:
+    """Measures one cluster, or two at once. The second one's record has its ratio to the first."""
     # The servers end first, which also ends the threads.
     with quotas.created() as groups, ThreadPoolExecutor() as threads, ExitStack() as stack:
         clusters = []
-        for index, size in enumerate(sizes):
+        for index, (work, size) in enumerate(zip(works, sizes)):
             folder = settings.folder / f"{PART}-{work.name}-{size}"
             own = replace(settings, folder=folder, port_offset=settings.port_offset + index * PORT_DISTANCE)
             clusters.append(Cluster(stack.enter_context(started("server", own)), groups))
-        states = list(threads.map(prepare, clusters, repeat(work), sizes))
+        states = list(threads.map(prepare, clusters, works, sizes))
         counts = sorted(settings.clients or CLIENTS, reverse=True)
-        turns = [list(threads.map(measure_rounds, clusters, repeat(work), states, (it, counts[0]))) for it in counts]
+        turns = [list(threads.map(measure_rounds, clusters, works, states, (it, counts[0]))) for it in counts]
     if len(sizes) == 1:
         return max(turns, key=lambda it: it[0]["ops_per_second"])
-    for small, large in turns:
-        large["factor"] = large["ops_per_second"] / max(1, small["ops_per_second"])
-        say(f"{work.name}: {large['factor']:.2f} times the rate of three servers with {small['clients']} clients")
+    for first, second in turns:
+        second["factor"] = second["ops_per_second"] / max(1, first["ops_per_second"])
+        other = f"{works[0].name} on {first['servers']} servers with {first['clients']} clients"
+        say(f"{works[1].name}: {second['factor']:.2f} times the rate of {other}")
     return min(turns, key=lambda it: it[1]["factor"])
 
 
