@@ -9,6 +9,7 @@ mod execution;
 mod model;
 mod other_work;
 pub(crate) mod packing;
+mod relief;
 mod search;
 mod window;
 
@@ -20,6 +21,7 @@ use crate::plan_builder::PlanBuilder;
 use crate::{ClusterView, Policy, RangeView};
 use cuts::Grain;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
+use relief::OracleRelief;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use window::{LoadWindow, WARM, own_use, use_by_requests};
@@ -70,6 +72,7 @@ pub(crate) struct LoadPlacement {
     layouts_in_a_row: u32,
     /// The last window has left the layout as it was.
     is_settled: bool,
+    relief: OracleRelief,
     kept: BTreeMap<RangeId, Kept>,
     /// The requests a second of all ranges for which the last layout was chosen, while any range is kept.
     layout_requests: Option<u64>,
@@ -181,7 +184,7 @@ impl LoadPlacement {
             return None;
         }
         if self.window.is_none() && !self.is_warm {
-            self.layouts_in_a_row = 0;
+            (self.layouts_in_a_row, self.relief) = Default::default();
             return None;
         }
         self.window.get_or_insert_with(|| LoadWindow::new(inputs.now)).add(inputs);
@@ -201,17 +204,22 @@ impl LoadPlacement {
         }
         let (verdict, is_repeated) = if choice.gain >= needed {
             self.goals = choice.goals;
-            self.layout_requests = Some(requests);
-            self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
             self.layouts_in_a_row += 1;
             self.is_settled = false;
             ("changes", false)
+        } else if let Some(goal) = self.relief.advance(&model) {
+            self.goals = vec![goal];
+            ("changes one leader, to compare it with and without the oracle's work", false)
         } else {
             let is_repeated = self.is_settled;
             self.layouts_in_a_row = 0;
             self.is_settled = true;
             ("stays", is_repeated)
         };
+        if self.has_goals() {
+            self.layout_requests = Some(requests);
+            self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
+        }
         let (gain, needed, figures) = (100.0 * choice.gain, 100.0 * needed, choice.figures);
         let text =
             format!("the layout {verdict}: gain {gain:.0} %, needed {needed:.0} %; {figures}");

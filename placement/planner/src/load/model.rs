@@ -3,6 +3,7 @@
 //! Nodes are named by their index in the cluster. In a list of a range's nodes, the first one leads.
 
 use crate::cluster::Cluster;
+use crate::goal::Goal;
 use crate::{ClusterView, Policy, RangeView, SplitKey};
 use rangedb_types::{MonotonicTime, RangeId, Span};
 use std::collections::BTreeSet;
@@ -110,6 +111,20 @@ pub(super) struct Model<'a> {
 }
 
 impl Model<'_> {
+    pub(super) fn goal(&self, part: Part<'_>) -> Goal {
+        let nodes = part.nodes.iter().map(|node| self.inputs.cluster.nodes[*node].view.node_id);
+        Goal { nodes: nodes.collect(), span: part.span }
+    }
+
+    pub(super) fn may_lead(&self, source: &Source<'_>, node: usize) -> bool {
+        let (nodes, range) = (&self.inputs.cluster.nodes, source.range);
+        let replica = range.descriptor.replica_on(nodes[node].view.node_id);
+        self.nodes[node].is_measured()
+            && nodes[node].may_lead()
+            && nodes[node].group() == nodes[source.nodes[0]].group()
+            && replica.is_none_or(|replica| !range.down.contains(&replica.replica_id))
+    }
+
     /// False if a more urgent rule has to change the range's replicas: then only its leadership moves for load.
     pub(super) fn is_sound(&self, source: &Source<'_>) -> bool {
         let Inputs { cluster, policy, .. } = self.inputs;

@@ -49,7 +49,7 @@ pub(super) fn choose(model: &Model<'_>, grains: &[Grain], margin: f64) -> Choice
         };
         if is_better {
             let changed = parts.into_iter().filter(Part::is_changed);
-            choice.goals = changed.map(|part| goal(model, part)).collect();
+            choice.goals = changed.map(|part| model.goal(part)).collect();
             (choice.gain, best) = (own, nodes);
         }
     }
@@ -70,11 +70,6 @@ fn gain(before: &[ModelNode], after: &[ModelNode]) -> f64 {
     let [old, new] = sums.map(|sum| sum.powf(1.0 / f64::from(NORM)));
     let matters = (old - new).abs() >= RELIEF_MIN && changed().any(|(node, _)| node.is_warm);
     if matters { 1.0 - new / old } else { 0.0 }
-}
-
-fn goal(model: &Model<'_>, part: Part<'_>) -> Goal {
-    let nodes = part.nodes.iter().map(|node| model.inputs.cluster.nodes[*node].view.node_id);
-    Goal { nodes: nodes.collect(), span: part.span }
 }
 
 fn describe(model: &Model<'_>, after: &[ModelNode]) -> String {
@@ -205,7 +200,7 @@ impl<'a> Search<'a> {
         let mut members: Vec<_> = part.nodes.iter().copied().enumerate().collect();
         members.sort_by_key(|(_, node)| std::cmp::Reverse(self.nodes[*node].replicas));
         for (member, node) in members {
-            if member > 0 && self.may_lead(part, node) {
+            if member > 0 && self.model.may_lead(part.source, node) {
                 offer(member, node, true, transfer_margin);
             }
             for leads in [true, false].into_iter().filter(|leads| *leads || member > 0) {
@@ -215,15 +210,6 @@ impl<'a> Search<'a> {
             }
         }
         best
-    }
-
-    fn may_lead(&self, part: &Part<'_>, node: usize) -> bool {
-        let (nodes, range) = (&self.model.inputs.cluster.nodes, part.source.range);
-        let replica = range.descriptor.replica_on(nodes[node].view.node_id);
-        self.nodes[node].is_measured()
-            && nodes[node].may_lead()
-            && nodes[node].group() == nodes[part.source.nodes[0]].group()
-            && replica.is_none_or(|replica| !range.down.contains(&replica.replica_id))
     }
 
     /// The emptiest node that can take the place of a member, without putting replicas closer together.
@@ -248,7 +234,7 @@ impl<'a> Search<'a> {
                 && overlap(to) <= overlap(from)
                 && (!nodes[from].view.preferred
                     || staying().chain([node]).any(|it| it.view.preferred))
-                && (!leads || self.may_lead(part, to))
+                && (!leads || self.model.may_lead(part.source, to))
         };
         let (mut best, mut lowest) = (None, f64::INFINITY);
         for to in 0..nodes.len() {

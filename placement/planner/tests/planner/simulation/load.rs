@@ -230,7 +230,10 @@ fn nothing_is_split_on_exhausted_processors_or_against_the_setting() {
             let mut world = cluster(seed, [nodes, 1], Scan, Keys::Uniform);
             traffic(&mut world).is_contended = is_contended;
             world.policy.split_requests_per_second = limit;
-            assert_eq!(run(&mut world, 300), 0);
+            // The setting lets a leader try another node than the oracle's.
+            let quiet_from = if is_contended { 0 } else { 120 };
+            assert!(run(&mut world, 300) <= quiet_from);
+            assert_eq!((world.splits, world.copies), (0, 0));
         }
     });
 }
