@@ -8,9 +8,12 @@ use super::model::{Model, Part, Source};
 use crate::goal::Goal;
 use rangedb_types::RangeId;
 
-/// A leader is the only limit of its range if its node has this use, and those of all followers so much less.
+/// A leader is the only limit of its range if its node has this use, and all followers have [`ROOM_MIN`] less.
 const EXHAUSTED: f64 = 0.9;
-const ROOM_MIN: f64 = 0.12;
+/// A smaller gap arises while Rust clients still adapt their choice of gateways, and they gain from the oracle nearby.
+const ROOM_MIN: f64 = 0.17;
+/// The gap must grow by more than noise for the leader to return.
+const RETURN_MARGIN: f64 = 0.12;
 
 #[derive(Clone, Copy, Default)]
 pub(super) enum OracleRelief {
@@ -35,7 +38,7 @@ impl OracleRelief {
                     model.sources.iter().find(|it| it.range.descriptor.range_id == range_id)?;
                 *self = Self::Decided;
                 let member = source.nodes.iter().position(|it| is_beside_placement(model, *it))?;
-                let is_better = gap(model, source, member) > before
+                let is_better = gap(model, source, member) > before + RETURN_MARGIN
                     && model.may_lead(source, source.nodes[member]);
                 is_better.then_some((source, member))?
             }
