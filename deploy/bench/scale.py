@@ -37,6 +37,8 @@ BUSY_SHARE = 0.25
 # Placement gets this many times longer for its next step while a server has no busy replica.
 PATIENCE = 2
 PORT_DISTANCE = 1000
+# Until nodes report a new quota. Placement would take those that report it first for smaller, and move leaders.
+QUOTA_LAG_SECONDS = 12
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,7 @@ class Cluster:
         briefly = ["--clients", 1, "--seconds", 0.2, "--warmup", 0.01]
         self.system.bench("transfer" if work.method == "commit" else "get", *self.key_flags(work), *briefly)
         self.limit(self.settings.quota)
+        time.sleep(QUOTA_LAG_SECONDS)
 
     def key_flags(self, work: Work) -> list[object]:
         size = [] if work.method == "commit" else ["--value-size", self.settings.value_bytes]
