@@ -111,7 +111,7 @@ class Settings:
                 life_bytes=int(text("LIFE_MIB", "1024")) << 20,
                 life_value_bytes=int(text("LIFE_VALUE", "1024")),
                 life_stages=chosen("LIFE_STAGES", LIFE_STAGES),
-                overload_seconds=float(text("OVERLOAD_SECONDS", "60")),
+                overload_seconds=float(text("OVERLOAD_SECONDS", "90")),
                 overload_work=chosen("OVERLOAD", ["batches"], ["puts", "etcd"]),
                 storage_configurations=chosen("STORAGE", STORAGE_CONFIGURATIONS),
                 storage_keys=[int(word) for word in words("STORAGE_KEYS", "1000000 10000000")],
