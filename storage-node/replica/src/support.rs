@@ -23,7 +23,7 @@ use rangedb_types::{MonotonicTime, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Names a period in which one node's promise to another one lasts without a gap.
@@ -182,8 +182,8 @@ pub struct SupportTable {
     /// The choices of fast followers. They are unrelated to promises, and are kept here only because all replicas of a
     /// node share this table.
     pub(crate) quorums: Quorums,
-    /// The process pauses whenever it has used its processor quota. Kept here for the same reason.
-    pub is_throttled: AtomicBool,
+    /// See [`Self::exhausted_quota`]; 0 for none. Kept here for the same reason.
+    exhausted_quota_micros: AtomicU64,
 }
 
 impl SupportTable {
@@ -196,12 +196,23 @@ impl SupportTable {
             started: now,
             state: Mutex::new(state),
             quorums: Quorums::default(),
-            is_throttled: AtomicBool::new(false),
+            exhausted_quota_micros: AtomicU64::new(0),
         }
     }
 
     pub const fn options(&self) -> &ReplicaOptions {
         &self.options
+    }
+
+    /// The processor time that the process may use in a second, while it uses that up and therefore pauses.
+    pub(crate) fn exhausted_quota(&self) -> Option<Duration> {
+        let micros = self.exhausted_quota_micros.load(Ordering::Relaxed);
+        (micros > 0).then(|| Duration::from_micros(micros))
+    }
+
+    pub fn set_exhausted_quota(&self, quota: Option<Duration>) {
+        let micros = quota.map_or(0, |it| it.as_micros() as u64);
+        self.exhausted_quota_micros.store(micros, Ordering::Relaxed);
     }
 
     /// Begins a support round, which asks the other nodes to extend their promises. The caller must then send a frame

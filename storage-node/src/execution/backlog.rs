@@ -46,7 +46,7 @@ impl WriteBacklog {
             let sampled = Arc::clone(&engine);
             let stats = blocking(move || sampled.stats()).await;
             let quota = processor_use().as_ref().and_then(exhausted_quota);
-            store.set_throttled(quota.is_some());
+            store.set_exhausted_quota(quota);
             let has_time = stats.backlog_percent <= PACED_BACKLOG_PERCENT_MAX;
             engine.pace_background_work(quota.filter(|_| has_time).map(|it| it / QUOTA_PARTS));
             self.record(stats.backlog_percent, store.apply_queue_percent());

@@ -1,6 +1,7 @@
 //! Proposes writes, changes of the range's bounds, and changes of its replicas.
 
 use super::Replica;
+use super::group_commit::Pace;
 use crate::command::{
     BOUNDARY, BoundaryChange, DEFERRABLE, encode_boundary, encode_change_context, encode_check,
     encode_writes, is_deferrable,
@@ -12,7 +13,6 @@ use crate::proposals::{EntryReplies, ProposeReply, Sequence, WriteProposal, reje
 use crate::split::{check_key_count, has_new_ids, split};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{Epoch, FeatureLevel, MonotonicTime, Replica as Member, ReplicaRole};
-use std::sync::atomic::Ordering;
 
 /// The maximum size of the writes in one entry, unless a single write is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -20,8 +20,6 @@ const ENTRY_BYTES_MAX: usize = 1 << 20;
 const ENTRY_WRITES_MAX: usize = 1024;
 /// The maximum number of committed but unapplied entries. If it is exceeded, proposals are rejected.
 const UNAPPLIED_ENTRIES_MAX: u64 = 20_000;
-/// The pauses of a processor quota make a commit outlast the usual delay, so writes wait up to this many of them.
-const THROTTLED_DELAYS: u32 = 6;
 
 impl Replica {
     /// Proposes all waiting writes, in as few entries as possible, unless they wait for more.
@@ -57,9 +55,8 @@ impl Replica {
         if !batch.is_empty() {
             self.propose_batch(batch, replies);
         }
-        let is_throttled = self.support.is_throttled.load(Ordering::Relaxed);
-        let delay = self.options.batch_delay * if is_throttled { THROTTLED_DELAYS } else { 1 };
-        self.group_commit.record_proposed(self.last_index(), now, delay);
+        let pace = Pace::new(self.options.batch_delay, self.support.exhausted_quota());
+        self.group_commit.record_proposed(self.last_index(), now, pace);
     }
 
     /// Proposes writes as one entry. The entry is marked as deferrable only if this leader defers its own syncs, so a

@@ -174,7 +174,7 @@ fn a_follower_that_catches_up_is_not_taken_for_a_slow_node() {
 fn a_throttled_leader_lets_writes_wait_longer_for_a_slow_commit() {
     let (mut cluster, leader, ..) = cluster();
     let support = cluster.nodes[&leader].support.clone().unwrap();
-    support.is_throttled.store(true, std::sync::atomic::Ordering::Relaxed);
+    support.set_exhausted_quota(Some(Duration::from_millis(500)));
     let before = cluster.replica(leader).last_index();
     for value in 3..=4 {
         cluster.propose(leader, value);

@@ -96,9 +96,9 @@ impl Store {
         self.shared.apply_budget.used_bytes() * 100 / self.shared.settings.apply_queue_bytes.max(1)
     }
 
-    /// Tells the leaders whether the process exhausts its processor quota. They then fill their log entries for longer.
-    pub fn set_throttled(&self, is_throttled: bool) {
-        self.shared.support.is_throttled.store(is_throttled, Ordering::Relaxed);
+    /// Tells the leaders the processor quota, while the process exhausts it. They then fill their log entries for longer.
+    pub fn set_exhausted_quota(&self, quota: Option<Duration>) {
+        self.shared.support.set_exhausted_quota(quota);
     }
 
     /// The other nodes that report contact with placement's leader, and are in two-way contact with this node.
