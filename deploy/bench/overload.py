@@ -1,7 +1,7 @@
 """The service at twice the capacity, and afterwards.
 
-A write costs more as versions pile up, and one compaction can halve the rate for half a minute. So two new clusters make
-the same number of writes after the same warm-up: one at its capacity, and the other under overload."""
+A write costs more as versions pile up, and one compaction can halve the rate for half a minute. So two new clusters
+make the same number of writes after the same warm-up: one at its capacity, and the other under overload."""
 
 from __future__ import annotations
 
