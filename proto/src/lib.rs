@@ -42,6 +42,9 @@ pub mod v1 {
 /// Messages between the processes of a cluster.
 #[cfg(feature = "server")]
 pub mod internal {
+    /// The message of a node's `NotReady` for a request that has queued for its keys until its deadline.
+    pub const KEYS_HELD: &str = "the deadline passed while other writes held the same keys";
+
     /// The servers of the public API that gateways use. They compile faster than those in [`crate::v1`].
     pub mod gateway {
         include!(concat!(env!("OUT_DIR"), "/gateway_servers.rs"));

@@ -2,8 +2,10 @@
 //!
 //! An attempt that begins shortly before the deadline may fail only because too little time is left: it reports that
 //! placement or a range is unavailable. Then the failure of an earlier attempt says more about the actual cause.
+//! The same holds for an operation that an intent has blocked, and that then times out in the queue of a contended key.
 
 use crate::errors::Failure;
+use rangedb_proto::internal::KEYS_HELD;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -34,8 +36,11 @@ impl AttemptFailures {
                 failure,
                 Failure::PlacementUnavailable { .. } | Failure::RangeUnavailable { .. }
             );
+        let has_queued =
+            matches!(&failure, Failure::RangeUnavailable { why, .. } if why == KEYS_HELD);
         match &self.reported {
             Some(before) if lacked_time => before.clone(),
+            Some(locked @ Failure::KeyLocked { .. }) if has_queued => locked.clone(),
             _ => self.reported.insert(failure).clone(),
         }
     }
@@ -45,7 +50,7 @@ impl AttemptFailures {
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use rangedb_types::Timestamp;
+    use rangedb_types::{RangeId, Timestamp};
 
     #[test]
     fn a_late_time_out_does_not_replace_the_previous_error() {
@@ -60,5 +65,20 @@ mod tests {
         assert_eq!(last.add(deadline, locked.clone()), locked, "this failure has another cause");
         let mut only = AttemptFailures::new(began, deadline);
         assert_eq!(only.add(deadline, away.clone()), away);
+    }
+
+    #[test]
+    fn the_queue_of_a_locked_key_does_not_make_its_range_unavailable() {
+        let began = Instant::now();
+        let unavailable =
+            |why: &str| Failure::RangeUnavailable { range_id: RangeId(1), why: why.to_owned() };
+        let (queued, leaderless) = (unavailable(KEYS_HELD), unavailable("no leader was found"));
+        let locked = Failure::KeyLocked { key: Bytes::from_static(b"k"), id: Timestamp(1) };
+        let mut failures = AttemptFailures::new(began, began + Duration::from_secs(5));
+        assert_eq!(failures.add(began, queued.clone()), queued, "no intent was met");
+        failures.add(began, locked.clone());
+        assert_eq!(failures.add(began, queued.clone()), locked);
+        assert_eq!(failures.add(began, leaderless.clone()), leaderless);
+        assert_eq!(failures.add(began, queued.clone()), queued);
     }
 }

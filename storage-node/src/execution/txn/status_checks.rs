@@ -7,7 +7,7 @@
 
 use super::step::StepResult;
 use crate::execution::error::RequestError;
-use crate::execution::latch::WAITING_MAX;
+use crate::execution::latch::{NOT_GRANTED_IN_TIME, WAITING_MAX};
 use parking_lot::Mutex;
 use rangedb_mvcc::txn::PrimaryStatusQuery;
 use rangedb_types::{Timestamp, TransactionId};
@@ -83,12 +83,7 @@ impl StatusChecks {
             let _running = participant.running.lock().await;
             check(participant.start()).await
         });
-        match timeout_at(deadline, answer).await {
-            Ok(answer) => answer.cloned(),
-            Err(_) => {
-                Err(RequestError::NotReady("other status checks of the transaction are slow"))
-            }
-        }
+        timeout_at(deadline, answer).await.map_err(|_| NOT_GRANTED_IN_TIME)?.cloned()
     }
 
     fn register(
