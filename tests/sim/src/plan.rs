@@ -233,7 +233,11 @@ impl Plan {
             given.or(if is_distant { Distances::choose() } else { Distances::default() });
         self.is_whole &= *given == Distances::default();
         // A retry beyond the retention cannot find the outcome of its write.
-        let timeout = pace::patient_timeout_at(self.distances.longest_round_trip(), self.load);
+        let timeout = pace::patient_timeout_at(
+            self.distances.longest_round_trip(),
+            self.load,
+            self.has_proxy,
+        );
         self.retention = self.retention.max(Duration::from_secs(timeout.as_secs() + 2));
         let Shape { members, nodes, replicas, .. } = self.shape;
         if overrides.whole || (are_whole && replicas >= 3 && overrides.members.is_none()) {
