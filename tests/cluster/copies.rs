@@ -280,3 +280,25 @@ async fn a_copy_of_a_commit_that_is_not_atomic_writes_nothing_and_is_unknown() -
     ensure!(client.get("z").await?.is_some_and(|it| it.version == later));
     cluster.finish(&[]).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_deletion_beyond_the_kept_versions_is_unknown() -> Result<()> {
+    let (cluster, gateways) = start().await?;
+    let (gateway, client) = (&gateways[0], &gateways[0].client);
+    try_join_all(["l", "m"].map(|key| client.put(key, "earlier"))).await?;
+    let context = gateway.context().await?;
+    let deletion =
+        Write::DeleteRange(v1::DeleteRangeRequest { start: "l".into(), end: "n".into(), context });
+    // The first copy is left out, because a reclaim would keep its tombstone.
+    let later = try_join_all(["l", "m"].map(|key| client.put(key, "later"))).await?;
+    for prefix in ["l", "m"] {
+        client.admin().reclaim(v1::ReclaimRequest { prefix: prefix.into() }).await?;
+    }
+    let failure = gateway.send(&deletion).await.err().context("the copy has succeeded")?;
+    let status = failure.downcast::<tonic::Status>()?;
+    ensure!(status.code() == tonic::Code::Unknown, "{status}");
+    for (key, version) in ["l", "m"].into_iter().zip(later) {
+        ensure!(client.get(key).await?.is_some_and(|it| it.version == version));
+    }
+    cluster.finish(&[]).await
+}

@@ -64,6 +64,8 @@ pub fn delete_range(
                     identity.retry = true;
                     restarts.at_once();
                 }
+                // What a copy of the request may have deleted can no longer be found.
+                Err(Failure::TransactionTooOld) => return Err(Failure::outcome_unknown(identity)),
                 Ok(version) => return Ok(version),
                 // Within one range these refusals are definite: the node has first fenced off all earlier attempts.
                 Err(failure @ (Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }))

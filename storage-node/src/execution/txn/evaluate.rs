@@ -183,12 +183,13 @@ impl TransactionStep {
                 }
                 let (span, request) = (span.clone(), (identity.request_id, identity.seen_version));
                 let deletion = prepare_deletion(snapshot, tombstones, transaction, span, request)?;
-                if deletion.is_new() {
-                    if transaction.id.start_ts <= self.safe_point(view) {
-                        return Err(RequestError::TransactionTooOld);
-                    }
-                    // An earlier attempt may have deleted the span, and its tombstone may be collected.
-                    identity.check_searched(self.safe_point(view))?;
+                // An earlier attempt may have deleted the span, and its tombstone may be collected. The gateway would
+                // take an unknown outcome for that of this step, and report that nothing was deleted.
+                let safe_point = self.safe_point(view);
+                let is_too_old = transaction.id.start_ts <= safe_point
+                    || identity.check_searched(safe_point).is_err();
+                if deletion.is_new() && is_too_old {
+                    return Err(RequestError::TransactionTooOld);
                 }
                 Ok(Evaluation::Deletion(deletion))
             }

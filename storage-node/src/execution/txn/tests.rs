@@ -510,6 +510,11 @@ async fn a_transaction_older_than_the_safe_point_places_no_intents() {
     assert_eq!(node.prewrite(id, &["c"], "1").await, Err(RequestError::TransactionTooOld));
     let commit = one_phase_commit(id, &["c"], ReadSet::default());
     assert_eq!(node.execute(commit).await, Err(RequestError::TransactionTooOld));
+    // The transaction of a deletion is new, but its request is as old.
+    let identity = crate::execution::write::WriteIdentity::first(rangedb_types::RequestId(1), id);
+    let (transaction, span) = (transaction(node.oracle.now(), "c"), Span::of_key(b"c"));
+    let deletion = TransactionStep::DeleteSpan { transaction, span, identity };
+    assert_eq!(node.execute(deletion).await, Err(RequestError::TransactionTooOld));
     // A newer version is no proof of a conflict: it may have replaced that of an earlier attempt.
     node.execute(one_phase_commit(node.oracle.now(), &["c"], ReadSet::default())).await.unwrap();
     let commit = one_phase_commit(id, &["c"], ReadSet::default());
