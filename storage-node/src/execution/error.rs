@@ -91,6 +91,7 @@ pub enum RequestError {
     #[error("the transaction cannot commit below {min_commit_ts}")]
     CommitTooEarly { min_commit_ts: Timestamp },
     /// This attempt placed no intents. Versions that an earlier attempt may have committed are no longer kept.
+    /// For the deletion of a span, that includes earlier transactions of its request.
     #[error("the transaction began longer ago than versions are kept")]
     TransactionTooOld,
     /// No intent was placed. The transaction must commit in several rounds.

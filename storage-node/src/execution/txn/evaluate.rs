@@ -183,8 +183,8 @@ impl TransactionStep {
                 }
                 let (span, request) = (span.clone(), (identity.request_id, identity.seen_version));
                 let deletion = prepare_deletion(snapshot, tombstones, transaction, span, request)?;
-                // An earlier attempt may have deleted the span, and its tombstone may be collected. The gateway would
-                // take an unknown outcome for that of this step, and report that nothing was deleted.
+                // An earlier attempt may have deleted the span, and its tombstone may be collected. The error is not
+                // `OutcomeUnknown`, because the gateway would retry that, and then report a failed prewrite.
                 let safe_point = self.safe_point(view);
                 let is_too_old = transaction.id.start_ts <= safe_point
                     || identity.check_searched(safe_point).is_err();
