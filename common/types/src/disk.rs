@@ -13,8 +13,9 @@ const RESERVE_PART: u64 = 4;
 const RESERVE_BYTES_MAX: u64 = GIB;
 /// A flush and a compaction each need at most as much as is stored, and that may double before the next check.
 const RESERVE_PER_STORED_BYTE: u64 = 4;
-/// The reserve grows in steps, so that not every write changes it.
-const RESERVE_STEP_BYTES: u64 = 1 << 20;
+/// The reserve grows in steps of up to this part of its size, because `fallocate` walks the whole file each time.
+const RESERVE_STEP_PART: u64 = 4;
+const RESERVE_STEP_BYTES_MIN: u64 = 1 << 20;
 
 /// The size and free space of a disk, or of the part of it that a process may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,8 +67,9 @@ impl DiskSpace {
     /// without which even an empty store does not write again after it has met a full disk.
     pub fn reserve_bytes(self, resume_bytes: u64, stored_bytes: u64) -> u64 {
         let needed = stored_bytes.saturating_mul(RESERVE_PER_STORED_BYTE);
-        let steps = needed.saturating_add(resume_bytes) / RESERVE_STEP_BYTES + 1;
-        steps.saturating_mul(RESERVE_STEP_BYTES).min(self.reserve_bytes_max())
+        let step = 1 << (needed / RESERVE_STEP_PART).max(RESERVE_STEP_BYTES_MIN).ilog2();
+        let steps = needed.saturating_add(resume_bytes) / step + 1;
+        steps.saturating_mul(step).min(self.reserve_bytes_max())
     }
 
     /// The disk is in this state, or a worse one, if less than this is free.
@@ -158,8 +160,11 @@ mod tests {
         let reserve_mib =
             |size_bytes, stored| space(size_bytes, 0).reserve_bytes(32 * MIB, stored) / MIB;
         let stored = [0, 100 << 10, 10 * MIB, 100 * MIB, GIB, u64::MAX];
-        assert_eq!(stored.map(|it| reserve_mib(1_000 * GIB, it)), [33, 33, 73, 433, 1_024, 1_024]);
-        assert_eq!(stored.map(|it| reserve_mib(2 * GIB, it)), [33, 33, 73, 128, 128, 128]);
+        assert_eq!(stored.map(|it| reserve_mib(1_000 * GIB, it)), [33, 33, 80, 448, 1_024, 1_024]);
+        assert_eq!(stored.map(|it| reserve_mib(2 * GIB, it)), [33, 33, 80, 128, 128, 128]);
+        let mut sizes: Vec<_> = (0..1_000).map(|it| reserve_mib(1_000 * GIB, it * MIB)).collect();
+        sizes.dedup();
+        assert!(sizes.is_sorted() && sizes.len() <= 32, "{sizes:?}");
         assert_eq!(reserve_mib(0, GIB), 0, "the size of the disk is unknown");
     }
 
