@@ -8,8 +8,8 @@ use prometheus::core::{Collector, Desc};
 use prometheus::{Counter, Gauge, IntGauge, proto};
 use rangedb_host::{ProcessorUse, proc_path};
 use std::fs::File;
-use std::io::Read as _;
-use std::sync::Once;
+use std::os::unix::fs::FileExt as _;
+use std::sync::{Once, OnceLock};
 
 /// Clock ticks per second in /proc. Always 100 for user space on the Linux platforms that RangeDB supports.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -128,8 +128,11 @@ fn start_time_seconds() -> Option<f64> {
 
 /// A leader asks for this with most frames, so it takes one read of the shortest file that has the figure.
 pub(crate) fn resident_bytes() -> Option<i64> {
-    let mut line = [0; 256];
-    let length = File::open(proc_path("/proc/self/statm")?).ok()?.read(&mut line).ok()?;
+    /// Kept open, because opening costs more than reading.
+    static FILE: OnceLock<File> = OnceLock::new();
+    let (path, mut line) = (proc_path("/proc/self/statm")?, [0; 256]);
+    let file = FILE.get().or_else(|| File::open(path).ok().map(|it| FILE.get_or_init(|| it)))?;
+    let length = file.read_at(&mut line, 0).ok()?;
     let pages: i64 = str::from_utf8(&line[..length]).ok()?.split(' ').nth(1)?.parse().ok()?;
     pages.checked_mul(rustix::param::page_size().try_into().ok()?)
 }
