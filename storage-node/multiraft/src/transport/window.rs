@@ -20,6 +20,10 @@ const FRAMES_PER_WINDOW: usize = 8;
 pub(super) const PIECE_BYTES_MIN: usize = 16 << 10;
 /// On a wide link, the usual appends of about 1 MiB are not cut, which saves two copies.
 const PIECE_BYTES_MAX: usize = 2 << 20;
+/// While no receipt is awaited, a piece may be as large as a small message, if the link has lately carried that much
+/// in this time. A link that is far from full has a small window, and each entry of a group commit would otherwise cost
+/// two frames and a receipt.
+const PIECE_TIME_MAX: Duration = Duration::from_millis(100);
 /// The horizon is two round trips, in which TCP repairs a loss, and this time for busy processors.
 const HORIZON_MIN: Duration = Duration::from_millis(100);
 /// After this time the round trip is measured again, because it may have grown.
@@ -87,12 +91,19 @@ impl SendWindow {
         if self.measured_since.is_none() && self.awaited.sum == 0 {
             return PIECE_BYTES_MIN;
         }
-        (self.bytes() / FRAMES_PER_WINDOW).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
+        let carried = self.confirmed.sum as f64 * PIECE_TIME_MAX.div_duration_f64(self.horizon());
+        let wanted = if self.awaited.sum == 0 { carried as usize } else { 0 };
+        let least = wanted.clamp(PIECE_BYTES_MIN, SMALL_MESSAGE_BYTES_MAX);
+        (self.bytes() / FRAMES_PER_WINDOW).clamp(least, PIECE_BYTES_MAX)
+    }
+
+    fn horizon(&self) -> Duration {
+        HORIZON_MIN + 2 * self.round_trip
     }
 
     /// Small messages may fill a second window, so that they do not wait for the receipts of large ones.
     pub fn allowance(&mut self, now: Instant) -> Allowance {
-        let horizon = HORIZON_MIN + 2 * self.round_trip;
+        let horizon = self.horizon();
         while self.confirmed.amounts.front().is_some_and(|(at, _)| now - *at > horizon) {
             self.confirmed.pop();
         }
@@ -185,6 +196,23 @@ mod tests {
             assert!(percent >= 85 && is_short, "{mbit} Mbit/s: {percent} %, {queue:?}");
             start += Duration::from_secs(100);
         }
+    }
+
+    #[test]
+    fn frequent_small_entries_are_not_cut_and_share_receipts() {
+        const ENTRY_BYTES: usize = 30 << 10;
+        let (mut window, mut now) = (SendWindow::new(7), Instant::now());
+        let (mut cut, mut receipts) = (0, 0);
+        for _ in 0..300 {
+            cut += usize::from(window.allowance(now).piece_bytes < ENTRY_BYTES);
+            let receipt = window.record_frame(ENTRY_BYTES, now);
+            receipts += usize::from(receipt != 0);
+            window.record_receipt(receipt, now + Duration::from_millis(1));
+            now += Duration::from_millis(30);
+        }
+        assert!(cut < 10 && receipts < 160, "{cut} are cut, {receipts} receipts");
+        let after_pause = window.allowance(now + Duration::from_secs(1));
+        assert_eq!(after_pause.piece_bytes, PIECE_BYTES_MIN);
     }
 
     #[test]
