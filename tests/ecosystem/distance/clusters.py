@@ -136,8 +136,9 @@ class RangeDb(Cluster):
     def move_leaders(self, site: int) -> None:
         """Lets a site lead all ranges. Balancing spares them for a while, but only if they have really moved."""
         node_ids = self.node_ids()
-        for it, leader in zip(self.admin("ranges", "list"), self.range_leaders()):
-            for step in [following(site), site] if leader == site else [site]:
+        for it in self.admin("ranges", "list"):
+            # Balancing may bring a leader to the site at any moment, so each one takes the detour.
+            for step in following(site), site:
                 self.admin("ranges", "transfer-leader", it["range_id"], "--to", node_ids[step], "--wait")
 
     def gather_leaders(self) -> int:
