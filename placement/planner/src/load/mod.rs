@@ -12,6 +12,7 @@ pub(crate) mod packing;
 mod relief;
 mod search;
 mod window;
+mod write_rates;
 
 pub(crate) use model::Inputs;
 

@@ -5,6 +5,7 @@
 //! broken links and an administrator's choice all come first.
 
 use super::window::{WARM, use_by_requests};
+use super::write_rates::{WriteRates, present_rate};
 use crate::Policy;
 use crate::balance::possible_leaders;
 use crate::cluster::Node;
@@ -22,19 +23,27 @@ const SHED_USE: f64 = 0.65;
 const SHED_AFTER: Duration = Duration::from_secs(10);
 /// It then gets none until it has been below for this long.
 const PAUSE: Duration = Duration::from_secs(600);
+/// A range displaces one that is a step nearer if it has twice the writes a second, and this many more.
+const DISPLACING_RATE: f64 = 0.5;
 
 #[derive(Default)]
 pub(crate) struct Packing {
     pub(crate) packed: BTreeSet<RangeId>,
+    rates: WriteRates,
     overloaded_since: BTreeMap<NodeId, MonotonicTime>,
     paused_until: BTreeMap<NodeId, MonotonicTime>,
-    /// A leader would move if its target had room.
+    /// A leader would move if its target had room, or will if the present rates last.
     is_waiting: bool,
 }
 
 /// Greater is nearer to placement's leader; 0 is not near.
 fn nearness(node: &Node<'_>) -> u8 {
     if node.view.is_beside_placement { 2 } else { u8::from(node.view.is_in_placement_zone) }
+}
+
+/// The greatest claims get the places.
+fn claim(steps_nearer: usize, rate: f64) -> f64 {
+    (0..steps_nearer).fold(rate, |claim, _| 2.0 * claim + DISPLACING_RATE)
 }
 
 /// Pressure on the caches counts as full use. `None` if the node does not measure.
@@ -81,6 +90,7 @@ impl Packing {
                 self.paused_until.insert(node_id, MonotonicTime(now.0 + PAUSE));
             }
         }
+        self.rates.update(&plan.view.ranges, now);
         self.pack(plan);
         decisions
     }
@@ -110,33 +120,39 @@ impl Packing {
         let use_if_open = |node| Some(node).filter(is_open).and_then(|it| use_of(it, plan.policy));
         let mut uses: Vec<_> = plan.cluster.nodes.iter().map(use_if_open).collect();
         // If all nodes are in placement's zone, none is nearer for that.
-        let farthest = plan.cluster.nodes.iter().map(nearness).min().unwrap_or(0);
+        let steps: BTreeSet<_> = plan.cluster.nodes.iter().map(nearness).collect();
         let near: Vec<_> =
-            plan.cluster.nodes.iter().map(|node| nearness(node) - farthest).collect();
+            plan.cluster.nodes.iter().map(|node| steps.range(..nearness(node)).count()).collect();
         let mut written = Vec::new();
         for (index, range) in plan.view.ranges.iter().enumerate() {
             if range.is_recently_written
                 && plan.placed_by[index] == PlacedBy::Count
                 && let Some(leader) = range.leader.and_then(|node_id| plan.cluster.index(node_id))
             {
-                written.push((uses[leader].map_or(0, |_| near[leader]), index));
+                let present = uses[leader].map_or(0, |_| near[leader]);
+                // A burst keeps a place, but wins none.
+                let rate = if present > 0 {
+                    self.rates.mean(range)
+                } else {
+                    self.rates.steady_mean(range)
+                };
+                written.push((claim(present, rate), present, index));
                 // The node's use does not show this leader yet, so it takes no more for now.
                 if range.leader_cooldown {
                     uses[leader] = uses[leader].map(|used| used.max(WARM));
                 }
             }
         }
-        // Those that are near stay, so that ranges do not displace each other.
-        written.sort_by_key(|(near, index)| {
-            std::cmp::Reverse((*near, plan.range(*index).writes_per_second))
-        });
+        written.sort_by(|a, b| b.0.total_cmp(&a.0).then(b.1.cmp(&a.1)));
         self.packed.clear();
         self.is_waiting = false;
-        for (present, index) in written {
-            if self.packed.len() == RANGES_MAX {
-                break;
-            }
+        let mut weakest = f64::INFINITY;
+        for (_, present, index) in written {
             let range = plan.range(index);
+            if self.packed.len() == RANGES_MAX {
+                self.is_waiting |= present == 0 && present_rate(range) > weakest;
+                continue;
+            }
             let mut nearer = possible_leaders(plan, index);
             nearer.retain(|(_, node)| near[*node] > present);
             self.is_waiting |= !nearer.is_empty();
@@ -156,6 +172,7 @@ impl Packing {
             } else if present == 0 {
                 continue;
             }
+            weakest = weakest.min(claim(present, present_rate(range)));
             self.packed.insert(range.descriptor.range_id);
             plan.packed.insert(index);
         }

@@ -203,11 +203,12 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
 }
 
 /// Whether the range must be reported again. The applied index alone is never reported; sizes and rates only after a
-/// change of more than a tenth and a small constant, or when the range becomes idle or used.
+/// change of more than a tenth and a small constant, or when the range becomes idle, used or written.
 fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
     let has_changed =
         |reported: u64, now: u64, min: u64| reported.abs_diff(now) > reported.max(now) / 10 + min;
     let is_idle = |it: &RangeReport| it.reads_per_second == 0 && it.writes_per_second == 0;
+    let is_written = |it: &RangeReport| it.load.is_some() && it.bytes_written_per_second > 0;
     let comparable = RangeReport {
         applied_index: now.applied_index,
         size_bytes: now.size_bytes,
@@ -226,6 +227,7 @@ fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
         || has_changed(old.follower_micros, new.follower_micros, 1_000)
         || has_changed(old.spanning_permille.into(), new.spanning_permille.into(), 100)
         || is_idle(reported) != is_idle(now)
+        || is_written(reported) != is_written(now)
         || reported.size_bytes.is_some() != now.size_bytes.is_some()
         || has_changed(reported.size_bytes.unwrap_or(0), now.size_bytes.unwrap_or(0), 64 << 10)
         || has_changed(reported.reads_per_second, now.reads_per_second, 10)
@@ -376,6 +378,16 @@ mod tests {
         let heartbeat = builder.build(&replicas, &idle);
         assert_eq!((reported(&heartbeat), heartbeat.ranges[0].writes_per_second), (vec![1], 0));
         assert!(builder.ranges_to_measure(&replicas, &idle).is_empty());
+    }
+
+    #[test]
+    fn a_range_that_is_read_reports_when_rare_writes_begin_and_end() {
+        let unread = report(&status(1, true, 5), &Measurements::default());
+        let load = Some(wire::RangeLoad::default());
+        let read = RangeReport { reads_per_second: 5, load, ..unread.clone() };
+        let written = |it: &RangeReport| RangeReport { bytes_written_per_second: 20, ..it.clone() };
+        assert!(must_report(&read, &written(&read)) && must_report(&written(&read), &read));
+        assert!(!must_report(&unread, &written(&unread)), "a single write causes no report");
     }
 
     /// Once, an unknown size was reported as 0, and the range was merged with its neighbour.
