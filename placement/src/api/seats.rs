@@ -22,8 +22,11 @@ const ADDRESSES_MAX: usize = 256;
 /// Maximum number of addresses that an error lists.
 const LISTED_MAX: usize = 12;
 const POLL_PAUSE: Duration = Duration::from_millis(50);
-/// A server that has just become ready has reported within this time.
-const REPORT_WAIT: Duration = Duration::from_millis(2_500);
+/// A server that has just become ready has reported within this time, also if its first attempt takes its full three
+/// seconds. A refusal still arrives within a gateway's default `request_timeout`.
+const REPORT_WAIT: Duration = Duration::from_secs(4);
+/// How long the removal of a lost server waits until its member is no longer listed.
+const UNLISTING_WAIT: Duration = Duration::from_millis(2_500);
 
 impl Servers for Services {
     async fn sync_seat(
@@ -110,7 +113,7 @@ impl Services {
             // A replacement at the same address is refused for as long as the member is listed.
             let is_listed =
                 || self.members().iter().any(|it| Some(it.id.into()) == removal.member_id);
-            wait_until(REPORT_WAIT, || !is_listed()).await;
+            wait_until(UNLISTING_WAIT, || !is_listed()).await;
         }
         let node_ids = removal.node_ids.iter().map(|node_id| node_id.get()).collect();
         Ok(wire::ServerPlan { steps, is_done: false, node_ids })
