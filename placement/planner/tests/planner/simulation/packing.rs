@@ -84,7 +84,9 @@ impl ManyRanges {
         for operator in &operators {
             let Step::TransferLeader { to } = operator.step else { panic!("{operator:?}") };
             let mut ranges = self.view.ranges.iter_mut();
-            let range = ranges.find(|it| it.descriptor.range_id == operator.range_id).unwrap();
+            let range = ranges
+                .find(|it| it.descriptor.range_id == operator.range_id)
+                .expect("the range exists");
             (range.leader, range.leader_cooldown) = (Some(to.node_id), true);
         }
         operators.len()
