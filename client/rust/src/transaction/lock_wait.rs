@@ -34,11 +34,36 @@ impl LockWait {
         let since = *self.outage_since.lock().get_or_insert(now);
         if now - since < self.outage_max { attempt_error } else { AttemptError::Final(error) }
     }
+
+    /// The error of a call for which its transaction had this much `time` left. If that was too short to show an
+    /// outage, the transaction has run out of time, whatever the call was waiting for at the end.
+    pub(super) fn final_error(&self, error: Error, maybe_applied: bool, time: Duration) -> Error {
+        match error {
+            Error::Unavailable { message } if time < self.outage_max => {
+                let cause = if maybe_applied { "no lock was confirmed" } else { &message };
+                Error::Conflict { message: format!("the transaction ran out of time: {cause}") }
+            }
+            error => error,
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wait_that_the_end_of_its_transaction_cuts_short_is_a_conflict() {
+        let ended = |seconds| {
+            let error = Error::Unavailable { message: "others wait".to_owned() };
+            let waiting = LockWait::new(Duration::from_secs(5));
+            waiting.final_error(error, false, Duration::from_secs(seconds))
+        };
+        assert!(
+            matches!(ended(3), Error::Conflict { message } if message.ends_with("others wait"))
+        );
+        assert!(matches!(ended(60), Error::Unavailable { .. }));
+    }
 
     #[test]
     fn waiting_for_a_lock_may_take_longer_than_waiting_for_the_cluster() {

@@ -253,7 +253,7 @@ impl PessimisticTransaction {
     ///
     /// # Errors
     /// [`Error::Conflict`] in case of a deadlock, if the key was written after the snapshot of this transaction, or if
-    /// the lock is still held by another one at the deadline. Roll the transaction back and start a new one. See
+    /// the transaction runs out of time while it waits. Roll the transaction back and start a new one. See
     /// [`Error`].
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key: Bytes = key.into();
@@ -356,7 +356,8 @@ impl PessimisticTransaction {
             let classify = move |status| waiting.classify(classify_status(status), Instant::now());
             async move { rpc.acquire(request).await.map_err(classify) }
         });
-        let taken = taken.await.map_err(|end| end.error);
+        let taken =
+            taken.await.map_err(|end| waiting.final_error(end.error, end.maybe_applied, time));
         let mut state = self.shared.lock();
         if matches!(taken, Ok(_) | Err(Error::Invalid { .. })) {
             state.unfinished.clear();
