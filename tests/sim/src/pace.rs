@@ -9,14 +9,13 @@ use std::time::Duration;
 /// The timeout that `docs/operate/regions.md` advises for contended keys and moving ranges, above this round trip.
 const DISTANT_TIMEOUT: Duration = Duration::from_secs(15);
 const DISTANT_ABOVE: Duration = Duration::from_millis(200);
-/// It also advises this many round trips for each caller that may be ahead on a key. The load is about their number,
-/// and a proxy doubles it, because each copy of a write takes its own turn.
+/// It also advises this many round trips for each caller that may be ahead on a key.
 const ROUND_TRIPS_PER_CALLER: u32 = 6;
 
 thread_local! {
     static ROUND_TRIP: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static LOAD: Cell<u64> = const { Cell::new(1) };
-    static HAS_PROXY: Cell<bool> = const { Cell::new(false) };
+    static CALLERS_PER_LOAD: Cell<u64> = const { Cell::new(1) };
     static IS_IMPATIENT: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -43,8 +42,8 @@ pub fn set_impatient(is_impatient: bool) {
     IS_IMPATIENT.set(is_impatient);
 }
 
-pub fn set_proxy(has_proxy: bool) {
-    HAS_PROXY.set(has_proxy);
+pub fn set_callers_per_load(callers: u64) {
+    CALLERS_PER_LOAD.set(callers);
 }
 
 pub fn set_round_trip(longest: Duration) {
@@ -53,11 +52,10 @@ pub fn set_round_trip(longest: Duration) {
 
 /// The timeout within which every call must be answered if there is no fault. Scenarios keep the client's default.
 pub fn patient_timeout() -> Duration {
-    patient_timeout_at(ROUND_TRIP.get(), load(), HAS_PROXY.get())
+    patient_timeout_at(ROUND_TRIP.get(), load() * CALLERS_PER_LOAD.get())
 }
 
-pub fn patient_timeout_at(round_trip: Duration, load: u64, has_proxy: bool) -> Duration {
-    let callers = if has_proxy { 2 * load } else { load };
+pub fn patient_timeout_at(round_trip: Duration, callers: u64) -> Duration {
     let usual =
         if round_trip > DISTANT_ABOVE { DISTANT_TIMEOUT } else { Options::default().timeout };
     usual.max(round_trip * ROUND_TRIPS_PER_CALLER * callers as u32)

@@ -235,8 +235,7 @@ impl Plan {
         // A retry beyond the retention cannot find the outcome of its write.
         let timeout = pace::patient_timeout_at(
             self.distances.longest_round_trip(),
-            self.load,
-            self.has_proxy,
+            self.load * self.callers_per_load(),
         );
         self.retention = self.retention.max(Duration::from_secs(timeout.as_secs() + 2));
         let Shape { members, nodes, replicas, .. } = self.shape;
@@ -247,6 +246,12 @@ impl Plan {
             self.has_whole_servers = true;
         }
         self
+    }
+
+    /// About so many callers wait for one key at a load of 1. Each copy of a write by a proxy takes its own turn, and
+    /// transactions race in pairs and triples.
+    pub fn callers_per_load(&self) -> u64 {
+        if self.has_proxy || self.workloads.contains(&Workload::Transactions) { 2 } else { 1 }
     }
 
     /// A random time, in percent of the time with faults.

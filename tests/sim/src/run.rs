@@ -35,7 +35,7 @@ async fn drive(context: &'static RunContext) -> Result<()> {
     excuses::set_retention(retention);
     pace::set_load(load);
     pace::set_impatient(has_faults);
-    pace::set_proxy(context.plan.has_proxy);
+    pace::set_callers_per_load(context.plan.callers_per_load());
     pace::set_round_trip(context.plan.distances.longest_round_trip());
     let points = has_faults.then(faults::points::enable).map(|()| Cause::Disturbance.begin());
     let mut tasks: Vec<_> = context
