@@ -141,6 +141,10 @@ impl Replication {
             )));
         }
         if let Some(link) = link.filter(|link| !link.is_promoted()) {
+            // The chunks of a running link would overtake a distant gateway's fence every time.
+            if link.is_running() {
+                self.change(&Change::Pause { name: name.clone() }).await?;
+            }
             // The position stays, so that a gateway that was suspended before the first copy cannot begin it.
             self.fence(link.id, |_, local_version| Some(Position::removed(local_version))).await?;
         }
