@@ -39,7 +39,7 @@ impl LockWait {
     /// outage, the transaction has run out of time, whatever the call was waiting for at the end.
     pub(super) fn final_error(&self, error: Error, maybe_applied: bool, time: Duration) -> Error {
         match error {
-            Error::Unavailable { message } if time < self.outage_max => {
+            Error::Unavailable { message } if time <= self.outage_max => {
                 let cause = if maybe_applied { "no lock was confirmed" } else { &message };
                 Error::Conflict { message: format!("the transaction ran out of time: {cause}") }
             }
@@ -60,7 +60,7 @@ mod tests {
             waiting.final_error(error, false, Duration::from_secs(seconds))
         };
         assert!(
-            matches!(ended(3), Error::Conflict { message } if message.ends_with("others wait"))
+            matches!(ended(5), Error::Conflict { message } if message.ends_with("others wait"))
         );
         assert!(matches!(ended(60), Error::Unavailable { .. }));
     }
