@@ -1,9 +1,12 @@
 //! Tells a wait for a lock from an outage.
 
-use crate::error::{AttemptError, Error};
+use crate::error::{AttemptError, Error, classify_status};
 use parking_lot::Mutex;
+use rangedb_proto::error::detail_of;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::Status;
 
 /// The retry policy of calls that wait for a lock. Waiting for a lock may take as long as the transaction; waiting for
 /// an unavailable cluster may not.
@@ -12,15 +15,23 @@ pub(super) struct LockWait {
     outage_max: Duration,
     /// Start of the present time without a response.
     outage_since: Mutex<Option<Instant>>,
+    /// A gateway has answered an attempt.
+    has_answer: AtomicBool,
 }
 
 impl LockWait {
     pub(super) const fn new(outage_max: Duration) -> Self {
-        Self { outage_max, outage_since: Mutex::new(None) }
+        Self { outage_max, outage_since: Mutex::new(None), has_answer: AtomicBool::new(false) }
+    }
+
+    /// Classifies the status of an attempt that has just failed.
+    pub(super) fn classify_status(&self, status: Status) -> AttemptError {
+        self.has_answer.fetch_or(detail_of(&status).is_some(), Ordering::Relaxed);
+        self.classify(classify_status(status), Instant::now())
     }
 
     /// Classifies a failed attempt.
-    pub(super) fn classify(&self, attempt_error: AttemptError, now: Instant) -> AttemptError {
+    fn classify(&self, attempt_error: AttemptError, now: Instant) -> AttemptError {
         let error = match &attempt_error {
             AttemptError::Final(_) => return attempt_error,
             // Another transaction holds the lock. This is a response, so the cluster is available.
@@ -36,10 +47,11 @@ impl LockWait {
     }
 
     /// The error of a call for which its transaction had this much `time` left. If that was too short to show an
-    /// outage, the transaction has run out of time, whatever the call was waiting for at the end.
+    /// outage, and a gateway answers, the transaction has run out of time, whatever the call was waiting for at the end.
     pub(super) fn final_error(&self, error: Error, maybe_applied: bool, time: Duration) -> Error {
+        let is_cut_short = time <= self.outage_max && self.has_answer.load(Ordering::Relaxed);
         match error {
-            Error::Unavailable { message } if time <= self.outage_max => {
+            Error::Unavailable { message } if is_cut_short => {
                 let cause = if maybe_applied { "no lock was confirmed" } else { &message };
                 Error::Conflict { message: format!("the transaction ran out of time: {cause}") }
             }
@@ -54,15 +66,17 @@ mod tests {
 
     #[test]
     fn a_wait_that_the_end_of_its_transaction_cuts_short_is_a_conflict() {
-        let ended = |seconds| {
+        let ended = |seconds, has_answer| {
             let error = Error::Unavailable { message: "others wait".to_owned() };
             let waiting = LockWait::new(Duration::from_secs(5));
+            waiting.has_answer.store(has_answer, Ordering::Relaxed);
             waiting.final_error(error, false, Duration::from_secs(seconds))
         };
         assert!(
-            matches!(ended(5), Error::Conflict { message } if message.ends_with("others wait"))
+            matches!(ended(5, true), Error::Conflict { message } if message.ends_with("others wait"))
         );
-        assert!(matches!(ended(60), Error::Unavailable { .. }));
+        assert!(matches!(ended(60, true), Error::Unavailable { .. }));
+        assert!(matches!(ended(5, false), Error::Unavailable { .. }));
     }
 
     #[test]

@@ -353,7 +353,7 @@ impl PessimisticTransaction {
         let client = self.client.with_timeout(time);
         let taken = client.repeat(|gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
-            let classify = move |status| waiting.classify(classify_status(status), Instant::now());
+            let classify = move |status| waiting.classify_status(status);
             async move { rpc.acquire(request).await.map_err(classify) }
         });
         let taken =
