@@ -253,7 +253,7 @@ impl PessimisticTransaction {
     ///
     /// # Errors
     /// [`Error::Conflict`] in case of a deadlock, if the key was written after the snapshot of this transaction, or if
-    /// the transaction runs out of time while it waits. Roll the transaction back and start a new one. See
+    /// the lock is still held by another one at the deadline. Roll the transaction back and start a new one. See
     /// [`Error`].
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key: Bytes = key.into();
