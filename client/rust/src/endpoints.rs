@@ -138,6 +138,10 @@ impl Endpoints {
         self.gateways.iter().map(|it| it.health.open_attempts.load(Ordering::Relaxed))
     }
 
+    pub fn has_answered_after(&self, time: Instant) -> bool {
+        self.gateways.iter().any(|it| it.answered_at() > Some(time))
+    }
+
     pub const fn len(&self) -> usize {
         self.gateways.len()
     }

@@ -15,7 +15,7 @@ pub(super) struct LockWait {
     outage_max: Duration,
     /// Start of the present time without a response.
     outage_since: Mutex<Option<Instant>>,
-    /// A gateway has answered an attempt.
+    /// A gateway has answered during the wait.
     has_answer: AtomicBool,
 }
 
@@ -28,6 +28,11 @@ impl LockWait {
     pub(super) fn classify_status(&self, status: Status) -> AttemptError {
         self.has_answer.fetch_or(detail_of(&status).is_some(), Ordering::Relaxed);
         self.classify(classify_status(status), Instant::now())
+    }
+
+    /// Records that a gateway has answered another call during the wait. The answer to this one was then only late.
+    pub(super) fn record_other_answer(&self) {
+        self.has_answer.store(true, Ordering::Relaxed);
     }
 
     /// Classifies a failed attempt.

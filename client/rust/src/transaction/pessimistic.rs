@@ -349,15 +349,20 @@ impl PessimisticTransaction {
         // A retry with the same token is idempotent.
         let request = AcquireRequest { token, writes, read };
         let waiting = &LockWait::new(self.client.options().timeout);
-        let time = self.end.saturating_duration_since(Instant::now()).max(CALL_SHORTEST);
+        let began = Instant::now();
+        let time = self.end.saturating_duration_since(began).max(CALL_SHORTEST);
         let client = self.client.with_timeout(time);
         let taken = client.repeat(|gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
             let classify = move |status| waiting.classify_status(status);
             async move { rpc.acquire(request).await.map_err(classify) }
         });
-        let taken =
-            taken.await.map_err(|end| waiting.final_error(end.error, end.maybe_applied, time));
+        let taken = taken.await.map_err(|end| {
+            if client.shared().endpoints.has_answered_after(began) {
+                waiting.record_other_answer();
+            }
+            waiting.final_error(end.error, end.maybe_applied, time)
+        });
         let mut state = self.shared.lock();
         if matches!(taken, Ok(_) | Err(Error::Invalid { .. })) {
             state.unfinished.clear();
