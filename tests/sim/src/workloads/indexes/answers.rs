@@ -3,10 +3,12 @@
 use crate::{journal, pace};
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
+use futures::future::try_join_all;
 use rangedb_checkers::queries::{PREFIX, RandomQuery, Rows};
 use rangedb_client::{Client, Consistency, Entry, Error, Query, RangeQuery, Version};
 use rangedb_sim_world::random;
 use std::collections::BTreeMap;
+use std::iter::zip;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -15,6 +17,8 @@ const CONSISTENCIES: [Consistency; 2] = [Consistency::Linearizable, Consistency:
 pub const STALE_AGE: Duration = Duration::from_secs(5);
 const STALE: Consistency = Consistency::Stale(STALE_AGE);
 const QUERIES_PER_SCAN: usize = 4;
+/// Over long links, one lookup after the other would outlast the retention.
+const LOOKUPS_AT_ONCE: usize = 16;
 
 /// The first query chooses the version, and so meets the intents of running transactions. The others read the past.
 pub async fn check_some(client: &Client, keys: usize) -> Result<(), Error> {
@@ -47,10 +51,12 @@ pub async fn check_all(client: &Client) -> Result<()> {
     let (version, rows) = scan(client, Version::ZERO).await?;
     let lookups: BTreeMap<_, _> = rows.lookups().into_iter().map(|it| (it.sql(), it)).collect();
     let mut uses_index = false;
-    for query in lookups.values() {
-        let answer = Answer::of(client, query, version, *random::pick(&CONSISTENCIES)).await?;
-        answer.check(query, &rows);
-        uses_index |= !answer.indexes.is_empty();
+    for queries in Vec::from_iter(lookups.values()).chunks(LOOKUPS_AT_ONCE) {
+        let ask = |query| Answer::of(client, query, version, *random::pick(&CONSISTENCIES));
+        for (query, answer) in zip(queries, try_join_all(queries.iter().copied().map(ask)).await?) {
+            answer.check(query, &rows);
+            uses_index |= !answer.indexes.is_empty();
+        }
     }
     ensure!(uses_index, "none of {} lookups has used an index", lookups.len());
     Ok(())
