@@ -145,6 +145,7 @@ pub(crate) async fn until_no_conflict<T, F: Future<Output = Result<T, Error>>>(
             done => return done,
         }
         let loser = call.loser.lock().take();
-        restarts.after(Failure::Aborted, loser).await?;
+        let round_trip = loser.as_ref().map(|it| it.round_trip).unwrap_or_default();
+        restarts.after(Failure::Aborted, loser, round_trip).await?;
     }
 }

@@ -9,6 +9,7 @@ use crate::execution::state::ReservedSpans;
 use crate::execution::txn::TransactionStep;
 use crate::execution::{RequestError, Target};
 use rangedb_mvcc::txn::intents_below;
+use rangedb_proto::internal::KEYS_RESERVED;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_types::{Span, Timestamp, TransactionId};
@@ -20,8 +21,7 @@ use wire::transaction_state::State;
 /// Maximum number of intents that one step reads.
 const INTENTS_MAX: usize = 4096;
 
-pub(super) const RESERVED: RequestError =
-    RequestError::NotReady("the keys are reserved by a transaction that has had several conflicts");
+pub(super) const RESERVED: RequestError = RequestError::NotReady(KEYS_RESERVED);
 
 #[derive(Debug)]
 pub(super) struct ReserveStep {

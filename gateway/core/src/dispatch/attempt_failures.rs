@@ -8,10 +8,13 @@ use crate::errors::Failure;
 use rangedb_proto::internal::KEYS_HELD;
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::Code;
 
 /// An attempt that begins in the last tenth of an operation's time may fail merely because the deadline is near. This
 /// constant caps the length of that final phase.
 const FINAL_PHASE_MAX: Duration = Duration::from_millis(100);
+/// What a write needs of its time: a way to its leader and back, two timestamps, and its replication.
+const WRITE_ROUND_TRIPS: u32 = 4;
 
 /// The failures of an operation's attempts.
 #[derive(Debug)]
@@ -20,12 +23,14 @@ pub struct AttemptFailures {
     pub final_phase: Instant,
     /// The failure to report.
     pub reported: Option<Failure>,
+    began: Instant,
+    deadline: Instant,
 }
 
 impl AttemptFailures {
     pub fn new(began: Instant, deadline: Instant) -> Self {
         let length = (deadline.saturating_duration_since(began) / 10).min(FINAL_PHASE_MAX);
-        Self { final_phase: deadline - length, reported: None }
+        Self { final_phase: deadline - length, reported: None, began, deadline }
     }
 
     /// Records the failure of an attempt that began at `began`. Returns the failure to report if this was the last
@@ -40,9 +45,24 @@ impl AttemptFailures {
             matches!(&failure, Failure::RangeUnavailable { why, .. } if why == KEYS_HELD);
         match &self.reported {
             Some(before) if lacked_time => before.clone(),
-            Some(locked @ Failure::KeyLocked { .. }) if has_queued => locked.clone(),
+            Some(held @ (Failure::KeyLocked { .. } | Failure::Contended { .. })) if has_queued => {
+                held.clone()
+            }
             _ => self.reported.insert(failure).clone(),
         }
+    }
+
+    /// Fails with the last conflict if another attempt of a write could not end before the deadline. Its outcome would
+    /// be unknown, while that of the conflict is certain. The first half of the time is always used.
+    pub fn check_time_after_conflict(
+        &self,
+        round_trip: impl FnOnce() -> Duration,
+    ) -> Result<(), Failure> {
+        let Some(conflict) = self.reported.as_ref().filter(|it| it.code() == Code::Aborted) else {
+            return Ok(());
+        };
+        let needed = (WRITE_ROUND_TRIPS * round_trip()).min((self.deadline - self.began) / 2);
+        if self.deadline - Instant::now() < needed { Err(conflict.clone()) } else { Ok(()) }
     }
 }
 
@@ -65,6 +85,19 @@ mod tests {
         assert_eq!(last.add(deadline, locked.clone()), locked, "this failure has another cause");
         let mut only = AttemptFailures::new(began, deadline);
         assert_eq!(only.add(deadline, away.clone()), away);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_distant_write_ends_with_its_conflict_when_no_attempt_fits() {
+        let (began, millis) = (Instant::now(), Duration::from_millis);
+        let mut failures = AttemptFailures::new(began, began + millis(5000));
+        failures.add(began, Failure::Aborted);
+        let check = |it: &AttemptFailures, ms| it.check_time_after_conflict(|| millis(ms));
+        assert_eq!(check(&failures, 2000), Ok(()));
+        tokio::time::advance(millis(4500)).await;
+        assert_eq!((check(&failures, 100), check(&failures, 200)), (Ok(()), Err(Failure::Aborted)));
+        failures.add(began, Failure::Overloaded);
+        assert_eq!(check(&failures, 200), Ok(()));
     }
 
     #[test]

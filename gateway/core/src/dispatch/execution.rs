@@ -25,6 +25,7 @@ use crate::backoff::Backoff;
 use crate::errors::Failure;
 use crate::nodes::CallerId;
 use rangedb_proto::internal::v1::{Intent, transaction_step};
+use rangedb_proto::internal::{KEYS_AWAITED, KEYS_RESERVED};
 use rangedb_service::calls::CallReservation;
 use rangedb_types::RangeId;
 use std::time::Duration;
@@ -182,6 +183,9 @@ impl Retry {
             RetryReason::NoTimestamp | RetryReason::NoRoute => {
                 Failure::PlacementUnavailable { why }
             }
+            _ if [KEYS_RESERVED, KEYS_AWAITED].contains(&why.as_str()) => {
+                Failure::Contended { why }
+            }
             _ => Failure::RangeUnavailable { range_id: self.range_id, why },
         }
     }
@@ -319,6 +323,20 @@ impl Execution {
         self.failed().failures.add(began, failure);
         // `failure` is not returned directly: if an earlier attempt may be applied, the outcome is unknown.
         Err(self.final_failure(operation))
+    }
+
+    /// Ends a write that certainly was not applied, if a conflict has left it too little time.
+    pub(super) fn check_time_left(
+        &self,
+        operation: &Operation,
+        round_trip: impl FnOnce() -> Duration,
+    ) -> Result<(), Failure> {
+        match &self.failed {
+            Some(failed) if may_write(operation) && !self.has_unknown_outcome(operation) => {
+                failed.failures.check_time_after_conflict(round_trip)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The final failure after a node refused the operation definitively.
@@ -568,6 +586,17 @@ mod tests {
         let busy = Retry { why, ..retry(RetryReason::NotReady, false) };
         let end = Execution::new(began, deadline, false).next_attempt(&put(false), &busy, deadline);
         assert!(end.unwrap_err().to_string().contains("other writes held the same keys"));
+    }
+
+    #[test]
+    fn contended_keys_do_not_make_their_range_unavailable() {
+        let now = Instant::now();
+        for why in [KEYS_RESERVED, KEYS_AWAITED] {
+            let refused = Retry { why: Some(why.into()), ..retry(RetryReason::NotReady, false) };
+            let end = |put| Execution::new(now, now, false).next_attempt(&put, &refused, now);
+            assert_eq!(end(put(false)).unwrap_err().code(), Code::Aborted);
+            assert_eq!(end(put(true)).unwrap_err().code(), Code::Unknown);
+        }
     }
 
     #[test]

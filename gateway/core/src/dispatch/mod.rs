@@ -259,6 +259,7 @@ impl Dispatcher {
                     execution.after_conflict(&operation, began, resolved, Instant::now())?;
                 }
             }
+            execution.check_time_left(&operation, || self.nodes.longest_round_trip())?;
         }
     }
 

@@ -115,7 +115,7 @@ pub fn write_all<'a>(
                 // can replace it, because nothing depends on its id.
                 Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
                     let loser = Contender::new(id, &writes).lose(dispatcher, &failure);
-                    restarts.after(failure, loser).await?;
+                    restarts.after(failure, loser, dispatcher.nodes.longest_round_trip()).await?;
                 }
                 done => return done.map_err(|failure| restarts.failure(failure)),
             }

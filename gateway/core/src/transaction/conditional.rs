@@ -97,7 +97,9 @@ impl Conditional {
                         | Failure::Aborted),
                     ) => {
                         let loser = contender.and_then(|it| it.lose(dispatcher, &failure));
-                        restarts.after(failure, loser).await?;
+                        restarts
+                            .after(failure, loser, dispatcher.nodes.longest_round_trip())
+                            .await?;
                     }
                     done => return done.map_err(|failure| restarts.failure(failure)),
                 }

@@ -53,7 +53,8 @@ pub struct Loser {
     keys: Vec<Bytes>,
     /// True if the transaction writes too many keys to queue on them all, so that `keys` has only the conflicting key.
     is_large: bool,
-    round_trip: Duration,
+    /// The longest between servers.
+    pub round_trip: Duration,
 }
 
 impl Contender {

@@ -52,7 +52,7 @@ pub fn delete_range(
                     // A turn in the wait queue of one key is of no use for a span. The deletion pauses instead, and
                     // reserves the span after several lost attempts.
                     restarts
-                        .after(failure, None)
+                        .after(failure, None, dispatcher.nodes.longest_round_trip())
                         .await
                         .map_err(|it| final_failure(identity.clone(), it))?;
                 }

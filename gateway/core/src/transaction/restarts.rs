@@ -47,8 +47,13 @@ impl Restarts {
     }
 
     /// Records a conflict, and waits before the next attempt: for the loser's turn if it can queue, and otherwise for a
-    /// backoff. Fails if the backoff would reach the deadline.
-    pub async fn after(&mut self, conflict: Failure, loser: Option<Loser>) -> Result<(), Failure> {
+    /// backoff. Fails if that leaves no time for an attempt. `round_trip` is the longest between servers.
+    pub async fn after(
+        &mut self,
+        conflict: Failure,
+        loser: Option<Loser>,
+        round_trip: Duration,
+    ) -> Result<(), Failure> {
         let resume = Instant::now() + self.pause_for(conflict)?;
         let is_queued = match loser {
             Some(loser) => {
@@ -61,7 +66,7 @@ impl Restarts {
             sleep_until(resume).await;
         }
         self.at_once();
-        Ok(())
+        self.failures.check_time_after_conflict(|| round_trip)
     }
 
     /// Records a conflict, and returns the pause before the next attempt, which the caller takes itself. Fails if the
@@ -95,14 +100,14 @@ mod tests {
             (Duration::from_millis(10), Instant::now() + Duration::from_secs(1));
         let mut restarts = Restarts::with_pauses_up_to(pause, deadline);
         let overwritten = Failure::WriteConflict { key: "k".into(), version: Timestamp(1) };
-        assert_eq!(restarts.after(overwritten, None).await, Ok(()));
-        assert_eq!(restarts.after(Failure::Aborted, None).await, Ok(()));
+        assert_eq!(restarts.after(overwritten, None, Duration::ZERO).await, Ok(()));
+        assert_eq!(restarts.after(Failure::Aborted, None, Duration::ZERO).await, Ok(()));
         for _ in 0..3 {
             let locked = Failure::KeyLocked { key: "k".into(), id: Timestamp(2) };
-            assert_eq!(restarts.after(locked, None).await, Ok(()));
+            assert_eq!(restarts.after(locked, None, Duration::ZERO).await, Ok(()));
         }
         assert_eq!(restarts.losses, 3, "one holder counts once");
-        while restarts.after(Failure::Aborted, None).await.is_ok() {}
+        while restarts.after(Failure::Aborted, None, Duration::ZERO).await.is_ok() {}
         let lacked_time = Failure::PlacementUnavailable { why: String::new() };
         assert_eq!(restarts.failure(lacked_time), Failure::Aborted);
     }

@@ -41,6 +41,7 @@ use futures::FutureExt as _;
 use rangedb_host::{boxed, fault_point};
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
+use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::limits::{AWAITED_AGE_MAX, WaitTime};
 use rangedb_types::{FeatureLevel, Timestamp, planted};
 use std::slice;
@@ -251,7 +252,7 @@ impl TransactionExecutor {
                 // The gateway checks the status of the holder and repeats the step.
                 let time = if is_head { HANDOVER_TIME } else { QUEUED_HANDOVER_TIME };
                 hand_over(waiter, is_head.then_some(edge), target.limit(time));
-                let others = RequestError::NotReady("others wait for the same keys");
+                let others = RequestError::NotReady(KEYS_AWAITED);
                 return Err(holder.map_or(others, |lock| RequestError::KeyLocked { key, lock }));
             }
             target.refresh()?;
