@@ -11,6 +11,8 @@ use tonic::{Code, Status};
 /// A cause counts for this time after its end. Writes pause for up to 5 s (`docs/operate/faults.md`), and a call that
 /// began in that pause reports its failure up to 8 s later.
 const AFTERMATH: Duration = Duration::from_secs(13);
+/// Calls with short timeouts begin for this part of it. The rest lets their transactions end.
+const IMPATIENT_AFTERMATH: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
 pub enum Cause {
@@ -43,7 +45,11 @@ impl Cause {
     }
 
     pub fn is_recent(self) -> bool {
-        self.with(|it| it.count.get() > 0 || now() < it.counts_until.get())
+        self.counts_at(now())
+    }
+
+    fn counts_at(self, time: Duration) -> bool {
+        self.with(|it| it.count.get() > 0 || time < it.counts_until.get())
     }
 
     fn with<T>(self, access: impl FnOnce(&Activity) -> T) -> T {
@@ -63,6 +69,12 @@ impl Drop for Active {
 /// True if a call may time out, or find the cluster unavailable.
 pub fn calls_may_fail() -> bool {
     Cause::Fault.is_recent() || Cause::Disturbance.is_recent()
+}
+
+/// True if a call that begins now may have a shorter timeout than the manual advises, because its failure will be excused.
+pub fn allows_impatience() -> bool {
+    let end = now() + AFTERMATH.saturating_sub(IMPATIENT_AFTERMATH);
+    [Cause::Fault, Cause::Disturbance].iter().any(|cause| cause.counts_at(end))
 }
 
 /// True for an error that promises that nothing was applied, if a conflict or a recent fault explains it.

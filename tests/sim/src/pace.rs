@@ -1,6 +1,7 @@
 //! How busy and how patient the clients of all workloads are. Their rates and pauses are written for a load of 1.
 
-use rangedb_client::Options;
+use crate::excuses::allows_impatience;
+use rangedb_client::{Client, Options};
 use rangedb_sim_world::random;
 use std::cell::Cell;
 use std::ops::RangeInclusive;
@@ -15,6 +16,7 @@ const ROUND_TRIPS_PER_CALLER: u32 = 6;
 thread_local! {
     static ROUND_TRIP: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static LOAD: Cell<u64> = const { Cell::new(1) };
+    static LOAD_MAX: Cell<u64> = const { Cell::new(1) };
     static CALLERS_PER_LOAD: Cell<u64> = const { Cell::new(1) };
     static IS_IMPATIENT: Cell<bool> = const { Cell::new(false) };
 }
@@ -25,6 +27,7 @@ pub fn load() -> u64 {
 
 pub fn set_load(load: u64) {
     LOAD.set(load);
+    LOAD_MAX.set(LOAD_MAX.get().max(load));
 }
 
 /// A pause between two calls, which is shorter under load.
@@ -51,8 +54,9 @@ pub fn set_round_trip(longest: Duration) {
 }
 
 /// The timeout within which every call must be answered if there is no fault. Scenarios keep the client's default.
+/// The calls of an earlier, higher load may still be ahead on a key.
 pub fn patient_timeout() -> Duration {
-    patient_timeout_at(ROUND_TRIP.get(), load() * CALLERS_PER_LOAD.get())
+    patient_timeout_at(ROUND_TRIP.get(), LOAD_MAX.get() * CALLERS_PER_LOAD.get())
 }
 
 pub fn patient_timeout_at(round_trip: Duration, callers: u64) -> Duration {
@@ -61,7 +65,18 @@ pub fn patient_timeout_at(round_trip: Duration, callers: u64) -> Duration {
     usual.max(round_trip * ROUND_TRIPS_PER_CALLER * callers as u32)
 }
 
+/// The client with the advised timeout, if its own is shorter and nothing would excuse a failure.
+pub fn made_patient(client: &Client) -> Option<Client> {
+    let timeout = patient_timeout();
+    (!allows_impatience() && client.options().timeout < timeout)
+        .then(|| client.with_timeout(timeout))
+}
+
 /// The timeout of a new client.
 pub fn timeout(millis: RangeInclusive<u64>) -> Duration {
-    if IS_IMPATIENT.get() { random::millis(millis) } else { patient_timeout() }
+    if IS_IMPATIENT.get() && allows_impatience() {
+        random::millis(millis)
+    } else {
+        patient_timeout()
+    }
 }

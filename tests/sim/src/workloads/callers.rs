@@ -11,6 +11,7 @@ use futures::stream::FuturesUnordered;
 use rangedb_client::proto::RequestContext;
 use rangedb_client::{Client, Error, Pipeline, Version, WriteId};
 use rangedb_sim_world::random;
+use std::cell::OnceCell;
 use std::fmt::Debug;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -27,11 +28,22 @@ pub struct Caller {
     pipeline: Pipeline,
     /// The share of its calls that use the pipeline if they can.
     pub pipeline_percent: u64,
+    patient: OnceCell<Box<Self>>,
 }
 
 impl Caller {
     pub fn new(number: usize, client: Client) -> Self {
-        Self { number, pipeline: client.pipeline(), client, pipeline_percent: 33 }
+        let (pipeline, patient) = (client.pipeline(), OnceCell::new());
+        Self { number, pipeline, client, pipeline_percent: 33, patient }
+    }
+
+    /// The caller for a call that begins now. It has the advised timeout if nothing would excuse a failure.
+    pub fn present(&self) -> &Self {
+        let Some(client) = pace::made_patient(&self.client) else { return self };
+        self.patient.get_or_init(|| {
+            let patient = Self::new(self.number, client);
+            Box::new(Self { pipeline_percent: self.pipeline_percent, ..patient })
+        })
     }
 
     pub fn maybe_pipeline(&self) -> Option<&Pipeline> {
@@ -72,7 +84,7 @@ impl Callers {
     }
 
     pub fn any_client(&self) -> &Client {
-        &random::pick(&self.all).client
+        &random::pick(&self.all).present().client
     }
 
     /// Calls in overlapping bursts until the workload ends, and waits for the last call. The rate is that of a load of 1.
@@ -80,7 +92,7 @@ impl Callers {
         let (turns, workloads_end) = (Notify::new(), &self.context.workloads_end);
         let callers = (0..OPEN_CALLS_PER_CALLER).flat_map(|_| &self.all).map(async |caller| {
             while workloads_end.run_until_cancelled(turns.notified()).await.is_some() {
-                call(caller).await;
+                call(caller.present()).await;
             }
         });
         let bursts = async {

@@ -34,6 +34,8 @@ async fn use_keys(context: &RunContext, writer: u64) {
     context.cluster().offer_split_key(format!("expiry/{}", writer % 4));
     let clients = &[context.cluster().client(), any_client(context), any_client(context)];
     for number in (0..).take_while(|_| context.is_working()) {
+        let clients =
+            &clients.each_ref().map(|it| pace::made_patient(it).unwrap_or_else(|| it.clone()));
         let key = Bytes::from(format!("expiry/{writer}/{number:04}"));
         let expiring =
             ExpiringKey { context, clients, key: key.clone(), timeline: Timeline::default() };

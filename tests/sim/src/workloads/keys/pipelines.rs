@@ -41,7 +41,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         });
         let starts = starts.take_until(context.workloads_end.cancelled());
         starts.for_each_concurrent(OPEN_BURSTS_MAX, async move |()| {
-            join_all((0..random::number(BURST_CALLS)).map(|_| call(caller))).await;
+            join_all((0..random::number(BURST_CALLS)).map(|_| call(caller.present()))).await;
         })
     });
     tokio::join!(join_all(bursts), scan_stale(context, recorder));

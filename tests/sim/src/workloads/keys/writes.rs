@@ -67,7 +67,7 @@ impl Call<'_> {
         // The leader may not have applied the write yet, and other gateways may know another leader.
         if matches!(outcome, Outcome::Applied(_)) && random::one_in(2) {
             Request::latest(vec![self.key])
-                .run(self.recorder, random::pick(&self.callers.all))
+                .run(self.recorder, random::pick(&self.callers.all).present())
                 .await;
         }
         Ok(())

@@ -25,8 +25,10 @@ struct Holder<'a> {
 /// Ends after the workload, when it has once more acquired the lock and written through it.
 pub async fn run(context: &RunContext, history: &History) -> Result<()> {
     let round_trip = context.plan.distances.longest_round_trip();
-    let holder = Holder { history, round_trip, client: any_client(context) };
+    let client = any_client(context);
     while context.is_working() {
+        let client = pace::made_patient(&client).unwrap_or_else(|| client.clone());
+        let holder = Holder { history, round_trip, client };
         holder.take_turn(random::number(1..=16)).await?;
         sleep(pace::pause(40..=4000)).await;
     }
