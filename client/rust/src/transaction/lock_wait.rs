@@ -30,7 +30,7 @@ impl LockWait {
         self.classify(classify_status(status), Instant::now())
     }
 
-    /// Records that a gateway has answered another call during the wait. The answer to this one was then only late.
+    /// Records that a gateway has answered another call during the wait. The answer to this one may be only late.
     pub(super) fn record_other_answer(&self) {
         self.has_answer.store(true, Ordering::Relaxed);
     }

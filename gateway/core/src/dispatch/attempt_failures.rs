@@ -2,7 +2,8 @@
 //!
 //! An attempt that begins shortly before the deadline may fail only because too little time is left: it reports that
 //! placement or a range is unavailable. Then the failure of an earlier attempt says more about the actual cause.
-//! The same holds for an operation that an intent has blocked, and that then times out in the queue of a contended key.
+//! The same holds for an operation that conflicts have delayed, and that then times out in the queue of a contended key,
+//! or while its range changes its leader.
 
 use crate::errors::Failure;
 use rangedb_proto::internal::KEYS_HELD;
@@ -13,6 +14,8 @@ use tonic::Code;
 /// An attempt that begins in the last tenth of an operation's time may fail merely because the deadline is near. This
 /// constant caps the length of that final phase.
 const FINAL_PHASE_MAX: Duration = Duration::from_millis(100);
+/// After a conflict the final phase is the second half of the time, and at most this long: a move of a leader takes less.
+const FINAL_PHASE_AFTER_CONFLICT_MAX: Duration = Duration::from_secs(1);
 /// What a write needs of its time: a way to its leader and back, two timestamps, and its replication.
 const WRITE_ROUND_TRIPS: u32 = 4;
 
@@ -36,7 +39,11 @@ impl AttemptFailures {
     /// Records the failure of an attempt that began at `began`. Returns the failure to report if this was the last
     /// attempt.
     pub fn add(&mut self, began: Instant, failure: Failure) -> Failure {
-        let lacked_time = began >= self.final_phase
+        let final_phase = match self.conflict() {
+            Some(_) => self.deadline - self.half_time().min(FINAL_PHASE_AFTER_CONFLICT_MAX),
+            None => self.final_phase,
+        };
+        let lacked_time = began >= final_phase
             && matches!(
                 failure,
                 Failure::PlacementUnavailable { .. } | Failure::RangeUnavailable { .. }
@@ -58,11 +65,17 @@ impl AttemptFailures {
         &self,
         round_trip: impl FnOnce() -> Duration,
     ) -> Result<(), Failure> {
-        let Some(conflict) = self.reported.as_ref().filter(|it| it.code() == Code::Aborted) else {
-            return Ok(());
-        };
-        let needed = (WRITE_ROUND_TRIPS * round_trip()).min((self.deadline - self.began) / 2);
+        let Some(conflict) = self.conflict() else { return Ok(()) };
+        let needed = (WRITE_ROUND_TRIPS * round_trip()).min(self.half_time());
         if self.deadline - Instant::now() < needed { Err(conflict.clone()) } else { Ok(()) }
+    }
+
+    fn conflict(&self) -> Option<&Failure> {
+        self.reported.as_ref().filter(|it| it.code() == Code::Aborted)
+    }
+
+    fn half_time(&self) -> Duration {
+        (self.deadline - self.began) / 2
     }
 }
 
@@ -81,7 +94,10 @@ mod tests {
         let mut last = AttemptFailures::new(began, deadline);
         assert_eq!(last.add(began, locked.clone()), locked);
         assert_eq!(last.add(deadline - Duration::from_millis(3), away.clone()), locked);
-        assert_eq!(last.add(deadline - Duration::from_millis(300), away.clone()), away);
+        assert_eq!(last.add(deadline - Duration::from_millis(900), away.clone()), locked);
+        assert_eq!(last.add(deadline - Duration::from_millis(1100), away.clone()), away);
+        let moving = Failure::RangeUnavailable { range_id: RangeId(1), why: String::new() };
+        assert_eq!(last.add(deadline - Duration::from_millis(300), moving.clone()), moving);
         assert_eq!(last.add(deadline, locked.clone()), locked, "this failure has another cause");
         let mut only = AttemptFailures::new(began, deadline);
         assert_eq!(only.add(deadline, away.clone()), away);
