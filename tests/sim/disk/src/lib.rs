@@ -39,6 +39,17 @@ const MEMBER_DISK_BYTES: u64 = 16 << 20;
 
 type Supplier = Box<dyn Fn() -> Box<dyn Any>>;
 
+thread_local! {
+    static SUPPLIED: RefCell<BTreeMap<TypeId, Supplier>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+/// Answers [`rangedb_host::supplied_store`] of this type for every folder of every machine, also of one that starts
+/// later. No fault of a disk affects the store.
+pub fn supply<T: Any + Clone>(store: T) {
+    let supplier: Supplier = Box::new(move || Box::new(store.clone()));
+    SUPPLIED.with_borrow_mut(|supplied| supplied.insert(TypeId::of::<T>(), supplier));
+}
+
 pub struct SimDisk {
     folder: PathBuf,
     device: Arc<Device>,
@@ -48,7 +59,6 @@ pub struct SimDisk {
     /// The database of a member that shares the disk with a node.
     second_tables: OnceCell<Arc<Store<Tables>>>,
     has_engine: Cell<bool>,
-    supplied: RefCell<BTreeMap<TypeId, Supplier>>,
 }
 
 impl SimDisk {
@@ -62,7 +72,6 @@ impl SimDisk {
             second_tables: OnceCell::new(),
             device,
             has_engine: Cell::default(),
-            supplied: RefCell::default(),
         })
     }
 
@@ -146,12 +155,6 @@ impl SimDisk {
     pub fn engine(&self) -> Option<Arc<dyn Engine>> {
         self.has_engine.get().then(|| DiskEngine::open(&self.tables))
     }
-
-    /// Answers [`rangedb_host::supplied_store`] of this type for every folder. No fault of the disk affects the store.
-    pub fn supply<T: Any + Clone>(&self, store: T) {
-        let supplier: Supplier = Box::new(move || Box::new(store.clone()));
-        self.supplied.borrow_mut().insert(TypeId::of::<T>(), supplier);
-    }
 }
 
 impl Disk for SimDisk {
@@ -173,7 +176,7 @@ impl Disk for SimDisk {
         } else if kind == TypeId::of::<Arc<dyn RaftLog>>() {
             Some(Box::new(DiskLog::open(&self.logs)))
         } else {
-            self.supplied.borrow().get(&kind).map(|supplier| supplier())
+            SUPPLIED.with_borrow(|supplied| supplied.get(&kind).map(|supplier| supplier()))
         }
     }
 

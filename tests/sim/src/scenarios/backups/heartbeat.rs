@@ -27,9 +27,7 @@ pub async fn run(minutes: u64) -> Result<()> {
     let (cluster, store) = (setup::start(&plan).await?, ObservedStore::default());
     let (client, requests) = (cluster.client(), Arc::clone(&store.requests));
     let store: Arc<dyn ObjectStore> = Arc::new(store);
-    for server in cluster.servers() {
-        server.disk().supply(Arc::clone(&store));
-    }
+    rangedb_sim_disk::supply(store);
     let (location, full_interval_ms) = (location(), 7 * 86_400_000);
     let request =
         ScheduleBackupsRequest { location, full_interval_ms, log: true, ..Default::default() };

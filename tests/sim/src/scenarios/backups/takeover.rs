@@ -30,9 +30,7 @@ pub async fn run() -> Result<()> {
     let store = ObservedStore { held_writes: Some(held_writes), ..ObservedStore::default() };
     let slow = ThrottleConfig { wait_delete_per_call: DELETE_TIME, ..ThrottleConfig::default() };
     let store: Arc<dyn ObjectStore> = Arc::new(ThrottledStore::new(store, slow));
-    for server in cluster.servers() {
-        server.disk().supply(Arc::clone(&store));
-    }
+    rangedb_sim_disk::supply(Arc::clone(&store));
     let client = cluster.client();
     client.put(KEY, "0").await?;
     let (location, full_interval_ms) = (location(), FULL_INTERVAL_MS);

@@ -42,9 +42,7 @@ impl Jobs {
             ..ThrottleConfig::default()
         };
         let store: Arc<dyn ObjectStore> = Arc::new(ThrottledStore::new(InMemory::new(), latency));
-        for server in context.cluster().servers() {
-            server.disk().supply(Arc::clone(&store));
-        }
+        rangedb_sim_disk::supply(Arc::clone(&store));
         let encryption_key = vec![7_u8; *random::pick(&[0, 32])].into();
         let location =
             BackupLocation { url: URL.to_owned(), encryption_key, cluster_id: String::new() };
