@@ -42,9 +42,10 @@ pub mod v1 {
 /// Messages between the processes of a cluster.
 #[cfg(feature = "server")]
 pub mod internal {
-    /// The message of a node's `NotReady` for a request that has queued for its keys until its deadline.
+    /// The message of a node's `NotReady` for a request that has queued for its keys until its deadline, perhaps behind
+    /// a write that is stuck.
     pub const KEYS_HELD: &str = "the deadline passed while other writes held the same keys";
-    /// The messages of a node's `NotReady` for a request that other transactions keep from keys without an intent.
+    /// The messages of a node's `NotReady` for a request that other writers keep from keys without an intent.
     pub const KEYS_RESERVED: &str =
         "the keys are reserved by a transaction that has had several conflicts";
     pub const KEYS_AWAITED: &str = "others wait for the same keys";

@@ -6,12 +6,14 @@ mod increments;
 mod latest_reads;
 
 use super::*;
+use crate::execution::latch::{Mode, NOT_GRANTED_IN_TIME, Scope};
 use crate::execution::read::{Get, ReadAt, ReadSource};
 use crate::execution::{LocalReplica as _, RequestError, Target, resolve_target};
 use crate::testing::{BEGINNING, RANGE, TestNode, until};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_mvcc::Condition;
+use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -108,6 +110,36 @@ impl TestNode {
         let found = self.read(key, self.oracle.now()).await;
         found.map(|(value, _)| String::from_utf8(value.to_vec()).unwrap())
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_write_stops_waiting_for_its_key_when_it_could_not_end_in_time() {
+    let node = TestNode::start();
+    *node.replica.round_trip.lock() = Duration::from_millis(200);
+    let key = Scope::Key(Bytes::from_static(b"k"));
+    let _held = node.target().state().latches.enqueue(key, Mode::Exclusive).unwrap();
+    for (timeout, waited) in [(2000, 1600), (500, 250)] {
+        let (identity, began) = (first(timeout.into(), node.oracle.now()), Instant::now());
+        let timeout = Duration::from_millis(timeout);
+        let work = node.work(put("k", "1", Condition::None), identity, timeout);
+        assert_eq!(node.run(vec![work]).await, [Err(NOT_GRANTED_IN_TIME)]);
+        assert_eq!(began.elapsed().as_millis(), waited);
+    }
+}
+
+#[tokio::test]
+async fn a_write_that_waits_in_vain_while_its_range_applies_others_has_a_conflict() {
+    let node = TestNode::start();
+    let key = Scope::Key(Bytes::from_static(b"k"));
+    let _held = node.target().state().latches.enqueue(key, Mode::Exclusive).unwrap();
+    let work = node.work(put("k", "1", Condition::None), first(1, node.oracle.now()), SOON);
+    let other = async {
+        until("the write waits", || node.target().state().latches.len() == 2).await;
+        node.put("other", "1").await;
+        tokio::time::pause();
+    };
+    let (waited, ()) = tokio::join!(node.run(vec![work]), other);
+    assert_eq!(waited, [Err(RequestError::NotReady(KEYS_AWAITED))]);
 }
 
 #[tokio::test]
