@@ -37,8 +37,13 @@ pub fn for_steps(metadata: &MetadataMap, default: Duration) -> Result<Instant, F
     within(metadata, default, STEPS_TIMEOUT_MAX)
 }
 
-/// The end of a wait that may well last until the `deadline`. The caller may be as far away as any server, and should
-/// still learn what it has waited for.
+/// The deadline of a call that other writes may delay until its end. The caller may be as far away as any server, and
+/// should still learn that nothing was applied. A short timeout loses little, because its call may need all of it.
+pub fn for_distance(deadline: Instant, now: Instant, longest_round_trip: Duration) -> Instant {
+    deadline - longest_round_trip.min((deadline - now) / 20)
+}
+
+/// As [`for_distance`], for a wait that usually lasts until the `deadline`.
 pub fn for_wait(deadline: Instant, longest_round_trip: Duration) -> Instant {
     deadline - longest_round_trip.min((deadline - Instant::now()) / 4)
 }
@@ -73,6 +78,15 @@ mod tests {
         assert!(left(for_call(&metadata, Duration::ZERO)) <= CALL_TIMEOUT_MAX);
         let long = left(for_long_call(&metadata, Duration::ZERO));
         assert!(long > CALL_TIMEOUT_MAX && long <= LONG_CALL_TIMEOUT_MAX);
+    }
+
+    #[test]
+    fn a_distant_caller_gets_its_answer_in_time_unless_its_timeout_is_short() {
+        let (now, millis) = (Instant::now(), Duration::from_millis);
+        for (timeout, round_trip, left) in [(5000, 0, 5000), (5000, 150, 4850), (600, 150, 570)] {
+            let deadline = for_distance(now + millis(timeout), now, millis(round_trip));
+            assert_eq!(deadline - now, millis(left));
+        }
     }
 
     #[test]

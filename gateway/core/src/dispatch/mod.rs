@@ -27,7 +27,7 @@ pub use operation::{
 pub(crate) use resolver::Resolution;
 pub use resolver::Resolvers;
 
-use crate::admission::{CountedCall, OpenCalls, Requester};
+use crate::admission::{CountedCall, OpenCalls, Requester, deadline};
 use crate::cluster::Cluster;
 use crate::errors::Failure;
 use crate::metrics;
@@ -38,7 +38,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_host::{Erased, boxed};
 use rangedb_placement_client::{PlacementError, TimestampClient};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_proto::internal::v1::{Intent, ReplicaRead};
+use rangedb_proto::internal::v1::{Intent, ReplicaRead, WriteIdentity};
 use rangedb_service::calls::{CALL_BYTES, CallAccount, CallMemory, CallReservation};
 use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{FeatureGate, NodeId, RangeId, Timestamp};
@@ -52,6 +52,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::metadata::MetadataMap;
 
 /// The answer limit of a single-key read while memory is short. It fits into the memory that every call has already
 /// reserved.
@@ -79,7 +80,7 @@ pub struct Dispatcher {
     pub resolvers: Resolvers,
     /// Tracks the work that continues after a call has been answered, such as resolving intents.
     pub tasks: TaskTracker,
-    /// Cancels the tasks that may be interrupted.
+    /// Cancels these tasks at the end of a shutdown.
     pub cancel: CancellationToken,
 }
 
@@ -137,26 +138,37 @@ fn timestamp_failure(error: PlacementError) -> Failure {
 }
 
 impl Dispatcher {
+    /// The deadline of a call on keys that arrives now.
+    pub fn deadline(&self, metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
+        let latest = deadline::for_call(metadata, default)?;
+        if !deadline::is_given(metadata) {
+            return Ok(latest);
+        }
+        Ok(deadline::for_distance(latest, Instant::now(), self.nodes.longest_round_trip()))
+    }
+
     /// Runs work in the background, until it is done or the gateway stops.
     pub fn spawn_background(&self, work: impl Future<Output = ()> + Send + 'static) {
         let work = traces::follow(boxed(work));
         self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(work));
     }
 
-    /// Runs work to completion, even if the caller is cancelled.
-    /// A panic becomes `Internal`.
+    /// Runs work to completion, even if the caller is cancelled. A panic becomes `Internal`.
+    /// When the gateway closes its connections, the work ends as in a crash, with an unknown outcome.
     pub async fn run_to_completion<T, F>(&self, work: F) -> Result<T, Failure>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
         let done = self.spawn_in_call(Box::pin(work.map(Erased::new))).await;
-        done.map_err(|error| Failure::Internal { message: error.to_string() })?.restore()
+        let done = done.map_err(|error| Failure::Internal { message: error.to_string() })?;
+        done.ok_or_else(|| Failure::outcome_unknown(WriteIdentity::default()))?.restore()
     }
 
-    fn spawn_in_call(&self, work: BoxFuture<'static, Erased>) -> JoinHandle<Erased> {
+    fn spawn_in_call(&self, work: BoxFuture<'static, Erased>) -> JoinHandle<Option<Erased>> {
         let work = CallAccount::current().scope(Requester::current().scope(traces::follow(work)));
-        self.tasks.spawn(CountedCall::current().scope(work))
+        let work = CountedCall::current().scope(work);
+        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(work))
     }
 
     /// Fetches a new timestamp from the oracle.
@@ -392,5 +404,22 @@ impl Dispatcher {
         let found = self.routes.find(position, deadline).await;
         let route = found.map_err(|it| Failure::PlacementUnavailable { why: it.to_string() })?;
         Ok(Bytes::copy_from_slice(&route.descriptor.span.end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reads::tests::PlayedNode;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_with_a_long_timeout_does_not_outlast_the_gateway() {
+        let dispatcher = PlayedNode::new(0..0).dispatcher;
+        let writing = dispatcher.run_to_completion(async {
+            tokio::time::sleep(Duration::from_secs(60)).await;
+            Ok(())
+        });
+        let (written, ()) = tokio::join!(writing, async { dispatcher.cancel.cancel() });
+        assert!(matches!(written, Err(Failure::OutcomeUnknown { .. })), "{written:?}");
     }
 }

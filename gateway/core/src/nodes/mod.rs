@@ -29,7 +29,7 @@ use rangedb_service::server::DirectCalls;
 use rangedb_types::{ClusterId, NodeId};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -64,8 +64,8 @@ impl Node {
 /// All storage nodes listed by placement.
 pub struct Nodes {
     by_id: RwLock<HashMap<NodeId, Arc<Node>>>,
-    /// Their number, for the tasks that measure the round trips.
-    count: Arc<AtomicUsize>,
+    /// The longest of their round trips, which every call reads.
+    longest_micros: AtomicU64,
     stall_timeout: Duration,
     connections_per_node: usize,
     security: Security,
@@ -79,8 +79,15 @@ impl Nodes {
         security: Security,
         tasks: Tasks,
     ) -> Arc<Self> {
-        let (by_id, count) = (RwLock::new(HashMap::new()), Arc::default());
-        Arc::new(Self { by_id, count, stall_timeout, connections_per_node, security, tasks })
+        let (by_id, longest_micros) = Default::default();
+        Arc::new(Self {
+            by_id,
+            longest_micros,
+            stall_timeout,
+            connections_per_node,
+            security,
+            tasks,
+        })
     }
 
     /// The node, if placement lists it.
@@ -165,11 +172,15 @@ impl Nodes {
     }
 
     /// Replaces the node list; keeps the connections of nodes whose address has not changed.
-    pub(crate) fn apply(&self, list: &NodeAddresses, cluster_id: ClusterId, direct: &DirectCalls) {
+    pub(crate) fn apply(
+        self: &Arc<Self>,
+        list: &NodeAddresses,
+        cluster_id: ClusterId,
+        direct: &DirectCalls,
+    ) {
         let listed: HashMap<NodeId, &str> =
             list.nodes.iter().map(|node| (NodeId(node.node_id), node.address.as_str())).collect();
         let mut by_id = self.by_id.write();
-        self.count.store(listed.len(), Ordering::Relaxed);
         by_id.retain(|id, node| {
             let stays = listed.get(id).is_some_and(|address| *address == node.address);
             if !stays {
@@ -177,6 +188,7 @@ impl Nodes {
             }
             stays
         });
+        self.update_longest_round_trip(&by_id);
         for (id, address) in listed {
             if by_id.contains_key(&id) {
                 continue;
@@ -194,7 +206,7 @@ impl Nodes {
     }
 
     fn start_node(
-        &self,
+        self: &Arc<Self>,
         address: &str,
         destination: Destination,
         direct: &DirectCalls,
@@ -228,7 +240,7 @@ impl Nodes {
             cancel: cancel.clone(),
         });
         if !is_local {
-            let measuring = boxed(round_trip::measure(Arc::clone(&node), Arc::clone(&self.count)));
+            let measuring = boxed(round_trip::measure(Arc::clone(&node), Arc::clone(self)));
             self.tasks.tracker.spawn(cancel.run_until_cancelled_owned(measuring));
         }
         Ok(node)

@@ -9,9 +9,9 @@ use rangedb_proto::BUSY_METADATA;
 use rangedb_proto::internal::v1::ReplicaChecksumRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_types::NodeId;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
@@ -36,7 +36,12 @@ const BUSY_DELAY_MAX: Duration = Duration::from_millis(100);
 impl Nodes {
     /// The round trip to the farthest node that answers.
     pub fn longest_round_trip(&self) -> Duration {
-        self.by_id.read().values().filter_map(|it| *it.round_trip.lock()).max().unwrap_or_default()
+        Duration::from_micros(self.longest_micros.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn update_longest_round_trip(&self, by_id: &HashMap<NodeId, Arc<Node>>) {
+        let longest = by_id.values().filter_map(|it| *it.round_trip.lock()).max();
+        self.longest_micros.store(longest.map_or(0, |it| it.as_micros() as u64), Ordering::Relaxed);
     }
 
     /// The network's round trip to a node, without queues and execution; zero for the node of this process. `None`
@@ -59,14 +64,18 @@ pub fn is_as_near(round_trip: Duration, nearest: Duration) -> bool {
 }
 
 /// Keeps the round trip of a node in another process current. Never returns.
-pub(super) async fn measure(node: Arc<Node>, node_count: Arc<AtomicUsize>) {
+pub(super) async fn measure(node: Arc<Node>, nodes: Arc<Nodes>) {
     let mut samples = Samples::default();
     loop {
         let is_up = node.connections.iter().any(|it| it.is_up());
         let sample = if is_up { probe(node.channel()).await } else { None };
         let is_steady = sample.is_some_and(|(took, is_busy)| samples.record(took, is_busy));
         *node.round_trip.lock() = sample.and_then(|_| samples.round_trip());
-        let steady = steady_pause(node_count.load(Ordering::Relaxed));
+        let steady = {
+            let by_id = nodes.by_id.read();
+            nodes.update_longest_round_trip(&by_id);
+            steady_pause(by_id.len())
+        };
         sleep(if is_steady { steady } else { PAUSE_UNSURE }).await;
     }
 }

@@ -6,7 +6,7 @@ mod range_read;
 mod range_window;
 mod read_ahead;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use batch_get::{KEY_ANSWER_BYTES, batch_get};
 pub use kept_version::{NewerVersions, read_at_kept_version};

@@ -87,8 +87,8 @@ async fn read_all(mut reader: RangeReader) -> Scanned {
     }
 }
 
-struct PlayedNode {
-    dispatcher: Arc<Dispatcher>,
+pub struct PlayedNode {
+    pub dispatcher: Arc<Dispatcher>,
     connection: Arc<Connection>,
     keys: Vec<Bytes>,
     locked: Option<Bytes>,
@@ -100,7 +100,7 @@ struct PlayedNode {
 }
 
 impl PlayedNode {
-    fn new(keys: impl Iterator<Item = u64>) -> Self {
+    pub fn new(keys: impl Iterator<Item = u64>) -> Self {
         let cluster = Cluster::new(PlacementClient::new(Vec::new()));
         let connection = Connection::manual();
         let limit = MemoryLimit::resolve(Some(rangedb_service::Bytes(1 << 30)), 1).unwrap();

@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message;
-use rangedb_gateway_core::admission::{deadline, request_units};
+use rangedb_gateway_core::admission::request_units;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{
     CALL_BYTES, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
@@ -79,7 +79,8 @@ impl Port {
     async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
         let method = exchange.method;
         let writes = method.writes();
-        let deadline = deadline::for_call(&exchange.metadata, self.settings.request_timeout)?;
+        let deadline =
+            self.parts.dispatcher.deadline(&exchange.metadata, self.settings.request_timeout)?;
         let (request, requests) = if method.streams_requests() {
             (Bytes::new(), Some(requests))
         } else {

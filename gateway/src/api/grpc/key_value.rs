@@ -110,7 +110,8 @@ impl KeyValueService {
         let call = CallTimer::start(method);
         let served = async {
             let request = Authorized::check(request)?;
-            let deadline = deadline::for_call(request.metadata(), self.limits.request_timeout)?;
+            let deadline =
+                self.dispatcher.deadline(request.metadata(), self.limits.request_timeout)?;
             serve(request, deadline).await
         };
         call.finish(served.await)

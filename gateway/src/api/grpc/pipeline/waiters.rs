@@ -44,7 +44,7 @@ pub struct StreamContext {
     pub caller_trace: CallerTrace,
     pub results: ResultBuffer,
     pub tasks: TaskTracker,
-    /// Cancelled when the stream ends, to end its operations.
+    /// Cancelled when the stream or the gateway ends, to end its operations.
     pub ended: CancellationToken,
 }
 

@@ -11,7 +11,6 @@ use crate::auth::{Caller, caller_of};
 use crate::metrics;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
-use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::Forwarded;
 use rangedb_gateway_core::metrics::Method;
@@ -63,7 +62,7 @@ impl TransactionsService {
         &self,
         request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
     ) -> Result<CommitResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let deadline = self.dispatcher.deadline(request.metadata(), self.request_timeout)?;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
         let caller = caller_of(&request, "Commit")?;
         let is_non_atomic =

@@ -81,7 +81,7 @@ impl TransactionsService {
         &self,
         request: Authorized<BeginAgainRequest>,
     ) -> Result<BeginAgainResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let deadline = self.dispatcher.deadline(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
         let BeginAgainRequest { isolation, timeout_ms, .. } = request;
         let begin = BeginRequest { isolation, pessimistic: false, timeout_ms };
