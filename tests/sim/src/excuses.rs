@@ -1,7 +1,8 @@
 //! When the manual allows a call to fail, and a server to log an error. At all other times the checkers accept neither.
 
-use crate::clock_errors;
+use crate::{clock_errors, pace};
 use rangedb_client::{Error, RetryAdvice, Version};
+use rangedb_gateway::ShutdownError;
 use rangedb_proto::error::detail_of;
 use rangedb_sim_world::{Machine, now};
 use std::cell::Cell;
@@ -13,6 +14,8 @@ use tonic::{Code, Status};
 const AFTERMATH: Duration = Duration::from_secs(13);
 /// Calls with short timeouts begin for this part of it. The rest lets their transactions end.
 const IMPATIENT_AFTERMATH: Duration = Duration::from_secs(2);
+/// A stopping server waits this long for open calls (`docs/operate/monitoring.md`).
+const CALLS_DRAIN: Duration = Duration::from_secs(6);
 
 #[derive(Clone, Copy)]
 pub enum Cause {
@@ -113,6 +116,13 @@ pub fn is_excused(status: &Status) -> bool {
         (Code::Unavailable | Code::ResourceExhausted, _) | (_, None) => calls_may_fail(),
         _ => false,
     }
+}
+
+/// True if a recent fault explains why a shutdown was aborted, or if it has cut off calls that may last longer.
+pub fn may_abort_shutdown(reason: &str) -> bool {
+    Cause::Fault.is_recent()
+        || (reason == ShutdownError::CallsCutOff.to_string()
+            && pace::patient_timeout() > CALLS_DRAIN)
 }
 
 pub fn set_retention(retention: Duration) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// The timeout that `docs/operate/regions.md` advises for contended keys and moving ranges, above this round trip.
 const DISTANT_TIMEOUT: Duration = Duration::from_secs(15);
-const DISTANT_ABOVE: Duration = Duration::from_millis(200);
+const DISTANT_ABOVE: Duration = Duration::from_millis(100);
 /// It also advises this many round trips for each caller that may be ahead on a key.
 const ROUND_TRIPS_PER_CALLER: u32 = 6;
 
@@ -63,6 +63,11 @@ pub fn patient_timeout_at(round_trip: Duration, callers: u64) -> Duration {
     let usual =
         if round_trip > DISTANT_ABOVE { DISTANT_TIMEOUT } else { Options::default().timeout };
     usual.max(round_trip * ROUND_TRIPS_PER_CALLER * callers as u32)
+}
+
+/// True if that timeout is advised for so many transactions on the same keys.
+pub fn timeout_covers(callers: u64) -> bool {
+    patient_timeout_at(ROUND_TRIP.get(), callers) <= patient_timeout()
 }
 
 /// The client with the advised timeout, if its own is shorter and nothing would excuse a failure.

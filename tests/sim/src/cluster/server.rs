@@ -2,7 +2,7 @@
 
 use super::settings::{CLIENT_PORT, Installation, PEER_PORT};
 use super::whole::WholeServer;
-use crate::excuses::Cause;
+use crate::excuses::{Cause, may_abort_shutdown};
 use crate::journal;
 use anyhow::Result;
 use rangedb_host::SystemClock;
@@ -222,7 +222,7 @@ impl Process {
         if let Err(reason) = Rc::into_inner(server).expect("other references are weak").stop().await
         {
             let aborted = format!("the shutdown was aborted: {reason}");
-            if !Cause::Fault.is_recent() {
+            if !may_abort_shutdown(&reason.to_string()) {
                 return Ok(Exit::Failed(aborted));
             }
             journal::announce(aborted);

@@ -81,16 +81,13 @@ impl Running for WholeServer {
     }
 
     async fn stop(self) -> Result<(), impl std::error::Error> {
-        let are_clean = [
-            self.gateway.stop().await.is_ok(),
-            self.node.stop().await.is_ok(),
-            self.member.stop().await.is_ok(),
-        ];
+        let gateway = self.gateway.stop().await.map_err(|it| io::Error::other(it.to_string()));
+        let are_clean = [self.node.stop().await.is_ok(), self.member.stop().await.is_ok()];
         self.peer_port.cancel.cancel();
         if are_clean.contains(&false) {
             Err(io::Error::other("a part was aborted"))
         } else {
-            Ok(())
+            gateway
         }
     }
 }

@@ -13,8 +13,9 @@ use rangedb_types::key::prefix_end;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use tonic::service::{Interceptor, interceptor::InterceptedService};
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// Gateways serve this store by default.
 pub const PREFIX: &str = "etcd/";
@@ -139,16 +140,24 @@ impl<'a> Caller<'a> {
         Self { store, gateway, timeout: pace::timeout(timeout_ms..=timeout_ms) }
     }
 
-    pub const fn patient(store: &'a Store) -> Self {
-        Self { store, gateway: None, timeout: Duration::from_millis(TIMEOUT_MS_MAX) }
+    pub fn patient(store: &'a Store) -> Self {
+        let timeout = Duration::from_millis(TIMEOUT_MS_MAX).max(pace::patient_timeout());
+        Self { store, gateway: None, timeout }
     }
 
     pub fn channel(self) -> Channel {
         self.gateway.unwrap_or_else(|| random::pick(&self.store.gateways)).clone()
     }
 
-    pub fn kv(self) -> KvClient<Channel> {
-        KvClient::new(self.channel())
+    /// The gateway learns the timeout only if it is so long because of distance.
+    pub fn kv(self) -> KvClient<InterceptedService<Channel, impl Interceptor + use<>>> {
+        let timeout = self.timeout;
+        KvClient::with_interceptor(self.channel(), move |mut request: Request<()>| {
+            if timeout > Duration::from_millis(TIMEOUT_MS_MAX) {
+                request.set_timeout(timeout);
+            }
+            Ok(request)
+        })
     }
 
     pub fn leases(self) -> LeaseClient<Channel> {

@@ -40,7 +40,7 @@ pub struct Replayer<'a> {
 }
 
 impl<'a> Replayer<'a> {
-    pub const fn new(store: &'a Store) -> Self {
+    pub fn new(store: &'a Store) -> Self {
         Self { watch: Watch::new(Caller::patient(store)), events: Vec::new() }
     }
 

@@ -2,10 +2,10 @@
 
 use super::recorder::Recorder;
 use crate::context::RunContext;
-use crate::journal;
 use crate::workloads::answers::outcome;
 use crate::workloads::callers::{Caller, Callers};
-use anyhow::{Result, bail};
+use crate::{journal, pace};
+use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use rangedb_checkers::watch_history::{Operation, Outcome};
 use rangedb_client::{Client, Error, Isolation, TransactionOptions, Version};
@@ -78,20 +78,25 @@ impl<'a> Writers<'a> {
     pub async fn run(&self) -> Result<()> {
         let deletion = Operation::Delete { key: QUIET_KEY.into() };
         self.write(&Caller::new(0, self.context.cluster().client()), vec![deletion]).await?;
+        let transactions = Cell::new(0);
         let write = async |caller: &Caller| {
-            if let Err(error) = self.write(caller, self.choose()).await {
+            let operations = self.choose(pace::timeout_covers(transactions.get() + 1));
+            let added = u64::from(operations.len() > 1);
+            transactions.update(|open| open + added);
+            if let Err(error) = self.write(caller, operations).await {
                 journal::fail("watches", &[], format_args!("a write failed: {error:#}"));
             }
+            transactions.update(|open| open - added);
         };
         Callers::new(self.context).run(WRITES_PER_SECOND, write).await;
         Ok(())
     }
 
-    fn choose(&self) -> Vec<Operation> {
+    fn choose(&self, allows_transaction: bool) -> Vec<Operation> {
         if random::one_in(self.span_odds) {
             return vec![Operation::DeleteRange(self.any_span())];
         }
-        let count = if random::one_in(8) { random::number(2..=5) } else { 1 };
+        let count = if random::one_in(8) && allows_transaction { random::number(2..=5) } else { 1 };
         let keys: BTreeSet<Bytes> = (0..count).map(|_| self.any_key()).collect();
         // A write of several keys needs a put, by whose value the checker recognises it.
         let put_at = (count > 1).then(|| random::below(keys.len()));
@@ -112,7 +117,8 @@ impl<'a> Writers<'a> {
 
     async fn write(&self, caller: &Caller, operations: Vec<Operation>) -> Result<Outcome> {
         let number = self.recorder.begin_write(operations.clone());
-        let outcome = outcome(send(caller, operations).await)?;
+        let written = send(caller, operations.clone()).await;
+        let outcome = outcome(written).with_context(|| format!("{operations:?}"))?;
         self.recorder.end_write(number, outcome);
         Ok(outcome)
     }
