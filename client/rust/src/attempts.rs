@@ -63,7 +63,6 @@ pub struct Attempts {
     target: Option<Target>,
     /// The id of the write; `None` for reads.
     write: Option<WriteId>,
-    is_commit: bool,
     maybe_applied: bool,
     /// How often the client's cluster had been replaced when an attempt may first have been applied.
     replacements: Option<u64>,
@@ -91,7 +90,6 @@ impl Attempts {
             allowance: Duration::ZERO,
             target: None,
             write,
-            is_commit: false,
             maybe_applied: false,
             replacements: None,
             tried_key: 0,
@@ -136,14 +134,6 @@ impl Attempts {
     pub const fn without_budget(mut self) -> Self {
         self.needs_budget = false;
         self
-    }
-
-    /// A gateway refuses a repeated Commit only after it has rolled the transaction back, which queues for the same keys.
-    /// So a conflict ends a Commit unless the allowance is left: otherwise its outcome would become unknown.
-    #[must_use]
-    pub const fn of_commit(mut self) -> Self {
-        self.is_commit = true;
-        self.without_budget()
     }
 
     /// Records that a server has accepted the call.
@@ -198,11 +188,6 @@ impl Attempts {
                     }
                     _ => error,
                 });
-            }
-            AttemptError::NotApplied(conflict @ Error::Conflict { .. })
-                if self.is_commit && Instant::now() + self.allowance >= self.unapplied_deadline =>
-            {
-                return Err(conflict);
             }
             AttemptError::NotApplied(error) => error,
             AttemptError::MaybeApplied(message) => {
@@ -408,17 +393,6 @@ mod tests {
         let mut read = Attempts::new(timeout, None);
         read.unapplied_deadline = Instant::now();
         read.failed(refused, &budget()).await.unwrap();
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_commit_is_repeated_after_a_conflict_only_while_the_allowance_is_left() {
-        let locked = AttemptError::NotApplied(Error::Conflict { message: String::new() });
-        let attempts = Attempts::new(Duration::from_secs(5), None).of_commit();
-        let mut attempts = attempts.with_allowance(Duration::from_secs(2));
-        attempts.failed(locked.clone(), &budget()).await.unwrap();
-        tokio::time::advance(Duration::from_secs(3)).await;
-        attempts.failed(lost(), &budget()).await.unwrap();
-        assert!(matches!(attempts.failed(locked, &budget()).await, Err(Error::Conflict { .. })));
     }
 
     #[tokio::test]

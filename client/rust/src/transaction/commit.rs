@@ -120,7 +120,7 @@ impl Client {
     ) -> Result<Version, Error> {
         self.check_outside_keys(commit.written_keys());
         let is_first = AtomicBool::new(commit.is_first);
-        let attempts = self.attempts().with_time_share(commit.time_share()).of_commit();
+        let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
         let attempts = attempts.with_target(Some(Target::Commit(key.clone())));
         let committed = self.repeat_with(attempts, |gateway, time| {
             let mut rpc = transactions(gateway);

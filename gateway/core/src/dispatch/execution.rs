@@ -48,6 +48,9 @@ const ELECTION_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// election leaves no outcome unknown. So is a prewrite: giving it up would only leave a rollback that waits for the
 /// same range.
 const OUTCOME_WAIT_MIN: Duration = Duration::from_secs(3);
+/// A commit that waits for an intent keeps an eighth of its time, and at most this much. If it fails, its outcome may have to
+/// be decided at its primary, or would be unknown.
+const DECISION_TIME_MAX: Duration = Duration::from_millis(500);
 /// Failed attempts that take this long indicate an unavailable range, not only a stale route.
 const INTERRUPTION_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between an operation's lookups of a route that is only suspected to be stale.
@@ -308,6 +311,19 @@ impl Execution {
         failed.failures.add(failed.attempt_began, Failure::key_locked(intent));
     }
 
+    /// When an operation that meets its first intent at `now` gives up resolving intents.
+    pub(super) fn resolution_deadline(&self, operation: &Operation, now: Instant) -> Instant {
+        use transaction_step::Kind::{OnePhaseCommit, Prewrite};
+        match operation {
+            Operation::TransactionStep(step)
+                if matches!(step.kind, OnePhaseCommit(_) | Prewrite(_)) =>
+            {
+                self.deadline - ((self.deadline - now) / 8).min(DECISION_TIME_MAX)
+            }
+            _ => self.deadline,
+        }
+    }
+
     /// Records the result of resolving an intent, which took from `began` to `now`. An error ends the operation.
     pub fn after_conflict(
         &mut self,
@@ -388,7 +404,7 @@ fn may_write(operation: &Operation) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatch::first_attempt;
+    use crate::dispatch::{KeyBound, TransactionStep, first_attempt};
     use bytes::Bytes;
     use rangedb_proto::internal::v1::{NodePut, WriteIdentity};
     use rangedb_types::{Timestamp, TransactionId};
@@ -406,6 +422,20 @@ mod tests {
 
     fn retry(reason: RetryReason, redirected: bool) -> Retry {
         Retry { redirected, ..Retry::new(reason, RangeId(7)) }
+    }
+
+    #[test]
+    fn only_a_commit_stops_waiting_for_intents_before_its_deadline() {
+        let (now, millis) = (Instant::now(), Duration::from_millis);
+        let kind = transaction_step::Kind::OnePhaseCommit(Default::default());
+        let (first, upper) = (Bytes::new(), KeyBound::Included(Bytes::new()));
+        let commit = Operation::TransactionStep(TransactionStep { first, upper, kind });
+        for (operation, timeout, waited) in
+            [(&commit, 800, 700), (&commit, 9000, 8500), (&put(false), 800, 800)]
+        {
+            let execution = Execution::new(now, now + millis(timeout), false);
+            assert_eq!(execution.resolution_deadline(operation, now), now + millis(waited));
+        }
     }
 
     #[test]

@@ -98,7 +98,7 @@ pub trait IntentResolver: Send {
     ) -> BoxFuture<'a, Result<(), Failure>>;
 }
 
-/// Creates the resolver of an operation that ends at this deadline.
+/// Creates the resolver of an operation. It gives up at this deadline.
 pub type NewIntentResolver = fn(deadline: Instant) -> Box<dyn IntentResolver>;
 
 /// The answer to an operation, with the route and the memory that belong to it.
@@ -265,8 +265,9 @@ impl Dispatcher {
                     execution.record_intent(&intent);
                     metrics::RETRIES.with_label_values(&["locked"]).inc();
                     let began = Instant::now();
-                    let resolver = resolver
-                        .get_or_insert_with(|| (self.new_intent_resolver)(execution.deadline));
+                    let resolver = resolver.get_or_insert_with(|| {
+                        (self.new_intent_resolver)(execution.resolution_deadline(&operation, began))
+                    });
                     let resolved = resolver.resolve(self, operation.to_mut(), &intent).await;
                     execution.after_conflict(&operation, began, resolved, Instant::now())?;
                 }

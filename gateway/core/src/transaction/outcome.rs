@@ -8,16 +8,7 @@ use crate::errors::Failure;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_types::{Timestamp, TransactionId, planted};
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// A repeated Commit keeps a fifth of its time for [`resolve_failed_commit`], and at most this much.
-const DECISION_TIME_MAX: Duration = Duration::from_secs(1);
-
-/// When a repeated Commit gives up, so that its outcome can still be decided after it has waited for a key in vain.
-pub(super) fn before_decision(deadline: Instant) -> Instant {
-    deadline - ((deadline - Instant::now()) / 5).min(DECISION_TIME_MAX)
-}
 
 /// The version at which a transaction was committed, or `None` if it was not and never will be. A pending transaction
 /// is rolled back.

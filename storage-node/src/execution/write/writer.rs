@@ -3,7 +3,7 @@
 use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::RequestError;
-use crate::execution::latch::Latch;
+use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME};
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::RangeMetadata;
 use crate::execution::write_path::{Evaluated as _, Latched, Proposal, metrics};
@@ -15,6 +15,7 @@ use rangedb_mvcc::{
     ConditionError, DeleteRangeProgress, TombstoneSet, check_condition, current_value, fence,
     find_delete_range, find_request,
 };
+use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::Arc;
 
@@ -70,7 +71,15 @@ impl Writer {
         mut write: Write,
         latch: Latch,
     ) -> Result<Timestamp, RequestError> {
-        let latched = Latched::wait(&mut write.target, latch, write.deadline).await?;
+        let applied = write.target.replica().applied_index();
+        let latched = Latched::wait(&mut write.target, latch, write.deadline).await;
+        let latched = latched.map_err(|refusal| {
+            // A range that has applied other writes meanwhile is available, so the caller has a conflict.
+            let is_busy = refusal == NOT_GRANTED_IN_TIME
+                && write.target.replica().applied_index() > applied
+                && write.target.is_current();
+            if is_busy { RequestError::NotReady(KEYS_AWAITED) } else { refusal }
+        })?;
         let mut decision = self.check_preconditions(&write, Timestamp::ZERO).await;
         if let Ok(WriteDecision::TimeNeeded) = decision {
             let now = self.reader.timestamps.get(write.deadline).await?;

@@ -7,7 +7,6 @@ use crate::execution::state::{InFlightWrite, TimestampGateError, WriteGuards};
 use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
 use rangedb_host::fault_point;
-use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::Timestamp;
 use rangedb_types::limits::WaitTime;
 use tokio::time::Instant;
@@ -50,7 +49,7 @@ impl Latched {
     /// term may have changed during the wait.
     ///
     /// Gives up when the write could no longer end in time, so that its outcome stays certain. The first half of the time
-    /// is always used. The refusal is a conflict if the range has applied other writes meanwhile.
+    /// is always used.
     pub async fn wait(
         target: &mut Target,
         mut latch: Latch,
@@ -59,11 +58,7 @@ impl Latched {
         if !latch.is_held() {
             let _timer = metrics::LATCH_WAIT.start_timer();
             let needed = target.limit(TIME_UNDER_LATCH).min((deadline - Instant::now()) / 2);
-            let applied = target.replica().applied_index();
-            latch.wait(deadline - needed).await.map_err(|stuck| {
-                let has_served_others = target.replica().applied_index() > applied;
-                if has_served_others { RequestError::NotReady(KEYS_AWAITED) } else { stuck }
-            })?;
+            latch.wait(deadline - needed).await?;
         }
         target.refresh()?;
         Ok(Self::new(target, latch))

@@ -27,7 +27,7 @@ pub use urgent::{StepContent, StepHooks, commit_urgent};
 
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
-use super::outcome::{before_decision, confirm_refusal, resolve_failed_commit};
+use super::outcome::{confirm_refusal, resolve_failed_commit};
 use super::range_batches::{first_batch, for_each_batch_paced, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
 use super::steps::{commit_primary, execute_step, single_key_step, undecided};
@@ -172,7 +172,7 @@ pub fn commit<'a>(
     Box::pin(async move {
         let committer = Committer::new(dispatcher, token, now, input, deadline);
         let done = committer.run().await;
-        committer.final_result(done, deadline).await
+        committer.final_result(done).await
     })
 }
 
@@ -187,7 +187,7 @@ pub(super) async fn commit_two_phase(
 ) -> Result<Timestamp, Failure> {
     let committer = Committer::new(dispatcher, token, now, input, deadline);
     let done = committer.two_phase().await;
-    committer.final_result(done, deadline).await
+    committer.final_result(done).await
 }
 
 /// The commit of one transaction.
@@ -249,7 +249,6 @@ impl Committer {
         // Keys that are also written need no check as reads: their intents protect them.
         let reads =
             reads.map(|reads| reads.without_written(&mut writes)).filter(|reads| !reads.is_empty());
-        let deadline = if is_first { deadline } else { before_decision(deadline) };
         Self {
             id: TransactionId { start_ts: token.id, writes_digest: digest },
             snapshot: token.read_version(),
@@ -262,15 +261,11 @@ impl Committer {
 
     /// The result for the client. Unless this is the first Commit of the transaction, another Commit may have
     /// succeeded, so a failure is reported only after the outcome was decided at the primary.
-    async fn final_result(
-        &self,
-        done: Result<Timestamp, Failure>,
-        deadline: Instant,
-    ) -> Result<Timestamp, Failure> {
-        let Self { dispatcher, id, .. } = self;
+    async fn final_result(&self, done: Result<Timestamp, Failure>) -> Result<Timestamp, Failure> {
+        let Self { dispatcher, id, deadline, .. } = self;
         match done {
             Err(failure) if !self.is_first_commit => {
-                resolve_failed_commit(dispatcher, *id, self.primary(), failure, deadline).await
+                resolve_failed_commit(dispatcher, *id, self.primary(), failure, *deadline).await
             }
             // A node refuses for lack of room before it reads the records of the transaction, and another key than the
             // primary may have lost its record to garbage collection.
@@ -278,7 +273,7 @@ impl Committer {
                 refusal @ (Failure::TransactionTooOld
                 | Failure::StorageFull { .. }
                 | Failure::KeyspaceFull { .. }),
-            ) => confirm_refusal(dispatcher, *id, self.primary(), refusal, deadline).await,
+            ) => confirm_refusal(dispatcher, *id, self.primary(), refusal, *deadline).await,
             done => done,
         }
     }
