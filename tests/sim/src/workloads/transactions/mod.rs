@@ -10,13 +10,13 @@ mod without_conflict;
 
 use super::callers::{Caller, Callers, Outcome};
 use crate::context::RunContext;
-use crate::excuses::{has_outlasted_retention, is_refusal};
-use crate::journal;
+use crate::excuses::{calls_may_fail, has_outlasted_retention, is_refusal};
+use crate::{journal, pace};
 use anyhow::Result;
 use history::{History, Recorder};
 use rangedb_client::{Client, Error, Isolation};
 use rangedb_sim_world::random;
-
+use std::cell::Cell;
 use table::{Kind, ZONES};
 
 const TRANSACTIONS_PER_SECOND: u64 = 6;
@@ -53,7 +53,16 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         };
         result.unwrap_or_else(|error| record_failure(&recorder, &error));
     };
-    callers.run(TRANSACTIONS_PER_SECOND, transact).await;
+    // All of them may queue for one key.
+    let open = Cell::new(0);
+    let transact_if_covered = async |caller: &Caller| {
+        if calls_may_fail() || pace::timeout_covers(open.get() + 1) {
+            open.update(|open| open + 1);
+            transact(caller).await;
+            open.update(|open| open - 1);
+        }
+    };
+    callers.run(TRANSACTIONS_PER_SECOND, transact_if_covered).await;
     context.eventually("the last reads", async || read_everything(history, &client).await).await?;
     history.abort_undecided();
     for anomaly in history.check_isolation() {
