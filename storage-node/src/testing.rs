@@ -25,7 +25,6 @@ use rangedb_types::{
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -61,7 +60,6 @@ pub struct FakeReplica {
     pub is_at_first_level: AtomicBool,
     /// True if proposals that are held count as committed, as with a stalled engine.
     pub commits_held: AtomicBool,
-    pub round_trip: Mutex<Duration>,
     pub read_index_rounds: AtomicUsize,
     pub proposals: AtomicUsize,
     /// Notified at every proposal.
@@ -97,7 +95,6 @@ impl FakeReplica {
             largest_commit: AtomicU64::new(0),
             applied_index: AtomicU64::new(0),
             is_at_first_level: AtomicBool::new(false),
-            round_trip: Mutex::default(),
             commits_held: AtomicBool::new(false),
             read_index_rounds: AtomicUsize::new(0),
             proposals: AtomicUsize::new(0),
@@ -320,10 +317,6 @@ impl LocalReplicas for OneReplica {
     fn is_level_active(&self, level: FeatureLevel) -> bool {
         level == FeatureLevel::FIRST || !self.0.is_at_first_level.load(Ordering::SeqCst)
     }
-
-    fn longest_round_trip(&self) -> Duration {
-        *self.0.round_trip.lock()
-    }
 }
 
 /// An oracle that counts.
@@ -468,7 +461,7 @@ impl Drop for TestNode {
 
 /// Waits until `done`, for at most ten seconds.
 pub async fn until(what: &str, done: impl Fn() -> bool) {
-    let limit = Instant::now() + Duration::from_secs(10);
+    let limit = Instant::now() + std::time::Duration::from_secs(10);
     while !done() {
         assert!(Instant::now() < limit, "waited too long until {what}");
         tokio::task::yield_now().await;

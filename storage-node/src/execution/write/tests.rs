@@ -113,18 +113,12 @@ impl TestNode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_distant_write_stops_waiting_for_its_key_when_it_could_not_end_in_time() {
+async fn a_write_that_waits_in_vain_while_its_range_applies_nothing_has_no_conflict() {
     let node = TestNode::start();
-    *node.replica.round_trip.lock() = Duration::from_millis(200);
     let key = Scope::Key(Bytes::from_static(b"k"));
     let _held = node.target().state().latches.enqueue(key, Mode::Exclusive).unwrap();
-    for (timeout, waited) in [(2000, 1600), (500, 250)] {
-        let (identity, began) = (first(timeout.into(), node.oracle.now()), Instant::now());
-        let timeout = Duration::from_millis(timeout);
-        let work = node.work(put("k", "1", Condition::None), identity, timeout);
-        assert_eq!(node.run(vec![work]).await, [Err(NOT_GRANTED_IN_TIME)]);
-        assert_eq!(began.elapsed().as_millis(), waited);
-    }
+    let work = node.work(put("k", "1", Condition::None), first(1, node.oracle.now()), SOON);
+    assert_eq!(node.run(vec![work]).await, [Err(NOT_GRANTED_IN_TIME)]);
 }
 
 #[tokio::test]

@@ -8,14 +8,11 @@ use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
 use rangedb_host::fault_point;
 use rangedb_types::Timestamp;
-use rangedb_types::limits::WaitTime;
 use tokio::time::Instant;
 
 /// How often a write tries to get a timestamp above all served reads. Each attempt fetches a fresh timestamp, so even a
 /// second attempt is rare.
 pub const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
-/// What a write needs once it has its latch: a timestamp, and its replication.
-const TIME_UNDER_LATCH: WaitTime = WaitTime { millis: 0, round_trips: 2 };
 
 /// A write that was evaluated under its latch, and needs a timestamp.
 pub trait Evaluated: Sync {
@@ -47,9 +44,6 @@ impl Latched {
 
     /// Waits until a queued latch is granted. Then updates `target` to the replica's current leadership, because the
     /// term may have changed during the wait.
-    ///
-    /// Gives up when the write could no longer end in time, so that its outcome stays certain. The first half of the time
-    /// is always used.
     pub async fn wait(
         target: &mut Target,
         mut latch: Latch,
@@ -57,8 +51,7 @@ impl Latched {
     ) -> Result<Self, RequestError> {
         if !latch.is_held() {
             let _timer = metrics::LATCH_WAIT.start_timer();
-            let needed = target.limit(TIME_UNDER_LATCH).min((deadline - Instant::now()) / 2);
-            latch.wait(deadline - needed).await?;
+            latch.wait(deadline).await?;
         }
         target.refresh()?;
         Ok(Self::new(target, latch))
