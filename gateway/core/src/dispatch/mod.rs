@@ -416,11 +416,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_with_a_long_timeout_does_not_outlast_the_gateway() {
         let dispatcher = PlayedNode::new(0..0).dispatcher;
-        let writing = dispatcher.run_to_completion(async {
-            tokio::time::sleep(Duration::from_secs(60)).await;
-            Ok(())
-        });
+        let writing = dispatcher.run_to_completion(std::future::pending::<Result<(), _>>());
+        let writing = tokio::time::timeout(Duration::from_secs(60), writing);
         let (written, ()) = tokio::join!(writing, async { dispatcher.cancel.cancel() });
-        assert!(matches!(written, Err(Failure::OutcomeUnknown { .. })), "{written:?}");
+        assert!(matches!(written, Ok(Err(Failure::OutcomeUnknown { .. }))), "{written:?}");
     }
 }

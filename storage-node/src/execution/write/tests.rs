@@ -2,18 +2,17 @@ mod aligned;
 mod cached_conditions;
 mod copies;
 mod guards;
+mod held_keys;
 mod increments;
 mod latest_reads;
 
 use super::*;
-use crate::execution::latch::{Mode, NOT_GRANTED_IN_TIME, Scope};
 use crate::execution::read::{Get, ReadAt, ReadSource};
 use crate::execution::{LocalReplica as _, RequestError, Target, resolve_target};
 use crate::testing::{BEGINNING, RANGE, TestNode, until};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_mvcc::Condition;
-use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -110,30 +109,6 @@ impl TestNode {
         let found = self.read(key, self.oracle.now()).await;
         found.map(|(value, _)| String::from_utf8(value.to_vec()).unwrap())
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_write_that_waits_in_vain_while_its_range_applies_nothing_has_no_conflict() {
-    let node = TestNode::start();
-    let key = Scope::Key(Bytes::from_static(b"k"));
-    let _held = node.target().state().latches.enqueue(key, Mode::Exclusive).unwrap();
-    let work = node.work(put("k", "1", Condition::None), first(1, node.oracle.now()), SOON);
-    assert_eq!(node.run(vec![work]).await, [Err(NOT_GRANTED_IN_TIME)]);
-}
-
-#[tokio::test]
-async fn a_write_that_waits_in_vain_while_its_range_applies_others_has_a_conflict() {
-    let node = TestNode::start();
-    let key = Scope::Key(Bytes::from_static(b"k"));
-    let _held = node.target().state().latches.enqueue(key, Mode::Exclusive).unwrap();
-    let work = node.work(put("k", "1", Condition::None), first(1, node.oracle.now()), SOON);
-    let other = async {
-        until("the write waits", || node.target().state().latches.len() == 2).await;
-        node.put("other", "1").await;
-        tokio::time::pause();
-    };
-    let (waited, ()) = tokio::join!(node.run(vec![work]), other);
-    assert_eq!(waited, [Err(RequestError::NotReady(KEYS_AWAITED))]);
 }
 
 #[tokio::test]

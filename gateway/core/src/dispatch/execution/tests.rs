@@ -1,0 +1,234 @@
+use super::*;
+use crate::dispatch::{KeyBound, TransactionStep, first_attempt};
+use bytes::Bytes;
+use rangedb_proto::internal::v1::{NodePut, WriteIdentity};
+use rangedb_types::{Timestamp, TransactionId};
+use tonic::Code;
+
+fn put(retry: bool) -> Operation {
+    let first = first_attempt(Bytes::from_static(&[1; 16]), Timestamp(1));
+    let put = NodePut { key: "k".into(), ..NodePut::default() };
+    Operation::Put(put, WriteIdentity { retry, ..first })
+}
+
+fn get() -> Operation {
+    Operation::get(vec![Bytes::from_static(b"k")])
+}
+
+fn retry(reason: RetryReason, redirected: bool) -> Retry {
+    Retry { redirected, ..Retry::new(reason, RangeId(7)) }
+}
+
+#[test]
+fn only_a_commit_stops_waiting_for_intents_before_its_deadline() {
+    let (now, millis) = (Instant::now(), Duration::from_millis);
+    let kind = transaction_step::Kind::OnePhaseCommit(Default::default());
+    let (first, upper) = (Bytes::new(), KeyBound::Included(Bytes::new()));
+    let commit = Operation::TransactionStep(TransactionStep { first, upper, kind });
+    for (operation, timeout, waited) in
+        [(&commit, 800, 700), (&commit, 9000, 8500), (&put(false), 800, 800)]
+    {
+        let execution = Execution::new(now, now + millis(timeout), false);
+        assert_eq!(execution.resolution_deadline(operation, now), now + millis(waited));
+    }
+}
+
+#[test]
+fn a_write_that_may_be_applied_ends_unknown_and_a_read_unavailable() {
+    let now = Instant::now();
+    for reason in [RetryReason::Lost, RetryReason::TimedOut, RetryReason::OutcomeUnknown] {
+        let mut execution = Execution::new(now, now + Duration::from_secs(1), false);
+        execution.next_attempt(&put(false), &retry(reason, false), now).unwrap();
+        assert!(execution.maybe_applied());
+        // A later attempt that was not applied does not change the unknown outcome of the first one.
+        let end = execution.next_attempt(
+            &put(false),
+            &retry(RetryReason::NotSent, false),
+            execution.deadline,
+        );
+        assert_eq!(end.unwrap_err().code(), Code::Unknown);
+        let end = execution.next_attempt(&get(), &retry(reason, false), execution.deadline);
+        assert_eq!(end.unwrap_err().code(), Code::Unavailable);
+    }
+}
+
+#[test]
+fn a_write_that_was_never_sent_ends_unavailable() {
+    let now = Instant::now();
+    for reason in [
+        RetryReason::NotLeader,
+        RetryReason::NotSent,
+        RetryReason::NotReady,
+        RetryReason::NoTimestamp,
+    ] {
+        let mut execution = Execution::new(now, now, false);
+        let end = execution.next_attempt(&put(false), &retry(reason, false), now).unwrap_err();
+        assert_eq!(end.code(), Code::Unavailable);
+        let end = execution.next_attempt(&put(true), &retry(reason, false), now).unwrap_err();
+        assert_eq!(end.code(), Code::Unknown, "the caller's first attempt is still open");
+    }
+}
+
+#[test]
+fn redirects_are_followed_at_once_but_not_for_ever() {
+    let now = Instant::now();
+    let mut execution = Execution::new(now, now + Duration::from_secs(9), false);
+    for _ in 0..REDIRECTS_MAX {
+        let next =
+            execution.next_attempt(&get(), &retry(RetryReason::NotLeader, true), now).unwrap();
+        assert_eq!(next.pause, Duration::ZERO);
+    }
+    let next = execution.next_attempt(&get(), &retry(RetryReason::NotLeader, true), now).unwrap();
+    assert!(next.pause > Duration::ZERO);
+}
+
+#[test]
+fn pauses_are_short_while_an_election_may_end_and_cause_few_lookups() {
+    let began = Instant::now();
+    let mut execution = Execution::new(began, began + 10 * ELECTION_TIME, false);
+    let (mut now, mut lookups) = (began, 0);
+    let mut next = |now| execution.next_attempt(&get(), &retry(RetryReason::NotLeader, false), now);
+    while now < began + ELECTION_TIME {
+        let NextAttempt { pause, refresh } = next(now).unwrap();
+        assert!(pause <= PAUSE_MAX / 4);
+        (now, lookups) = (now + pause, lookups + u32::from(refresh));
+    }
+    assert!((3..=4).contains(&lookups), "{lookups}");
+    assert!(next(now).unwrap().pause >= PAUSE_MAX / 2);
+}
+
+#[test]
+fn a_write_that_an_earlier_call_may_have_applied_outlasts_an_election() {
+    let now = Instant::now();
+    let execution = Execution::new(now, now + 2 * OUTCOME_WAIT_MIN, false);
+    assert!(execution.may_end_early(&put(false), now));
+    assert!(!execution.may_end_early(&put(true), now + ELECTION_TIME));
+    assert!(execution.may_end_early(&put(true), now + OUTCOME_WAIT_MIN));
+}
+
+#[test]
+fn overload_is_reported_unless_the_caller_waits_for_it_to_end() {
+    let now = Instant::now();
+    let far = now + Duration::from_secs(60);
+    let mut execution = Execution::new(now, far, false);
+    let mut persistent = Execution::new(now, far, true);
+    for _ in 0..OVERLOADS_MAX {
+        execution.next_attempt(&get(), &retry(RetryReason::Overloaded, false), now).unwrap();
+    }
+    let end =
+        execution.next_attempt(&get(), &retry(RetryReason::Overloaded, false), now).unwrap_err();
+    assert_eq!(end.code(), Code::ResourceExhausted);
+    for _ in 0..100 {
+        persistent.next_attempt(&get(), &retry(RetryReason::Overloaded, false), now).unwrap();
+    }
+    let refused = retry(RetryReason::Refused, false);
+    let mut execution = Execution::new(now, far, false);
+    let end = execution.next_attempt(&get(), &refused, now).unwrap_err();
+    assert_eq!(end, Failure::Overloaded);
+    let mut execution = Execution::new(now, far, false);
+    execution.next_attempt(&put(false), &retry(RetryReason::Lost, false), now).unwrap();
+    let next = execution.next_attempt(&put(false), &refused, now);
+    assert!(next.is_ok(), "an earlier attempt may have been applied");
+}
+
+#[test]
+fn a_write_that_was_not_applied_is_not_retried_just_before_the_deadline() {
+    let now = Instant::now();
+    let second = Duration::from_secs(1);
+    // The answer arrives when the node's time is used up, and slightly earlier.
+    for (late, tried_again) in
+        [(Duration::from_millis(900), false), (Duration::from_millis(850), true)]
+    {
+        let mut execution = Execution::new(now, now + second, true);
+        let next = execution.next_attempt(
+            &put(false),
+            &retry(RetryReason::NoTimestamp, false),
+            now + late,
+        );
+        assert_eq!(next.is_ok(), tried_again);
+        for (operation, reason) in [
+            (get(), RetryReason::NoTimestamp),
+            (put(true), RetryReason::NoTimestamp),
+            (put(false), RetryReason::Lost),
+        ] {
+            let mut execution = Execution::new(now, now + second, true);
+            execution.next_attempt(&operation, &retry(reason, false), now + late).unwrap();
+        }
+    }
+    let mut long = Execution::new(now, now + 60 * second, true);
+    long.next_attempt(&put(false), &retry(RetryReason::NotReady, false), now + second * 59)
+        .unwrap();
+}
+
+#[test]
+fn the_most_informative_failure_is_reported() {
+    let (began, minute) = (Instant::now(), Duration::from_secs(60));
+    let (deadline, moment) = (began + minute, Duration::from_millis(5));
+    let intent = Intent {
+        key: Bytes::from_static(b"k"),
+        id: Some(TransactionId::new(Timestamp(9)).into()),
+        ..Intent::default()
+    };
+    let locked = Failure::key_locked(&intent);
+    let placement_unavailable =
+        || Err(Failure::PlacementUnavailable { why: "no answer".to_owned() });
+    // The status check of the other transaction fails because too little time is left.
+    let mut execution = Execution::new(began, deadline, false);
+    execution.record_intent(&intent);
+    execution.after_conflict(&put(false), began, Ok(()), deadline - 2 * moment).unwrap();
+    execution.record_intent(&intent);
+    let end =
+        execution.after_conflict(&put(false), deadline - moment, placement_unavailable(), deadline);
+    assert_eq!(end.unwrap_err(), locked);
+    // Another attempt fails for the same reason.
+    let mut execution = Execution::new(began, deadline, false);
+    execution.record_intent(&intent);
+    execution.after_conflict(&put(false), began, Ok(()), deadline - moment).unwrap();
+    let end =
+        execution.next_attempt(&put(false), &retry(RetryReason::NoTimestamp, false), deadline);
+    assert_eq!(end.unwrap_err(), locked);
+    // A long outage of placement is reported, and an earlier attempt that may have been applied is never reported
+    // as failed.
+    let mut execution = Execution::new(began, deadline, false);
+    execution.record_intent(&intent);
+    let end = execution
+        .after_conflict(&put(false), began, placement_unavailable(), deadline)
+        .unwrap_err();
+    assert!(matches!(end, Failure::PlacementUnavailable { .. }), "{end}");
+    let end =
+        execution.after_conflict(&put(true), began, placement_unavailable(), deadline).unwrap_err();
+    assert_eq!(end.code(), Code::Unknown);
+    // The node's own explanation is reported.
+    let why = Some("other writes held the same keys".to_owned());
+    let busy = Retry { why, ..retry(RetryReason::NotReady, false) };
+    let end = Execution::new(began, deadline, false).next_attempt(&put(false), &busy, deadline);
+    assert!(end.unwrap_err().to_string().contains("other writes held the same keys"));
+}
+
+#[test]
+fn contended_keys_do_not_make_their_range_unavailable() {
+    let now = Instant::now();
+    for why in [KEYS_RESERVED, KEYS_AWAITED] {
+        let refused = Retry { why: Some(why.into()), ..retry(RetryReason::NotReady, false) };
+        let end = |put| Execution::new(now, now, false).next_attempt(&put, &refused, now);
+        assert_eq!(end(put(false)).unwrap_err().code(), Code::Aborted);
+        assert_eq!(end(put(true)).unwrap_err().code(), Code::Unknown);
+    }
+}
+
+#[test]
+fn a_refusal_does_not_decide_the_outcome_of_an_earlier_attempt() {
+    let now = Instant::now();
+    let damaged = || Failure::Corrupt { message: "damaged".to_owned() };
+    let execution = Execution::new(now, now, false);
+    assert_eq!(execution.failure_after_refusal(&put(false), damaged()).code(), Code::DataLoss);
+    assert_eq!(execution.failure_after_refusal(&put(true), damaged()).code(), Code::Unknown);
+    assert_eq!(execution.failure_after_refusal(&get(), damaged()).code(), Code::DataLoss);
+    // A disk that is full now does not tell whether an earlier attempt was applied.
+    let full = || Failure::StorageFull { message: "full".to_owned() };
+    assert_eq!(execution.failure_after_refusal(&put(false), full()), full());
+    assert_eq!(execution.failure_after_refusal(&put(true), full()).code(), Code::Unknown);
+    // The outcome also stays unknown if the range no longer keeps what the earlier attempt may have written.
+    let too_old = execution.failure_after_refusal(&put(true), Failure::TransactionTooOld);
+    assert_eq!(too_old.code(), Code::Unknown);
+}
