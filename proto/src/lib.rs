@@ -50,6 +50,12 @@ pub mod internal {
         "the keys are reserved by a transaction that has had several conflicts";
     pub const KEYS_AWAITED: &str = "others wait for the same keys";
 
+    /// True if the message of an unavailable range ends with one of these two. The range then works.
+    #[must_use]
+    pub fn names_other_writers(message: &str) -> bool {
+        message.ends_with(KEYS_RESERVED) || message.ends_with(KEYS_AWAITED)
+    }
+
     /// The servers of the public API that gateways use. They compile faster than those in [`crate::v1`].
     pub mod gateway {
         include!(concat!(env!("OUT_DIR"), "/gateway_servers.rs"));

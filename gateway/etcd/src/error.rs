@@ -147,7 +147,6 @@ impl From<Failure> for Error {
             Failure::PlacementUnavailable { .. } => return Self::NoLeader,
             Failure::VersionTooOld { oldest } => return Self::VersionTooOld { oldest },
             Failure::RangeUnavailable { .. }
-            | Failure::Contended { .. }
             | Failure::OutcomeUnknown { .. }
             | Failure::TransactionOutcomeUnknown { .. } => return Self::Timeout,
             Failure::WriteConflict { .. }

@@ -4,6 +4,7 @@ use crate::{clock_errors, pace};
 use rangedb_client::{Error, RetryAdvice, Version};
 use rangedb_gateway::ShutdownError;
 use rangedb_proto::error::detail_of;
+use rangedb_proto::internal::names_other_writers;
 use rangedb_sim_world::{Machine, now};
 use std::cell::Cell;
 use std::time::{Duration, UNIX_EPOCH};
@@ -84,6 +85,7 @@ pub fn allows_impatience() -> bool {
 pub fn is_refusal(error: &Error) -> bool {
     match error {
         Error::Conflict { .. } => true,
+        Error::Unavailable { message } if names_other_writers(message) => true,
         // A node has refused a retry, the answer was lost, and the reason for the refusal is gone.
         Error::Other(status) if status.message().starts_with("the write was fenced") => {
             calls_may_fail()
@@ -108,10 +110,16 @@ pub fn is_unanswered(error: &Error, began: Version) -> bool {
         || (may_be_collected(began) && error.retry_advice() != RetryAdvice::Never)
 }
 
+/// True if a write has waited for a reservation or in a queue until its deadline (`docs/reference/limits.md`).
+pub fn is_behind_writers(status: &Status) -> bool {
+    status.code() == Code::Unavailable && names_other_writers(status.message())
+}
+
 /// True for the failure of a plain gRPC call that a condition, a conflict, its age or a recent fault explains.
 pub fn is_excused(status: &Status) -> bool {
     match (status.code(), detail_of(status)) {
         (Code::FailedPrecondition | Code::Aborted, _) | (Code::Unknown, Some(_)) => true,
+        _ if is_behind_writers(status) => true,
         // A status without a detail comes from the transport.
         (Code::Unavailable | Code::ResourceExhausted, _) | (_, None) => calls_may_fail(),
         _ => false,

@@ -6,7 +6,7 @@
 //! or while its range changes its leader.
 
 use crate::errors::Failure;
-use rangedb_proto::internal::KEYS_HELD;
+use rangedb_proto::internal::{KEYS_HELD, names_other_writers};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
@@ -44,6 +44,7 @@ impl AttemptFailures {
             None => self.final_phase,
         };
         let lacked_time = began >= final_phase
+            && !is_behind_writers(&failure)
             && matches!(
                 failure,
                 Failure::PlacementUnavailable { .. } | Failure::RangeUnavailable { .. }
@@ -52,9 +53,8 @@ impl AttemptFailures {
             matches!(&failure, Failure::RangeUnavailable { why, .. } if why == KEYS_HELD);
         match &self.reported {
             Some(before) if lacked_time => before.clone(),
-            Some(held @ (Failure::KeyLocked { .. } | Failure::Contended { .. })) if has_queued => {
-                held.clone()
-            }
+            Some(locked @ Failure::KeyLocked { .. }) if has_queued => locked.clone(),
+            Some(before) if has_queued && is_behind_writers(before) => before.clone(),
             _ => self.reported.insert(failure).clone(),
         }
     }
@@ -71,7 +71,7 @@ impl AttemptFailures {
     }
 
     fn conflict(&self) -> Option<&Failure> {
-        self.reported.as_ref().filter(|it| it.code() == Code::Aborted)
+        self.reported.as_ref().filter(|it| it.code() == Code::Aborted || is_behind_writers(it))
     }
 
     fn half_time(&self) -> Duration {
@@ -79,10 +79,16 @@ impl AttemptFailures {
     }
 }
 
+/// True for a conflict with a reservation or a queue. It has no intent, and so reaches the caller as an unavailable range.
+fn is_behind_writers(failure: &Failure) -> bool {
+    matches!(failure, Failure::RangeUnavailable { why, .. } if names_other_writers(why))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use bytes::Bytes;
+    use rangedb_proto::internal::KEYS_RESERVED;
     use rangedb_types::{RangeId, Timestamp};
 
     #[test]
@@ -114,6 +120,21 @@ mod tests {
         assert_eq!((check(&failures, 100), check(&failures, 200)), (Ok(()), Err(Failure::Aborted)));
         failures.add(began, Failure::Overloaded);
         assert_eq!(check(&failures, 200), Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reservation_counts_as_a_conflict() {
+        let (began, millis) = (Instant::now(), Duration::from_millis);
+        let unavailable =
+            |why: &str| Failure::RangeUnavailable { range_id: RangeId(1), why: why.to_owned() };
+        let (reserved, late) = (unavailable(KEYS_RESERVED), began + millis(4950));
+        let mut failures = AttemptFailures::new(began, began + millis(5000));
+        failures.add(began, unavailable("no leader was found"));
+        assert_eq!(failures.add(late, reserved.clone()), reserved);
+        assert_eq!(failures.add(began, unavailable(KEYS_HELD)), reserved);
+        assert_eq!(failures.add(began + millis(4500), unavailable("the leader moves")), reserved);
+        tokio::time::advance(millis(4500)).await;
+        assert_eq!(failures.check_time_after_conflict(|| millis(200)), Err(reserved));
     }
 
     #[test]

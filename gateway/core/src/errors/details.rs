@@ -56,7 +56,6 @@ impl Failure {
             | Self::Expired
             | Self::TransactionTooOld
             | Self::Queued(_)
-            | Self::Contended { .. }
             | Self::KeyLocked { .. } => (Code::Aborted, Safe),
             Self::Fenced { .. } | Self::AlreadyCommitted { .. } => (Code::Aborted, Never),
             Self::Corrupt { .. } => (Code::DataLoss, Never),
@@ -135,7 +134,6 @@ impl Failure {
             Self::KeyLocked { key, id } => {
                 Kind::KeyLocked(v1::KeyLocked { key: key.clone(), transaction_id: id.0 })
             }
-            Self::Contended { .. } => Kind::KeyLocked(v1::KeyLocked::default()),
             Self::Deadlock { cycle } => {
                 Kind::Deadlock(v1::Deadlock { cycle: cycle.iter().map(|id| id.0).collect() })
             }

@@ -100,10 +100,6 @@ pub enum Failure {
     /// until its deadline.
     #[error("another transaction, {id}, holds the key `{}`; nothing was written, try again", rangedb_types::text::excerpt(.key))]
     KeyLocked { key: Bytes, id: Timestamp },
-    /// Other transactions have reserved the keys, or waited for them ahead of this call, until it gave up. Unlike
-    /// after `KeyLocked`, no holder is known to which the call could yield.
-    #[error("{why}; try again, or allow more time")]
-    Contended { why: String },
     /// Wraps the `WriteConflict` or `KeyLocked` of a Commit that has already waited in the wait queues of its keys. The
     /// client should run the transaction again without a pause.
     #[error("{0}")]

@@ -215,11 +215,7 @@ fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
         },
         Kind::ReadOnly(_) => (StatusCode::CONFLICT, "read_only"),
         Kind::WriteConflict(_) => (StatusCode::CONFLICT, "write_conflict"),
-        Kind::KeyLocked(locked) => match locked.transaction_id {
-            1.. => (StatusCode::CONFLICT, "key_locked"),
-            // The TypeScript client repeats no write after `key_locked`, and must outlast a reservation.
-            0 => (StatusCode::SERVICE_UNAVAILABLE, "range_unavailable"),
-        },
+        Kind::KeyLocked(_) => (StatusCode::CONFLICT, "key_locked"),
         Kind::Deadlock(_) => (StatusCode::CONFLICT, "deadlock"),
         Kind::TransactionAborted(_) => (StatusCode::CONFLICT, "transaction_aborted"),
         Kind::TransactionExpired(_) => (StatusCode::CONFLICT, "transaction_expired"),
@@ -284,7 +280,6 @@ mod tests {
             (Failure::TooLarge { message: String::new() }, 413, "too_large", "never"),
             (Failure::Overloaded, 503, "overloaded", "safe"),
             (unavailable, 503, "range_unavailable", "safe"),
-            (Failure::Contended { why: String::new() }, 503, "range_unavailable", "safe"),
             (unknown, 504, "outcome_unknown", "outcome_unknown"),
             (Failure::AnswerLost, 504, "outcome_unknown", "outcome_unknown"),
             (Failure::StorageFull { message: String::new() }, 507, "storage_full", "never"),

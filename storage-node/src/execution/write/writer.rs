@@ -74,7 +74,7 @@ impl Writer {
         let applied = write.target.replica().applied_index();
         let latched = Latched::wait(&mut write.target, latch, write.deadline).await;
         let latched = latched.map_err(|refusal| {
-            // A range that has applied other writes meanwhile is available, so the caller has a conflict.
+            // A range that has applied other writes meanwhile works, and only the keys are busy.
             let is_busy = refusal == NOT_GRANTED_IN_TIME
                 && write.target.replica().applied_index() > applied
                 && write.target.is_current();

@@ -6,7 +6,7 @@
 
 mod calls;
 
-use crate::excuses::{calls_may_fail, may_be_collected};
+use crate::excuses::{calls_may_fail, is_behind_writers, may_be_collected};
 use crate::journal;
 use anyhow::Result;
 use calls::{Answer, Call, Identity, forward, has_timed_out};
@@ -120,6 +120,7 @@ fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>) {
         }
         Err(status) => match (detail_of(status).and_then(|detail| detail.kind), status.code()) {
             (Some(Kind::KeyLocked(_)), _) => true,
+            _ if is_behind_writers(status) => true,
             (Some(Kind::OutcomeUnknown(_) | Kind::TransactionExpired(_)), _)
                 if may_be_collected(oldest_needed) =>
             {

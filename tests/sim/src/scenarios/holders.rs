@@ -8,6 +8,7 @@ use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{BeginAgainRequest, CreateEtcdStoreRequest, ReadSpan};
 use rangedb_client::{Client, Error, LockOptions, TransactionOptions, Version};
 use rangedb_etcd::wire::{self, kv_client::KvClient, lease_client::LeaseClient};
+use rangedb_proto::internal::KEYS_RESERVED;
 use rangedb_sim_world::now;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -65,13 +66,16 @@ async fn repeat_an_empty_commit(client: &Client) -> Result<()> {
 }
 
 /// The holder never calls again. A write waits for its reservation, and then succeeds within the default timeout.
-/// With a shorter one it ends as a conflict, because the range is available.
+/// With a shorter one it ends as `Unavailable`, and names the reservation.
 async fn outlast_a_reservation(client: &Client) -> Result<()> {
     let reserve = vec![ReadSpan { start: "dead/".into(), end: "dead0".into() }];
     let request = BeginAgainRequest { lost_attempts: 3, reserve, ..Default::default() };
     let begun = TransactionsClient::new(client.channel()).begin_again(request).await?.into_inner();
     let refused = client.with_timeout(SECOND).put("dead/key", "value").await;
-    ensure!(matches!(refused, Err(Error::Conflict { .. })), "a short write ended with {refused:?}");
+    ensure!(
+        matches!(&refused, Err(Error::Unavailable { message }) if message.ends_with(KEYS_RESERVED)),
+        "a short write ended with {refused:?}"
+    );
     let waited = client.put("dead/key", "value").await?.since(Version(begun.id));
     ensure!(begun.reserved && waited > 2 * SECOND, "the write has waited {waited:?} for {begun:?}");
     Ok(())

@@ -28,7 +28,6 @@ use crate::backoff::Backoff;
 use crate::errors::Failure;
 use crate::nodes::CallerId;
 use rangedb_proto::internal::v1::{Intent, transaction_step};
-use rangedb_proto::internal::{KEYS_AWAITED, KEYS_RESERVED};
 use rangedb_service::calls::CallReservation;
 use rangedb_types::RangeId;
 use std::time::Duration;
@@ -188,9 +187,6 @@ impl Retry {
             RetryReason::Overloaded | RetryReason::Refused => Failure::Overloaded,
             RetryReason::NoTimestamp | RetryReason::NoRoute => {
                 Failure::PlacementUnavailable { why }
-            }
-            _ if [KEYS_RESERVED, KEYS_AWAITED].contains(&why.as_str()) => {
-                Failure::Contended { why }
             }
             _ => Failure::RangeUnavailable { range_id: self.range_id, why },
         }

@@ -2,6 +2,7 @@ use super::*;
 use crate::dispatch::{KeyBound, TransactionStep, first_attempt};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::{NodePut, WriteIdentity};
+use rangedb_proto::internal::{KEYS_AWAITED, KEYS_RESERVED};
 use rangedb_types::{Timestamp, TransactionId};
 use tonic::Code;
 
@@ -205,13 +206,15 @@ fn the_most_informative_failure_is_reported() {
     assert!(end.unwrap_err().to_string().contains("other writes held the same keys"));
 }
 
+/// After ABORTED, scripts take a condition for false, and a caller runs its transaction again although a proxy's copy
+/// of the Commit may have succeeded.
 #[test]
-fn contended_keys_do_not_make_their_range_unavailable() {
+fn a_write_behind_other_writers_ends_as_unavailable() {
     let now = Instant::now();
     for why in [KEYS_RESERVED, KEYS_AWAITED] {
         let refused = Retry { why: Some(why.into()), ..retry(RetryReason::NotReady, false) };
         let end = |put| Execution::new(now, now, false).next_attempt(&put, &refused, now);
-        assert_eq!(end(put(false)).unwrap_err().code(), Code::Aborted);
+        assert_eq!(end(put(false)).unwrap_err().code(), Code::Unavailable);
         assert_eq!(end(put(true)).unwrap_err().code(), Code::Unknown);
     }
 }

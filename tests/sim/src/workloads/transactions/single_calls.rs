@@ -2,7 +2,7 @@
 
 use super::history::Recorder;
 use super::table::{Kind, ZONES, below};
-use crate::excuses::{Cause, calls_may_fail};
+use crate::excuses::{Cause, calls_may_fail, is_behind_writers};
 use crate::journal;
 use crate::workloads::callers::{Callers, Outcome};
 use anyhow::{Result, bail, ensure};
@@ -151,6 +151,7 @@ fn outcome_of(recorder: &Recorder<'_>, status: &Status) -> Result<Outcome> {
         Some((RetryAdvice::Safe, _)) if status.code() == Code::Aborted || calls_may_fail() => {
             Outcome::Refused
         }
+        Some((RetryAdvice::Safe, _)) if is_behind_writers(status) => Outcome::Refused,
         Some((_, Some(ErrorKind::StorageFull(_)))) if Cause::FullDisk.is_recent() => {
             Outcome::Refused
         }
