@@ -6,8 +6,8 @@
 
 mod calls;
 
-use crate::excuses::{calls_may_fail, is_behind_writers, may_be_collected};
-use crate::journal;
+use crate::excuses::{allows_impatience, calls_may_fail, is_behind_writers, may_be_collected};
+use crate::{journal, pace};
 use anyhow::Result;
 use calls::{Answer, Call, Identity, forward, has_timed_out};
 use futures::FutureExt as _;
@@ -62,7 +62,7 @@ impl PortService for Proxy {
 }
 
 impl Proxy {
-    async fn repeat(&self, call: Call) -> Result<Answer, Status> {
+    async fn repeat(&self, mut call: Call) -> Result<Answer, Status> {
         let other = random::pick(&self.gateways).clone();
         if call.identity() == Identity::None {
             return call.send(&self.own).await;
@@ -70,11 +70,16 @@ impl Proxy {
         if random::one_in(2) {
             return send_together(&call, &self.own, &other).await;
         }
+        let may_be_impatient = allows_impatience();
         let answer = call.send(&self.own).await?;
         let (first, delay) =
             (answer.clone(), random::millis(0..=*random::pick(&LONGEST_DELAYS_MS)));
         tokio::spawn(async move {
             sleep(delay).await;
+            // As for every call: a short timeout is used only while a fault excuses its failure.
+            if may_be_impatient && !allows_impatience() {
+                call.set_timeout(pace::patient_timeout());
+            }
             compare(&call, &first, &call.send(&other).await);
         });
         Ok(answer)
