@@ -24,8 +24,12 @@ impl FeatureLevel {
     pub const THIRD: Self = Self(3);
     /// The level of version 0.3.0.
     pub const FOURTH: Self = Self(4);
-    /// Not released yet: its formats may still change.
+    /// The level of version 0.4.0.
     pub const FIFTH: Self = Self(5);
+    /// Not released yet: its formats may still change.
+    pub const SIXTH: Self = Self(6);
+    /// The lowest level at which this release runs: that of the previous release. Lower ones occur only in stored data.
+    pub const FLOOR: Self = Self::FIFTH;
     /// The level of the newest release that cannot run beside this one.
     pub const NEWEST_SKIPPED: Self = Self::THIRD;
 
@@ -67,7 +71,7 @@ pub struct SupportedLevels {
 
 impl SupportedLevels {
     /// The levels that this release supports.
-    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::FIFTH };
+    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::SIXTH };
 
     pub fn contains(self, level: FeatureLevel) -> bool {
         (self.min..=self.max).contains(&level)
