@@ -8,6 +8,8 @@ repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 target_dir=${CARGO_TARGET_DIR:-${CARGO_BUILD_TARGET_DIR:-$repository/target}}
 binaries=${RANGEDB_BIN_DIR:-$target_dir/release}
 servers=(rangedb-placement rangedb-storage-node rangedb-gateway)
+# The commit of the previous release, whose programs, manual and chart the tests use.
+previous_release=3b87a897
 
 say() { echo "$*" >&2; }
 die() {

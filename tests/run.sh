@@ -95,8 +95,8 @@ search_transactions() { # ARGUMENT_OF_CARGO_TEST…
 
 # Not 77, which fails in continuous integration: its clone may be shallow.
 skip_without_history() {
-    git cat-file -e 'cc3cb9c^{commit}' 2>/dev/null && return
-    say "SKIPPED: $part needs the released commits, which this clone lacks; 'git fetch --unshallow' gets them"
+    git cat-file -e "$previous_release^{commit}" 2>/dev/null && return
+    say "SKIPPED: $part needs the previous release, which this clone lacks; 'git fetch --unshallow' gets them"
     exit 0
 }
 
@@ -231,13 +231,13 @@ case $part in
         tests/ecosystem/kubernetes/run.sh test_small_form "$programs"
         ;;
     helm)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh "$previous_release")
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         tests/ecosystem/kubernetes/run.sh test_chart "$programs"
         ;;
     operator)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh "$previous_release")
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
@@ -373,7 +373,7 @@ case $part in
         ;;
     upgrade-servers)
         skip_without_history
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh "$previous_release")
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         run_tests -E 'test(/^diagnosis::previous_release::/)'

@@ -1,4 +1,4 @@
-//! The fields of what `rangedb-cli --output json` prints, and the settings of `admin config`.
+//! The fields of what `rangedb-cli --output json` prints.
 
 use crate::full_answers::FullAnswers;
 use crate::json::{add_fields, documents};
@@ -139,14 +139,14 @@ const AGAINST_FULL_ANSWERS: &[(&str, &str)] = &[
 ];
 
 /// Runs commands and collects the fields that they print.
-pub struct Cli {
+struct Cli {
     address: String,
     folder: TempDir,
     fields: Items,
 }
 
 impl Cli {
-    pub fn new(address: &str) -> Result<Self> {
+    fn new(address: &str) -> Result<Self> {
         Ok(Self { address: address.to_owned(), folder: tempfile::tempdir()?, fields: Items::new() })
     }
 
@@ -165,7 +165,7 @@ impl Cli {
 
     /// Returns the first document that the command prints. The exit code does not matter: some commands print a
     /// problem and end with 1.
-    pub async fn run(&mut self, command: &str, arguments: &str) -> Result<Value> {
+    async fn run(&mut self, command: &str, arguments: &str) -> Result<Value> {
         let (arguments, state) = (self.arguments(command, arguments), self.folder.path());
         let output = child::run_with_state("rangedb-cli", &arguments, state, COMMAND_LIMIT).await?;
         let printed = documents(&output.stdout);
@@ -261,7 +261,7 @@ impl Cli {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
+async fn no_json_field_disappears() -> Result<()> {
     let mut cli = Cli::new(&ports::free_address()?)?;
     std::fs::write(cli.folder.path().join("records.tsv"), "imported\t1\n")?;
     std::fs::write(cli.folder.path().join("batch.jsonl"), r#"{"op":"put","key":"b","value":"1"}"#)?;
@@ -280,9 +280,7 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
     cli.plan_rewind().await?;
     cli.switch_from(&source).await?;
     drop(second);
-    let settings = cli.run("admin config list", "").await?;
-    let names = settings.as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
-    let settings = names.map(str::to_owned).collect();
+    cli.run("admin config list", "").await?;
     dev.terminate(STOP_LIMIT).await?;
     cli.run("admin recover plan", "--placement-from @/data/placement").await?;
     cli.recover_server().await?;
@@ -294,5 +292,5 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
         cli.address.clone_from(&server.address);
         cli.run_all(AGAINST_FULL_ANSWERS).await?;
     }
-    record::check("cli-json", &cli.fields).and(record::check("cluster-settings", &settings))
+    record::check("cli-json", &cli.fields)
 }

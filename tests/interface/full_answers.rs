@@ -4,12 +4,13 @@
 //! jobs, recoveries. Against this server the real program prints all of them. Invariant: every string is the server's
 //! own address, so a command that follows an address in an answer stays here.
 
-use crate::proto;
 use anyhow::Result;
 use bytes::Bytes;
+use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_types::field_descriptor_proto::Type;
-use prost_types::{DescriptorProto, FileDescriptorProto};
+use prost_types::{DescriptorProto, FileDescriptorProto, FileDescriptorSet};
+use rangedb_proto::internal::v1::FILE_DESCRIPTOR_SET;
 use rangedb_tests::bytes_codec::BytesCodec;
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -38,7 +39,8 @@ impl FullAnswers {
     /// Every field of type `bytes` has the value `bytes`.
     pub async fn start(bytes: &[u8]) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (address, files) = (listener.local_addr()?.to_string(), proto::files()?);
+        let address = listener.local_addr()?.to_string();
+        let files = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET)?.file;
         let filler = Filler { files: &files, string: &address, bytes };
         let mut answers = HashMap::new();
         for file in &files {

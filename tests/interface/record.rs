@@ -1,9 +1,8 @@
-//! Compares the recorded lists with today's interface, and adds to them. Invariant: no line is ever removed from a
-//! list.
+//! Compares the recorded lists with today's interface, and adds to them. A line is removed only by hand.
 
 use anyhow::{Context as _, Result, ensure};
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// With this variable, new items are added to the lists.
 const RECORD: &str = "RANGEDB_TEST_RECORD";
@@ -11,14 +10,9 @@ const RECORD: &str = "RANGEDB_TEST_RECORD";
 /// Items of an interface, one line each.
 pub type Items = BTreeSet<String>;
 
-/// A path relative to the root of the repository.
-pub fn in_repository(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
-}
-
 /// Fails if an item of the list `name` is not among those of today.
 pub fn check(name: &str, today: &Items) -> Result<()> {
-    let list = in_repository(&format!("tests/interface/recorded/{name}.txt"));
+    let list = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("interface/recorded/{name}.txt"));
     compare(&list, today, std::env::var_os(RECORD).is_some())
 }
 
@@ -38,7 +32,7 @@ fn compare(list: &Path, today: &Items, adds: bool) -> Result<()> {
     let gone: Vec<&str> = recorded.difference(today).map(String::as_str).collect();
     ensure!(
         gone.is_empty(),
-        "programs may use these items of {name}, which have disappeared; keep them beside the new ones:\n  {}",
+        "these items of {name} have disappeared; see docs/internals/extending.md#break-a-program:\n  {}",
         gone.join("\n  ")
     );
     Ok(())

@@ -4,7 +4,7 @@
 #   run.sh SCRIPT PROGRAMS [NAME…]   runs the tests of SCRIPT.py on three kubelets, in the box of ../containers; needs root
 #   run.sh bed PROGRAMS              starts that cluster and keeps it
 # RANGEDB_TEST_BED           the pid that `run.sh bed` has printed: the tests use that cluster
-# RANGEDB_PREVIOUS_BIN_DIR   the programs of release 0.3.0
+# RANGEDB_PREVIOUS_BIN_DIR   the programs of the previous release
 # RANGEDB_TEST_OPERATOR      the operator's program
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
@@ -41,7 +41,7 @@ copy_python_source "$inputs/source"
 if [ -n "${RANGEDB_PREVIOUS_BIN_DIR:-}" ]; then
     mkdir "$inputs/previous"
     add "$RANGEDB_PREVIOUS_BIN_DIR"/rangedb-* "$inputs/previous"
-    git -C "$repository" archive 62275bce deploy | tar -x -C "$inputs/previous"
+    git -C "$repository" archive "$previous_release" deploy | tar -x -C "$inputs/previous"
 fi
 [ -z "${RANGEDB_TEST_OPERATOR:-}" ] || add "$RANGEDB_TEST_OPERATOR" "$inputs/rangedb-operator"
 RANGEDB_TEST_INPUTS=$inputs "$box/box.sh" "$2" "${test[@]}" &

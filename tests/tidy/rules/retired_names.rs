@@ -8,11 +8,10 @@ use std::collections::HashMap;
 
 pub const LIST: &str = include_str!("retired_names.tsv");
 const CHECKED: [&str; 6] = [".rs", ".proto", ".md", ".py", ".sh", ".toml"];
-/// The deprecated aliases of the Rust client, their test, and the page that lists them; and the conversion of stored
+/// The deprecated aliases of the Rust client, and the page that lists them; and the conversion of stored
 /// records.
-const EXEMPT: [&str; 4] = [
+const EXEMPT: [&str; 3] = [
     "client/rust/src/deprecated.rs",
-    "tests/interface/deprecated.rs",
     "docs/reference/compatibility.md",
     "cli/migrate/src/placement/records.rs",
 ];
