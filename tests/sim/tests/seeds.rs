@@ -3,7 +3,7 @@
 
 #![cfg(target_os = "linux")]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -90,25 +90,16 @@ fn large_values_on_narrow_links_change_no_leader_and_hold_up_no_small_call() {
     simulate("run 1 --scenario=narrow");
 }
 
-/// Each kind of write with its round trips.
-fn round_trips(scenario: &str) -> BTreeMap<String, u8> {
-    let output = simulate(&format!("run 1 --scenario={scenario}"));
-    let row = |line: &str| {
-        let mut cells = line.strip_prefix("| ")?.split(" | ");
-        Some((cells.next()?.to_owned(), cells.next()?.parse().ok()?))
-    };
-    output.lines().filter_map(row).collect()
-}
-
 #[test]
-fn writes_have_the_round_trips_of_the_manual_and_those_of_etcd_fewer_than_at_level_2() {
+fn writes_have_the_round_trips_of_the_manual() {
     let manual =
         fs::read_to_string(format!("{REPOSITORY}/docs/internals/life-of-a-write.md")).unwrap();
-    let [newest, previous] = ["round-trips", "round-trips-at-second-level"].map(round_trips);
-    assert_eq!(newest.len(), 7);
-    for (write, count) in &newest {
-        assert!(manual.contains(&format!("\n| {write} | {count} |")), "{newest:?}");
-        assert!(!write.starts_with("etcd") || *count < previous[write], "{newest:?} {previous:?}");
+    let output = simulate("run 1 --scenario=round-trips");
+    let rows: Vec<_> = output.lines().filter(|line| line.starts_with("| ")).collect();
+    assert_eq!(rows.len(), 7, "{output}");
+    for row in rows {
+        let (write_and_count, _duration) = row.rsplit_once(" | ").unwrap();
+        assert!(manual.contains(&format!("\n{write_and_count} |")), "{output}");
     }
 }
 

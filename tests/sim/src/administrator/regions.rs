@@ -1,4 +1,4 @@
-//! Changes the preferred region of leaders. Placement refuses that before the upgrade, and for a region without nodes.
+//! Changes the preferred region of leaders. Placement refuses that for a region without nodes.
 
 use crate::cluster::Cluster;
 use crate::context::RunContext;

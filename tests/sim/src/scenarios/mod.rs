@@ -30,7 +30,6 @@ mod writes;
 use crate::distances::Distances;
 use crate::excuses::Cause;
 use crate::journal;
-use crate::plan::NEWEST_LEVEL;
 use anyhow::{Result, ensure};
 use links::Case;
 use rangedb_sim_world::network::Barrier;
@@ -42,13 +41,10 @@ pub const BARRIERS: [&str; 3] = ["drop", "reject", "silent"];
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Scenario {
     RoundTrips,
-    #[value(alias = "round-trips-at-previous-level")]
-    RoundTripsAtSecondLevel,
     Proposals,
     #[value(alias = "wide-batch")]
     Distance,
     Far,
-    FarAtFourthLevel,
     HotEtcdKey,
     Contention,
     FarContention,
@@ -133,7 +129,6 @@ impl Scenario {
         let has_faults = !matches!(
             self,
             Self::RoundTrips
-                | Self::RoundTripsAtSecondLevel
                 | Self::Proposals
                 | Self::Distance
                 | Self::Contention
@@ -146,13 +141,11 @@ impl Scenario {
         let _active = has_faults.then(|| Cause::Fault.begin());
         let sync_time = parameters.sync_ms.map(Duration::from_millis);
         let result = match self {
-            Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
-            Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
+            Self::RoundTrips => writes::count_round_trips().await,
             Self::Proposals => writes::count_proposals().await,
             Self::Distance => distance::table::run(distances, &parameters.selection).await,
             Self::HotEtcdKey => distance::hot_key::run().await,
-            Self::Far => distance::far::run(distances, NEWEST_LEVEL).await,
-            Self::FarAtFourthLevel => distance::far::run(distances, 4).await,
+            Self::Far => distance::far::run(distances).await,
             Self::Contention => contention::run(parameters.contenders, sync_time).await,
             Self::FarContention => distance::contention::run(distances).await,
             Self::Packing => load::packing().await,

@@ -34,9 +34,7 @@ struct Worst {
 }
 
 pub async fn run() -> Result<()> {
-    let mut plan = setup::plan();
-    plan.first_level = crate::plan::NEWEST_LEVEL;
-    let cluster = setup::start(&plan).await?;
+    let cluster = setup::start(&setup::plan()).await?;
     let (stop, crash) = (round(&cluster, "stop").await?, round(&cluster, "crash").await?);
     println!("orderly stop: {stop:?}\ncrash: {crash:?}");
     for worst in [&stop, &crash] {

@@ -30,8 +30,8 @@ const PROPOSALS_PER_BATCH_MAX: f64 = 4.0;
 const PROPOSALS: &str = "rangedb_node_proposals_total";
 
 /// Prints the rows of the table in `docs/internals/life-of-a-write.md`.
-pub async fn count_round_trips(first_level: u16) -> Result<()> {
-    let cluster = start(&Plan { first_level, ..setup::plan() }).await?;
+pub async fn count_round_trips() -> Result<()> {
+    let cluster = start(&setup::plan()).await?;
     let (client, mut etcd) = (cluster.client(), create_store(&cluster).await?);
     delay_links(|_, _| LONG_DELAY);
     sleep(Duration::from_secs(2)).await;

@@ -6,7 +6,6 @@ use crate::cluster::{Cluster, admin};
 use crate::distances::{self, Distances};
 use crate::journal::announce;
 use crate::leaders::{self, Group};
-use crate::plan::NEWEST_LEVEL;
 use crate::scenarios::conclude;
 use crate::scenarios::setup::{self, timed, until};
 use anyhow::{Context as _, Result, ensure};
@@ -22,21 +21,17 @@ const LONGEST_ROUND_TRIP_MS: u64 = 400;
 const RANGES: usize = 3;
 /// From a kill until every call must succeed.
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
-/// Below level 5 each timestamp takes a quorum round, and gateways forward nothing.
-const EARLIER_LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn run(distances: &Distances, level: u16) -> Result<()> {
-    let mut plan =
+pub async fn run(distances: &Distances) -> Result<()> {
+    let plan =
         super::plan(distances.or(Distances { rtt_ms: vec![LONGEST_ROUND_TRIP_MS], mbit: None }));
-    plan.first_level = level;
     let cluster = Cluster::start_all(&plan).await.context("the founding")?.remove(0);
     rows::prepare(&cluster, &cluster.client(), RANGES).await?;
-    let mut findings =
-        call_everything(&application(&cluster, level, "at-first", random::below(3))?).await;
+    let mut findings = call_everything(&application(&cluster, "at-first", random::below(3))?).await;
     let mut pauses = Vec::new();
     for (index, victim) in cluster.servers().iter().enumerate() {
         let survivor = (index + 1 + random::below(2)) % 3;
-        let application = application(&cluster, level, &format!("without-{victim}"), survivor)?;
+        let application = application(&cluster, &format!("without-{victim}"), survivor)?;
         write_to_every_range(&application.client).await?;
         // The seed decides in which phase of the servers' timers the kill happens.
         sleep(random::millis(3000..=4000)).await;
@@ -56,12 +51,9 @@ pub async fn run(distances: &Distances, level: u16) -> Result<()> {
 }
 
 /// Moves the driver to the site of the server with this index. Its client knows all servers.
-fn application(cluster: &Cluster, level: u16, name: &str, server: usize) -> Result<Application> {
+fn application(cluster: &Cluster, name: &str, server: usize) -> Result<Application> {
     distances::place(Machine::current(), cluster.servers()[server].number);
-    let client = cluster.client();
-    let client =
-        if level < NEWEST_LEVEL { client.with_timeout(EARLIER_LEVEL_TIMEOUT) } else { client };
-    Application::new(name.to_owned(), client, cluster, server)
+    Application::new(name.to_owned(), cluster.client(), cluster, server)
 }
 
 async fn write_to_every_range(client: &Client) -> Result<()> {

@@ -10,7 +10,7 @@ use crate::journal::{self, announce};
 use crate::triggers;
 use anyhow::{Result, ensure};
 use rangedb_client::proto::admin_client::AdminClient;
-use rangedb_client::proto::{FinaliseUpgradeRequest, RemoveServerRequest};
+use rangedb_client::proto::RemoveServerRequest;
 use rangedb_sim_world::{Machine, network, random};
 use servers::{FOUNDERS, ServerSet};
 use std::time::Duration;
@@ -61,8 +61,6 @@ async fn found_and_replace(set: &ServerSet) -> Result<()> {
     until("the founding", async || set.check_ready()).await?;
     let client = set.client();
     until("a replicated write", async || {
-        // A fault during the founding may have left the cluster at a level without seats.
-        client.admin().finalise_upgrade(FinaliseUpgradeRequest {}).await?;
         admin::check_voters(&client, FOUNDERS).await?;
         Ok(client.put("key", "kept").await?)
     })

@@ -130,7 +130,7 @@ impl Backups {
         self.context.eventually("the change log has all writes, without a gap", is_whole).await
     }
 
-    /// Returns when a merge begins to delete files. None may come: the feature level may be too low, or no files be left.
+    /// Returns when a merge begins to delete files. None comes if no files are left to merge.
     async fn await_merge(&self) -> Result<()> {
         let files = self.jobs.log_files().await?;
         for _ in 0..MERGE_WAIT_SECONDS {

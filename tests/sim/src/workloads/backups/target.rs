@@ -3,9 +3,7 @@
 use super::jobs::Jobs;
 use crate::excuses::Cause;
 use crate::journal;
-use crate::workloads::chain::{
-    HEAD, State, call, feature_level, outcome, random_key, scan, state_of, think,
-};
+use crate::workloads::chain::{HEAD, State, call, outcome, random_key, scan, state_of, think};
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use rangedb_checkers::watch_history::Outcome;
@@ -20,13 +18,10 @@ use tokio::time::sleep;
 const INTRUDER: &str = "intruder";
 /// The value of the keys that a rewind must undo.
 const MISTAKE: &str = "mistake";
-/// From this feature level on, storage nodes refuse writes to a closed target.
-const GUARD_LEVEL: u32 = 3;
 
 pub struct RestoreTarget<'a> {
     jobs: &'a Jobs,
     pub prefix: String,
-    is_guarded: bool,
 }
 
 impl<'a> RestoreTarget<'a> {
@@ -37,7 +32,7 @@ impl<'a> RestoreTarget<'a> {
             let request = SplitRangeRequest { at, ..SplitRangeRequest::default() };
             call(jobs.client.admin().split_range(request)).await?;
         }
-        Ok(Self { jobs, prefix, is_guarded: feature_level(&jobs.client).await? >= GUARD_LEVEL })
+        Ok(Self { jobs, prefix })
     }
 
     /// The keys that a job leaves. A write that began after the job had closed them must follow all of the job's.
@@ -45,7 +40,7 @@ impl<'a> RestoreTarget<'a> {
         let accepted = RefCell::default();
         tokio::select! {
             ended = self.jobs.await_success(job) => ended?,
-            Err(error) = self.intrude(job, &accepted), if self.is_guarded => return Err(error),
+            Err(error) = self.intrude(job, &accepted) => return Err(error),
         }
         let (intruders, written) = self.read().await?;
         for version in accepted.take() {

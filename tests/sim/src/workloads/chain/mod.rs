@@ -15,8 +15,6 @@ use anyhow::Result;
 use futures::TryStreamExt as _;
 use history::CLEARED;
 use rangedb_checkers::watch_history::Outcome;
-use rangedb_client::proto::GetUpgradeRequest;
-use rangedb_client::proto::admin_client::AdminClient;
 use rangedb_client::{Client, Entry, Error, RangeQuery, TransactionOptions, Version};
 use rangedb_sim_world::random;
 use std::cell::{RefCell, RefMut};
@@ -158,9 +156,4 @@ pub fn state_of(prefix: &str, entries: &[Entry]) -> State {
 /// Awaits a call of a generated client, which has no time limit of its own.
 pub async fn call<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T> {
     Ok(timeout(CALL_LIMIT, call).await??.into_inner())
-}
-
-pub async fn feature_level(client: &Client) -> Result<u32> {
-    let mut admin = AdminClient::new(client.channel());
-    Ok(call(admin.get_upgrade(GetUpgradeRequest {})).await?.active_level)
 }

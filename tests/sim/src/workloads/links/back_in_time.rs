@@ -5,10 +5,10 @@ use super::one_way::OneWay;
 use super::side::{NAME, Side};
 use crate::cluster::Copies;
 use crate::plan::NEWEST_LEVEL;
-use crate::workloads::chain::{HEAD, call, feature_level};
+use crate::workloads::chain::{HEAD, call};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::replication_link::State;
-use rangedb_client::proto::{CreateLinkRequest, PromoteLinkRequest};
+use rangedb_client::proto::{CreateLinkRequest, GetUpgradeRequest, PromoteLinkRequest};
 use rangedb_sim_world::random;
 use tokio::time::sleep;
 
@@ -35,7 +35,8 @@ pub async fn run(link: &OneWay<'_>) -> Result<()> {
 /// Copies from before an upgrade would undo it.
 async fn await_upgrade(source: &Side) -> Result<()> {
     let is_upgraded = async || {
-        ensure!(feature_level(&source.client).await? == u32::from(NEWEST_LEVEL));
+        let status = call(source.client.admin().get_upgrade(GetUpgradeRequest {})).await?;
+        ensure!(status.active_level == u32::from(NEWEST_LEVEL));
         Ok(())
     };
     source.context.eventually("the source is upgraded", is_upgraded).await
