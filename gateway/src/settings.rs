@@ -109,10 +109,6 @@ pub struct Settings {
     pub stall_timeout: Period,
     /// Number of streams to each storage node, besides two for large requests and answers.
     pub links_per_node: usize,
-    /// Retired: accepted, and without effect.
-    pub link_requests_max: usize,
-    /// Retired: accepted, and without effect.
-    pub link_bytes_max: Bytes,
     /// Operations in progress on one Pipeline stream; further ones wait in the client's stream.
     pub pipeline_operations_max: usize,
     /// Bytes of operations and results that one Pipeline stream may hold before the gateway stops reading from it.
@@ -162,8 +158,6 @@ impl Default for Settings {
             attempt_timeout: Period(Duration::from_secs(2)),
             stall_timeout: Period(Duration::from_millis(1500)),
             links_per_node: 1,
-            link_requests_max: 65_536,
-            link_bytes_max: Bytes(64 << 20),
             pipeline_operations_max: 4096,
             pipeline_bytes_max: Bytes(32 << 20),
             memory_limit: None,
@@ -336,22 +330,6 @@ impl Settings {
                 refuse("etcd_trusted_ca_file", "add --etcd-cert-file and --etcd-key-file")
             }
             _ => Ok(()),
-        }
-    }
-
-    /// Logs the retired settings that differ from their defaults.
-    pub(crate) fn warn_about_retired(&self) {
-        let default = Self::default();
-        for (setting, is_set) in [
-            ("link_requests_max", self.link_requests_max != default.link_requests_max),
-            ("link_bytes_max", self.link_bytes_max != default.link_bytes_max),
-        ] {
-            if is_set {
-                tracing::warn!(
-                    setting,
-                    "the setting has no effect; memory_limit bounds the queues"
-                );
-            }
         }
     }
 

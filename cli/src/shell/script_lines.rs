@@ -106,11 +106,12 @@ fn read_lines(
                 )));
             }
         }
-        let mut line = String::from_utf8(line).map_err(|_| {
-            Failure::usage(
-                r#"the text is not UTF-8; save it as UTF-8, and write other bytes like "\xff""#,
-            )
-        })?;
+        let mut line =
+            String::from_utf8(line).ok().filter(|it| !it.contains('\0')).ok_or_else(|| {
+                Failure::usage(
+                    r#"the text is not UTF-8; save it as UTF-8, and write other bytes like "\xff""#,
+                )
+            })?;
         // Scripts that were joined have a mark at the start of each part.
         line.drain(..line.len() - line.trim_start_matches(BYTE_ORDER_MARK).len());
         line.truncate(line.trim_end_matches(['\n', '\r']).len());
@@ -127,7 +128,7 @@ fn read_lines(
 
 fn as_utf_8(mut input: impl BufRead + 'static) -> Result<Box<dyn BufRead>, Failure> {
     let head = input.fill_buf().map_err(unreadable)?;
-    if !matches!(head, [0xff | 0xfe | 0, ..] | [_, 0, ..]) {
+    if !text_file::begins_as_utf_16(head) {
         return Ok(Box::new(input));
     }
     let mut bytes = Vec::new();
@@ -170,7 +171,9 @@ mod tests {
 
     #[test]
     fn other_encodings_and_line_ends_are_refused_with_the_cause() {
-        assert!(lines(b"PUT k \xe9\n".to_vec()).unwrap_err().message.contains("UTF-8"));
+        for bytes in [&b"PUT k \xe9\n"[..], b"G\0E\0T\0 \0k\0"] {
+            assert!(lines(bytes.to_vec()).unwrap_err().message.contains("UTF-8"));
+        }
         assert!(
             lines(b"PUT k 1\rPUT l 2\r".to_vec()).unwrap_err().message.contains("carriage return")
         );

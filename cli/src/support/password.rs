@@ -57,14 +57,12 @@ fn first_line(input: impl BufRead) -> io::Result<String> {
     for byte in input.take(4 * (PASSWORD_BYTES_MAX as u64 + 2)).bytes() {
         line.push(byte?);
         // In UTF-16, the byte of a line end is also a part of other characters.
-        let is_utf16 =
-            matches!(line[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]);
-        let may_end = if is_utf16 {
-            matches!(line[..], [.., b'\n', 0] | [.., 0, b'\n'])
+        let has_ended = if text_file::begins_as_utf_16(&line) {
+            text_file::decode(&line).is_ok_and(|it| it.ends_with('\n'))
         } else {
             line.ends_with(b"\n")
         };
-        if may_end && (!is_utf16 || text_file::decode(&line).is_ok_and(|it| it.ends_with('\n'))) {
+        if has_ended {
             break;
         }
     }

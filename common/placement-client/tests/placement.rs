@@ -8,7 +8,7 @@ mod fake;
 use fake::{CLUSTER, Fake};
 use futures::FutureExt as _;
 use rangedb_placement_client::{LocalOracle, PlacementClient, PlacementError, TimestampClient};
-use rangedb_proto::internal::v1::AllocateIdsRequest;
+use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_types::{ClusterId, Timestamp};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,15 +24,16 @@ fn soon() -> Instant {
     Instant::now() + LIMIT
 }
 
-async fn allocate(
+/// Returns the number of the member that answers, from 1.
+async fn look_up(
     client: &PlacementClient,
-    count: u32,
+    limit: u32,
     deadline: Instant,
 ) -> Result<u64, PlacementError> {
     let attempt = |mut rpc: rangedb_placement_client::PlacementRpc| async move {
-        rpc.allocate_ids(AllocateIdsRequest { count }).await
+        rpc.lookup_ranges(LookupRangesRequest { limit, ..Default::default() }).await
     };
-    client.call(attempt, deadline).await.map(|response| response.first)
+    client.call(attempt, deadline).await.map(|response| response.routes[0].leader_replica_id)
 }
 
 async fn eventually(what: &str, condition: impl Fn() -> bool) {
@@ -69,10 +70,10 @@ async fn a_call_finds_and_follows_the_leader() {
     let fake = Fake::start(3).await;
     fake.quorum.leader.send_replace(2);
     let client = PlacementClient::new(vec![fake.addresses()[0].clone()]);
-    assert_eq!(allocate(&client, 1, soon()).await.unwrap(), 3);
+    assert_eq!(look_up(&client, 1, soon()).await.unwrap(), 3);
     assert_eq!(client.leader_address().as_ref(), Some(&fake.addresses()[2]));
     fake.quorum.leader.send_replace(1);
-    assert_eq!(allocate(&client, 1, soon()).await.unwrap(), 2);
+    assert_eq!(look_up(&client, 1, soon()).await.unwrap(), 2);
 }
 
 #[tokio::test]
@@ -82,7 +83,7 @@ async fn a_dead_member_is_skipped() {
     let address = dead.local_addr().unwrap().to_string();
     drop(dead);
     let client = PlacementClient::new([vec![address], fake.addresses()].concat());
-    assert_eq!(allocate(&client, 1, soon()).await.unwrap(), 1);
+    assert_eq!(look_up(&client, 1, soon()).await.unwrap(), 1);
 }
 
 #[tokio::test]
@@ -91,7 +92,7 @@ async fn an_unresponsive_member_is_skipped() {
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = mute.local_addr().unwrap().to_string();
     let client = PlacementClient::new([vec![address], fake.addresses()].concat());
-    assert_eq!(allocate(&client, 1, soon()).await.unwrap(), 1);
+    assert_eq!(look_up(&client, 1, soon()).await.unwrap(), 1);
 }
 
 #[tokio::test]
@@ -99,26 +100,25 @@ async fn without_a_leader_calls_end_at_their_deadline() {
     let fake = Fake::start(2).await;
     fake.quorum.leader.send_replace(usize::MAX);
     let client = PlacementClient::new(fake.addresses());
-    let call = allocate(&client, 1, Instant::now() + Duration::from_millis(300));
+    let call = look_up(&client, 1, Instant::now() + Duration::from_millis(300));
     let error = tokio::time::timeout(LIMIT, call).await.expect("it ends").unwrap_err();
     assert!(matches!(&error, PlacementError::NoLeader { .. }) && error.is_retryable(), "{error}");
     fake.quorum.leader.send_replace(0);
-    assert_eq!(allocate(&client, 1, soon()).await.unwrap(), 1);
+    assert_eq!(look_up(&client, 1, soon()).await.unwrap(), 1);
 }
 
 #[tokio::test]
 async fn refusals_of_the_leader_are_not_retried() {
     let fake = Fake::start(1).await;
     let client = PlacementClient::new(fake.addresses());
-    let error = allocate(&client, 0, soon()).await.unwrap_err();
+    let error = look_up(&client, 0, soon()).await.unwrap_err();
     assert!(error.refusal().is_some() && !error.is_retryable(), "{error}");
 }
 
 #[tokio::test]
 async fn bad_addresses_are_named() {
     let client = PlacementClient::new(vec!["nonsense".to_owned()]);
-    let error =
-        allocate(&client, 1, Instant::now() + Duration::from_millis(100)).await.unwrap_err();
+    let error = look_up(&client, 1, Instant::now() + Duration::from_millis(100)).await.unwrap_err();
     assert!(error.to_string().contains("nonsense"), "{error}");
 }
 
@@ -134,14 +134,14 @@ async fn an_address_that_belongs_to_another_cluster_is_skipped() {
     // A storage node has stored its cluster, and a gateway knows it from an earlier contact.
     let client = PlacementClient::of_cluster(addresses, Some(CLUSTER));
     for _ in 0..5 {
-        assert_eq!(allocate(&client, 1, soon()).await.unwrap(), 1);
+        assert_eq!(look_up(&client, 1, soon()).await.unwrap(), 1);
         assert_eq!(client.leader_address().as_ref(), Some(&own.addresses()[0]));
         client.invalidate_leader();
     }
     assert_eq!(client.foreign_clusters(), None);
     // Without any other address, the configuration or the client's cluster is wrong.
     let lost = PlacementClient::of_cluster(other.addresses(), Some(CLUSTER));
-    allocate(&lost, 1, Instant::now() + SHORT).await.unwrap_err();
+    look_up(&lost, 1, Instant::now() + SHORT).await.unwrap_err();
     let owners = lost.foreign_clusters().unwrap();
     assert!(owners.contains(&format!("to cluster {OTHER_CLUSTER}")), "{owners}");
 }
@@ -151,15 +151,15 @@ async fn a_leader_address_that_belongs_to_another_cluster_is_abandoned() {
     let fake = Fake::start(1).await;
     let client = PlacementClient::new(fake.addresses());
     assert_eq!(client.cluster_id(), None);
-    allocate(&client, 1, soon()).await.unwrap();
+    look_up(&client, 1, soon()).await.unwrap();
     assert_eq!(client.cluster_id(), Some(CLUSTER));
     // The connection stays open or reconnects by itself, so the client does not notice the change.
     fake.quorum.cluster_id.send_replace(OTHER_CLUSTER);
-    let error = allocate(&client, 1, Instant::now() + SHORT).await.unwrap_err();
+    let error = look_up(&client, 1, Instant::now() + SHORT).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("cluster"), "{error}");
     assert_eq!(client.cluster_id(), Some(CLUSTER));
     fake.quorum.cluster_id.send_replace(CLUSTER);
-    allocate(&client, 1, soon()).await.unwrap();
+    look_up(&client, 1, soon()).await.unwrap();
 }
 
 #[tokio::test]
@@ -168,14 +168,14 @@ async fn no_cluster_is_selected_if_addresses_belong_to_different_ones() {
     other.quorum.cluster_id.send_replace(OTHER_CLUSTER);
     let addresses = [one.addresses(), other.addresses()].concat();
     let client = PlacementClient::new(addresses.clone());
-    let error = allocate(&client, 1, Instant::now() + SHORT).await.unwrap_err().to_string();
+    let error = look_up(&client, 1, Instant::now() + SHORT).await.unwrap_err().to_string();
     for (address, cluster_id) in addresses.iter().zip([CLUSTER, OTHER_CLUSTER]) {
         assert!(error.contains(&format!("{address} to cluster {cluster_id}")), "{error}");
     }
     assert_eq!(client.cluster_id(), None);
     // The address returns to its original cluster, and the process is not restarted.
     other.quorum.cluster_id.send_replace(CLUSTER);
-    allocate(&client, 1, soon()).await.unwrap();
+    look_up(&client, 1, soon()).await.unwrap();
 }
 
 #[tokio::test]
@@ -330,7 +330,7 @@ impl LocalOracle for LocalMember {
         (cluster_id, generation) == (CLUSTER, self.generation)
     }
 
-    fn allocate(&self, count: u32) -> Option<Timestamp> {
+    fn look_up(&self, count: u32) -> Option<Timestamp> {
         let counter = &self.quorum.next_timestamp;
         let next = || Timestamp(counter.fetch_add(count.into(), Ordering::SeqCst));
         self.has_lease.load(Ordering::SeqCst).then(next)

@@ -17,7 +17,6 @@ pub mod encryption;
 pub mod http;
 pub mod inspection;
 pub mod load_limit;
-mod log_aliases;
 mod log_metrics;
 pub mod logging;
 pub mod memory;

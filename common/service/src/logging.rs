@@ -7,7 +7,7 @@ use crate::log_metrics::LineCounter;
 use crate::recent_log::RecentLogLayer;
 use crate::stderr::{self, QueuedStderr};
 use crate::traces::{TRACE_ONE_IN, TraceOptions, Tracer};
-use crate::{log_aliases, panics, text};
+use crate::{panics, text};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -170,7 +170,7 @@ pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, LoggingError> {
     let filter = if filter.trim().is_empty() { DEFAULT_FILTER } else { filter };
-    EnvFilter::builder().parse(log_aliases::expand(filter)).map_err(|error| LoggingError::Filter {
+    EnvFilter::builder().parse(filter).map_err(|error| LoggingError::Filter {
         filter: filter.to_owned(),
         why: text::chain(&error),
     })

@@ -158,7 +158,6 @@ async fn start_server(
     process: SharedProcess,
 ) -> Result<Server, StartError> {
     settings.check()?;
-    settings.warn_about_retired();
     let (limit, cors_origins) = (settings.memory_limit()?, settings.cors_origins()?);
     let hosts = settings.http_hosts()?;
     let memory = CallMemory::new(limit, process.usage.unwrap_or_else(|| MemoryUsage::new(limit)));

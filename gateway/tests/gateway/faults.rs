@@ -1,14 +1,13 @@
 //! Lost answers, hanging nodes, and full queues.
 
 use crate::fake::{Fake, Fault, LIMIT, client, until};
-use futures::future::join_all;
 use rangedb_client::proto::{DeleteRangeRequest, PutRequest, RequestContext};
 use rangedb_client::{Condition, Error, RetryAdvice};
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::node_error::{
     Fenced, Kind, NoTimestamp, OutcomeUnknown, Overloaded, ReadOnly,
 };
-use rangedb_service::{Bytes, Period};
+use rangedb_service::Period;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -233,25 +232,6 @@ async fn overload_is_shed_with_a_retryable_error() {
     let request = rangedb_client::proto::GetRequest { key: "k".into(), context: None };
     let status = raw.get(request).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::ResourceExhausted);
-    server.shutdown().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_retired_limits_of_a_link_are_accepted_and_refuse_nothing() {
-    let fake = Fake::start(1).await;
-    let mut settings = fake.settings();
-    settings.link_requests_max = 1;
-    settings.link_bytes_max = Bytes(1);
-    let server = fake.gateway(settings).await;
-    let raw = client(&server).await.key_value();
-    let calls = (0..32).map(|_| {
-        let mut raw = raw.clone();
-        let request = rangedb_client::proto::GetRequest { key: "k".into(), context: None };
-        async move { raw.get(request).await }
-    });
-    for answer in join_all(calls).await {
-        assert!(!answer.unwrap().into_inner().found);
-    }
     server.shutdown().await.unwrap();
 }
 

@@ -1,8 +1,7 @@
 //! The `Placement` service for storage nodes and gateways.
 
 use super::feed::{Feed, next_change};
-use super::{ResponseStream, Services, node, timestamps, unexpected};
-use crate::state::{Command, Response as CommandResponse};
+use super::{ResponseStream, Services, node, timestamps};
 use rangedb_placement_client::{CHECKS_RELEASES_METADATA, refuses_skipped_releases};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_server::Placement;
@@ -129,23 +128,6 @@ impl Placement for Services {
     ) -> Result<Response<Self::TimestampsStream>, Status> {
         let leader = self.leader_state()?;
         Ok(Response::new(timestamps::responses(self.clone(), &leader, request.into_inner())))
-    }
-
-    async fn allocate_ids(
-        &self,
-        request: Request<wire::AllocateIdsRequest>,
-    ) -> Result<Response<wire::AllocateIdsResponse>, Status> {
-        self.leader_state()?;
-        let count = request.into_inner().count;
-        if count == 0 {
-            return Err(Status::invalid_argument("`count` must be at least 1"));
-        }
-        match self.propose(Command::AllocateIds { count }).await? {
-            CommandResponse::Ids { first } => {
-                Ok(Response::new(wire::AllocateIdsResponse { first }))
-            }
-            other => Err(unexpected(&other)),
-        }
     }
 
     async fn lookup_ranges(

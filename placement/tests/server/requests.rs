@@ -2,9 +2,9 @@
 
 use crate::support::{
     FakeNode, Quorum, admin, bootstrap_of, carry_out, change_of, code, eventually, halves, refused,
-    registration, soon, split_of,
+    registration, split_of, take_id,
 };
-use rangedb_placement_client::{PlacementClient, PlacementRpc};
+use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::v1;
@@ -38,14 +38,9 @@ impl TestCluster {
             all.push(FakeNode::register(&client, registration(store)).await.unwrap());
         }
         // Ids only grow, which tells new replicas from old ones.
-        let count = u32::try_from(replicas).unwrap();
-        let allocate = |mut rpc: PlacementRpc| async move {
-            rpc.allocate_ids(wire::AllocateIdsRequest { count }).await
-        };
-        let ids = client.call(allocate, soon()).await.unwrap().first..;
-        for (node, id) in all[1..replicas].iter().zip(ids) {
+        for node in &all[1..replicas] {
             let node_id = rangedb_types::NodeId(node.node_id);
-            let replica_id = ReplicaId(id);
+            let replica_id = ReplicaId(take_id(&client).await);
             range.replicas.push(Replica { replica_id, node_id, role: ReplicaRole::Voter });
         }
         range.epoch.conf_version += 1;

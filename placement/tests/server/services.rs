@@ -1,8 +1,7 @@
 //! Timestamps, metadata, settings and members, over changes of the leader.
 
-use crate::support::{Quorum, admin, code, eventually, listener, member_admin, soon};
-use rangedb_placement_client::{LEADER_METADATA, PlacementRpc, TimestampClient};
-use rangedb_proto::internal::v1::AllocateIdsRequest;
+use crate::support::{Quorum, admin, code, eventually, listener, member_admin, soon, take_id};
+use rangedb_placement_client::{LEADER_METADATA, TimestampClient};
 use rangedb_proto::v1;
 use rangedb_types::Timestamp;
 use std::sync::Arc;
@@ -60,18 +59,10 @@ async fn timestamps_never_go_back_over_leaders() {
 async fn ids_are_handed_out_once_also_after_a_restart() {
     let mut quorum = Quorum::start(1).await;
     let client = quorum.client();
-    let allocate = |mut rpc: PlacementRpc| async move {
-        rpc.allocate_ids(AllocateIdsRequest { count: 10 }).await
-    };
-    let first = client.call(allocate, soon()).await.unwrap().first;
+    let first = take_id(&client).await;
     quorum.stop_member(1).await;
     quorum.start_member(1).await;
-    let second = client.call(allocate, soon()).await.unwrap().first;
-    assert!(second >= first + 10);
-    let none = |mut rpc: PlacementRpc| async move {
-        rpc.allocate_ids(AllocateIdsRequest { count: 0 }).await
-    };
-    assert_eq!(code(client.call(none, soon()).await), Code::InvalidArgument);
+    assert!(take_id(&client).await > first);
     quorum.stop().await;
 }
 

@@ -332,6 +332,12 @@ macro_rules! admin {
 }
 pub(crate) use admin;
 
+/// Takes an id from the sequence that ranges and replicas share with holds.
+pub async fn take_id(client: &PlacementClient) -> u64 {
+    let request = rangedb_proto::v1::HoldVersionRequest { ttl_ms: 1_000, ..Default::default() };
+    admin!(client, hold_version, request).unwrap().hold_id
+}
+
 /// The code of the refusal.
 pub fn code<T: std::fmt::Debug>(result: Result<T, PlacementError>) -> tonic::Code {
     result.expect_err("refused").refusal().expect("by the leader").code()

@@ -301,7 +301,6 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
         }
         StepResult::Resolved(resume) | StepResult::Checked(resume) => result.resume = resume,
         StepResult::Skipped(steps) => result.skipped = steps.iter().map(|at| *at as u64).collect(),
-        StepResult::Marked => result.more_marked = true,
         StepResult::Removed(_) | StepResult::Done => {}
     }
     Answer::TransactionStep(result)

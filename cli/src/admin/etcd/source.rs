@@ -95,8 +95,7 @@ impl Arguments {
 fn pem(path: &Path, label: &str) -> Result<String, Failure> {
     let refused =
         |why: String| Failure::usage(format!("cannot read {}: {why}", user_file::shown(path)));
-    let bytes = text_file::read_bytes(path);
-    let text = text_file::decode_pem(&bytes.map_err(|error| refused(error.to_string()))?);
+    let text = text_file::read_pem(path).map_err(|error| refused(error.to_string()))?;
     if !text.contains(&format!("{label}-----")) {
         return Err(refused(format!("it has no {} in PEM", label.to_lowercase())));
     }

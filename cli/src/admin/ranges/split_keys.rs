@@ -182,10 +182,6 @@ fn parse_keys(bytes: &[u8], name: &str) -> Result<Vec<Bytes>, Failure> {
     // Files that were joined have further byte order marks, and DOS ends a file with Ctrl-Z.
     for (line, number) in text.trim_end_matches('\u{1a}').lines().zip(1_u64..) {
         let key = line.trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}');
-        if key.contains('\0') {
-            let why = "it has a zero byte; save the file as UTF-8";
-            return Err(Failure::usage(format!("{name}, line {number}: {why}")));
-        }
         if !key.is_empty() && !keys.contains(key.as_bytes()) {
             keys.insert(checked(key, format_args!("{name}, line {number}"))?);
         }
@@ -223,7 +219,7 @@ mod tests {
             "user/b\ruser/ä x\r\u{1a}".into(),
             "\n  user/b\t\n \n\u{feff}user/ä x \n\n".into(),
             marked.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
-            marked.encode_utf16().skip(1).flat_map(u16::to_be_bytes).collect(),
+            marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
         ] {
             assert_eq!(parse_keys(&bytes, "f").unwrap(), ["user/b", "user/ä x"], "{bytes:?}");
         }
@@ -235,8 +231,8 @@ mod tests {
         for (bytes, exit, words) in [
             (long.as_bytes(), Exit::Usage, "f, line 3: the key has 9000 bytes"),
             (b"a\r\n_/meta", Exit::Refused, "f, line 2: keys that begin with `_/`"),
-            (b"a\nb\xe4\n", Exit::Usage, "f: line 2 is neither UTF-8 nor UTF-16"),
-            (b"ab\nc\0d", Exit::Usage, "f, line 2: it has a zero byte"),
+            (b"a\nb\xe4\n", Exit::Usage, "f: line 2 is not text in UTF-8"),
+            (b"ab\nc\0d", Exit::Usage, "f: line 2 is not text in UTF-8"),
             (b" \n\n", Exit::Usage, "f has no keys"),
         ] {
             let failure = parse_keys(bytes, "f").unwrap_err();

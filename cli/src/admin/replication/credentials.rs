@@ -27,8 +27,7 @@ pub fn of_link(
     Credentials::default().with_certs_dir(certs_dir)?;
     let pem = |name| {
         let path = text_file::find(certs_dir, name);
-        let bytes = text_file::read_bytes(&path).map_err(|error| unreadable(&path, &error))?;
-        Ok::<_, Failure>(text_file::decode_pem(&bytes).into())
+        text_file::read_pem(&path).map(Into::into).map_err(|error| unreadable(&path, &error))
     };
     let trusted = LinkCredentials { ca_certificate: pem("ca.crt")?, ..LinkCredentials::default() };
     match key_file {

@@ -29,6 +29,8 @@ pub enum CertificateError {
     Missing { path: String },
     #[error("cannot read {path}: {reason}")]
     Unreadable { path: String, reason: ErrorKind },
+    #[error("cannot read {path}: {why}")]
+    NotText { path: String, why: String },
     #[error("{path} contains no valid {what} in PEM format; create it again, or copy it again")]
     Malformed { path: String, what: &'static str },
     #[error(
@@ -174,12 +176,11 @@ impl Files {
             }
             _ => CertificateError::Unreadable { path: path(), reason },
         })?;
-        let text = text_file::decode_pem(bytes);
-        // DER begins with the tag of a sequence.
-        if bytes.first() == Some(&0x30) && !text.contains("-----BEGIN ") && !bytes.is_ascii() {
-            return Err(CertificateError::Binary { path: path() });
-        }
-        Ok(text)
+        text_file::decode_pem(bytes).map_err(|error| match bytes.first() {
+            // DER begins with the tag of a sequence.
+            Some(0x30) => CertificateError::Binary { path: path() },
+            _ => CertificateError::NotText { path: path(), why: error.to_string() },
+        })
     }
 
     fn private_key(&self, name: &str) -> Result<PrivateKeyDer<'static>, CertificateError> {

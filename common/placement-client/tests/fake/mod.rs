@@ -196,17 +196,6 @@ impl Placement for Member {
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
-    async fn allocate_ids(
-        &self,
-        request: Request<wire::AllocateIdsRequest>,
-    ) -> Result<Response<wire::AllocateIdsResponse>, Status> {
-        self.leads()?;
-        if request.get_ref().count == 0 {
-            return Err(Status::invalid_argument("no ids asked for"));
-        }
-        Ok(Response::new(wire::AllocateIdsResponse { first: self.index as u64 + 1 }))
-    }
-
     async fn node_session(
         &self,
         _: Request<Streaming<wire::NodeReport>>,
@@ -216,9 +205,15 @@ impl Placement for Member {
 
     async fn lookup_ranges(
         &self,
-        _: Request<wire::LookupRangesRequest>,
+        request: Request<wire::LookupRangesRequest>,
     ) -> Result<Response<wire::LookupRangesResponse>, Status> {
-        Err(Status::unimplemented("not part of these tests"))
+        self.leads()?;
+        if request.get_ref().limit == 0 {
+            return Err(Status::invalid_argument("no routes asked for"));
+        }
+        // Tells the test which member has answered.
+        let route = wire::Route { range: None, leader_replica_id: self.index as u64 + 1 };
+        Ok(Response::new(wire::LookupRangesResponse { routes: vec![route] }))
     }
 
     async fn safe_point(

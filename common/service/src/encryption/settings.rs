@@ -90,7 +90,8 @@ impl EncryptionSettings {
             }
         };
         let malformed = |why| KeyError::Malformed { source_name: self.source_name(), why };
-        let text = text_file::decode(&bytes).map_err(|_| malformed("is not text".to_owned()))?;
+        let text = text_file::decode(&bytes)
+            .map_err(|_| malformed("is not text; save it as UTF-8".to_owned()))?;
         MasterKeys::parse(&text).map_err(|error| malformed(error.to_string()))
     }
 }

@@ -74,7 +74,7 @@ fn key_files_as_editors_save_them_and_commands_give_the_same_keys() {
     let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
     let command = from_command(&format!("cat '{}'", machine.key_file().display()));
-    for bytes in [text.as_bytes(), &little, &little[2..], &big] {
+    for bytes in [text.as_bytes(), &little, &big] {
         fs::write(machine.key_file(), bytes).unwrap();
         assert_eq!(fingerprints(&settings), clean);
         assert_eq!(fingerprints(&command), clean);

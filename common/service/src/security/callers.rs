@@ -67,7 +67,7 @@ fn allowed_callers(path: &str) -> ProcessKinds {
         "rangedb.internal.v1.Servers" | "rangedb.internal.v1.Forwarding" => GATEWAY,
         "rangedb.internal.v1.RaftTransport" => STORAGE_NODE,
         "rangedb.internal.v1.Placement" => match method {
-            "Hello" | "Timestamps" | "AllocateIds" | "LookupRanges" => NODE_OR_GATEWAY,
+            "Hello" | "Timestamps" | "LookupRanges" => NODE_OR_GATEWAY,
             "NodeSession" | "SafePoint" => STORAGE_NODE,
             "WatchNodes" | "WatchRanges" | "TokenKey" | "SyncLevels" | "WatchAuth" => GATEWAY,
             _ => ProcessKinds::NONE,

@@ -88,11 +88,14 @@ fn credentials(given: LinkCredentials) -> Result<Credentials, Failure> {
         let message = format!("the credentials may have at most {CREDENTIALS_BYTES_MAX} bytes");
         return Err(Failure::invalid("credentials", message));
     }
+    let pem = |bytes: &[u8]| {
+        decode_pem(bytes).map_err(|error| Failure::invalid("credentials", error.to_string()))
+    };
     Ok(Credentials {
-        ca_certificate: decode_pem(&given.ca_certificate),
+        ca_certificate: pem(&given.ca_certificate)?,
         api_key: given.api_key.trim().to_owned(),
-        client_certificate: decode_pem(&given.client_certificate),
-        client_key: decode_pem(&given.client_key),
+        client_certificate: pem(&given.client_certificate)?,
+        client_key: pem(&given.client_key)?,
     })
 }
 

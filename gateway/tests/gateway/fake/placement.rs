@@ -4,11 +4,10 @@ use super::store::Store;
 use futures::stream::{BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::placement_server::{Placement, PlacementServer};
 use rangedb_proto::internal::v1::{
-    AllocateIdsRequest, AllocateIdsResponse, AuthRecords, ClusterLevels, GatewayLevels,
-    HelloRequest, HelloResponse, LookupRangesRequest, LookupRangesResponse, NodeAddresses,
-    NodeCommand, NodeReport, RangeChanges, SafePointRequest, SafePointResponse, TimestampBatch,
-    TimestampRequest, TokenKeyRequest, TokenKeyResponse, WatchAuthRequest, WatchNodesRequest,
-    WatchRangesRequest,
+    AuthRecords, ClusterLevels, GatewayLevels, HelloRequest, HelloResponse, LookupRangesRequest,
+    LookupRangesResponse, NodeAddresses, NodeCommand, NodeReport, RangeChanges, SafePointRequest,
+    SafePointResponse, TimestampBatch, TimestampRequest, TokenKeyRequest, TokenKeyResponse,
+    WatchAuthRequest, WatchNodesRequest, WatchRangesRequest,
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -90,13 +89,6 @@ impl Placement for FakePlacement {
             })
             .take_until(self.cancel.clone().cancelled_owned());
         Ok(Response::new(batches.boxed()))
-    }
-
-    async fn allocate_ids(
-        &self,
-        _: Request<AllocateIdsRequest>,
-    ) -> Result<Response<AllocateIdsResponse>, Status> {
-        Err(Status::unimplemented("gateways need no ids"))
     }
 
     async fn lookup_ranges(

@@ -80,13 +80,6 @@ impl Placement for FakePlacement {
         Err(Status::unimplemented(""))
     }
 
-    async fn allocate_ids(
-        &self,
-        _: Request<wire::AllocateIdsRequest>,
-    ) -> Result<Response<wire::AllocateIdsResponse>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
     async fn lookup_ranges(
         &self,
         _: Request<wire::LookupRangesRequest>,

@@ -200,7 +200,7 @@ impl TransactionStep {
                 for (primary, id, commit_ts) in primaries {
                     mutations.extend(mark_resolved(snapshot, *id, primary, *commit_ts)?);
                 }
-                ready(mutations, Timestamp::ZERO, StepResult::Marked)
+                ready(mutations, Timestamp::ZERO, StepResult::Done)
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
                 let mut mutations = Vec::new();

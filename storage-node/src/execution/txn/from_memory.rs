@@ -87,7 +87,7 @@ impl TransactionStep {
                 // a separate step for each transaction.
                 let [(primary, id, commit_ts)] = &primaries[..] else { return None };
                 let mutations = vec![mark_cached(&*reader.engine, *id, primary, *commit_ts)?];
-                let result = StepResult::Marked;
+                let result = StepResult::Done;
                 Some(Evaluation::Ready { mutations, version: Timestamp::ZERO, result })
             }
             _ => None,

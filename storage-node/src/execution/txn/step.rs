@@ -196,8 +196,6 @@ pub enum StepResult {
     Checked(Option<Bytes>),
     /// The number of removed values.
     Removed(usize),
-    /// All primaries are marked as resolved.
-    Marked,
     /// The indexes of the resolutions that were not executed.
     Skipped(Vec<usize>),
     Done,

@@ -92,9 +92,8 @@ pub fn create(cluster: &str, name: &str) -> Result<(String, String), Failure> {
 
 fn read_key(path: &Path) -> Result<KeyPair, String> {
     let shown = path.display();
-    let bytes =
-        text_file::read_bytes(path).map_err(|error| format!("cannot read {shown}: {error}"))?;
-    let text = text_file::decode_pem(&bytes);
+    let text =
+        text_file::read_pem(path).map_err(|error| format!("cannot read {shown}: {error}"))?;
     KeyPair::from_pem(&text).map_err(|error| {
         let mut sections = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
         if let Some(kind) = sections.find_map(|section| unsupported_key_kind(&section.contents)) {

@@ -11,11 +11,10 @@ const END: &str = "-----END CERTIFICATE-----";
 
 /// The certificates in a file, each with its PEM text. There is at least one.
 pub fn read(path: &Path) -> Result<Vec<String>, Failure> {
-    let bytes = text_file::read_bytes(path).map_err(|error| {
+    let text = text_file::read_pem(path).map_err(|error| {
         let hint = "create it with `rangedb-cli cert create-ca`, or correct --certs-dir";
         Failure::usage(format!("cannot read {}: {error} ({hint})", path.display()))
     })?;
-    let text = text_file::decode_pem(&bytes);
     let found: Vec<String> = text.split_inclusive(END).filter_map(certificate).collect();
     if found.is_empty() {
         return Err(Failure::usage(format!("{} has no certificate in PEM format", path.display())));

@@ -99,7 +99,7 @@ async fn one_step_marks_the_primaries_of_several_transactions() {
     };
     assert!(primaries.iter().all(is_unresolved));
     let step = TransactionStep::MarkResolved { primaries: primaries.clone() };
-    assert_eq!(node.execute(step).await, Ok(StepResult::Marked));
+    assert_eq!(node.execute(step).await, Ok(StepResult::Done));
     assert!(!primaries.iter().any(is_unresolved));
 }
 
