@@ -1,15 +1,16 @@
 //! Turns the bytes of a user's file into UTF-8.
 //!
-//! Handles compression, byte order marks and encodings. Invariant: bytes that an encoding does not define are an error,
-//! never replaced.
+//! Handles compression, byte order marks and encodings. Invariant: NUL, and bytes that an encoding does not define, are
+//! an error, never replaced.
 
 use super::ReadError;
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use std::io::{self, BufRead, ErrorKind, Read};
 
 /// The size of one read.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Signatures and encodings are recognised in this many bytes.
+/// Signatures are recognised in this many bytes.
 const HEAD_BYTES: usize = 512;
 
 /// Kinds of files that are not text: the offset of the signature, the signature, and what to do.
@@ -130,22 +131,24 @@ pub fn open(
             return Err(ReadError::Form(format!("the file is {what}")));
         }
     }
-    let (encoding, mark_bytes) = match (Encoding::for_bom(head), charset) {
-        (_, Some(Charset::Binary)) => (UTF_8, 0),
-        (Some(marked), _) => marked,
-        (None, Some(Charset::Text(encoding))) => (encoding, 0),
-        (None, None) => (unmarked_utf_16(head).unwrap_or(UTF_8), 0),
+    let named = match charset {
+        Some(Charset::Binary) => {
+            return Ok((input, Vec::from_iter(compression.map(str::to_owned))));
+        }
+        Some(Charset::Text(encoding)) => encoding,
+        None => UTF_8,
     };
+    let (encoding, mark_bytes) = Encoding::for_bom(head).unwrap_or((named, 0));
     input.consume(mark_bytes);
     let mut layers = Vec::new();
     if encoding != UTF_8 {
         layers.push(encoding.name().to_owned());
-        input = Input::new(Decoded::new(input, encoding));
+        input = Input::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(input));
     } else if mark_bytes > 0 {
         layers.push("UTF-8 with a byte order mark".to_owned());
     }
     layers.extend(compression.map(str::to_owned));
-    Ok((input, layers))
+    Ok((Input::new(Checked { text: input, encoding }), layers))
 }
 
 fn decompress(mut input: Input) -> io::Result<(Input, Option<&'static str>)> {
@@ -175,49 +178,29 @@ impl Read for Decompressed {
     }
 }
 
-/// Recognises UTF-16 by its separators, digits and Latin letters, whose zero bytes are all on the same side.
-fn unmarked_utf_16(head: &[u8]) -> Option<&'static Encoding> {
-    let zeros = |side: usize| head.chunks_exact(2).filter(|unit| unit[side] == 0).count();
-    let dominates =
-        |side: usize| zeros(side) >= (head.len() / 16).max(3) && zeros(side) > 4 * zeros(1 - side);
-    [(1, UTF_16LE), (0, UTF_16BE)].into_iter().find(|&(side, _)| dominates(side)).map(|it| it.1)
+/// Fails at the first NUL, and at the first U+FFFD that a decoder has written, which is its only report of malformed
+/// bytes. The readers of the formats check UTF-8 themselves, record by record.
+struct Checked {
+    text: Input,
+    encoding: &'static Encoding,
 }
 
-/// Decodes to UTF-8. Only [`Input`] reads it, so the target always has room for a character.
-struct Decoded {
-    input: Input,
-    decoder: Decoder,
-    is_malformed: bool,
-    ended: bool,
-}
-
-impl Decoded {
-    fn new(input: Input, encoding: &'static Encoding) -> Self {
-        let decoder = encoding.new_decoder_without_bom_handling();
-        Self { input, decoder, is_malformed: false, ended: false }
-    }
-}
-
-impl Read for Decoded {
+impl Read for Checked {
     fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
-        while !self.is_malformed && !self.ended {
-            let source = self.input.fill_buf()?;
-            self.ended = source.is_empty();
-            let (result, read, written) =
-                self.decoder.decode_to_utf8_without_replacement(source, target, self.ended);
-            self.input.consume(read);
-            self.is_malformed = matches!(result, DecoderResult::Malformed(..));
-            if written > 0 {
-                return Ok(written);
-            }
-        }
-        if self.is_malformed {
+        let text = self.text.fill_buf()?;
+        let is_decoded = self.encoding != UTF_8;
+        let replaced = is_decoded.then(|| memchr::memmem::find(text, "\u{fffd}".as_bytes()));
+        let fault = memchr::memchr(0, text).into_iter().chain(replaced.flatten()).min();
+        if fault == Some(0) {
+            let what = if text[0] == 0 { "has a NUL byte" } else { "is malformed, or has U+FFFD" };
             return Err(invalid(format!(
-                "the text is not valid {}",
-                self.decoder.encoding().name()
+                "read as {}, the text {what}; save it as UTF-8, or name its encoding for an import with --encoding",
+                self.encoding.name()
             )));
         }
-        Ok(0)
+        let read = (&text[..fault.unwrap_or(text.len())]).read(target)?;
+        self.text.consume(read);
+        Ok(read)
     }
 }
 

@@ -213,7 +213,9 @@ fn has_inner_formula(text: &str) -> bool {
 
 fn paragraph(record: &Record) -> Result<Vec<u8>, &'static str> {
     let is_line = |line: &[u8]| {
-        line.ends_with(b"\n") && !line.contains(&b'\r') && !line.trim_ascii().is_empty()
+        line.ends_with(b"\n")
+            && !line.iter().any(|byte| b"\r\0".contains(byte))
+            && !line.trim_ascii().is_empty()
     };
     let is_paragraph = record.value.first().is_some_and(u8::is_ascii_alphabetic)
         && record.value.split_inclusive(|&byte| byte == b'\n').all(is_line);

@@ -42,17 +42,11 @@ struct OperatorJson {
     range_id: u64,
     description: String,
     reason: String,
-    /// Deprecated name of `description`.
-    what: String,
-    /// Deprecated name of `reason`.
-    why: String,
 }
 
 #[derive(Debug, Serialize)]
 struct PendingJson {
     reason: String,
-    /// Deprecated name of `reason`.
-    why: String,
 }
 
 impl StatusJson {
@@ -61,8 +55,6 @@ impl StatusJson {
             range_id: operator.range_id,
             description: operator.description.clone(),
             reason: operator.reason.clone(),
-            what: operator.description.clone(),
-            why: operator.reason.clone(),
         };
         Self {
             cluster_id: status.cluster_id.clone(),
@@ -82,7 +74,7 @@ impl StatusJson {
             pending: status
                 .pending
                 .iter()
-                .map(|work| PendingJson { reason: work.reason.clone(), why: work.reason.clone() })
+                .map(|work| PendingJson { reason: work.reason.clone() })
                 .collect(),
         }
     }
@@ -192,8 +184,8 @@ mod tests {
                 r#"{"cluster_id":"c","placement":[{"id":1,"address":"h:1","role":"leader","#,
                 r#""last_contact_ms":null,"lag_entries":null}],"#,
                 r#""nodes":1,"nodes_up":1,"ranges":1,"under_replicated":1,"#,
-                r#""operators":[{"range_id":1,"description":"w","reason":"y","what":"w","why":"y"}],"#,
-                r#""pending":[{"reason":"too few nodes","why":"too few nodes"}],"damage":["d"],"#,
+                r#""operators":[{"range_id":1,"description":"w","reason":"y"}],"#,
+                r#""pending":[{"reason":"too few nodes"}],"damage":["d"],"#,
                 r#""power_failures":["p"],"misplaced":2,"misplaced_blocked":1,"#,
                 r#""leader_region":"r","leader_region_notes":["n"],"slow_disks":["s"]}"#
             )

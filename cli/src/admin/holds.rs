@@ -22,7 +22,7 @@ pub enum Command {
         #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "1h")]
         ttl: Duration,
         /// Description of the hold
-        #[arg(long, alias = "what", default_value = "")]
+        #[arg(long, default_value = "")]
         purpose: String,
     },
     /// Extend a hold; the time starts now
@@ -46,8 +46,6 @@ struct HoldJson {
     /// Milliseconds since 1970.
     expires_ms: u64,
     purpose: String,
-    /// Deprecated name of `purpose`.
-    what: String,
 }
 
 impl HoldJson {
@@ -57,7 +55,6 @@ impl HoldJson {
             version: hold.version.to_string(),
             expires_ms: hold.expires_ms,
             purpose: hold.purpose.clone(),
-            what: hold.purpose.clone(),
         }
     }
 
@@ -116,7 +113,7 @@ mod tests {
         let hold = VersionHold { hold_id: 3, version: 1 << 60, expires_ms: 5, purpose: "w".into() };
         assert_eq!(
             serde_json::to_string(&HoldJson::new(&hold)).unwrap(),
-            r#"{"hold_id":3,"version":"1152921504606846976","expires_ms":5,"purpose":"w","what":"w"}"#
+            r#"{"hold_id":3,"version":"1152921504606846976","expires_ms":5,"purpose":"w"}"#
         );
     }
 }

@@ -115,9 +115,6 @@ impl Stats {
             warnings: after.processes.iter().filter_map(SurveyedProcess::unavailability).collect(),
             ..Self::default()
         };
-        if gateways.iter().any(|report| report.process.is_empty()) {
-            stats.warnings.push("gateways of an older release report no requests".to_owned());
-        }
         match &after.cluster {
             Ok(cluster) => {
                 let status = &cluster.status;
@@ -195,7 +192,7 @@ impl RequestsJson {
 fn reports<'a>(servers: impl Iterator<Item = &'a SurveyedProcess>) -> Vec<&'a ProcessReport> {
     let mut seen = BTreeSet::new();
     let reports = servers.filter_map(|server| server.report.as_ref().ok());
-    reports.filter(|report| report.process.is_empty() || seen.insert(&report.process)).collect()
+    reports.filter(|report| seen.insert(&report.process)).collect()
 }
 
 /// Durations of requests.

@@ -4,6 +4,7 @@
 
 use crate::allowance::{ALLOWANCE_MAX, Allowance};
 use crate::attempts::{Attempts, TimeShare, deadline_after};
+use crate::channel::FailoverChannel;
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error, classify_status, refusing_cluster};
@@ -247,8 +248,7 @@ impl Client {
         self.shared.versions.newest()
     }
 
-    /// The generated client for the administration interface of the gateway in use. For calls with failover, see
-    /// [`Self::channel`].
+    /// The generated client for the administration interface. It fails over as [`Self::channel`] does.
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), tonic::Status> {
@@ -258,9 +258,8 @@ impl Client {
     /// # let _ = nodes; Ok(()) }
     /// ```
     #[must_use]
-    pub fn admin(&self) -> AdminClient<AuthenticatedChannel> {
-        AdminClient::new(self.shared.endpoints.current_unchecked().channel)
-            .max_decoding_message_size(RESPONSE_BYTES_MAX)
+    pub fn admin(&self) -> AdminClient<FailoverChannel> {
+        AdminClient::new(self.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The generated client for the data interface of the gateway in use, without retries or failover.

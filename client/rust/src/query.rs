@@ -1,12 +1,11 @@
 //! Queries: a subset of SQL over JSON values. Invariant: a parameter never becomes a part of the text.
 
 use crate::client::RESPONSE_BYTES_MAX;
-use crate::error::AttemptError;
 use crate::range::{first_message, next_page};
 use crate::{Client, Consistency, Error, Row, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, BoxStream, Stream, StreamExt as _};
 use rangedb_proto::LATEST_METADATA;
 use rangedb_proto::v1::queries_client::QueriesClient;
 use rangedb_proto::v1::{ExecuteRequest, ExecuteResponse, QueryRequest, QueryRow};
@@ -14,9 +13,8 @@ use serde::Serialize;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use tonic::Request;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Streaming};
 
 /// A `SELECT`, `EXPLAIN` or `DESCRIBE` with the values of its parameters. `docs/develop/queries.md` has the language.
 ///
@@ -88,7 +86,7 @@ impl Query {
     }
 
     /// Continues the [cursor](Self::cursor) in the latest data, so that it never expires. Pages may then miss or repeat
-    /// rows. Gateways up to version 0.3 ignore this.
+    /// rows.
     #[must_use]
     pub const fn latest(mut self) -> Self {
         self.latest = true;
@@ -137,15 +135,6 @@ pub struct QueryStatistics {
 }
 
 type Responses = BoxStream<'static, Result<ExecuteResponse, Error>>;
-
-/// All messages of a call, each of which may take `time`.
-fn messages<T: Send + 'static>(
-    (first, rest): (Option<T>, Streaming<T>),
-    time: Duration,
-) -> BoxStream<'static, Result<T, Error>> {
-    let rest = stream::unfold(Some(rest), move |rest| next_page(rest, time));
-    stream::iter(first.map(Ok)).chain(rest).boxed()
-}
 
 /// The rows of a query, all at the same version. They are fetched as fast as they are consumed. The stream ends after
 /// an error.
@@ -289,28 +278,17 @@ impl Client {
         let part_time = self.options().timeout;
         let opened = self.repeat(|gateway, time| {
             let rpc = QueriesClient::new(gateway.channel.clone());
-            let (mut rpc, request) =
-                (rpc.max_decoding_message_size(RESPONSE_BYTES_MAX), request.clone());
+            let mut rpc = rpc.max_decoding_message_size(RESPONSE_BYTES_MAX);
             let mut call = Request::new(request.clone());
             if latest {
                 call.metadata_mut().insert(LATEST_METADATA, MetadataValue::from_static("true"));
             }
             // Without a `grpc-timeout` header, because the whole query may take longer than one part.
-            async move {
-                match first_message(rpc.execute(call), time).await {
-                    // A gateway of an earlier release has only `Query`, without notices and cursors.
-                    Err(AttemptError::Final(Error::NotImplemented { .. }))
-                        if request.cursor.is_none() => {}
-                    opened => return opened.map(|opened| messages(opened, part_time)),
-                }
-                let opened =
-                    first_message(rpc.query(request.query.unwrap_or_default()), time).await?;
-                let wrap =
-                    |part| ExecuteResponse { part: Some(part), ..ExecuteResponse::default() };
-                Ok(messages(opened, part_time).map_ok(wrap).boxed())
-            }
+            async move { first_message(rpc.execute(call), time).await }
         });
-        opened.await.map_err(|end| end.error)
+        let (first, rest) = opened.await.map_err(|end| end.error)?;
+        let rest = stream::unfold(Some(rest), move |rest| next_page(rest, part_time));
+        Ok(stream::iter(first.map(Ok)).chain(rest).boxed())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Measures the round trips to the gateways, for the [`Choice`].
 //!
 //! Invariants: a survey takes about two round trips to the gateway in use, whatever the others do; its calls need no
-//! identity. The first one follows a refusal for the cluster, so there is none with gateways that would execute them.
+//! identity.
 
 use crate::choice::{Choice, MARGIN};
 use crate::credentials::{EXPECTED_CLUSTER_METADATA, UNKNOWN_CLUSTER};

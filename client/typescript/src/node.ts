@@ -152,10 +152,17 @@ function checked<Result>(field: string, load: () => Result): Result {
   }
 }
 
-/** Also reads the UTF-16 that Windows saves. */
+/** Reads UTF-8, or the UTF-16 that a byte order mark announces. */
 function readText(path: string): string {
   const bytes = readFileSync(path);
-  return new TextDecoder(bytes[0] === 0xff ? "utf-16le" : "utf-8").decode(bytes);
+  const encoding = bytes[0] === 0xff ? "utf-16le" : bytes[0] === 0xfe ? "utf-16be" : "utf-8";
+  try {
+    const text = new TextDecoder(encoding, { fatal: true }).decode(bytes);
+    if (!text.includes("\0")) return text;
+  } catch {
+    // Malformed bytes get the same error as NUL.
+  }
+  throw new Error(`${path} is not text; save it as UTF-8`);
 }
 
 function readPem(path: string): string {

@@ -163,7 +163,6 @@ function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omi
   if (isUnset(options, "cursor")) {
     warnOnce('with cursor: undefined the result has no next page; pass cursor: "" for the first page, or omit it');
   }
-  // Gateways of earlier releases refuse these members.
   const page = cursor === undefined ? "" : `,"cursor":${JSON.stringify(cursor)}`;
   const latest = cursor && options.latest ? ',"latest":true' : "";
   const noIndex = Boolean(options.noIndex);

@@ -1,7 +1,6 @@
 // Reads of keys and ranges.
 // Invariant: all pages of a range show one version.
 
-import type { RangeAdditions } from "./additions.js";
 import {
   BOUNDS,
   type Bounds,
@@ -46,8 +45,10 @@ export interface Entries extends AsyncIterable<Entry> {
  * The entries of `Client.range`. Each iteration is a new read. `version` is that of the last one, and throws until a loop
  * has begun, or `toArray` has returned.
  */
-export interface VersionedEntries extends Entries, RangeAdditions {
-  toArray(): Promise<Entry[] & RangeAdditions>;
+export interface VersionedEntries extends Entries {
+  /** The version of the read, also if it has no entry. A watch `after` it has all later changes. */
+  readonly version: bigint;
+  toArray(): Promise<Entry[] & { readonly version: bigint }>;
 }
 
 interface PageJson {

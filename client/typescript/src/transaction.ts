@@ -2,7 +2,6 @@
 // Invariant: the commit has every key and span whose content the function could observe, except through
 // `withoutConflict`.
 
-import type { TransactionAdditions } from "./additions.js";
 import {
   append,
   checkOptions,
@@ -59,8 +58,16 @@ export interface Transaction extends TransactionReads {
   check(key: Data): void;
 }
 
-/** A transaction of this client, which also has `withoutConflict` and `increment`. A fake may omit them. */
-export interface TransactionScope extends Transaction, TransactionAdditions {}
+/** A transaction of this client. */
+export interface TransactionScope extends Transaction {
+  /** The same reads, but the commit does not check them. Use them where an outdated result does no harm. */
+  withoutConflict(): TransactionReads;
+  /**
+   * Adds to the number that a key has at the commit, by the rules of `Client.increment`. Concurrent writes of the key are
+   * no conflict, unless the transaction also reads or checks it. A refused increment fails the whole commit.
+   */
+  increment(key: Data, by?: number | bigint, options?: { ttlMs?: number | undefined }): void;
+}
 
 /** Without a value, a delete or a check. */
 interface OwnWrite {

@@ -2,7 +2,6 @@
 // Invariant: every change is returned once, in the order of versions, and only after all of its transaction have
 // arrived.
 
-import type { WatchAdditions } from "./additions.js";
 import {
   append,
   BOUNDS,
@@ -46,9 +45,11 @@ export interface WatchOptions extends Bounds, CallOptions {
  * The changes of some keys, as an iterator without an end. After a failure it goes on at any gateway, without a lost or
  * repeated change. Leaving a loop over it closes it.
  */
-export interface Watch extends AsyncIterableIterator<Change>, AsyncDisposable, WatchAdditions {
+export interface Watch extends AsyncIterableIterator<Change>, AsyncDisposable {
   /** All changes up to this version were returned. With it as `after`, another watch goes on after this one. */
   readonly version: bigint;
+  /** The next change, or `undefined` if none arrives in time. No change is lost by that. Throws once the watch is closed. */
+  poll(timeoutMs: number): Promise<Change | undefined>;
   /** Ends the watch, and an iteration that waits for a change. */
   close(): void;
 }

@@ -1,7 +1,7 @@
 //! Lost answers, hanging nodes, and full queues.
 
 use crate::fake::{Fake, Fault, LIMIT, client, until};
-use rangedb_client::proto::{DeleteRangeRequest, PutRequest, RequestContext};
+use rangedb_client::proto::{DeleteRangeRequest, PutRequest, RequestContext, VerifyRangeRequest};
 use rangedb_client::{Condition, Error, RetryAdvice};
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::node_error::{
@@ -233,6 +233,22 @@ async fn overload_is_shed_with_a_retryable_error() {
     let status = raw.get(request).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::ResourceExhausted);
     server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_administration_client_that_is_kept_fails_over_to_the_next_gateway() {
+    let fake = Fake::start(1).await;
+    let mut servers =
+        vec![fake.gateway(fake.settings()).await, fake.gateway(fake.settings()).await];
+    let addresses: Vec<_> = servers.iter().map(|it| it.grpc_address().to_string()).collect();
+    let client = rangedb_client::Client::connect(addresses.clone()).await.unwrap();
+    let mut admin = client.admin();
+    let used = addresses.iter().position(|address| *address == client.endpoint()).unwrap();
+    servers.remove(used).shutdown().await.unwrap();
+    let verified = admin.verify_range(VerifyRangeRequest { range_id: 1 }).await.unwrap();
+    assert!(verified.into_inner().consistent);
+    assert_eq!(client.endpoint(), addresses[1 - used]);
+    servers.remove(0).shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-"""Programs of version 0.2.0 rely on locks whose objects they do not keep. These tests also run against that release."""
+"""A lock stays held if the program does not keep its object."""
 
 import asyncio
 import gc

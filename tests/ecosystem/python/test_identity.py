@@ -43,15 +43,23 @@ def test_the_async_client_logs_in_over_tls(secure):
         asyncio.run(put("rdb_wrong"))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_files_are_read_as_windows_saves_them(secure, monkeypatch, tmp_path, encoding):
-    authority = (secure.certs / "ca.crt").read_text()
+    authority = "\ufeff" + (secure.certs / "ca.crt").read_text()
     (tmp_path / "CA.CRT").write_bytes(authority.replace("\n", "\r\n  \r\n").encode(encoding))
-    (tmp_path / "key").write_bytes(f"{secure.admin_key}\r\n".encode(encoding))
+    (tmp_path / "key").write_bytes(f"\ufeff{secure.admin_key}\r\n".encode(encoding))
     monkeypatch.setenv("RANGEDB_API_KEY_FILE", str(tmp_path / "key"))
     with Client(secure.address, certs_dir=tmp_path, timeout=START_SECONDS) as client:
         client.put("saved", encoding)
         assert client.get("saved") == encoding.encode()
+
+
+@pytest.mark.parametrize("content", [b"rdb_\xe9", "rdb_a".encode("utf-16-le"), "rdb_a".encode("utf-32")])
+def test_a_file_of_another_encoding_is_refused(secure, monkeypatch, tmp_path, content):
+    (tmp_path / "key").write_bytes(content)
+    monkeypatch.setenv("RANGEDB_API_KEY_FILE", str(tmp_path / "key"))
+    with pytest.raises(InvalidArgument, match="save it as UTF-8"):
+        Client(secure.address, certs_dir=secure.certs)
 
 
 @pytest.fixture

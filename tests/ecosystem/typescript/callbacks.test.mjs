@@ -1,4 +1,4 @@
-// Programs of version 0.2.0 pass methods without arguments as callbacks. These tests also run against that release.
+// Methods without arguments can be passed as callbacks.
 
 import { equal, ok } from "node:assert/strict";
 import { describe, it } from "node:test";

@@ -109,7 +109,7 @@ export async function branchesAndSavedTransactions(db: rangedb.Client): Promise<
 
 type Reads = "get" | "getBytes" | "getEntry" | "getMany" | "getEntries" | "range";
 
-/** An object with the members of version 0.2.0 is a transaction. */
+/** An object with these members is a transaction. */
 export function fakes(
   fake: Pick<types.OpenTransaction, Reads | "put" | "delete" | "check" | "commit" | "save">,
 ): [types.Transaction, types.OpenTransaction] {

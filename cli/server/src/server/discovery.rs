@@ -189,7 +189,6 @@ async fn ask(
     let mut recognised = Vec::new();
     if is_formed && !unconfirmed.is_empty() {
         let (mut client, addresses) = (ServersClient::new(channel), unconfirmed.to_vec());
-        // An older release does not have the call.
         if let Ok(Ok(known)) =
             timeout(REPLY_TIMEOUT, client.recognise(ServerAddresses { addresses })).await
         {

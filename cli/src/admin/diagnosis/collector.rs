@@ -103,7 +103,7 @@ impl Collector {
     }
 
     /// The keys with the most conflicts. They are no part of a survey, because debug bundles must have no keys. `None`
-    /// if no gateway lists them, as in older releases.
+    /// if no gateway lists them.
     pub async fn contended_keys(&self, survey: &Survey) -> Option<ListContendedKeysResponse> {
         let mut gateways: Vec<_> =
             survey.of_kind(ServerKind::Gateway).filter(|it| it.report.is_ok()).collect();
@@ -121,7 +121,7 @@ impl Collector {
         None
     }
 
-    /// A gateway names its cluster when it refuses a call for another one. Older ones answer the call instead.
+    /// A gateway names its cluster when it refuses a call for another one.
     async fn add_cluster_id(&self, gateway: &mut SurveyedProcess) {
         let (Ok(channel), Ok(report)) = (self.channel(&gateway.address), &mut gateway.report)
         else {
@@ -130,16 +130,12 @@ impl Collector {
         let mut request = self.request(ClusterStatusRequest {});
         let unknown = MetadataValue::from_static("unknown");
         request.metadata_mut().insert("rangedb-expected-cluster", unknown);
-        let mut rpc = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let mut rpc = AdminClient::new(channel);
         let call = timeout_at(Instant::now() + self.call_timeout, rpc.cluster_status(request));
-        report.cluster_id = match call.await {
-            Ok(Ok(status)) => Some(status.into_inner().cluster_id),
-            Ok(Err(refusal)) => {
-                let id = refusal.metadata().get("rangedb-cluster-id");
-                id.and_then(|id| id.to_str().ok()).map(str::to_owned)
-            }
-            Err(_) => None,
-        };
+        if let Ok(Err(refusal)) = call.await {
+            let id = refusal.metadata().get("rangedb-cluster-id");
+            report.cluster_id = id.and_then(|id| id.to_str().ok()).map(str::to_owned);
+        }
     }
 
     /// The first of the gateways that reaches placement's leader, and those that do not. A single one is not tried.

@@ -135,18 +135,12 @@ struct RangeDetailsJson {
     operator: Option<OperatorJson>,
     /// The running range job, or the last one if it ended recently.
     job: Option<JobJson>,
-    /// Deprecated form of `job`.
-    command: Option<CommandJson>,
 }
 
 #[derive(Debug, Serialize)]
 struct OperatorJson {
     description: String,
     reason: String,
-    /// Deprecated name of `description`.
-    what: String,
-    /// Deprecated name of `reason`.
-    why: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -155,14 +149,6 @@ struct JobJson {
     state: &'static str,
     description: String,
     message: String,
-}
-
-#[derive(Debug, Serialize)]
-struct CommandJson {
-    /// under_way | done | given_up
-    state: &'static str,
-    what: String,
-    why: String,
 }
 
 impl RangeDetailsJson {
@@ -174,8 +160,6 @@ impl RangeDetailsJson {
             operator: operator.map(|step| OperatorJson {
                 description: step.description.clone(),
                 reason: step.reason.clone(),
-                what: step.description.clone(),
-                why: step.reason.clone(),
             }),
             job: response.job.as_ref().map(|job| JobJson {
                 state: match job.state() {
@@ -185,15 +169,6 @@ impl RangeDetailsJson {
                 },
                 description: job.description.clone(),
                 message: job.message.clone(),
-            }),
-            command: response.job.as_ref().map(|job| CommandJson {
-                state: match job.state() {
-                    State::Succeeded => "done",
-                    State::Failed => "given_up",
-                    State::Running | State::Unspecified => "under_way",
-                },
-                what: job.description.clone(),
-                why: job.message.clone(),
             }),
         }
     }
@@ -375,10 +350,9 @@ mod tests {
         let json = serde_json::to_string(&RangeDetailsJson::new(&range, &response)).unwrap();
         assert!(json.starts_with(r#"{"range_id":1,"start":"","#), "{json}");
         assert!(
-            json.ends_with(concat!(
-                r#""operator":null,"job":{"state":"failed","description":"d","message":"m"},"#,
-                r#""command":{"state":"given_up","what":"d","why":"m"}}"#
-            )),
+            json.ends_with(
+                r#""operator":null,"job":{"state":"failed","description":"d","message":"m"}}"#
+            ),
             "{json}"
         );
     }

@@ -105,20 +105,16 @@ def _read_pem(path: Path) -> bytes:
     return "".join(f"{line.strip()}\n" for line in text.splitlines() if line.strip()).encode()
 
 
-def _encoding(content: bytes) -> str:
-    """Without a byte order mark, UTF-16 is recognised by the zero byte of its first character."""
-    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if content.startswith(codecs.BOM_UTF16_LE) or content[1:2] == b"\0":
-        return "utf-16-le"
-    if content.startswith((codecs.BOM_UTF16_BE, b"\0")):
-        return "utf-16-be"
-    return "utf-8"
-
-
 def read_text(path: Path, field: str) -> str:
+    """Reads UTF-8, or the UTF-16 that a byte order mark announces."""
     try:
         content = path.read_bytes()
+        text = content.decode("utf-16" if content.startswith((codecs.BOM_LE, codecs.BOM_BE)) else "utf-8")
     except OSError as error:
         raise InvalidArgument(f"cannot read {path}: {error.strerror}", field) from error
-    return content.decode(_encoding(content), errors="replace").replace("\ufeff", "")
+    except UnicodeDecodeError:
+        # Not chained to that error, which holds the secret content.
+        text = None
+    if text is None or "\0" in text:
+        raise InvalidArgument(f"{path} is not text; save it as UTF-8", field)
+    return text.replace("\ufeff", "")

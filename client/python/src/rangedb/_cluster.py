@@ -1,8 +1,8 @@
 """Keeps a client within one cluster.
 
 Every call names the cluster that the client expects. A gateway of another one refuses it and names its own, which is
-also how a new client learns it. Only then are the other gateways asked. Gateways of release 0.2.0 and older refuse
-nothing. Invariant: while gateways of two clusters answer, the client expects none, so both refuse all its calls.
+also how a new client learns it. Only then are the other gateways asked. Invariant: while gateways of two clusters
+answer, the client expects none, so both refuse all its calls.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ _OPTIONS = (
     ("grpc.http2.ping_timeout_ms", 5_000),
     # A watch sends no data, and gRPC would stop its pings after two.
     ("grpc.http2.max_pings_without_data", 0),
-    # Errors of gateways of earlier releases contain whole keys.
+    # The errors of calls that do not ask for short ones contain whole keys.
     ("grpc.max_metadata_size", 256 << 10),
     # Ignores the HTTP proxy of the environment.
     ("grpc.enable_http_proxy", 0),

@@ -1,4 +1,4 @@
-"""Calls that are probably mistakes. Those that a released program may contain get a warning, the others an error."""
+"""Warnings and errors for calls that are probably mistakes."""
 
 from __future__ import annotations
 

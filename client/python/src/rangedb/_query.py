@@ -19,9 +19,9 @@ from rangedb._blocking import block_on
 from rangedb._gateways import Gateway, Gateways
 from rangedb._misuse import OMITTED, OneReader, warn
 from rangedb._runtime import Stream
-from rangedb.errors import InvalidArgument, NotSupported, RangeDBError, Unavailable, classify
+from rangedb.errors import InvalidArgument, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2 import RequestContext
-from rangedb.v1.queries_pb2 import ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse
+from rangedb.v1.queries_pb2 import ExecuteRequest, ExecuteResponse, QueryRequest
 
 
 @dataclass
@@ -72,16 +72,7 @@ class _Reader:
         self._gateway, self._is_silent = gateway, False
         execute = gateway.queries.Execute
         metadata = (*execute.keywords["metadata"], *self._metadata)
-        try:
-            self._stream = self._gateways.stream(execute, self._request, timeout=whole_time, metadata=metadata)
-            return await self.read(part_time)
-        except grpc.RpcError as error:
-            if not isinstance(classify(error).error, NotSupported):
-                raise
-            if self._request.HasField("cursor"):
-                raise NotSupported("cursors need a newer release of the cluster") from error
-        # A gateway of an earlier release has only `Query`, without notices and cursors.
-        self._stream = self._gateways.stream(gateway.queries.Query, self._request.query, timeout=whole_time)
+        self._stream = self._gateways.stream(execute, self._request, timeout=whole_time, metadata=metadata)
         return await self.read(part_time)
 
     async def read(self, seconds: float | None) -> list[dict[str, Any]]:
@@ -92,8 +83,6 @@ class _Reader:
             response = await self._stream.read()
             if response is None:
                 raise RangeDBError("the result of the query has no end")
-            if isinstance(response, QueryResponse):
-                response = ExecuteResponse(part=response)
             if response.part.HasField("statistics"):
                 # A call that is read to its end need not be cancelled.
                 await self._stream.read()

@@ -33,7 +33,6 @@ const KINDS: [(CredentialKind, &str, &str); 3] = [
 
 impl Diagnoses<'_> {
     pub(super) fn check_certificate(&mut self, server: &SurveyedServer, report: &ProcessReport) {
-        // Older releases have only the gauge.
         let gauge = report.gauges.get("rangedb_certificate_expires_seconds");
         let Some(expires_at) = gauge.map(|seconds| *seconds as u64) else { return };
         let severity = match days_left(expires_at, report) {

@@ -36,7 +36,7 @@ pub enum LostHistory {
 }
 
 impl LostHistory {
-    /// Accompanies `VersionTooOld`, which is all that targets of older releases read.
+    /// Accompanies `VersionTooOld`, unless the export's hold has ended.
     pub const METADATA: &str = "rangedb-lost-history";
 
     pub const fn name(self) -> &'static str {

@@ -167,10 +167,16 @@ fn is_unreachable(status: &Status) -> bool {
 
 fn gap_text(lost: Option<LostHistory>) -> String {
     let cause = match lost {
-        Some(LostHistory::Replaced) => "was recovered, runs on an outdated data folder, or has a new export",
-        Some(LostHistory::PutBack) => "has gone back in time, as when its data folders are put back",
-        // A source of an older release gives no cause.
-        None => return "the source no longer has the changes that the link needs: its hold has ended, or it was recovered, in which case this cluster may have the better copy".to_owned(),
+        Some(LostHistory::Replaced) => {
+            "was recovered, runs on an outdated data folder, or has a new export"
+        }
+        Some(LostHistory::PutBack) => {
+            "has gone back in time, as when its data folders are put back"
+        }
+        None => {
+            return "the source no longer has the changes that the link needs: its hold has ended"
+                .to_owned();
+        }
     };
     format!(
         "the source {cause}, so this cluster may have the better copy, which `promote` keeps and `resync` discards"
@@ -241,12 +247,8 @@ impl Session {
         request: ChecksumExportRequest,
     ) -> Result<ChecksumExportResponse, LinkError> {
         let request = ChecksumExportRequest { reader: Some(self.reader.clone()), ..request };
-        match answer(self.client.clone().checksum_export(self.request(request))).await {
-            Err(status) if status.code() == Code::Unimplemented => Err(LinkError::Source(
-                "the source runs an older release, which cannot be compared; upgrade it".to_owned(),
-            )),
-            answered => answered.map_err(|status| self.error(&status)),
-        }
+        let sums = answer(self.client.clone().checksum_export(self.request(request))).await;
+        sums.map_err(|status| self.error(&status))
     }
 
     /// The next message of a stream that must not end yet. Cancelling it loses nothing.
@@ -289,7 +291,7 @@ impl Session {
                 "the source has no export `{name}`; run `admin replication allow {name}` there"
             )),
             Code::Unimplemented => LinkError::Source(format!(
-                "{address} does not serve replication: it runs another release of RangeDB, or is no gateway; upgrade the source, or correct the address"
+                "{address} does not serve replication: it is no gateway of RangeDB; correct the address"
             )),
             Code::Unauthenticated | Code::PermissionDenied => LinkError::Source(format!(
                 "the source does not accept the link's API key ({text}); repeat `admin replication create {name}` with a key that may read the prefix"
