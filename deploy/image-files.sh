@@ -50,14 +50,10 @@ mkdir -p "$root"/{data,usr/bin,var/tmp}
 [ "$base" != scratch ] || write_system_files
 copy_program "$program"
 if [ "${program##*/}" = rangedb-cli ]; then
-    # See cli/server/src/container.rs. The client of an older release does not run as a server.
+    # See cli/server/src/container.rs.
     ln -s rangedb-cli "$root/usr/bin/rangedb-entrypoint"
     for server in "${servers[@]}"; do
-        if [[ $(exec -a "$server" "$program" --version 2>/dev/null) == "$server "* ]]; then
-            ln -s rangedb-cli "$root/usr/bin/$server"
-        else
-            copy_program "$(dirname "$program")/$server"
-        fi
+        ln -s rangedb-cli "$root/usr/bin/$server"
     done
 fi
 

@@ -150,13 +150,10 @@ tls:
   mode: chart
   # Further names and addresses by which clients reach the gateways.
   hosts: []
-  # With `chart` and a release before 0.4.0: an image with kubectl, which stores the certificates in secrets.
-  kubectlImage: registry.k8s.io/kubectl:v1.34.3
   # With `cert-manager`: the issuer of the servers' certificates; default: a new authority.
   issuerRef: {}
 
-# Creates the authority and the user `admin` if the cluster has none. With a release before 0.4.0 and a tool that
-# renders the chart without access to the cluster, such as `helm template`, set it to false after the first installation.
+# Creates the authority and the user `admin` if the cluster has none.
 bootstrap: true
 
 # For docs/operate/kubernetes-recovery.md: names of pods, such as db-server-0. ALL PODS OF THEIR KIND STOP, and a pod

@@ -1,14 +1,13 @@
 """The images of the cluster. Docker builds them from this machine's programs, so nothing is pulled."""
 
 import os
-import re
 import tempfile
 from pathlib import Path
 
 from box import run, start_docker, wait_for
 
 CHART = Path("/source/deploy/helm/rangedb")
-# The programs of release 0.3.0, and its folder `deploy`.
+# The programs of release 0.4.0, and its folder `deploy`.
 PREVIOUS = Path("/inputs/previous")
 OPERATOR = Path("/inputs/rangedb-operator")
 
@@ -32,19 +31,18 @@ def build_next_release() -> None:
 def build_all() -> None:
     os.environ["RANGEDB_HAPROXY_IMAGE"] = "unused"
     start_docker()
-    run("docker tag rangedb:local rangedb:0.4.0; docker tag rangedb:local rangedb:0.4.1")
+    run("docker tag rangedb:local rangedb:0.5.0; docker tag rangedb:local rangedb:0.5.1")
     if PREVIOUS.exists():
         run(f"""RANGEDB_BIN_DIR={PREVIOUS} {PREVIOUS}/deploy/image.sh
-            docker tag rangedb:local rangedb:0.3.0
-            docker tag rangedb:0.4.0 rangedb:local""")
+            docker tag rangedb:local rangedb:0.4.0
+            docker tag rangedb:0.5.0 rangedb:local""")
     if OPERATOR.exists():
-        run(f"/source/deploy/image-archive.sh rangedb-operator:0.4.0 {OPERATOR} | docker load")
+        run(f"/source/deploy/image-archive.sh rangedb-operator:0.5.0 {OPERATOR} | docker load")
         build_next_release()
     # The names in the manual.
     for name in run("docker images --format '{{.Repository}}:{{.Tag}}' '*:0.*'").split():
         run(f"docker tag {name} registry.example/{name}")
     build("pause:local", "/usr/bin/catatonit", entrypoint='"catatonit", "-P"')
-    build(re.findall(r"kubectlImage: (\S+)", (CHART / "values.yaml").read_text())[0], "/conda/bin/kubectl")
 
 
 def install(disks: list[Path]) -> None:

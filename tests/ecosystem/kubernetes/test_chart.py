@@ -168,7 +168,7 @@ def test_an_installation_serves_a_put_over_tls(bed: Bed) -> None:
 def test_an_installation_of_the_previous_release_upgrades_in_place(bed: Bed) -> None:
     assert PREVIOUS.exists(), "set RANGEDB_PREVIOUS_BIN_DIR to the programs of the previous release"
     bed.remove("db")
-    follow(bed, f"cd {PREVIOUS}\n{with_few_cores(INSTALL).replace('0.4.0', '0.3.0')}")
+    follow(bed, f"cd {PREVIOUS}\n{with_few_cores(INSTALL).replace('0.5.0', '0.4.0')}")
     wait_until_replicated(bed, "db")
     wait_until_healthy(bed, "db")
     claims, before = bed.list("pvc"), bed.cli("db", "admin", "upgrade", "status")["active_level"]
@@ -176,7 +176,7 @@ def test_an_installation_of_the_previous_release_upgrades_in_place(bed: Bed) -> 
     with Writer(bed, "db", "upgrade"):
         follow(bed, "\n".join(steps))
         images = [it["spec"]["containers"][0]["image"] for it in pods(bed, "db", "placement,storage,gateway")]
-        assert images == ["registry.example/rangedb:0.4.0"] * 8
+        assert images == ["registry.example/rangedb:0.5.0"] * 8
         # The manual finalises later.
         bed.wait(
             "placement has forgotten the old gateways",
@@ -272,8 +272,8 @@ def test_harmful_changes_are_refused_and_change_nothing(bed: Bed) -> None:
         "storage.replicas=2": "each replica of a range needs a node",
         "storage.volume.size=50Gi": "00Gi: a volume cannot shrink",
         "placement.volume.size=10239Mi": "a volume cannot shrink",
-        "image.tag=0.6.0": "only consecutive releases",
-        "image.tag=v0.2.9": "only consecutive releases",
+        "image.tag=0.7.0": "only consecutive releases",
+        "image.tag=v0.3.9": "needs release 0.4.0",
         "image.tag=2.0.0": "only consecutive releases",
         "form=small": "its data would be left behind",
         "storage.volume.size=1Ti": "--cascade=orphan",
@@ -285,8 +285,8 @@ def test_harmful_changes_are_refused_and_change_nothing(bed: Bed) -> None:
     assert state() == before
 
     # The pods of an upgrade that has not ended still have the older release.
-    upgrade(bed, "db", "image.tag=0.5.0,image.pullPolicy=Never", "--no-hooks")
-    check_refused(bed, "image.tag=0.6.0", "has 0.4.0: only consecutive")
+    upgrade(bed, "db", "image.tag=0.6.0,image.pullPolicy=Never", "--no-hooks")
+    check_refused(bed, "image.tag=0.7.0", "has 0.5.0: only consecutive")
     bed.remove("db")
 
 

@@ -21,8 +21,8 @@ from operated import RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
 from separate import FEW_CORES, PAGE, follow, with_few_cores
 
 # The newest feature level of each release, and its image.
-PREVIOUS, THIS, NEXT = 4, 5, 6
-IMAGES = {PREVIOUS: "rangedb:0.3.0", THIS: "rangedb:0.4.0", NEXT: "rangedb:next"}
+PREVIOUS, THIS, NEXT = 5, 6, 7
+IMAGES = {PREVIOUS: "rangedb:0.4.0", THIS: "rangedb:0.5.0", NEXT: "rangedb:next"}
 RANGES = 8
 
 

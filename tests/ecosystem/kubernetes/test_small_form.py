@@ -73,7 +73,7 @@ def test_installation(bed: Bed) -> None:
     requests = [it["resources"]["requests"] for pod in running for it in pod["spec"]["containers"]]
     assert requests == [{"cpu": "500m", "memory": "1Gi"}] * 3
     specs = json.dumps([it["spec"] for it in bed.history.values()])
-    assert set(re.findall(r'"image": "(.*?)"', specs)) == {"registry.example/rangedb:0.4.0"}
+    assert set(re.findall(r'"image": "(.*?)"', specs)) == {"registry.example/rangedb:0.5.0"}
 
     lines = [it for it in notes.splitlines() if it.startswith("  kubectl") and "port-forward" not in it]
     _, greeting, _, _, key, _ = [bed.shell(it, "a long password\n").strip() for it in lines]
@@ -101,7 +101,7 @@ def test_jobs_can_be_repeated(bed: Bed) -> None:
 def test_a_rolling_upgrade_fails_no_call(bed: Bed) -> None:
     before = servers(bed)
     with Writer(bed, "db", "rolling"):
-        follow(bed, commands("Upgrade")[0].replace("0.4.0", "0.4.1"))
+        follow(bed, commands("Upgrade")[0].replace("0.5.0", "0.5.1"))
         wait_until_whole(bed)
     assert not before.items() & servers(bed).items()
 

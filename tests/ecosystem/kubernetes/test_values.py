@@ -3,9 +3,7 @@
 import json
 import os
 import re
-import shutil
 import subprocess
-import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -45,8 +43,8 @@ REFUSALS = {
     "gateway.extraEnv[0].name=RANGEDB_INSECURE": "the chart derives",
     "form=tiny": "/form",
     "form=small,operator.enabled=true": "the operator does not manage form=small",
-    "form=small,image.tag=0.3.0": "need release 0.4.0",
-    "form=small,server=null": "--reset-then-reuse-values",
+    "image.tag=0.3.0": "needs release 0.4.0",
+    "form=small,server=null": "'server'",
     "form=small,server.replicas=2": "/server/replicas",
     "form=small,replicationFactor=5": "server.replicas is 3, but",
     "form=small,server.replicas=5,server.removedTo=3": "server.removedTo is 3",
@@ -136,16 +134,6 @@ class Values(unittest.TestCase):
         self.assertIn('name: RANGEDB_ROUTES_MAX value: "2000000"', rendered, result.stderr)
         self.assertIn(r'name: RANGEDB_LOG__FILTER value: "a: \"$$(POD_IP)\"\n- b"', rendered)
 
-    def test_reused_values_of_release_0_3_need_no_later_key(self) -> None:
-        """`helm upgrade --reuse-values` replaces the chart's defaults by those of the installed release."""
-        later = "common\\w+|\\w+SecurityContext|assignedIds|serviceAccount|jobs|form|server|maintenance"
-        later += "|  (folder|resources|podLabels|affinity|priorityClassName|extra\\w+)"
-        with tempfile.TemporaryDirectory() as folder:
-            defaults = shutil.copytree(CHART, Path(folder) / "chart") / "values.yaml"
-            defaults.write_text(re.sub(rf"(?m)^(?=( *))({later}):.*\n(\1 .*\n)*", "", defaults.read_text()))
-            result = helm("template", "db", defaults.parent, "--set", "operator.enabled=true")
-        self.assertEqual(result.stdout, render("--set", "operator.enabled=true").stdout, result.stderr)
-
     def test_every_container_gets_the_resources_of_its_group(self) -> None:
         limits = {group: {"cpu": 1.5 + number, "ephemeral-storage": "1Gi"} for number, group in enumerate(GROUPS)}
         memory = {"placement": "512Mi", "storage": "4Gi", "gateway": "1Gi", "jobs": "256Mi", "operator": "256Mi"}
@@ -187,7 +175,7 @@ class Values(unittest.TestCase):
             metadata, spec = it["metadata"], it.get("spec", {})
             labels, annotations = metadata["labels"], metadata["annotations"]
             self.assertEqual((labels["team"], labels["tier"], annotations["owner"]), ("7", "any", "a: b"), metadata)
-            is_hook = metadata.get("name") in ("db-authority", "db-admin", "db-setup")
+            is_hook = metadata.get("name") in ("db-authority", "db-setup")
             self.assertEqual("helm.sh/hook" in annotations, is_hook, metadata)
             fixed = [spec.get("selector"), spec.get("volumeClaimTemplates"), spec.get("template", {}).get("spec")]
             self.assertNotRegex(json.dumps(fixed), '"(team|tier|owner|mesh)"')
@@ -220,12 +208,11 @@ class Values(unittest.TestCase):
             affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}
             return {"nodeSelector": {pool: "yes"}, "tolerations": [{"key": pool}], "affinity": affinity}
 
-        for groups, tag, count in ((SERVERS, "local", 8), (GROUPS, "local", 8), (GROUPS, "0.3.0", 9)):
-            for name, group, pod in pods(objects({it: machines(it) for it in groups}, f"--set=image.tag={tag}"), count):
+        for groups in (SERVERS, GROUPS):
+            for name, group, pod in pods(objects({it: machines(it) for it in groups})):
                 spec = pod["spec"]
                 self.assertEqual(bool(spec["affinity"].pop("podAntiAffinity", None)), group in SERVERS, name)
-                self.assertEqual(bool(spec["affinity"].pop("podAffinity", None)), name == "admin", name)
-                wanted = machines("placement" if name == "admin" else group if group in groups else "gateway")
+                wanted = machines(group if group in groups else "gateway")
                 self.assertEqual({key: spec[key] for key in wanted}, wanted, name)
 
     def test_servers_get_further_variables_and_volumes(self) -> None:

@@ -9,19 +9,14 @@
 {{ regexFind `^v?\d+\.\d+\.\d+` .Values.image.tag | trimPrefix "v" | default .Chart.AppVersion }}
 {{- end }}
 
-{{/* (root): empty unless the image lacks `cert store`, the setting `first_admin`, and founders with one command line. */}}
-{{- define "rangedb.isOldImage" -}}
-{{ if semverCompare "<0.4.0" (include "rangedb.release" .) }}true{{ end }}
-{{- end }}
-
 {{/* (root): empty unless placement creates the user `admin`. */}}
 {{- define "rangedb.hasFirstAdmin" -}}
-{{ if and .Values.bootstrap (ne .Values.tls.mode "none") (not (include "rangedb.isOldImage" .)) }}true{{ end }}
+{{ if and .Values.bootstrap (ne .Values.tls.mode "none") }}true{{ end }}
 {{- end }}
 
-{{/* (root): empty unless the form is small. Reused values of release 0.3 have no `server`; checks.yaml refuses them. */}}
+{{/* (root): empty unless the form is small. */}}
 {{- define "rangedb.isSmall" -}}
-{{ if and (eq (toString .Values.form) "small") .Values.server }}true{{ end }}
+{{ if eq .Values.form "small" }}true{{ end }}
 {{- end }}
 
 {{/* (root): the components that run servers, separated by spaces. */}}

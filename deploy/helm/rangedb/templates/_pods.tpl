@@ -1,6 +1,6 @@
 {{/*
 What the pods of servers and of jobs have in common. A group is a key of the values: server, placement, storage, gateway,
-jobs or operator. After `helm upgrade --reuse-values`, every value that the installed release lacked is missing.
+jobs or operator.
 */}}
 
 {{/* (YAML, fields that replace its own) */}}
@@ -288,17 +288,15 @@ env:
 
 {{/*
 (root): the `initContainers` of a job that calls a gateway. The service refuses connections until one is ready, and a
-container that fails is started again only after up to five minutes. The variable stands for `--wait`, which the images
-of earlier releases would refuse.
+container that fails is started again only after up to five minutes.
 */}}
 {{- define "rangedb.waitForGateway" -}}
 initContainers:
   - name: wait
     {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 4 }}
-    command: [rangedb-cli, --timeout, 30m, health, "{{ include "rangedb.host" (list . "gateway") }}:8080"]
+    command: [rangedb-cli, --timeout, 30m, health, --wait, "{{ include "rangedb.host" (list . "gateway") }}:8080"]
     env:
       {{- include "rangedb.adminEnv" . | nindent 6 }}
-      - {name: RANGEDB_HEALTH_WAIT, value: "true"}
     volumeMounts:
       {{- include "rangedb.adminMount" . | nindent 6 }}
 {{- end }}

@@ -45,13 +45,8 @@ spec:
           volumeMounts: [{name: authority, mountPath: /authority}]
       containers:
         - name: store
-          {{- if include "rangedb.isOldImage" . }}
-          {{- include "rangedb.jobContainer" (list . .Values.tls.kubectlImage) | nindent 10 }}
-          command: [kubectl, create, secret, generic, {{ $name }}, --from-file, /authority]
-          {{- else }}
           {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 10 }}
           command: [rangedb-cli, cert, store, --create, {{ $name }}=/authority]
-          {{- end }}
           volumeMounts: [{name: authority, mountPath: /authority}]
       volumes:
         - {name: authority, emptyDir: {medium: Memory}}

@@ -27,13 +27,6 @@ template:
       {{- end }}
     containers:
       - name: store
-        {{- if include "rangedb.isOldImage" . }}
-        {{- include "rangedb.jobContainer" (list . .Values.tls.kubectlImage) | nindent 8 }}
-        command: [kubectl, apply, --server-side, --force-conflicts, --validate=false, --kustomize, /signed]
-        volumeMounts:
-          - {name: signed, mountPath: /signed}
-          - {name: secrets, mountPath: /signed/kustomization.yaml, subPath: kustomization.yaml}
-        {{- else }}
         {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 8 }}
         command: [rangedb-cli, cert, store]
         args:
@@ -41,12 +34,8 @@ template:
           - {{ $.Release.Name }}-{{ . }}-tls=/signed/{{ . }}
           {{- end }}
         volumeMounts: [{name: signed, mountPath: /signed}]
-        {{- end }}
     volumes:
       - {name: authority, secret: {secretName: {{ .Release.Name }}-authority, defaultMode: 288}}
-      {{- if include "rangedb.isOldImage" . }}
-      - {name: secrets, configMap: {name: {{ .Release.Name }}-certificates}}
-      {{- end }}
       - {name: signed, emptyDir: {medium: Memory}}
 {{- end }}
 
@@ -62,23 +51,6 @@ apiVersion: v1
 kind: Secret
 metadata:
   {{- include "rangedb.metadata" (list $ "certificates" (printf "%s-tls" $component)) | nindent 2 }}
-{{- end }}
-{{- if include "rangedb.isOldImage" . }}
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  {{- $metadata }}
-data:
-  kustomization.yaml: |
-    generatorOptions: {disableNameSuffixHash: true}
-    secretGenerator:
-      {{- range $component := list "placement" "storage" "gateway" }}
-      - name: {{ $.Release.Name }}-{{ $component }}-tls
-        files: [{{ $component }}/ca.crt, {{ $component }}/client-ca.crt, {{ $component }}/node.crt, {{ $component }}/node.key]
-      {{- end }}
-      - name: {{ .Release.Name }}-admin-tls
-        files: [admin/ca.crt, admin/client.crt, admin/client.key]
 {{- end }}
 ---
 apiVersion: v1

@@ -7,7 +7,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 {{- $namespace := .Release.Namespace }}
 {{- $members := int $values.placement.replicas }}
 {{- $components := include "rangedb.components" . | splitList " " }}
-{{- $isSmall := eq (toString $values.form) "small" }}
+{{- $isSmall := eq $values.form "small" }}
 {{- $nodeGroup := has "server" $components | ternary "server" "storage" }}
 {{- $nodes := int (get $values $nodeGroup).replicas }}
 {{- $lowering := $isSmall | ternary "removedTo" "drainedTo" }}
@@ -23,14 +23,11 @@ templates before it changes anything. Without access to the cluster `lookup` fin
     {{- fail (printf "the claim %s belongs to the other form, and its data would be left behind: set form=%s; to change the form, restore a backup into a release with another name" .metadata.name ($isSmall | ternary "separate" "small")) }}
   {{- end }}
 {{- end }}
-{{- if and $isSmall (not $values.server) }}
-  {{- fail "form=small needs the values under `server`: use --reset-then-reuse-values instead of --reuse-values" }}
-{{- end }}
 {{- if and $isSmall $values.operator.enabled }}
   {{- fail "the operator does not manage form=small: set operator.enabled=false, or install form=separate" }}
 {{- end }}
-{{- if and (or $isSmall $values.maintenance) (include "rangedb.isOldImage" .) }}
-  {{- fail (printf "image.tag is %s: form=small and maintenance need release 0.4.0 or later" $values.image.tag) }}
+{{- if semverCompare "<0.4.0" (include "rangedb.release" .) }}
+  {{- fail (printf "image.tag is %s: this chart needs release 0.4.0 or later" $values.image.tag) }}
 {{- end }}
 {{- range $pod := $values.maintenance }}
   {{- if $values.operator.enabled }}
