@@ -1,7 +1,7 @@
 //! Keeps processes that must not act out of the calls between servers. A call or a response names its incarnation in
 //! the metadata, so a stream is checked when it opens and when an incarnation changes, and not for each message.
 //!
-//! A call without that metadata passes: it comes from a gateway or from an older release.
+//! A call without that metadata passes: it comes from a gateway.
 
 use crate::check::{FolderCheck, Phase};
 use crate::incarnation::kind_of;

@@ -62,7 +62,7 @@ impl Peers {
 }
 
 enum Answer {
-    /// The peer has no objection. Also an older release, or a process of another cluster.
+    /// The peer has no objection. Also a process of another kind or cluster.
     Accepted,
     Rival(Rival),
     /// This process itself has answered.
@@ -312,7 +312,7 @@ async fn call(
 
 fn answer_of(status: &Status) -> Answer {
     match (status.code(), status.source()) {
-        // An older release, without or with certificates, and another cluster.
+        // The address belongs to a process of another kind, without or with certificates, or of another cluster.
         (Code::Unimplemented | Code::PermissionDenied | Code::FailedPrecondition, None) => {
             Answer::Accepted
         }

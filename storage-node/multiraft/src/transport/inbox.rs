@@ -60,11 +60,9 @@ impl RaftInbox {
         pieces: &mut ReceivedPieces,
     ) -> Result<(), Status> {
         let wire::RaftMessages { reaches_placement, support, is_stalled, receipt, .. } = frame;
-        // A frame without a support header is dropped. It comes from an old release whose leaders treat every answer as
-        // a lease promise, which this node would not keep.
         let Some(support) = support else {
             metrics::DROPPED
-                .with_label_values(&[dropped::NO_SUPPORT])
+                .with_label_values(&[dropped::MALFORMED])
                 .inc_by(frame.messages.len() as u64);
             return Ok(());
         };

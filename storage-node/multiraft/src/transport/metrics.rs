@@ -27,5 +27,4 @@ pub(super) mod dropped {
     pub const DUPLICATE: &str = "duplicate";
     pub const FORBIDDEN: &str = "forbidden";
     pub const MALFORMED: &str = "malformed";
-    pub const NO_SUPPORT: &str = "no_support";
 }
