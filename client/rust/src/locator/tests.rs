@@ -201,8 +201,8 @@ fn a_gateway_that_keeps_failing_is_avoided_ever_longer() {
 }
 
 #[test]
-fn polls_are_rare_with_few_calls_and_with_older_gateways() {
-    for (pause_ms, are_old, expected) in
+fn polls_are_rare_with_few_calls_and_while_all_fail() {
+    for (pause_ms, all_fail, expected) in
         [(1, false, 60), (50, false, 9), (100, false, 0), (1, true, 4)]
     {
         let mut now = Instant::now();
@@ -211,12 +211,12 @@ fn polls_are_rare_with_few_calls_and_with_older_gateways() {
             now += Duration::from_millis(pause_ms);
             if locator.count_call(now).is_some() {
                 polls += 1;
-                if are_old {
+                if all_fail {
                     locator.end_poll(CURRENT, (0..4).map(|_| PollAnswer::Failed).collect(), now);
                 }
             }
         }
-        assert_eq!(polls, expected, "{pause_ms} {are_old}");
+        assert_eq!(polls, expected, "{pause_ms} {all_fail}");
     }
 }
 
