@@ -166,7 +166,7 @@ export function versionedEntries(gateways: Gateways, span: Span, options: RangeQ
       last = version;
       onVersion?.(version);
     });
-  const entries = {
+  const entries: Entries = {
     [Symbol.asyncIterator]: () => iterate(),
     async toArray(): Promise<Entry[]> {
       let value = 0n;
@@ -182,7 +182,7 @@ export function versionedEntries(gateways: Gateways, span: Span, options: RangeQ
     return last;
   };
   // It is not enumerable, so that logging and copying the object never throw.
-  return Object.defineProperty<Entries>(entries, "version", { get });
+  return Object.defineProperty(entries, "version", { get }) as VersionedEntries;
 }
 
 export function entriesOf(iterate: () => AsyncGenerator<Entry>): Entries {

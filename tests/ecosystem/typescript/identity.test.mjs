@@ -1,9 +1,10 @@
 // A cluster with TLS and users.
 
-import { deepEqual, equal, match } from "node:assert/strict";
-import { existsSync, readFileSync } from "node:fs";
+import { deepEqual, equal, match, throws } from "node:assert/strict";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { it } from "node:test";
+import { credentialsFromFiles } from "rangedb/node";
 import { cli, freeAddress, newFolder, Server, startScript, waitUntil } from "../../support/launcher.mjs";
 
 /** Runs in a process of its own, because Node reads NODE_EXTRA_CA_CERTS at its start. */
@@ -93,4 +94,19 @@ it("uses API keys and logins over TLS", async (test) => {
     return !/within \d+ ms/.test(message) && String(message);
   };
   match(await waitUntil("the refusal of the certificate", refusal), /NODE_EXTRA_CA_CERTS/);
+});
+
+it("reads a key file by its byte order mark, and refuses other bytes", async () => {
+  const certsDir = newFolder();
+  await cli("cert", "create-ca", "--certs-dir", certsDir);
+  const keyIn = (bytes) => {
+    const apiKeyFile = join(certsDir, "key");
+    writeFileSync(apiKeyFile, bytes);
+    return credentialsFromFiles({ certsDir, apiKeyFile }).apiKey();
+  };
+  const wide = (text) => Buffer.from(text, "utf16le");
+  const saved = "\ufeffrdb_a\r\n";
+  for (const bytes of [Buffer.from(saved), wide(saved), wide(saved).swap16()]) equal(keyIn(bytes), "rdb_a");
+  for (const bytes of [wide("rdb_a"), Buffer.from("rdb_\xe9", "latin1")])
+    throws(() => keyIn(bytes), /save it as UTF-8/);
 });
