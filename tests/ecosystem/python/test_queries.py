@@ -8,7 +8,7 @@ from decimal import Decimal
 
 import grpc
 import pytest
-from rangedb import AsyncClient, Client, InvalidArgument, NotSupported, Unavailable
+from rangedb import AsyncClient, Client, InvalidArgument, Unavailable
 from rangedb.v1 import queries_pb2, queries_pb2_grpc
 
 BIG = 2**64 + 1
@@ -74,25 +74,20 @@ def test_streams_and_pages_have_all_rows_and_the_notices(database, client, prefi
     assert paged == whole.rows[::-1]
 
 
-class EarlierGateway(queries_pb2_grpc.QueriesServicer):
-    def Query(self, request, context):
-        yield queries_pb2.QueryResponse(columns=["a"], rows=[{"cells": ["1"]}])
-        if request.sql == "breaks":
-            context.abort(grpc.StatusCode.UNAVAILABLE, "stopping")
-        yield queries_pb2.QueryResponse(statistics={})
+class BreakingGateway(queries_pb2_grpc.QueriesServicer):
+    def Execute(self, request, context):
+        yield queries_pb2.ExecuteResponse(part={"columns": ["a"], "rows": [{"cells": ["1"]}]})
+        context.abort(grpc.StatusCode.UNAVAILABLE, "stopping")
 
 
-def test_an_earlier_gateway_serves_no_pages_and_a_broken_stream_repeats_no_row():
+def test_a_broken_stream_repeats_no_row():
     with ThreadPoolExecutor(2) as threads:
         server = grpc.server(threads)
-        queries_pb2_grpc.add_QueriesServicer_to_server(EarlierGateway(), server)
+        queries_pb2_grpc.add_QueriesServicer_to_server(BreakingGateway(), server)
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
             with Client(f"127.0.0.1:{port}") as client:
-                assert client.query("ends").rows == [{"a": 1}]
-                with pytest.raises(NotSupported):
-                    client.query("ends", cursor="")
                 rows = client.query_stream("breaks")
                 assert next(rows) == {"a": 1}
                 with pytest.raises(Unavailable):
