@@ -330,7 +330,7 @@ impl LocalOracle for LocalMember {
         (cluster_id, generation) == (CLUSTER, self.generation)
     }
 
-    fn look_up(&self, count: u32) -> Option<Timestamp> {
+    fn allocate(&self, count: u32) -> Option<Timestamp> {
         let counter = &self.quorum.next_timestamp;
         let next = || Timestamp(counter.fetch_add(count.into(), Ordering::SeqCst));
         self.has_lease.load(Ordering::SeqCst).then(next)
