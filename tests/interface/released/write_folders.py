@@ -3,14 +3,13 @@
 
     deploy/build-commit.sh COMMIT
     tests/interface/released/write_folders.py COMMIT FOLDER_OF_ITS_PROGRAMS
-    tests/interface/released/write_folders.py cc3cb9c FOLDER_OF_THE_PROGRAMS_OF_c098985 --refused
 
 The result is COMMIT-dev.tar.gz and COMMIT-cluster.tar.gz beside this file, each with an `expected.json`. From feature
 level 2 on there is also an archive for each other way to store data, and from level 3 on COMMIT-servers.tar.gz with
 the folders of `rangedb-cli server`. From level 4 on there is COMMIT-ingestion.tar.gz, which needs gdb.
 
-The archives of a commit are written once: they stand for the data that its users have.
-The keys and passwords in them protect nothing else.
+The archives of a commit are written once: they stand for the data that its users have. `opening.rs` lists them, and
+`continue_archive.py` derives further ones. The keys and passwords in them protect nothing else.
 """
 
 import argparse
@@ -59,6 +58,8 @@ INGESTED_KEYS = 3600
 COUNTED_KEYS = 300
 # The fields that etcd's JSON has in base64.
 ETCD_BYTES = ("key", "value", "range_end")
+# Placement stores a longer lease after 16 consecutive rounds of its quorum that took longer than 88 ms.
+SLOW_ROUND_SECONDS = 0.2
 
 
 class Database:
@@ -75,9 +76,24 @@ class Database:
         self.has_second_level = "incr" in self.run("--help")
         self.has_third_level = "servers" in self.run("admin", "--help").split()
         self.has_fourth_level = self.has_third_level and "--open" in self.run("admin", "etcd", "create", "--help")
+        self.has_fifth_level = self.has_fourth_level and self.run("--version").split()[1] != "0.3.0"
+        # By the name of a process: gdb kills it when one thread has called these functions in their order.
+        self.breakpoints: dict[str, list[str]] = {}
 
     def start(self, name: str, program: str, *arguments: str) -> None:
-        self.processes[name] = Process(self.work, name, self.programs / program, *arguments, env=self.environment)
+        gdb = []
+        if functions := self.breakpoints.get(name):
+            steps = ["handle SIGPIPE nostop", f"rbreak {functions[0]}", "run", "set $caller = $_thread"]
+            for function in functions[1:]:
+                steps += ["delete", f"rbreak {function}", "condition $bpnum $_thread == $caller", "continue"]
+            steps += ["backtrace 8", "kill"]
+            gdb = ["gdb", "-batch", "-iex=set debuginfod enabled off", *(f"-ex={it}" for it in steps), "--args"]
+        self.processes[name] = Process(self.work, name, *gdb, self.programs / program, *arguments, env=self.environment)
+
+    def wait_for_breakpoint(self, name: str) -> None:
+        self.processes[name].process.wait(WAIT_SECONDS)
+        if self.processes[name].log.read_text().count("hit Breakpoint") < len(self.breakpoints[name]):
+            raise RuntimeError(f"{name} has ended before its breakpoint")
 
     def signal(self, name: str, number: signal.Signals) -> None:
         self.processes[name].signal(number)
@@ -172,6 +188,12 @@ def write_history(db: Database) -> None:
         # One Raft entry makes both ranges.
         db.run("--timeout", "60s", "admin", "ranges", "split", "--at", "y/1", "--at", "y/2")
         db.batch({"y/1": "in the middle part", "y/2": "in the last part"})
+    if db.has_fifth_level:
+        db.run("txn", "begin", "--pessimistic")
+        puts = {"a/pessimistic": "primary", "t/pessimistic": "secondary"}
+        for key, value in puts.items():
+            db.run("txn", "put", key, value)
+        db.record(dict(puts), db.json("txn", "commit"))
     db.expected["range_starts"] = [it["start"] for it in db.ranges()]
 
 
@@ -220,6 +242,10 @@ def write_etcd_store(db: Database) -> None:
         call_etcd("kv/put", key=key, value=value)
     call_etcd("kv/put", key="leased", value="for ten years", lease=lease)
     call_etcd("kv/deleterange", key="deleted")
+    if db.has_fifth_level:
+        # Puts of one key that overlap are chained.
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(lambda number: call_etcd("kv/put", key="hot", value=number), range(24)))
     db.expected["etcd"] = {"prefix": ETCD_STORE, "kvs": call_etcd("kv/range", key="\0", range_end="\0")["kvs"]}
     if db.has_third_level:
         require_etcd_login()
@@ -312,17 +338,17 @@ def write_dev(db: Database, engine: str = "rocksdb", is_encrypted: bool = False)
 
 def write_ingestion(db: Database) -> None:
     """gdb kills `dev` after the ingestion of an import's table file, and before the rest of its batch is written."""
-    # The engine calls this function between the two steps, and nowhere else.
-    steps = ("rbreak rangedb_engine.*WriteBatch.*without", "handle SIGPIPE nostop", "run", "kill")
-    gdb = ["gdb", "-batch", "-iex=set debuginfod enabled off", *(f"-ex={it}" for it in steps), "--args"]
-    dev = [db.programs / "rangedb-cli", "dev", "--data-dir", db.data / "dev", *listen(0)]
-    db.processes["dev"] = Process(db.work, "dev", *gdb, *dev, env=db.environment)
-    db.processes["dev"].wait_for_ready_line()
+    # The engine ingests the files, and then copies what remains into another batch.
+    db.breakpoints["dev"] = [
+        "rangedb_engine.*RocksBulkLoader.*ingest_family",
+        "rangedb_engine::batch::WriteBatch::push",
+    ]
+    start_dev(db, 0)
     write_history(db)
     rows, file = {f"z/{number:04}": "ingested, " * 100 for number in range(INGESTED_KEYS)}, db.work / "rows.jsonl"
     file.write_text("".join(json.dumps({"key": key, "value": value}) + "\n" for key, value in rows.items()))
     db.start("import", "rangedb-cli", "import", str(file))
-    db.processes["dev"].process.wait(WAIT_SECONDS)
+    db.wait_for_breakpoint("dev")
     db.kill()
 
     # The import got no answer, so the released program tells its versions from a copy of the folder.
@@ -338,7 +364,13 @@ def write_ingestion(db: Database) -> None:
     db.expected["only_in_logs_after"] = int(entries[0]["version"])
 
 
-def start_cluster(db: Database) -> None:
+def start_member(db: Database, number: int) -> None:
+    name, peers = f"placement-{number}", ",".join(f"{it}={address(10 + it)}" for it in (1, 2, 3))
+    member = ["--id", str(number), "--peers", peers, "--data-dir", str(db.data / name)]
+    db.start(name, "rangedb-placement", *member, *listen(10 + number))
+
+
+def start_cluster(db: Database, *gateway_flags: str) -> None:
     if db.has_levels:
         db.environment["RANGEDB_CERTS_DIR"] = str(db.work / "certs")
         db.run("cert", "create-ca")
@@ -347,14 +379,11 @@ def start_cluster(db: Database) -> None:
     slow_raft, patient_gateway = db.work / "node.toml", db.work / "gateway.toml"
     slow_raft.write_text('raft_tick = "1s"\n')
     patient_gateway.write_text('attempt_timeout = "20s"\n')
-    peers = ",".join(f"{number}={address(10 + number)}" for number in (1, 2, 3))
     placement = ["--placement", ",".join(address(10 + number) for number in (1, 2, 3))]
     for number in (1, 2, 3):
-        name = f"placement-{number}"
-        member = ["--id", str(number), "--peers", peers, "--data-dir", str(db.data / name)]
-        db.start(name, "rangedb-placement", *member, *listen(10 + number))
-    db.start("gateway", "rangedb-gateway", *placement, *listen(0), "--config", str(patient_gateway))
-    if db.has_levels:
+        start_member(db, number)
+    db.start("gateway", "rangedb-gateway", *placement, *listen(0), "--config", str(patient_gateway), *gateway_flags)
+    if db.has_levels and "RANGEDB_API_KEY" not in db.environment:
         db.environment["RANGEDB_API_KEY_FILE"] = str(db.data / "placement-1" / "first-admin-key")
     for number in (1, 2, 3):
         folder = db.data / f"node-{number}"
@@ -375,6 +404,10 @@ def write_users(db: Database) -> None:
     db.expected["users"] = {"admin_key": admin_key, "name": "ann", "password": PASSWORD}
 
 
+def log_files(db: Database) -> set[Path]:
+    return set(db.data.glob("backups/*/log/*/*/*[0-9]-*[0-9]"))
+
+
 def write_backup(db: Database) -> None:
     """An encrypted full backup, and later changes that only its change log has."""
     key = db.data / "backup.key"
@@ -386,9 +419,15 @@ def write_backup(db: Database) -> None:
 
     wait_for(restorable_version)
     db.put("a/logged", "only in the change log")
+    if db.has_fifth_level:
+        # The next change gets another file, and the schedule merges the two.
+        wait_for(lambda: restorable_version() >= db.expected["writes"][-1]["version"])
     db.record({"m/one": None}, db.json("delete", "m/one"))
     db.expected["backup_version"] = db.expected["writes"][-1]["version"]
     wait_for(lambda: restorable_version() >= db.expected["backup_version"])
+    if db.has_fifth_level:
+        unmerged = log_files(db)
+        wait_for(lambda: unmerged - log_files(db))
     # Otherwise the cluster of a test would continue to write to this folder.
     for job in db.json("admin", "backup", "status")["jobs"]:
         db.run("admin", "backup", "cancel", job["job_id"])
@@ -462,6 +501,28 @@ def fail(db: Database, *arguments: str) -> None:
     raise RuntimeError(f"{arguments} succeeded without its nodes; run the script again")
 
 
+def lengthen_lease(db: Database) -> None:
+    """Pauses placement's followers again and again, until its leader has stored a longer lease of the oracle."""
+    members = {int(it["id"]): it["role"] for it in db.json("admin", "placement", "list")}
+    followers = [f"placement-{number}" for number, role in members.items() if role != "leader"]
+
+    def is_stored() -> bool:
+        return any("length of the oracle's lease" in it.log.read_text() for it in db.processes.values())
+
+    def pause_followers() -> bool:
+        for number, seconds in ((signal.SIGSTOP, SLOW_ROUND_SECONDS), (signal.SIGCONT, 0.005)):
+            for name in followers:
+                db.signal(name, number)
+            time.sleep(seconds)
+        return is_stored()
+
+    with ThreadPoolExecutor() as threads:
+        pauses = threads.submit(wait_until, "the lease is longer", pause_followers, pause=0)
+        while not pauses.done():
+            db.put("a/distant", "written with a slow quorum")
+        pauses.result()
+
+
 def write_cluster(db: Database) -> None:
     start_cluster(db)
     if db.has_levels:
@@ -469,13 +530,15 @@ def write_cluster(db: Database) -> None:
     write_history(db)
     if db.has_levels:
         write_backup(db)
+    if db.has_fifth_level:
+        lengthen_lease(db)
     leave_open_intents(db)
 
 
 def write_servers(db: Database) -> None:
     """A single server that has grown to three seats, with a preferred region. All are killed."""
     # Seats keep their addresses, and the tests of two releases may run at the same time.
-    first = 50 if db.has_fourth_level else 40
+    first = 40 + 10 * (db.has_fourth_level + db.has_fifth_level)
     peers = [address(first + number) for number in range(3)]
     for number, peer in enumerate(peers):
         name, role = f"server-{number + 1}", ["--join", peers[0]] if number else ["--cluster-init"]
@@ -491,24 +554,6 @@ def write_servers(db: Database) -> None:
     lock_without_commit(db, "a/one", "t/locked")
 
 
-def have_refused(db: Database, archive: Path) -> None:
-    """Starts the programs of a later release on the folders of an archive. They change files before they refuse."""
-    subprocess.run(["tar", "--no-same-owner", "-xzf", archive, "-C", db.data], check=True)
-    db.expected = json.loads((db.data / "expected.json").read_text())
-    peers = ",".join(f"{number}={address(10 + number)}" for number in (1, 2, 3))
-    for folder in (it for it in sorted(db.data.iterdir()) if it.is_dir()):
-        kind, _, number = folder.name.partition("-")
-        program, *arguments = {
-            "dev": ["rangedb-cli", "dev"],
-            "node": ["rangedb-storage-node", "--placement", address(11)],
-            "placement": ["rangedb-placement", "--id", number, "--peers", peers],
-        }[kind]
-        db.start(folder.name, program, *arguments, "--data-dir", str(folder), *listen(10 + int(number or 0)))
-        if db.processes[folder.name].process.wait(WAIT_SECONDS) == 0:
-            raise RuntimeError(f"{folder.name} was not refused")
-        print((db.work / f"{folder.name}.log").read_text().splitlines()[-1])
-
-
 def pack(folder: Path, archive: Path) -> None:
     def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         member.uid, member.gid, member.uname, member.gname, member.mtime = 0, 0, "", "", 0
@@ -519,38 +564,38 @@ def pack(folder: Path, archive: Path) -> None:
             packed.add(path, path.name, filter=anonymous)
 
 
+def archive_path(name: str) -> Path:
+    return Path(__file__).with_name(f"{name}.tar.gz")
+
+
+def write_archive(name: str, db: Database, write: Callable[[Database], None]) -> None:
+    try:
+        write(db)
+    finally:
+        db.kill()
+    (db.data / "expected.json").write_text(json.dumps(db.expected, indent=1) + "\n")
+    pack(db.data, archive_path(name))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit")
     parser.add_argument("programs", type=Path)
-    parser.add_argument("--refused", action="store_true", help="let these programs refuse the archives of the commit")
     parser.add_argument("--only", action="append", metavar="KIND", help="write only this archive, such as cluster")
     arguments = parser.parse_args()
     work = Path(tempfile.mkdtemp(prefix="rangedb-released-"))
     print(f"logs are in {work} until the end")
     writers: dict[str, Callable[[Database], None]] = {"dev": write_dev, "cluster": write_cluster}
     probe = Database(arguments.programs.resolve(), work / "probe")
-    if not arguments.refused and probe.has_third_level:
+    if probe.has_third_level:
         writers["servers"] = write_servers
-    if not arguments.refused and probe.has_fourth_level:
+    if probe.has_fourth_level:
         writers["ingestion"] = write_ingestion
-    if not arguments.refused and probe.has_second_level:
+    if probe.has_second_level:
         writers |= {kind: partial(write_dev, engine=it[0], is_encrypted=it[1]) for kind, it in STORAGES.items()}
     for kind, write in writers.items():
-        if arguments.only and kind not in arguments.only:
-            continue
-        db = Database(arguments.programs.resolve(), work / kind)
-        archive = Path(__file__).with_name(f"{arguments.commit}-{kind}.tar.gz")
-        try:
-            if arguments.refused:
-                have_refused(db, archive)
-                archive = archive.with_name(f"{arguments.commit}-refused-{kind}.tar.gz")
-            else:
-                write(db)
-        finally:
-            db.kill()
-        (db.data / "expected.json").write_text(json.dumps(db.expected, indent=1) + "\n")
-        pack(db.data, archive)
+        if not arguments.only or kind in arguments.only:
+            write_archive(f"{arguments.commit}-{kind}", Database(arguments.programs.resolve(), work / kind), write)
     shutil.rmtree(work)
 
 
