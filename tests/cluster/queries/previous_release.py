@@ -1,6 +1,6 @@
 """Queries in a cluster of today's programs and those of the previous release, from `RANGEDB_PREVIOUS_BIN_DIR`.
 
-A gateway of each release asks a storage node of each release. A query has the answer of SQLite, or is refused.
+A gateway of each release asks a storage node of each release. Both have the answer of SQLite.
 """
 
 import json
@@ -37,18 +37,14 @@ def ask(db, sql, parameters=()):
     return status, json.loads(text)
 
 
-def check_random_queries(previous, today, is_node_previous):
+def check_random_queries(previous, today):
     sqlite, generators = compare.prepare(today, compare.Generated(), random.Random(1))
     for query in (generator.query() for generator in generators * 150):
         status, old_answer = ask(previous, query.ours, query.parameters)
         new_status, answer = ask(today, query.ours, query.parameters)
-        if status == 200:
-            assert all(answer[it] == old_answer[it] for it in ("columns", "rows")), query
-        if new_status == 200:
-            compare.check(today, query, sqlite.execute(query.theirs).fetchall(), no_index=False)
-        else:
-            assert new_status == 501 and "upgrade" in str(answer), (query, answer)
-            assert is_node_previous and status != 200, (query, "only new forms of SQL need an upgrade")
+        assert status == new_status == 200, (query, old_answer, answer)
+        assert all(answer[it] == old_answer[it] for it in ("columns", "rows")), query
+        compare.check(today, query, sqlite.execute(query.theirs).fetchall(), no_index=False)
 
 
 def check_wide_integers(db):
@@ -63,7 +59,7 @@ def main():
             launcher = Launcher(folder)
             try:
                 previous, today = start(launcher, is_node_previous)
-                check_random_queries(previous, today, is_node_previous)
+                check_random_queries(previous, today)
                 check_wide_integers(previous)
                 check_wide_integers(today)
                 launcher.check_no_panic()

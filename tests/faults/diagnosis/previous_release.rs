@@ -1,5 +1,5 @@
-//! Today's programs together with the real ones of the previous release, which has feature level 4. `make upgrade-test`
-//! builds those and names their folder in `RANGEDB_PREVIOUS_BIN_DIR`; without it these tests fail.
+//! Today's programs together with the real ones of the previous release, 0.4.0. The part `upgrade` builds those and
+//! names their folder in `RANGEDB_PREVIOUS_BIN_DIR`; without it these tests fail.
 
 use super::cli::{Cli, LIMIT};
 use super::dev::Dev;
@@ -9,27 +9,19 @@ use rangedb_client::Client;
 use rangedb_client::proto::GetUpgradeRequest;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, ServerProcess, Topology, Workload, admin, seed, wait};
-use std::path::{Path, PathBuf};
+use rangedb_tests::{
+    ProcessCluster, ServerProcess, Topology, Workload, admin, previous_programs, seed, wait,
+};
+use std::path::Path;
 
-const PREVIOUS_BIN_DIR: &str = "RANGEDB_PREVIOUS_BIN_DIR";
 /// The newest feature levels of the two releases.
-const PREVIOUS: u32 = 4;
+const PREVIOUS: u32 = 5;
 const THIS: u32 = PREVIOUS + 1;
 /// What a program of the previous release says in a cluster of today's level.
-const REFUSAL: &str = "feature level 5 is needed, and this release supports feature levels 1 to 4; start a RangeDB \
-    release that supports level 5";
+const REFUSAL: &str = "feature level 6 is needed, and this release supports feature levels 1 to 5; start a RangeDB \
+    release that supports level 6";
 /// Messages about such a program.
 const REFUSED: &[&str] = &[REFUSAL, "refused a gateway", "refused a storage node"];
-
-fn previous_programs() -> Result<PathBuf> {
-    let folder = std::env::var_os(PREVIOUS_BIN_DIR).with_context(|| {
-        format!("{PREVIOUS_BIN_DIR} must name the programs of the previous release: run `make upgrade-test`")
-    })?;
-    let folder = std::path::absolute(folder).context(PREVIOUS_BIN_DIR)?;
-    ensure!(folder.join("rangedb-cli").is_file(), "{PREVIOUS_BIN_DIR} has no programs: {folder:?}");
-    Ok(folder)
-}
 
 fn smallest() -> Topology {
     Topology { placement: 1, nodes: 1, gateways: 1, ..Topology::default() }
@@ -118,8 +110,8 @@ async fn a_cluster_under_load_is_upgraded_goes_back_and_is_finalised() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_founded_by_both_releases_stays_at_level_4_while_new_processes_join() -> Result<()>
-{
+async fn a_cluster_founded_by_both_releases_stays_at_the_floor_while_new_processes_join()
+-> Result<()> {
     let programs = previous_programs()?;
     let mut cluster = ProcessCluster::prepare(&Topology { placement: 2, ..smallest() })?;
     // The first member forms the quorum. It is one of today's.
@@ -149,33 +141,6 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_4_while_new_processes
     ensure!(client.get("key").await?.is_some_and(|found| found.value == "value"));
     ensure!(admin::verify_replicas(&client).await? == 3);
     cluster.finish(&[PEER_LOST, &["an even number of placement members"]].concat()).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_still_at_level_3_is_upgraded_and_finalised() -> Result<()> {
-    let programs = previous_programs()?;
-    let mut cluster = ProcessCluster::prepare(&Topology::default())?;
-    // One member that ends at the third level founds the cluster at that level.
-    cluster.servers().for_each(|server| server.program_dir = Some(programs.clone()));
-    let founder = &mut cluster.placement[0];
-    (founder.program_dir, founder.is_next) = (None, true);
-    founder.environment.push(("RANGEDB_TEST_LEVEL_MAX".to_owned(), "3".to_owned()));
-    let mut cluster = cluster.start_all().await?;
-    cluster.placement[0].program_dir = Some(programs);
-    cluster.placement[0].restart_as(false).await?;
-    cluster.wait_until_replicated().await?;
-    let (client, cli) = (cluster.client().await?, Cli::of(&cluster));
-    expect_levels(&client, 3, PREVIOUS).await?;
-
-    let mut load = Load::start(cluster.endpoints()).await?;
-    ensure!(roll(&mut cluster, &mut load, |it| it.program_dir = None).await? == "finalise");
-    expect_levels(&client, 3, THIS).await?;
-    succeed(&cli, "admin upgrade finalise").await?;
-    expect_levels(&client, THIS, THIS).await?;
-    load.check_progress().await?;
-    load.stop().await?;
-    admin::verify_replicas(&client).await?;
-    cluster.finish(PEER_LOST).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,13 +4,16 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::ports;
 use rangedb_types::{FeatureLevel, Timestamp};
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
 pub const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 pub const MEMBERS: [&str; 3] = ["placement-1", "placement-2", "placement-3"];
+pub const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
+const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/interface/released");
+const EXTENSION: &str = ".tar.gz";
 
 /// What the released programs acknowledged.
 #[derive(Deserialize)]
@@ -44,6 +47,15 @@ pub struct Expected {
     /// The peer addresses of the folders `server-1` to `server-3`.
     #[serde(default)]
     pub peers: Vec<String>,
+    pub unapplied: Option<Unapplied>,
+}
+
+/// A merge that only the first node has applied, and a change of a setting that the third member has not applied.
+#[derive(Deserialize)]
+pub struct Unapplied {
+    pub left_range_id: u64,
+    pub right_range_id: u64,
+    pub setting: String,
 }
 
 /// An index of the field `colour`.
@@ -116,8 +128,33 @@ impl Expected {
     }
 }
 
+/// The names of all archives, such as `c098985-dev`.
+pub fn names() -> Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for entry in std::fs::read_dir(ARCHIVES)? {
+        let file = entry?.file_name();
+        names.extend(file.to_string_lossy().strip_suffix(EXTENSION).map(str::to_owned));
+    }
+    Ok(names)
+}
+
+pub fn file(name: &str) -> PathBuf {
+    Path::new(ARCHIVES).join(format!("{name}{EXTENSION}"))
+}
+
+/// Which processes have written an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    Dev,
+    /// [`MEMBERS`] and [`NODES`].
+    Cluster,
+    /// [`SERVERS`].
+    Servers,
+}
+
 /// An unpacked archive.
 pub struct Folders {
+    pub name: String,
     root: TempDir,
     pub expected: Expected,
 }
@@ -125,9 +162,8 @@ pub struct Folders {
 impl Folders {
     pub fn unpack(name: &str) -> Result<Self> {
         let root = tempfile::tempdir()?;
-        let archive = format!("{}/interface/released/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let mut tar = Command::new("tar");
-        tar.args(["--no-same-owner", "-xmzf", &archive, "-C"]).arg(root.path());
+        tar.args(["--no-same-owner", "-xmzf"]).arg(file(name)).arg("-C").arg(root.path());
         ensure!(tar.status().context("tar")?.success(), "{tar:?} failed");
         let expected = serde_json::from_slice(&std::fs::read(root.path().join("expected.json"))?)?;
         // Tests that run at the same time would all find the stored ports free.
@@ -140,7 +176,33 @@ impl Folders {
             }
             std::fs::write(ports_file, stored.to_string())?;
         }
-        Ok(Self { root, expected })
+        Ok(Self { name: name.to_owned(), root, expected })
+    }
+
+    /// What follows the commit in the name.
+    pub fn kind(&self) -> &str {
+        self.name.split_once('-').map_or("", |(_, kind)| kind)
+    }
+
+    pub fn layout(&self) -> Layout {
+        match self.kind().rsplit('-').next() {
+            Some("cluster") => Layout::Cluster,
+            Some("servers") => Layout::Servers,
+            _ => Layout::Dev,
+        }
+    }
+
+    /// The names of the data folders, one for each process.
+    pub fn data_dirs(&self) -> Vec<&'static str> {
+        match self.layout() {
+            Layout::Dev => vec!["dev"],
+            Layout::Cluster => [MEMBERS, NODES].concat(),
+            Layout::Servers => SERVERS.to_vec(),
+        }
+    }
+
+    pub fn is_below_floor(&self) -> bool {
+        self.expected.level < FeatureLevel::FLOOR
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -1,43 +1,67 @@
 //! Compares what a running database serves with what the released programs acknowledged.
 
-use super::archive::{Expected, Users};
-use super::database::{Database, LIMIT};
+use super::archive::{Expected, Users, Write};
+use super::database::Database;
+use super::processes::LIMIT;
 use super::second_level;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Credentials, Entry, Options, RangeQuery};
 use rangedb_host::SystemClock;
 use rangedb_proto::v1::auth_client::AuthClient;
-use rangedb_proto::v1::{GetConfigRequest, GetUpgradeRequest, ListKeyspacesRequest, LoginRequest};
+use rangedb_proto::v1::{
+    GetConfigRequest, GetUpgradeRequest, ListKeyspacesRequest, ListPlacementRequest, LoginRequest,
+};
 use rangedb_tests::{admin, wait};
-use rangedb_types::WallClock as _;
+use rangedb_types::{FeatureLevel, WallClock as _};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
-/// Checks keys, values, versions and metadata, then writes, and compares the replicas.
-pub async fn check(database: Database, expected: &Expected, replicas: usize) -> Result<()> {
+/// Checks keys, values, versions and metadata. The cluster must be at `level`.
+pub async fn compare(database: &Database, expected: &Expected, level: FeatureLevel) -> Result<()> {
+    check_keys(&database.client, expected).await?;
+    check_metadata(&database.client, expected, level).await?;
+    second_level::check_reads(database, expected).await?;
+    second_level::check_link(database, expected).await
+}
+
+/// Writes on top of all that is stored, and adds these writes to `expected`.
+pub async fn write(database: &Database, expected: &mut Expected) -> Result<()> {
     let client = &database.client;
-    admin::wait_until_replicated(client, replicas).await?;
-    // Before the intents are resolved, which would hide a difference between them.
-    ensure!(admin::verify_replicas(client).await? == replicas * expected.range_starts.len());
-    check_keys(client, expected).await?;
-    check_metadata(client, expected).await?;
     if let Some(users) = &expected.users {
-        check_user(&database, users).await?;
+        let key = write_as_user(database, users).await?;
+        record(client, expected, key, "granted").await?;
     }
-    second_level::check_reads(&database, expected).await?;
-    second_level::check_link(&database, expected).await?;
-    second_level::check_writes(&database, expected).await?;
+    second_level::check_writes(database, expected).await?;
     // Transactions that never ended have locked the first four.
-    let keys = ["a/one", "t/locked", "a/abandoned", "a/last-locked", "m/new"];
-    let newest = expected.writes.last().context("there are writes")?.version;
-    for key in keys {
+    for key in ["a/one", "t/locked", "a/abandoned", "a/last-locked", "m/new"] {
         let version = wait::until("a write", LIMIT, async || Ok(client.put(key, "new").await?));
         let version = version.await?;
-        let read = client.get(key).await?.context(key)?;
-        assert!(version.0 > newest && read.version == version && read.value == "new", "{key}");
+        assert_eq!(record(client, expected, key, "new").await?, version.0, "{key}");
     }
-    admin::verify_replicas(client).await?;
-    database.finish()
+    Ok(())
+}
+
+/// Adds a write to `expected`, and returns its version, which must be above all earlier ones.
+pub async fn record(
+    client: &Client,
+    expected: &mut Expected,
+    key: &str,
+    value: &str,
+) -> Result<u64> {
+    let newest = expected.writes.last().context("there are writes")?.version;
+    let read = client.get(key.to_owned()).await?.with_context(|| key.to_owned())?;
+    ensure!(read.version.0 > newest && read.value == value.as_bytes(), "{key}: {read:?}");
+    let (key, value, version) = (key.to_owned(), Some(value.to_owned()), read.version.0);
+    expected.writes.push(Write { key, value, version, ttl_seconds: None });
+    Ok(version)
+}
+
+/// Checks that every range has this many replicas, and that they are equal.
+pub async fn verify_replicas(client: &Client, expected: &Expected, replicas: usize) -> Result<()> {
+    check_ranges(client, expected).await?;
+    admin::wait_until_replicated(client, replicas).await?;
+    assert_eq!(admin::verify_replicas(client).await?, replicas * expected.range_starts.len());
+    Ok(())
 }
 
 /// All but the records of an etcd store, which are compared through its port.
@@ -50,7 +74,7 @@ pub async fn all_entries(client: &Client, expected: &Expected) -> Result<Vec<Ent
     Ok(entries)
 }
 
-async fn check_keys(client: &Client, expected: &Expected) -> Result<()> {
+pub async fn check_keys(client: &Client, expected: &Expected) -> Result<()> {
     let mut entries = all_entries(client, expected).await?;
     entries.retain(|entry| !expected.undecided.iter().any(|key| entry.key == key.as_bytes()));
     let mut found = Vec::new();
@@ -66,14 +90,27 @@ async fn check_keys(client: &Client, expected: &Expected) -> Result<()> {
     Ok(())
 }
 
-async fn check_metadata(client: &Client, expected: &Expected) -> Result<()> {
+async fn check_metadata(client: &Client, expected: &Expected, level: FeatureLevel) -> Result<()> {
     check_settings(client, expected).await?;
-    let starts: Vec<_> = admin::ranges(client).await?.into_iter().map(|it| it.start).collect();
-    assert_eq!(starts, expected.range_starts);
+    check_ranges(client, expected).await?;
     let levels = client.admin().get_upgrade(GetUpgradeRequest {}).await?.into_inner();
-    let (found, level) = ((levels.active_level, levels.target_level), expected.level.get().into());
+    let (found, level) = ((levels.active_level, levels.target_level), level.get().into());
     assert_eq!(found, (level, level), "only `finalise` raises them");
+    let members =
+        client.admin().list_placement(ListPlacementRequest {}).await?.into_inner().members;
+    let has_seat = |peer: &String| members.iter().any(|member| member.address == *peer);
+    ensure!(expected.peers.iter().all(has_seat), "{members:?}");
     Ok(())
+}
+
+/// Placement learns of an unapplied merge only from the next leader of its range.
+async fn check_ranges(client: &Client, expected: &Expected) -> Result<()> {
+    wait::until("placement lists the ranges", LIMIT, async || {
+        let starts: Vec<_> = admin::ranges(client).await?.into_iter().map(|it| it.start).collect();
+        ensure!(starts == expected.range_starts, "{starts:?}");
+        Ok(())
+    })
+    .await
 }
 
 /// Checks the runtime settings and the key spaces.
@@ -90,8 +127,10 @@ pub async fn check_settings(client: &Client, expected: &Expected) -> Result<()> 
     Ok(())
 }
 
-async fn check_user(database: &Database, user: &Users) -> Result<()> {
-    let authority = Certificate::from_pem(std::fs::read(database.certs.join("ca.crt"))?);
+/// Checks the user's password and permissions. Returns the key that was written.
+async fn write_as_user(database: &Database, user: &Users) -> Result<&'static str> {
+    let (certs, key) = (database.processes.certs.as_ref().context("no TLS")?, "a/of-the-user");
+    let authority = Certificate::from_pem(std::fs::read(certs.join("ca.crt"))?);
     let endpoint = Endpoint::from_shared(format!("https://{}", database.address))?;
     let endpoint = endpoint.tls_config(ClientTlsConfig::new().ca_certificate(authority))?;
     let mut auth = AuthClient::new(endpoint.connect().await?);
@@ -102,11 +141,10 @@ async fn check_user(database: &Database, user: &Users) -> Result<()> {
     };
     let token = auth.login(login(&user.password)).await?.into_inner().token;
     ensure!(auth.login(login("another password")).await.is_err());
-    let credentials =
-        Credentials::default().with_certs_dir(&database.certs)?.with_api_key(&token)?;
+    let credentials = Credentials::default().with_certs_dir(certs)?.with_api_key(&token)?;
     let client = Client::connect_as([&database.address], &credentials, Options::default()).await?;
-    client.with_timeout(LIMIT).put("a/of-the-user", "granted").await?;
+    client.with_timeout(LIMIT).put(key, "granted").await?;
     let refused = client.get("t/one").await;
     ensure!(matches!(refused, Err(rangedb_client::Error::PermissionDenied { .. })), "{refused:?}");
-    Ok(())
+    Ok(key)
 }

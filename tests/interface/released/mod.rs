@@ -8,5 +8,7 @@ mod contents;
 mod database;
 mod migration;
 mod opening;
+mod previous_release;
+mod processes;
 mod second_level;
 mod stored;

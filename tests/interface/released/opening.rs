@@ -1,195 +1,178 @@
-//! Folders and backups of the releases with feature levels open unchanged: c098985, 49b7c6a0, e2105349 (0.2.0) and
-//! 62275bce (0.3.0).
+//! Every archive opens whole: after `migrate`, and again after finalising and a restart. That of a cluster also opens
+//! without one of its machines.
 
-use super::archive::Folders;
-use super::database::{Database, LIMIT, NODE, cli, listening};
+use super::archive::{self, Folders, Layout};
+use super::database::Database;
+use super::processes::{LIMIT, Processes, cli, migrate};
 use super::{contents, second_level, stored};
-use anyhow::{Context as _, Result, ensure};
-use rangedb_tests::child::{self, Child};
-use rangedb_tests::{admin, ports, wait};
-use rangedb_types::Timestamp;
+use anyhow::{Result, ensure};
+use rangedb_tests::{rounds, seed, wait};
+use rangedb_types::{FeatureLevel, SupportedLevels, Timestamp};
 
-#[tokio::test]
-async fn the_dev_folder_of_c098985_opens_whole() -> Result<()> {
-    // A copy, so that the programs are the first to open the other one.
-    let copy = Folders::unpack("c098985-dev")?;
-    stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
-    let folders = Folders::unpack("c098985-dev")?;
-    contents::check(Database::dev(&folders).await?, &folders.expected, 1).await
-}
+const NEWEST: FeatureLevel = SupportedLevels::THIS_RELEASE.max;
 
-#[tokio::test]
-async fn another_engine_joins_a_cluster_of_c098985_only_after_it_is_finalised() -> Result<()> {
-    let folders = Folders::unpack("c098985-dev")?;
-    let database = Database::dev(&folders).await?;
-    let read = |name| -> Result<serde_json::Value> {
-        Ok(serde_json::from_slice(&std::fs::read(folders.path(name))?)?)
+/// Makes a module of tests for each archive, so that they run side by side and can be selected.
+macro_rules! archives {
+    (dev { $($dev:ident)* } clusters { $($cluster:ident)* }) => {
+        const DEV: &[&str] = &[$(stringify!($dev)),*];
+        const CLUSTERS: &[&str] = &[$(stringify!($cluster)),*];
+
+        $(mod $dev {
+            #[tokio::test]
+            async fn opens_whole() -> anyhow::Result<()> {
+                super::check_whole(&super::name_of(stringify!($dev))).await
+            }
+        })*
+
+        $(mod $cluster {
+            #[tokio::test]
+            async fn opens_whole() -> anyhow::Result<()> {
+                super::check_whole(&super::name_of(stringify!($cluster))).await
+            }
+
+            #[tokio::test]
+            async fn opens_with_one_node_missing() -> anyhow::Result<()> {
+                super::check_each_missing(&super::name_of(stringify!($cluster))).await
+            }
+        })*
     };
-    let placement = format!("127.0.0.1:{}", read("dev/dev.json")?["placement"]["grpc"]);
-    let own = ["--data-dir", &folders.text("new"), "--placement", &placement, "--engine", "btree"];
-    let arguments = listening(&ports::free_address()?, &own)?;
-    let line = child::expect_refusal(NODE, &arguments).await?;
-    ensure!(line.contains("feature level 1") && line.contains("admin upgrade finalise"), "{line}");
-    ensure!(admin::nodes(&database.client).await?.len() == 1, "the node was registered");
-    ensure!(read("dev/node-1/RANGEDB")?["format_version"] == 1, "c098985 would refuse the folder");
-
-    // A new leader of placement first waits for gateways.
-    let finalise = ["--endpoints", &database.address, "admin", "upgrade", "finalise"];
-    wait::until("the upgrade is finalised", LIMIT, async || cli(&finalise).await).await?;
-    let _node = Child::spawn(NODE, &arguments, &folders.path("new.log"))?;
-    wait::until("the node has joined", LIMIT, async || {
-        ensure!(admin::nodes(&database.client).await?.len() == 2);
-        Ok(())
-    })
-    .await?;
-    database.finish()
 }
 
-#[tokio::test]
-async fn the_killed_cluster_of_c098985_opens_whole() -> Result<()> {
-    check_cluster("c098985-cluster").await
+archives! {
+    dev {
+        of_cc3cb9c_dev of_cc3cb9c_refused_dev
+        of_c098985_dev
+        of_49b7c6a0_dev of_49b7c6a0_btree of_49b7c6a0_memory of_49b7c6a0_encrypted of_49b7c6a0_encrypted_btree
+        of_e2105349_dev of_e2105349_btree of_e2105349_memory of_e2105349_encrypted of_e2105349_encrypted_btree
+        of_62275bce_dev of_62275bce_btree of_62275bce_memory of_62275bce_encrypted of_62275bce_encrypted_btree
+        of_62275bce_ingestion
+        of_3b87a897_dev of_3b87a897_btree of_3b87a897_memory of_3b87a897_encrypted of_3b87a897_encrypted_btree
+        of_3b87a897_ingestion
+    }
+    clusters {
+        of_cc3cb9c_cluster of_cc3cb9c_refused_cluster
+        of_c098985_cluster
+        of_49b7c6a0_cluster
+        of_e2105349_cluster of_e2105349_servers of_e2105349_unapplied_cluster
+        of_62275bce_cluster of_62275bce_servers
+        of_3b87a897_cluster of_3b87a897_servers
+    }
 }
 
-#[tokio::test]
-async fn the_encrypted_backup_of_c098985_restores_with_its_change_log() -> Result<()> {
-    check_restore("c098985-cluster").await
+/// The archive of a module.
+fn name_of(module: &str) -> String {
+    module.trim_start_matches("of_").replace('_', "-")
 }
 
-#[tokio::test]
-async fn the_dev_folder_of_49b7c6a0_opens_whole() -> Result<()> {
-    let copy = Folders::unpack("49b7c6a0-dev")?;
-    stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
-    check_dev("49b7c6a0-dev").await
+#[test]
+fn every_archive_is_listed() -> Result<()> {
+    assert_eq!(archive::names()?, DEV.iter().chain(CLUSTERS).map(|it| name_of(it)).collect());
+    for name in DEV.iter().map(|it| name_of(it)) {
+        ensure!(Folders::unpack(&name)?.layout() == Layout::Dev, "{name} is that of a cluster");
+    }
+    Ok(())
 }
 
-#[tokio::test]
-async fn the_folders_of_49b7c6a0_with_other_engines_open_whole() -> Result<()> {
-    tokio::try_join!(check_dev("49b7c6a0-btree"), check_dev("49b7c6a0-memory")).map(drop)
-}
-
-#[tokio::test]
-async fn the_encrypted_folders_of_49b7c6a0_open_whole() -> Result<()> {
-    tokio::try_join!(check_dev("49b7c6a0-encrypted"), check_dev("49b7c6a0-encrypted-btree"))
-        .map(drop)
-}
-
-#[tokio::test]
-async fn the_killed_cluster_of_49b7c6a0_opens_whole() -> Result<()> {
-    check_cluster("49b7c6a0-cluster").await
-}
-
-#[tokio::test]
-async fn the_encrypted_backups_of_49b7c6a0_restore_with_their_change_logs() -> Result<()> {
-    tokio::try_join!(check_restore("49b7c6a0-cluster"), check_restore("49b7c6a0-dev")).map(drop)
-}
-
-#[tokio::test]
-async fn the_dev_folder_of_e2105349_opens_whole() -> Result<()> {
-    let copy = Folders::unpack("e2105349-dev")?;
-    stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
-    stored::check_collected(&copy.path("dev/node-1"), &copy.expected)?;
-    check_dev("e2105349-dev").await
-}
-
-#[tokio::test]
-async fn the_folders_of_e2105349_with_other_engines_open_whole() -> Result<()> {
-    tokio::try_join!(check_dev("e2105349-btree"), check_dev("e2105349-memory")).map(drop)
-}
-
-#[tokio::test]
-async fn the_encrypted_folders_of_e2105349_open_whole() -> Result<()> {
-    tokio::try_join!(check_dev("e2105349-encrypted"), check_dev("e2105349-encrypted-btree"))
-        .map(drop)
-}
-
-#[tokio::test]
-async fn the_killed_cluster_of_e2105349_opens_whole() -> Result<()> {
-    check_cluster("e2105349-cluster").await
-}
-
-#[tokio::test]
-async fn the_killed_servers_of_e2105349_open_whole_and_keep_their_seats() -> Result<()> {
-    check_servers("e2105349-servers").await
-}
-
-#[tokio::test]
-async fn the_encrypted_backups_of_e2105349_restore_with_their_change_logs() -> Result<()> {
-    tokio::try_join!(check_restore("e2105349-cluster"), check_restore("e2105349-dev")).map(drop)
-}
-
-#[tokio::test]
-async fn the_dev_folder_of_62275bce_opens_whole() -> Result<()> {
-    let copy = Folders::unpack("62275bce-dev")?;
-    stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
-    stored::check_collected(&copy.path("dev/node-1"), &copy.expected)?;
-    stored::check_window(&copy.path("dev/placement"), &copy.expected)?;
-    check_dev("62275bce-dev").await
-}
-
-#[tokio::test]
-async fn the_folders_of_62275bce_with_other_engines_open_whole() -> Result<()> {
-    tokio::try_join!(check_dev("62275bce-btree"), check_dev("62275bce-memory")).map(drop)
-}
-
-#[tokio::test]
-async fn the_encrypted_folders_of_62275bce_open_whole() -> Result<()> {
-    tokio::try_join!(check_dev("62275bce-encrypted"), check_dev("62275bce-encrypted-btree"))
-        .map(drop)
-}
-
-#[tokio::test]
-async fn the_killed_cluster_of_62275bce_opens_whole() -> Result<()> {
-    check_cluster("62275bce-cluster").await
-}
-
-#[tokio::test]
-async fn the_killed_servers_of_62275bce_open_whole_and_keep_their_seats() -> Result<()> {
-    check_servers("62275bce-servers").await
-}
-
-#[tokio::test]
-async fn the_encrypted_backups_of_62275bce_restore_with_their_change_logs() -> Result<()> {
-    tokio::try_join!(check_restore("62275bce-cluster"), check_restore("62275bce-dev")).map(drop)
-}
-
-#[tokio::test]
-async fn the_unfinished_ingestion_of_62275bce_is_undone_and_repeated() -> Result<()> {
-    let copy = Folders::unpack("62275bce-ingestion")?;
-    stored::check_ingestion_is_undone(&copy.path("dev/node-1"), &copy.expected)?;
-    check_dev("62275bce-ingestion").await
-}
-
-async fn check_cluster(archive: &str) -> Result<()> {
+async fn check_whole(archive: &str) -> Result<()> {
+    // The tests read a copy, so that the programs are the first to open the other one.
     let copy = Folders::unpack(archive)?;
-    stored::check_versions(&copy.path("node-1"), &copy.expected)?;
-    stored::check_open_work(&copy)?;
-    let folders = Folders::unpack(archive)?;
-    contents::check(Database::cluster(&folders).await?, &folders.expected, 3).await
+    for name in copy.data_dirs() {
+        assert_eq!(migrate(&copy, name).await?, copy.is_below_floor(), "{name}");
+        ensure!(!migrate(&copy, name).await?, "{name} was migrated twice");
+    }
+    stored::check(&copy)?;
+
+    let mut folders = Folders::unpack(archive)?;
+    let mut processes = Processes::of(&folders).await?;
+    if folders.layout() != Layout::Dev {
+        for name in folders.data_dirs() {
+            migrate_if_refused(&folders, &mut processes, name).await?;
+        }
+    } else if folders.is_below_floor() {
+        // `dev` raises the other one by itself.
+        let database = Database::open(&copy).await?;
+        contents::compare(&database, &copy.expected, FeatureLevel::FLOOR).await?;
+        database.finish()?;
+    }
+    check_upgrade(Database::start(processes).await?, &mut folders).await?;
+    match copy.expected.backup_version {
+        Some(version) => check_restore(copy, version).await,
+        None => Ok(()),
+    }
 }
 
-async fn check_servers(archive: &str) -> Result<()> {
-    let folders = Folders::unpack(archive)?;
-    let database = Database::servers(&folders).await?;
-    let list = ["--endpoints", &database.address, "admin", "placement", "list"];
-    let members = wait::until("the members are listed", LIMIT, async || cli(&list).await).await?;
-    ensure!(folders.expected.peers.iter().all(|it| members.stdout.contains(it)), "{members:?}");
-    contents::check(database, &folders.expected, 3).await
+/// A folder below the floor must be refused until it is migrated.
+async fn migrate_if_refused(
+    folders: &Folders,
+    processes: &mut Processes,
+    name: &str,
+) -> Result<()> {
+    if folders.is_below_floor() {
+        processes.named(name)?.check_is_refused().await?;
+        ensure!(migrate(folders, name).await?, "{name} was not migrated");
+    }
+    Ok(())
 }
 
-async fn check_dev(archive: &str) -> Result<()> {
-    let folders = Folders::unpack(archive)?;
-    let database = Database::dev(&folders).await.context(archive.to_owned())?;
-    contents::check(database, &folders.expected, 1).await.context(archive.to_owned())
+/// Compares and writes at the floor, and again after finalising and a restart.
+pub async fn check_upgrade(database: Database, folders: &mut Folders) -> Result<()> {
+    let replicas = if folders.layout() == Layout::Dev { 1 } else { 3 };
+    let expected = &mut folders.expected;
+    // Before the intents are resolved, which would hide a difference between the replicas.
+    contents::verify_replicas(&database.client, expected, replicas).await?;
+    contents::compare(&database, expected, FeatureLevel::FLOOR).await?;
+    contents::write(&database, expected).await?;
+    database.finalise(NEWEST).await?;
+
+    let database = database.restart().await?;
+    contents::compare(&database, expected, NEWEST).await?;
+    contents::write(&database, expected).await?;
+    second_level::promote_link(&database, expected).await?;
+    contents::verify_replicas(&database.client, expected, replicas).await?;
+    database.finish()?;
+    stored::compare_members(folders)
+}
+
+/// The seed chooses the machine that is missing. With three rounds each has its turn.
+async fn check_each_missing(archive: &str) -> Result<()> {
+    for number in ["1", "2", "3"].iter().cycle().skip(usize::try_from(seed() % 3)?).take(rounds(1))
+    {
+        eprintln!("without machine {number}");
+        check_missing(archive, number).await?;
+    }
+    Ok(())
+}
+
+/// A machine has the server, or the node and the member, with its number. It is migrated only when it returns.
+async fn check_missing(archive: &str, number: &str) -> Result<()> {
+    let mut folders = Folders::unpack(archive)?;
+    let mut processes = Processes::of(&folders).await?;
+    let (missing, present): (Vec<_>, Vec<_>) =
+        folders.data_dirs().into_iter().partition(|name| name.ends_with(number));
+    for name in present {
+        migrate(&folders, name).await?;
+    }
+    for process in processes.all.iter_mut().filter(|it| !missing.contains(&it.name)) {
+        process.start()?;
+    }
+    let mut database = Database::connect(processes).await?;
+    contents::compare(&database, &folders.expected, FeatureLevel::FLOOR).await?;
+    contents::write(&database, &mut folders.expected).await?;
+
+    for name in missing {
+        migrate_if_refused(&folders, &mut database.processes, name).await?;
+        database.processes.named(name)?.start()?;
+    }
+    check_upgrade(database, &mut folders).await
 }
 
 /// Restores the backup of an archive into a new database.
-async fn check_restore(archive: &str) -> Result<()> {
-    let folders = Folders::unpack(archive)?;
+async fn check_restore(mut folders: Folders, version: u64) -> Result<()> {
     if folders.path("dev").exists() {
         std::fs::remove_dir_all(folders.path("dev"))?;
     }
-    let (expected, database) = (&folders.expected, Database::dev(&folders).await?);
-    let version = expected.backup_version.context("there is a backup")?;
+    let (expected, database) =
+        (&folders.expected, Database::start(Processes::dev(&folders)?).await?);
     let (location, key) = (folders.text("backups"), folders.text("backup.key"));
     let source = [location.as_str(), "--key-file", &key];
     let backup = ["--endpoints", &database.address, "--timeout", "60s", "admin", "backup"];
@@ -215,6 +198,6 @@ async fn check_restore(archive: &str) -> Result<()> {
     assert_eq!(found, live.collect::<Vec<_>>());
     contents::check_settings(&database.client, expected).await?;
     second_level::check_reads(&database, expected).await?;
-    second_level::check_writes(&database, expected).await?;
+    second_level::check_writes(&database, &mut folders.expected).await?;
     database.finish()
 }

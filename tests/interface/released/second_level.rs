@@ -1,7 +1,9 @@
 //! Checks what only folders from feature level 2 on have: an index, a counter, etcd stores and a link.
 
 use super::archive::{EtcdStore, Expected, Index};
-use super::database::{CLI, Database, LIMIT, cli, words};
+use super::contents::record;
+use super::database::Database;
+use super::processes::{CLI, LIMIT, cli, words};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::Client;
@@ -32,30 +34,37 @@ pub async fn check_reads(database: &Database, expected: &Expected) -> Result<()>
     Ok(())
 }
 
-/// The index, the counter and the store continue from their stored state.
-pub async fn check_writes(database: &Database, expected: &Expected) -> Result<()> {
+/// The index, the counter and the store continue from their stored state. Adds the writes to `expected`.
+pub async fn check_writes(database: &Database, expected: &mut Expected) -> Result<()> {
     let client = &database.client;
-    if let Some(index) = &expected.index {
-        let key = format!("{}new", index.prefix);
-        client.put(key.clone(), r#"{"colour": "red"}"#).await?;
-        assert_eq!(red_keys(client, index).await?, [&index.red_keys[..], &[key]].concat());
+    if let Some(index) = &mut expected.index {
+        let key = format!("{}new-{}", index.prefix, index.red_keys.len());
+        let row = r#"{"colour": "red"}"#;
+        client.put(key.clone(), row).await?;
+        index.red_keys.push(key.clone());
+        assert_eq!(red_keys(client, index).await?, index.red_keys);
+        record(client, expected, &key, row).await?;
     }
-    if let Some(counter) = &expected.counter {
-        assert_eq!(client.increment(counter.key.clone(), 10).await?, counter.sum + 10);
+    if let Some(counter) = &mut expected.counter {
+        counter.sum += 10;
+        let (key, sum) = (counter.key.clone(), counter.sum);
+        assert_eq!(client.increment(key.clone(), 10).await?, sum);
+        record(client, expected, &key, &sum.to_string()).await?;
     }
-    if let Some(store) = &expected.etcd {
+    if let Some(store) = &mut expected.etcd {
         let (old, number) = (&store.kvs[0], |it: &Value| it.as_str()?.parse::<u64>().ok());
         etcd(database, store, "kv/put", &json!({ "key": old["key"], "value": "bmV3" })).await?;
-        let new =
-            &etcd(database, store, "kv/range", &json!({ "key": old["key"] })).await?["kvs"][0];
+        let new = etcd(database, store, "kv/range", &json!({ "key": old["key"] })).await?["kvs"][0]
+            .take();
         assert_eq!(new["create_revision"], old["create_revision"]);
         assert!(number(&new["mod_revision"]) > number(&old["mod_revision"]), "{new}");
         assert!(number(&new["version"]) > number(&old["version"]), "{new}");
+        store.kvs[0] = new;
     }
     Ok(())
 }
 
-/// The link has its position, and its keys are read-only until it is promoted. Its source is gone.
+/// The link has its position, and its keys are read-only. Its source is gone.
 pub async fn check_link(database: &Database, expected: &Expected) -> Result<()> {
     let Some(link) = &expected.link else { return Ok(()) };
     let admin = ["--endpoints", &database.address, "--output", "json", "admin", "replication"];
@@ -69,10 +78,17 @@ pub async fn check_link(database: &Database, expected: &Expected) -> Result<()> 
     ensure!(position >= link.source_version, "{status:#}");
     ensure!(status["exports"][0]["name"] == *link.export, "{status:#}");
 
-    let key = format!("{}own", link.prefix);
-    let refused = database.client.put(key.clone(), "refused").await;
+    let refused = database.client.put(format!("{}own", link.prefix), "refused").await;
     ensure!(refused.as_ref().is_err_and(rangedb_client::Error::is_read_only), "{refused:?}");
-    cli(&[&admin[..], &["promote", &link.name, "--timeout", "60s"]].concat()).await?;
+    Ok(())
+}
+
+/// The keys of the link take writes once it is promoted.
+pub async fn promote_link(database: &Database, expected: &Expected) -> Result<()> {
+    let Some(link) = &expected.link else { return Ok(()) };
+    let promote = ["admin", "replication", "promote", &link.name, "--timeout", "60s"];
+    cli(&[&["--endpoints", &database.address], &promote[..]].concat()).await?;
+    let key = format!("{}own", link.prefix);
     let write = async || Ok(database.client.put(key.clone(), "accepted").await?);
     wait::until("the promoted prefix takes writes", LIMIT, write).await.map(drop)
 }
@@ -117,7 +133,7 @@ async fn post(
     headers: &[(&str, &str)],
     request: &Value,
 ) -> Result<Value> {
-    let address = database.etcd.as_ref().context("there is an etcd port")?;
+    let address = database.processes.etcd.as_ref().context("there is an etcd port")?;
     let (line, body) = (format!("POST /v3/{path}"), request.to_string());
     let response = http::send(address, &line, headers, body.as_bytes()).await?;
     ensure!(response.status == 200, "{}", String::from_utf8_lossy(&response.body));

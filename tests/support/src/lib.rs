@@ -40,7 +40,9 @@ pub use processes::{ProcessCluster, ServerProcess, Topology};
 pub use rangedb_checkers::watch_history;
 pub use workload::Workload;
 
+use anyhow::Context as _;
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The number of rounds of a test, or the size of its full run: `RANGEDB_TEST_ROUNDS`, or `default`, which fits
@@ -60,6 +62,15 @@ pub fn seconds(default: u64) -> Duration {
 /// The engine of the storage nodes, unless a test chooses one: `RANGEDB_TEST_ENGINE`, or RocksDB.
 pub fn engine() -> String {
     std::env::var("RANGEDB_TEST_ENGINE").unwrap_or_else(|_| "rocksdb".to_owned())
+}
+
+/// The folder with the real programs of the previous release: `RANGEDB_PREVIOUS_BIN_DIR`.
+pub fn previous_programs() -> anyhow::Result<PathBuf> {
+    let folder = std::env::var_os("RANGEDB_PREVIOUS_BIN_DIR")
+        .context("RANGEDB_PREVIOUS_BIN_DIR is not set: run `make test-long PART=upgrade`")?;
+    let folder = std::path::absolute(folder)?;
+    anyhow::ensure!(folder.join("rangedb-cli").is_file(), "{} has no programs", folder.display());
+    Ok(folder)
 }
 
 /// True for a full-size run.
