@@ -44,7 +44,10 @@ MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silen
 MYPYPATH=$repository/tests/support:$repository/tests/ecosystem/etcd "$tools/mypy" --strict --follow-imports silent \
     --config-file "$repository/client/python/pyproject.toml" --untyped-calls-exclude launcher \
     "$repository/tests/ecosystem/distance"
-"$tools/mypy" --strict "$repository/tests/interface/programs"
+for folder in programs manual; do
+    MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silent --untyped-calls-exclude launcher \
+        "$repository/tests/interface/$folder"
+done
 "$tools/mypy" --strict --follow-imports silent --config-file "$repository/client/python/pyproject.toml" \
     "$repository"/tests/ecosystem/{containers,kubernetes}
 

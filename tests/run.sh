@@ -10,9 +10,9 @@ shift || true
 nextest_arguments=("$@")
 programs=$(realpath -m "$target_dir/debug")
 
-# The steps of `make test` besides nextest. The first five judge no timing, and run while the seeds and unit tests keep
+# The steps of `make test` besides nextest. The first six judge no timing, and run while the seeds and unit tests keep
 # the processors busy. The others follow by their length, so that no long one is left for the end.
-scripts=(model-short released-compile reference helm-values queries-short
+scripts=(model-short manual released-manual reference helm-values queries-short
     python etcd-logins typescript etcd-port etcd-certificates replication-drill etcd-snapshots etcd-compare)
 
 cargo() { command "${CARGO:-cargo}" "$@"; }
@@ -27,6 +27,11 @@ build_tests() { # PROFILE
     cargo build --workspace --locked --profile "$profile" --bins --examples --tests
     # The steps of this run neither wait for cargo's lock nor replace programs that are in use.
     export RANGEDB_TEST_BUILT=$profile
+}
+
+build_previous_release() {
+    RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh "$previous_release")
+    export RANGEDB_PREVIOUS_BIN_DIR
 }
 
 run_tests() { # NEXTEST_ARGUMENT…
@@ -104,7 +109,7 @@ RANGEDB_TEST_SKIPPED=$(mktemp)
 export RANGEDB_TEST_SKIPPED
 trap 'sort -u "$RANGEDB_TEST_SKIPPED" >&2; rm -f "$RANGEDB_TEST_SKIPPED"' EXIT
 
-available="not test(/^diagnosis::previous_release::/)"
+available="not test(/::previous_release::/)"
 if ! PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio/bin command -v minio >/dev/null; then
     available+=" & not ($(listed s3))"
     case $part in short | remaining | load-backups)
@@ -125,7 +130,7 @@ case $part in
     web) run_steps openapi typescript-long console nginx go ;;
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
     kubernetes) run_steps operator-unit etcd-kubernetes helm-small helm operator ;;
-    upgrade) run_steps upgrade-servers released-planted released-tests released-clients ;;
+    upgrade) run_steps upgrade-servers upgrade-archives released-clients released-operations released-planted ;;
     packages) run_steps packages-use release install without-rocksdb ;;
     services) run_steps docker compose systemd ;;
     unit)
@@ -231,14 +236,12 @@ case $part in
         tests/ecosystem/kubernetes/run.sh test_small_form "$programs"
         ;;
     helm)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh "$previous_release")
-        export RANGEDB_PREVIOUS_BIN_DIR
+        build_previous_release
         build_tests dev
         tests/ecosystem/kubernetes/run.sh test_chart "$programs"
         ;;
     operator)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh "$previous_release")
-        export RANGEDB_PREVIOUS_BIN_DIR
+        build_previous_release
         build_tests dev
         RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
         operator_cargo build --profile operator
@@ -366,20 +369,48 @@ case $part in
         cargo test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
         ;;
     fuzz) tests/faults/fuzz/run.sh "$@" ;;
-    released-compile | released-planted | released-tests | released-clients)
+    manual)
+        build_tests dev
+        tests/interface/programs/run.sh "$programs" today
+        ;;
+    released-manual)
         skip_without_history
         build_tests dev
-        tests/interface/programs/run.sh "${part#released-}" "$programs"
+        tests/interface/programs/run.sh "$programs" released
+        ;;
+    released-clients)
+        skip_without_history
+        build_previous_release
+        build_tests dev
+        tests/interface/programs/run.sh "$programs" clients
+        ;;
+    released-operations)
+        skip_without_history
+        build_tests dev
+        manual=$(realpath -m "$target_dir/released-manual")
+        rm -rf "$manual" && mkdir "$manual"
+        tests/interface/programs/run.sh "$programs" extract "$manual"
+        export RANGEDB_TEST_MANUAL=$manual
+        run_tests -E 'test(/^diagnosis::documented::/) | test(the_manual_brings_the_survivor)'
+        tests/cluster/replication/run.sh "$programs" test_smoke
+        ;;
+    released-planted)
+        skip_without_history
+        build_tests dev
+        tests/interface/programs/run.sh "$programs" planted
         ;;
     upgrade-servers)
         skip_without_history
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh "$previous_release")
-        export RANGEDB_PREVIOUS_BIN_DIR
+        build_previous_release
         build_tests dev
-        run_tests -E 'test(/^diagnosis::previous_release::/)'
+        run_tests -E 'test(/::previous_release::/)'
         tests/cluster/queries/run.sh previous "$programs"
         tests/ecosystem/etcd/run.sh users "$programs" -k previous_release
-        tests/ecosystem/etcd/run.sh closed "$programs" -k previous_release
+        ;;
+    upgrade-archives)
+        build_tests dev
+        # In three rounds, each node of a cluster is the missing one.
+        RANGEDB_TEST_ROUNDS=3 run_tests --profile long -E 'test(/^released::opening::/)'
         ;;
     packages-use)
         deploy/setup.sh package

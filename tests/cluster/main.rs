@@ -38,6 +38,5 @@ mod rust_client_traps;
 mod scenarios;
 mod settings;
 mod shell;
-mod temporary;
 mod transactions;
 mod watch;

@@ -5,11 +5,11 @@ the plan of an EXPLAIN, the index of a query and the outcome of a condition must
 """
 
 import re
-from pathlib import Path
 
 import harness
+from documents import IS_RELEASED, MANUAL
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/develop/queries.md"
+PAGE = MANUAL / "docs/develop/queries.md"
 # A command with its continued lines, and what it prints.
 COMMAND = re.compile(r"^\$ (.*(?:\n {4}.*)*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 FACTS = re.compile(r'with the index \S+|^(?:index|scan)\b|"succeeded":\w+|"columns":\[.*?\]', re.MULTILINE)
@@ -19,7 +19,7 @@ def check(db, command, shown):
     code, out, errors = db.run("bash", "-euo", "pipefail", "-c", command.replace("127.0.0.1:8080", db.http_address))
     print(f"$ {command}\n{out}{errors}")
     if shown.startswith("rangedb-cli: line"):
-        assert (code, out, errors) == (2, "", shown)
+        assert (code, out) == (2, "") and (IS_RELEASED or errors == shown)
         return
     assert code == 0
     assert FACTS.findall(out + errors) == FACTS.findall(shown)

@@ -3,12 +3,12 @@
 import os
 import re
 import subprocess
-from pathlib import Path
 
+from documents import MANUAL
 from launcher import ENVIRONMENT, WAIT_SECONDS
 from regions import RegionsTest
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/operate/replication.md"
+PAGE = MANUAL / "docs/operate/replication.md"
 
 
 class Drill(RegionsTest):

@@ -5,11 +5,11 @@ import subprocess
 
 import grpc
 import pytest
+from documents import MANUAL, REPOSITORY, blocks, read
 from launcher import ENVIRONMENT
 from lossy import RANGE, LossyGateway
-from test_manual import REPOSITORY, blocks
 
-[COMMANDS] = blocks((REPOSITORY / "docs/develop/grpc.md").read_text(), "sh")
+[COMMANDS] = blocks(read("docs/develop/grpc.md"), "sh")
 PRINTED = "the stock is already 10\nexample/orders/ann 1\nexample/orders/bob 1\nexample/orders/cy 1\nexample/stock 7\n"
 
 
@@ -24,7 +24,7 @@ class LossyWithRange(LossyGateway):
 def shell(tmp_path_factory):
     """Runs commands in the folder of the program, with Debian's libraries in place of downloaded modules."""
     root = tmp_path_factory.mktemp("go")
-    folder = shutil.copytree(REPOSITORY / "client/go", root / "src/example")
+    folder = shutil.copytree(MANUAL / "client/go", root / "src/example")
     shutil.copytree(REPOSITORY / "proto/rangedb/v1", folder / "proto/rangedb/v1")
     environment = ENVIRONMENT | {"GO111MODULE": "off", "GOPATH": f"{root}:/usr/share/gocode"}
     return lambda text: subprocess.check_output(

@@ -6,6 +6,7 @@ The command line stands for the Rust client. `make test-long PART=nginx` runs th
 import asyncio
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -13,14 +14,15 @@ from pathlib import Path
 
 import grpc
 import pytest
+from documents import REPOSITORY, blocks, read
 from launcher import ENVIRONMENT, WAIT_SECONDS, Process, free_address, program, wait_until
 from rangedb import AsyncClient, Client, ConditionFailed, Conflict, InvalidArgument, OutcomeUnknown, Unavailable
 from rangedb.errors import classify
 from rangedb.v1 import key_value_pb2 as wire
 from rangedb.v1.key_value_pb2_grpc import KeyValueStub
-from test_manual import ADDRESS, REPOSITORY, blocks
 
-[EXAMPLE] = blocks((REPOSITORY / "docs/operate/proxies.md").read_text(), "nginx")
+ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
+[EXAMPLE] = blocks(read("docs/operate/proxies.md"), "nginx")
 DEFAULTS = """
 server { listen 127.0.0.1:9081 http2; location / { grpc_pass 127.0.0.1:8081; } }
 server { listen 127.0.0.1:9080; location / { proxy_pass http://127.0.0.1:8080; } }

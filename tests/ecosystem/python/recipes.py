@@ -10,9 +10,10 @@ import time
 from pathlib import Path
 from types import ModuleType
 
+from documents import MANUAL
 from rangedb import Client, Increment
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/develop/recipes.md"
+PAGE = MANUAL / "docs/develop/recipes.md"
 JOB_SECONDS = 0.05
 
 

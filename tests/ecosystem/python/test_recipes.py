@@ -39,7 +39,7 @@ def page(client):
 @pytest.fixture
 def start(database, tmp_path):
     """Starts recipes.py with the given arguments."""
-    launcher = Launcher(tmp_path)
+    launcher = Launcher(tmp_path, {"RANGEDB_TEST_MANUAL": str(recipes.MANUAL)})
     command = [sys.executable, recipes.__file__, database.address]
     yield lambda *arguments: launcher.launch(f"recipe-{len(launcher.processes)}", *command, *arguments)
     launcher.kill()

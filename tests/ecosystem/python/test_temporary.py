@@ -1,12 +1,10 @@
-"""`dev --temporary`, and the manual's fixture for pytest."""
+"""`dev --temporary`."""
 
 import re
 import subprocess
-import sys
 
 import pytest
 from launcher import ENVIRONMENT, WAIT_SECONDS, Launcher, program
-from test_manual import REPOSITORY, blocks
 
 
 @pytest.fixture
@@ -23,13 +21,6 @@ def run(temporary, *command):
     environment = ENVIRONMENT | {"TMPDIR": str(temporary), "PATH": str(program(""))}
     options = {"capture_output": True, "text": True, "timeout": WAIT_SECONDS}
     return subprocess.run(command, cwd=temporary.parent, env=environment, **options)
-
-
-def test_the_fixture_of_the_manual_passes(temporary, tmp_path):
-    [source] = blocks((REPOSITORY / "docs/develop/testing.md").read_text(), "python")
-    (tmp_path / "test_fixture.py").write_text(source)
-    done = run(temporary, sys.executable, "-m", "pytest", "test_fixture.py")
-    assert done.returncode == 0 and "1 passed" in done.stdout, done.stdout
 
 
 def test_two_run_side_by_side_and_leave_the_settings_of_a_lasting_database_alone(temporary, tmp_path, database):

@@ -122,37 +122,6 @@ def test_a_transaction_that_is_over_is_refused(client, prefix):
         client.transact(lambda txn: txn, isolation="none")
 
 
-def test_the_example_of_the_readme_runs(database, monkeypatch, capsys):
-    monkeypatch.setenv("RANGEDB_ENDPOINTS", database.address)
-    examples = (REPOSITORY / "client/python/README.md").read_text().split("```python\n")[1:]
-    for example in examples:
-        exec(example.partition("```")[0].replace("127.0.0.1:8081", database.address), {})
-    out = capsys.readouterr().out
-    assert out.startswith("sold\n") and "nodes {" in out
-    with Client() as client:
-        assert client.get("stock/apples") == b"2"
-
-
-def test_the_examples_of_the_manual_run(database, capsys):
-    # The page about keys comes first, because it connects.
-    pages = sorted((REPOSITORY / "docs/develop").glob("*.md"), key=lambda page: (page.stem[:4] != "keys", page))
-    # Its fixture starts a database of its own, and test_temporary.py runs it.
-    pages.remove(REPOSITORY / "docs/develop/testing.md")
-    names = {}
-    for page in pages:
-        for example in page.read_text().split("```python\n")[1:]:
-            exec(example.partition("```")[0].replace("127.0.0.1:8081", database.address), names)
-    with names["db"] as client:
-        assert client.get_many(["seats/1", "seats/2", "guests/bob"]) == [None, b"ann", b"admitted"]
-    assert "orders/1 250\n" in capsys.readouterr().out
-
-
-def test_as_many_seats_are_sold_as_there_are(database):
-    example = [sys.executable, REPOSITORY / "client/python/examples/booking.py", database.address]
-    done = subprocess.run(example, capture_output=True, text=True, timeout=300)
-    assert done.returncode == 0 and done.stdout.startswith("400 of 400"), done.stdout + done.stderr
-
-
 def test_every_seat_is_sold_once_although_the_leader_is_killed(tmp_path):
     cluster = Cluster(tmp_path)
     try:

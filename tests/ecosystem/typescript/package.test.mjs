@@ -1,4 +1,4 @@
-// The package as a user meets it: its types, and the examples of its README.
+// The package as a user meets it: its types, CommonJS and its version.
 
 import { equal, ok } from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -6,7 +6,7 @@ import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, it } from "node:test";
 import { promisify } from "node:util";
-import { cli, database, startScript } from "../../support/launcher.mjs";
+import { cli, database } from "../../support/launcher.mjs";
 
 describe("package", { concurrency: true }, () => {
   const tools = process.env.RANGEDB_NODE_TOOLS;
@@ -36,30 +36,8 @@ describe("package", { concurrency: true }, () => {
     equal((await run(process.execPath, [...flags, "required.cjs"])).stdout, "1\n");
   });
 
-  it("compiles and runs the fixture of the manual", async () => {
-    const run = promisify(execFile);
-    writeFileSync("fixture.mts", /^```ts\n(.*?)^```/ms.exec(readFileSync("testing.md", "utf8"))[1]);
-    const types = ["--typeRoots", join(tools, "@types"), "--types", "node", "--skipLibCheck"];
-    await run(join(tools, ".bin/tsc"), ["--strict", "--module", "nodenext", ...types, "fixture.mts"]);
-    const env = { PATH: process.env.RANGEDB_BIN_DIR, TMPDIR: process.env.TMPDIR };
-    const { stdout } = await run(process.execPath, ["fixture.mjs"], { env });
-    ok(stdout.includes("pass 1"), stdout);
-  });
-
   it("has the version of the programs", async () => {
     const { version } = JSON.parse(readFileSync("node_modules/rangedb/package.json", "utf8"));
     ok((await cli("--version")).includes(` ${version}`));
-  });
-
-  it("runs the examples of its README", async () => {
-    const readme = readFileSync("node_modules/rangedb/README.md", "utf8");
-    const [first, ...later] = [...readme.matchAll(/^```js\n(.*?)^```/gms)].map(([, source]) => source);
-    ok(first.includes("new Client()") && later.length > 0 && !later.join().includes("new Client"));
-    const start = first.replace("new Client()", "new Client(process.env.URL)");
-    const script = startScript([start, ...later.map((source) => `{\n${source}}`)].join("\n"), {
-      URL: (await database()).url,
-    });
-    equal(await script.line(), "sold");
-    equal(await script.exited, 0);
   });
 });

@@ -9,8 +9,8 @@ use clap::error::{ContextKind, ErrorKind};
 use rangedb_client::Client;
 use rangedb_client::proto::GetRangeRequest;
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, admin, wait};
-use std::path::{Path, PathBuf};
+use rangedb_tests::{ProcessCluster, Topology, admin, in_manual, wait};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 /// The sections of docs/operate whose blocks are run, in this order. Sections that need a backup or a
@@ -30,10 +30,10 @@ const SECTIONS: [&str; 10] = [
 /// Commands that those tests run, in whichever section they are.
 const TESTED_ELSEWHERE: [&str; 3] = ["admin backup", "admin recover", "admin rewind"];
 
-/// The Markdown files in a folder of the repository.
+/// The Markdown files in a folder of the manual.
 fn pages(folder: &str) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder))? {
+    for entry in std::fs::read_dir(in_manual(folder))? {
         paths.push(entry?.path());
     }
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "md"));

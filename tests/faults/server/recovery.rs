@@ -9,12 +9,11 @@ use rangedb_client::{Client, Credentials, Options, Version};
 use rangedb_tests::child::{self, Output};
 use rangedb_tests::pty::Terminal;
 use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
-use rangedb_tests::{admin, http, seed, wait};
+use rangedb_tests::{admin, http, in_manual, seed, wait};
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
-const MANUAL: &str = include_str!("../../../docs/operate/recovery.md");
 const RANGES: usize = 2;
 
 type Notes = Vec<(String, Version)>;
@@ -111,8 +110,9 @@ async fn wait_until_whole(client: &Client, servers: usize) -> Result<()> {
 }
 
 /// The commands of the manual's first section, for these servers instead of a, b and c.
-fn commands_of_the_manual(servers: &[Server]) -> Vec<String> {
-    let section = MANUAL.split("\n## ").nth(1).unwrap_or_default();
+fn commands_of_the_manual(servers: &[Server]) -> Result<Vec<String>> {
+    let page = std::fs::read_to_string(in_manual("docs/operate/recovery.md"))?;
+    let section = page.split("\n## ").nth(1).unwrap_or_default();
     let blocks = section.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut script = blocks.collect::<String>().replace("\\\n", "");
     for (name, server) in ["a", "b", "c"].into_iter().zip(servers) {
@@ -122,7 +122,7 @@ fn commands_of_the_manual(servers: &[Server]) -> Vec<String> {
         script = script.replace(&format!("{name}:8081"), &server.client);
     }
     let commands = script.lines().filter_map(|line| line.split(" #").next());
-    commands.map(|line| line.replacen("rangedb-cli ", "", 1)).collect()
+    Ok(commands.map(|line| line.replacen("rangedb-cli ", "", 1)).collect())
 }
 
 async fn type_and_confirm(command: &str) -> Result<()> {
@@ -169,7 +169,7 @@ async fn the_manual_brings_the_survivor_of_three_servers_back_and_replicates_it_
     refuse(&recover(&servers[0], &servers[1..]).replace("--yes", ""), "add --yes").await?;
 
     let (client, bank) = eager_bank(&servers[0])?;
-    let commands = commands_of_the_manual(&servers);
+    let commands = commands_of_the_manual(&servers)?;
     ensure!(commands.iter().filter(|it| it.contains("admin recover")).count() == 1, "{commands:?}");
     for command in commands {
         follow(&command, &mut servers).await?;

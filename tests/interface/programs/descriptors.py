@@ -1,52 +1,46 @@
-"""Released messages, oneofs, enums and services have the members of their release, no fewer and no more.
-
-Rust programs write full literals of the generated structs, match all variants, and implement the services.
-"""
+"""The members of the public protocol, and of the commands that Raft logs store."""
 
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from google.protobuf.descriptor_pb2 import DescriptorProto, EnumDescriptorProto, FileDescriptorSet
-from releases import Failure, extract, new_folder, run
+from google.protobuf.descriptor_pb2 import (
+    DescriptorProto,
+    EnumDescriptorProto,
+    FieldDescriptorProto,
+    FileDescriptorSet,
+)
+from release import new_folder, run
 
-# The members of a type as text, by their names.
-Members = dict[str, str]
-
-
-def check(release: str, tree: Path) -> None:
-    current, problems = dict(definitions(tree)), []
-    for name, old in definitions(extract(release, "proto")):
-        if (new := current.get(name)) is None:
-            problems.append(f"{name} was removed")
-            continue
-        problems += [f"{name} has gained {it}" for it in new if it not in old]
-        problems += [f"{name} has lost or changed {it}" for it in old if old[it] != new.get(it)]
-    if problems:
-        raise Failure("\n".join([*problems, 'See "Extend an interface" in docs/internals/extending.md.']))
+STORED = "rangedb/internal/v1/raft_command.proto"
 
 
-def definitions(tree: Path) -> Iterator[tuple[str, Members]]:
+def members(tree: Path) -> Iterator[str]:
+    """A line for each, with all that must not change."""
     out, protos = new_folder() / "descriptors", tree / "proto"
-    files = sorted(it.relative_to(protos) for it in protos.glob("rangedb/v1/*.proto"))
-    run(sys.executable, "-m", "grpc_tools.protoc", "-I.", f"--descriptor_set_out={out}", *files, cwd=protos)
+    files = [*sorted(it.relative_to(protos) for it in protos.glob("rangedb/v1/*.proto")), Path(STORED)]
+    flags = ("-I.", "--include_imports", f"--descriptor_set_out={out}")
+    run(sys.executable, "-m", "grpc_tools.protoc", *flags, *files, cwd=protos)
     for file in FileDescriptorSet.FromString(out.read_bytes()).file:
-        yield from types(file.package, file.message_type, file.enum_type)
+        # Generated modules are named after the file.
+        scope = f"{file.name}: {file.package}" if file.package == "rangedb.v1" else file.package
+        yield from types(scope, file.message_type, file.enum_type)
         for service in file.service:
             for method in service.method:
-                method.ClearField("options")
-            yield f"{file.package}.{service.name}", {it.name: str(it) for it in service.method}
+                request = "stream " * method.client_streaming + method.input_type
+                response = "stream " * method.server_streaming + method.output_type
+                yield f"{scope}.{service.name}/{method.name}({request}) returns ({response})"
 
 
-def types(
-    scope: str, messages: Iterable[DescriptorProto], enums: Iterable[EnumDescriptorProto]
-) -> Iterator[tuple[str, Members]]:
+def types(scope: str, messages: Iterable[DescriptorProto], enums: Iterable[EnumDescriptorProto]) -> Iterator[str]:
     for enum in enums:
-        yield f"{scope}.{enum.name}", {it.name: str(it.number) for it in enum.value}
+        yield from (f"{scope}.{enum.name}.{it.name} = {it.number}" for it in enum.value)
     for message in messages:
-        name, members = f"{scope}.{message.name}", {}
+        name = f"{scope}.{message.name}"
+        yield name
         for field in message.field:
-            oneof = message.oneof_decl[field.oneof_index].name if field.HasField("oneof_index") else ""
-            members[field.name] = str((field.number, field.label, field.type, field.type_name, field.json_name, oneof))
-        yield name, members
+            oneof = f" in {message.oneof_decl[field.oneof_index].name}" if field.HasField("oneof_index") else ""
+            repeated = "repeated " * (field.label == FieldDescriptorProto.LABEL_REPEATED)
+            kind = field.type_name or FieldDescriptorProto.Type.Name(field.type)
+            yield f"{name}.{field.name} = {field.number}: {repeated}{kind}{oneof}"
         yield from types(name, message.nested_type, message.enum_type)

@@ -1,6 +1,7 @@
-"""Checks that released programs keep working (`docs/internals/extending.md#released-programs`)."""
+"""Runs the programs of today's manual or of the released one (`docs/internals/extending.md#what-is-checked`)."""
 
 import argparse
+import os
 import re
 import sys
 import tempfile
@@ -9,66 +10,66 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-import descriptors
+import names
 import planted
-import rust
-import suites
-import typescript
-from releases import PREVIOUS, RELEASES, REPOSITORY, Failure, extract, has_client
+import release
+from documents import REPOSITORY
+from release import Failure
+from suites import SUITES, run_suites
 
-SUITES = {"python": suites.python, "typescript": suites.typescript}
+Checks = Iterator[tuple[str, Callable[[], str]]]
+
+
+def todays_manual() -> Checks:
+    # The step `python` runs the recipes.
+    yield "today's manual", partial(run_suites, [it for it in SUITES if it != "recipes"], REPOSITORY)
+
+
+def released_manual() -> Checks:
+    manual = release.manual()
+    yield "released names", partial(names.check, manual, REPOSITORY)
+    changed = [name for name, suite in SUITES.items() if suite.code(manual) != suite.code(REPOSITORY)]
+    print("as in today's manual, and run with that:", ", ".join(it for it in SUITES if it not in changed) or "nothing")
+    if changed:
+        yield f"released manual: {', '.join(changed)}", partial(run_suites, changed, manual)
+
+
+def released_clients() -> Checks:
+    """No break is applied: a program that keeps its client must work unchanged. REST has no client."""
+    tree, command_line = release.extract(release.new_folder()), os.environ["RANGEDB_PREVIOUS_BIN_DIR"]
+    suites = [it for it in SUITES if it != "rest"]
+    yield "released clients", partial(run_suites, suites, tree, tree, RANGEDB_TEST_COMMAND_LINE=command_line)
+
+
+STEPS = {"today": todays_manual, "released": released_manual, "clients": released_clients, "planted": planted.checks}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("step", choices=["compile", "tests", "clients", "planted"])
-    parser.add_argument("programs", type=Path, help="the folder of today's programs, such as target/debug")
-    parser.add_argument("only", nargs="?", default="", help="a regular expression for the names of checks")
-    parser.add_argument("--files", default="*", help="a pattern for the files of released tests")
+    parser.add_argument("step", choices=[*STEPS, "extract"])
+    about = "a regular expression for the names of checks; for `extract`, the folder that gets the released manual"
+    parser.add_argument("argument", nargs="?", default="", help=about)
     given = parser.parse_args()
-    chosen = [it for it in checks(given.step, given.programs.resolve(), given.files) if re.search(given.only, it[0])]
-    if not chosen:
-        parser.error(f"no check matches {given.only}")
+    if given.step == "extract":
+        release.manual(Path(given.argument).resolve())
+        return
     with tempfile.TemporaryDirectory(prefix="rangedb-") as tempfile.tempdir:
+        chosen = [it for it in STEPS[given.step]() if re.search(given.argument, it[0])]
+        if not chosen:
+            parser.error(f"no check matches {given.argument}")
         failed = [name for name, check in chosen if not passes(name, check)]
     if failed:
         sys.exit(f"FAILED: {', '.join(failed)}")
 
 
-def checks(step: str, programs: Path, files: str) -> Iterator[tuple[str, Callable[[], object]]]:
-    if step == "planted":
-        yield from ((it.name, partial(planted.check, it, programs)) for it in planted.BREAKS)
-    elif step == "compile":
-        yield f"protocol {PREVIOUS}", partial(descriptors.check, PREVIOUS, REPOSITORY)
-        for release in RELEASES:
-            yield f"rust {release}", partial(compile_rust, release, programs)
-            if has_client(release, "typescript"):
-                yield f"typescript {release}", partial(typescript.check, release, REPOSITORY)
-    else:
-        for release in reversed(RELEASES):
-            for language in filter(partial(has_client, release), SUITES):
-                yield f"{language} {release}", partial(run_suite, language, release, step, programs, files)
-
-
-def compile_rust(release: str, programs: Path) -> None:
-    rust.check(release, rust.built_libraries(programs))
-
-
-def run_suite(language: str, release: str, step: str, programs: Path, files: str) -> str:
-    client = REPOSITORY if step == "tests" else extract(release, "client", "proto")
-    if step == "clients" and release == PREVIOUS:
-        programs = suites.with_released_cli(release, programs)
-    return SUITES[language](release, step, client, programs, files)
-
-
-def passes(name: str, check: Callable[[], object]) -> bool:
+def passes(name: str, check: Callable[[], str]) -> bool:
     began = time.monotonic()
     try:
         summary = check()
     except Failure as failure:
         print(f"FAILED {name}: {failure}", flush=True)
         return False
-    print(f"passed {name} ({time.monotonic() - began:.0f} s)", summary or "", flush=True)
+    print(f"passed {name} ({time.monotonic() - began:.0f} s): {summary}", flush=True)
     return True
 
 

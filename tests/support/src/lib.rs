@@ -102,3 +102,9 @@ pub fn seed() -> u64 {
     eprintln!("seed: RANGEDB_TEST_SEED={seed}");
     seed
 }
+
+/// A path in the manual whose commands the tests run: today's, or the released one in `RANGEDB_TEST_MANUAL`.
+pub fn in_manual(path: &str) -> std::path::PathBuf {
+    let today = || concat!(env!("CARGO_MANIFEST_DIR"), "/..").into();
+    std::path::Path::new(&std::env::var_os("RANGEDB_TEST_MANUAL").unwrap_or_else(today)).join(path)
+}
