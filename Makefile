@@ -17,8 +17,8 @@ RUN_TESTS := tests/run.sh
 # A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
-.PHONY: help setup setup-test setup-compose run build-quick demo check test test-long chaos sim python-test typescript-test verify fix bench \
-	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test release reference crate-test
+.PHONY: help setup setup-test setup-compose run build-quick demo check test test-long sim verify fix bench \
+	cluster clean deny image operator-image up down package release reference crate-test
 # The steps of `test` share the processors and one build.
 .NOTPARALLEL:
 
@@ -62,11 +62,10 @@ demo: setup ## Import a real data set into a cluster while a node is killed, and
 	@exec deploy/demo.sh
 
 bench_parts := scale|contention|failover|overload|idle|life
-bench: setup-test ## Measure speed, then run the tests that have bounds on it; PART=scale, contention, failover, overload, idle, life, etcd (those six), ranges, distance or bounds
-	@[[ "$(PART)" =~ ^(|$(bench_parts)|etcd|ranges|distance|bounds)$$ ]] || { echo "PART must be one of $(bench_parts)|etcd|ranges|distance|bounds" >&2; exit 2; }
+bench: setup-test ## Measure speed, then run the tests that have bounds on it; PART=scale, contention, failover, overload, idle, life, distance or bounds
+	@[[ "$(PART)" =~ ^(|$(bench_parts)|distance|bounds)$$ ]] || { echo "PART must be one of $(bench_parts)|distance|bounds" >&2; exit 2; }
 	@[[ "$(PART)" =~ distance|bounds ]] || deploy/setup.sh bench
-	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="ranges nodes failover" RANGEDB_BENCH_SYSTEMS="$${RANGEDB_BENCH_SYSTEMS:-separate server etcd}"; \
-		[[ ! "$(PART)" =~ $(bench_parts) ]] || export RANGEDB_BENCH_PARTS=$(PART); \
+	@[[ ! "$(PART)" =~ $(bench_parts) ]] || export RANGEDB_BENCH_PARTS=$(PART); \
 		[[ "$(PART)" =~ distance|bounds ]] || deploy/bench.sh
 	@[[ ! "$(PART)" =~ ^(|distance)$$ ]] || deploy/bench.sh distance $(ARGS) || [[ $$? = 77 && -z "$(PART)" ]]
 	@[[ ! "$(PART)" =~ ^(|bounds)$$ ]] || $(RUN_TESTS) speed
@@ -101,21 +100,6 @@ LONG_PARTS := sim model remaining faults load many-ranges queries replication we
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part, or one of its steps
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 
-upgrade-test: ## Upgrade a cluster of the previous release under load, and go back
-	@$(MAKE) --no-print-directory test-long PART=upgrade
-
-package-test: ## Use each package, and an installation from git, outside the checkout
-	@$(MAKE) --no-print-directory test-long PART="packages-use install"
-
-chaos: ## Simulate transactions, then keys and watches, on fresh seeds for forty minutes
-	@$(MAKE) --no-print-directory test-long PART="chaos-transactions chaos-keys"
-
-blackbox: ## Simulate watches, expiry and backups on fresh seeds for twenty minutes
-	@$(MAKE) --no-print-directory test-long PART=blackbox
-
-load-test: ## A minute of overload, 5,000 watches, 1,000 idle ranges, 5 GiB through a cache, backups of 1 GiB
-	@$(MAKE) --no-print-directory test-long PART=load
-
 sim: ## Simulate whole clusters on fresh seeds, then single layers; SEED=N runs one seed, ARGS adds flags or is a command
 ifeq ($(SEED)$(ARGS),)
 	@$(MAKE) --no-print-directory test-long PART=sim
@@ -123,18 +107,6 @@ else
 	@deploy/setup.sh without-rocksdb
 	@$(CARGO) run --locked --profile checked -p rangedb-sim --features planted-bugs -- $(if $(SEED),run $(SEED)) $(ARGS)
 endif
-
-python-test: setup-test ## Build the Python package, and test it against a real database
-	@$(RUN_TESTS) python $(OR_SKIPPED)
-
-typescript-test: setup-test ## Build the npm package, and test it against a real database
-	@$(RUN_TESTS) typescript $(OR_SKIPPED)
-
-compose-test: ## Kill a gateway and a storage node of the cluster in containers, and check every write (Docker)
-	@$(RUN_TESTS) compose $(OR_SKIPPED)
-
-systemd-test: setup ## Run the systemd units under a systemd of their own (root)
-	@$(RUN_TESTS) systemd $(OR_SKIPPED)
 
 fix: setup ## Format, and apply what the linter can mend by itself
 	$(CARGO) fmt --all

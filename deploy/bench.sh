@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Measures the speed beside etcd. docs/internals/measurements.md describes the method and the RANGEDB_BENCH_ variables.
 #   bench.sh [run]    build, measure, print the tables
-#   bench.sh serve    build, start the systems with their keys, print addresses and pids, and wait for a signal
 #   bench.sh show     print the tables of the stored results
 #   bench.sh page     as run, with the sizes that docs/reference/benchmarks.md shows
 #   bench.sh docs     write the tables of that page and of the README
@@ -17,14 +16,14 @@ if [ "${1:-}" = page ]; then
     done
 fi
 # The usual parts and systems need no program but rangedb-cli.
-[[ "${RANGEDB_BENCH_PARTS:-} ${RANGEDB_BENCH_SYSTEMS:-}" =~ rates|ranges|nodes|etcd-api|defaults|bulk|growth|separate ]] || servers=()
+[[ "${RANGEDB_BENCH_PARTS:-} ${RANGEDB_BENCH_SYSTEMS:-}" =~ many-ranges|separate ]] || servers=()
 case ${1:-run} in
-    run | page | serve) build local ;;
+    run | page) build local ;;
     distance)
         build local
         exec "$repository/tests/ecosystem/distance/run.sh" bench "$binaries" "${@:2}"
         ;;
     show | docs) ;;
-    *) die "unknown command $1; use run, page, serve, distance, show or docs" ;;
+    *) die "unknown command $1; use run, page, distance, show or docs" ;;
 esac
 RANGEDB_BIN_DIR=$binaries exec python3 -B "$repository/deploy/bench/main.py" "${1:-run}"

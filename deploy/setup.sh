@@ -63,7 +63,6 @@ if [ "$purpose" = test ] || [ "$purpose" = model ]; then
 fi
 if [ "$purpose" = bench ]; then
     command -v ss >/dev/null 2>&1 || missing+=(iproute2)
-    [[ ${RANGEDB_BENCH_PARTS:-} != *instructions* ]] || command -v valgrind >/dev/null 2>&1 || missing+=(valgrind)
     command -v strace >/dev/null 2>&1 || missing+=(strace)
 fi
 if [ "$purpose" = package ]; then

@@ -6,7 +6,6 @@ import time
 from dataclasses import replace
 
 import splits
-from further import write_gap
 from processes import Processes
 from results import Results
 from settings import BenchError, Settings, say
@@ -25,10 +24,6 @@ FAULTS = {"killed": Processes.killed, "paused": Processes.paused}
 
 
 def run(settings: Settings, results: Results) -> None:
-    if "separate" in settings.systems:
-        write_gap.run(settings, results, PART)
-        if "server" not in settings.systems:
-            return
     for count in settings.ranges or RANGES:
         own = replace(settings, folder=settings.folder / f"{PART}-{count}")
         with results.attempt(f"the failovers of {splits.name_of(count)}"), started("server", own) as system:

@@ -5,18 +5,13 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rangedb"
 SYSTEMS = ("server", "etcd", "postgres")
 PARTS = ("scale", "contention", "failover", "overload", "idle", "life")
-# Run only if they are chosen.
-RATE_PARTS = ("rates", "ranges", "nodes", "etcd-api", "defaults")
-FURTHER_PARTS = (*RATE_PARTS, "bulk", "instructions", "growth", "queries", "many-ranges", "storage", "replication")
-STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
-GROWTH_DIMENSIONS = ("clients", "watches", "versions", "ranges")
 LIFE_STAGES = ("rest", "import", "grow", "lose", "backup", "restore")
 
 
@@ -54,28 +49,17 @@ class Settings:
     value_bytes: int
     split_by_load: bool
     bulk_rounds: int
-    records: list[int]
-    restore_bytes: int
-    growth: list[str]
-    query_rows: list[int]
     life_bytes: int
     life_value_bytes: int
     life_stages: list[str]
     overload_seconds: float
     overload_work: list[str]
-    storage_configurations: list[str]
-    storage_keys: list[int]
-    storage_seconds: float
     many_ranges: int
     # The ranges of a further cluster, which gets only puts, gets and scans. 0: there is none.
     contention_many_ranges: int
     # Empty: the default.
     gc_retention: str
-    replication_keys: int
-    replication_seconds: float
     etcd: str
-    # If not, all systems run with their default settings.
-    is_tuned: bool = True
     # Empty: the default.
     server_memory_limit: str = ""
 
@@ -95,7 +79,7 @@ class Settings:
                 folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),
                 port_offset=int(os.environ.get("RANGEDB_CLUSTER_PORT_OFFSET") or 12000),
                 systems=chosen("SYSTEMS", SYSTEMS, ["separate"]),
-                parts=chosen("PARTS", PARTS, FURTHER_PARTS),
+                parts=chosen("PARTS", PARTS, ["many-ranges"]),
                 rows=words("ROWS", ""),
                 clients=[int(word) for word in words("CLIENTS", "")],
                 ranges=sorted({int(word) for word in words("RANGES", "")}),
@@ -104,23 +88,14 @@ class Settings:
                 value_bytes=int(text("VALUE", "256")),
                 split_by_load=text("SPLIT_BY_LOAD", "no") != "no",
                 bulk_rounds=int(text("BULK_ROUNDS", "1")),
-                records=[int(word) for word in words("RECORDS", "300000 3000000")],
-                restore_bytes=int(text("RESTORE_MIB", "512")) << 20,
-                growth=chosen("GROWTH", GROWTH_DIMENSIONS),
-                query_rows=[int(word) for word in words("QUERY_ROWS", "1000000 10000000")],
                 life_bytes=int(text("LIFE_MIB", "1024")) << 20,
                 life_value_bytes=int(text("LIFE_VALUE", "1024")),
                 life_stages=chosen("LIFE_STAGES", LIFE_STAGES),
                 overload_seconds=float(text("OVERLOAD_SECONDS", "90")),
                 overload_work=chosen("OVERLOAD", ["batches"], ["puts", "etcd"]),
-                storage_configurations=chosen("STORAGE", STORAGE_CONFIGURATIONS),
-                storage_keys=[int(word) for word in words("STORAGE_KEYS", "1000000 10000000")],
-                storage_seconds=float(text("STORAGE_SECONDS", "2")),
                 many_ranges=int(text("MANY_RANGES", "100000")),
                 contention_many_ranges=int(text("CONTENTION_MANY_RANGES", "0")),
                 gc_retention=text("GC_RETENTION", ""),
-                replication_keys=int(text("REPLICATION_KEYS", "200000")),
-                replication_seconds=float(text("REPLICATION_SECONDS", "4")),
                 etcd=text("ETCD", ""),
             )
         except ValueError as error:
@@ -129,12 +104,6 @@ class Settings:
     @property
     def rangedb_systems(self) -> list[str]:
         return [name for name in self.systems if name in ("separate", "server")]
-
-    def of_further_parts(self) -> Settings:
-        """With the defaults that they share."""
-        systems = [it for it in words("SYSTEMS", "separate server etcd") if it != "postgres"]
-        ranges = self.ranges or [1, 50, 10_000]
-        return replace(self, systems=systems, ranges=ranges, rounds=self.rounds or 9, seconds=self.seconds or 3)
 
 
 def text(name: str, default: str) -> str:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import http.client
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from processes import READY_SECONDS_MAX, Processes, cli, environment
 from results import Record
@@ -22,8 +22,6 @@ FOUNDERS = [f"server-{number}" for number in MEMBERS]
 # The etcd port of a gateway is this much above its gRPC port.
 ETCD_PORT_DISTANCE = 5
 ETCD_STORE = "etcd/"
-# The same for the proxy of a node or a member.
-PROXY_PORT_DISTANCE = 50
 # Servers are quiet when they use less than this part of a processor for the interval.
 QUIET_SHARE = 0.25
 QUIET_INTERVAL = 0.12
@@ -37,10 +35,6 @@ class Layout:
     gateways: int = 1
     # TOML.
     node_settings: str = ""
-    # Puts a proxy in front of a node or a member. It gets the name, its own port and that of the process.
-    start_proxy: Callable[[str, int, int], None] | None = None
-    # Receives the id of each process as soon as it starts, by which a proxy recognises its callers.
-    pids: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -78,7 +72,7 @@ def started(
         elif name == "server":
             endpoints = start_server(settings, processes, has_etcd_port)
         else:
-            endpoints = (start_etcd if name == "etcd" else start_echo)(settings, processes)
+            endpoints = start_etcd(settings, processes)
         system = System(name, settings, processes, endpoints, speaks_etcd=name == "etcd")
         if name in ("separate", "server"):
             processes.wait_until("all ranges have three replicas", lambda: is_replicated(system))
@@ -141,16 +135,13 @@ def http_address(settings: Settings, name: str) -> str:
 
 def start_separate(settings: Settings, processes: Processes, has_etcd_port: bool, layout: Layout) -> list[str]:
     def advertised(name: str) -> str:
-        return address(settings, port_of(name) + (PROXY_PORT_DISTANCE if layout.start_proxy else 0))
+        return address(settings, port_of(name))
 
     def start(name: str, program: str, *flags: object) -> None:
         listen = ["--listen", address(settings, port_of(name)), "--http-listen", http_address(settings, name)]
-        layout.pids[name] = processes.start(name, settings.programs / program, *listen, *flags).pid
+        processes.start(name, settings.programs / program, *listen, *flags)
 
     def start_with_data(name: str, program: str, *flags: object) -> None:
-        if layout.start_proxy:
-            port = port_of(name) + settings.port_offset
-            layout.start_proxy(name, port + PROXY_PORT_DISTANCE, port)
         start(name, program, "--data-dir", processes.data / name, "--advertise", advertised(name), *flags)
 
     placement = [advertised(f"placement-{number}") for number in MEMBERS]
@@ -209,18 +200,10 @@ def start_etcd(settings: Settings, processes: Processes) -> list[str]:
             *[program, "--name", name, "--data-dir", processes.data / name, "--initial-cluster", cluster],
             *["--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"],
             *["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer],
-            *(["--quota-backend-bytes", ETCD_QUOTA_BYTES, "--log-level", "error"] if settings.is_tuned else []),
+            *["--quota-backend-bytes", ETCD_QUOTA_BYTES, "--log-level", "error"],
         )
     wait_until_ready(processes, clients, "/health")
     return clients
-
-
-def start_echo(settings: Settings, processes: Processes) -> list[str]:
-    endpoints = [address(settings, 8089)]
-    processes.start("echo-1", settings.programs / "rangedb-cli", "bench", "echo-server", "--listen", endpoints[0])
-    probe = ["bench", "echo", "--seconds", 0.1, "--warmup", 0.01]
-    processes.wait_until("the echo answers", lambda: cli(settings, endpoints, *probe)["operations"] > 0)
-    return endpoints
 
 
 def etcd_program(settings: Settings) -> str:

@@ -9,7 +9,6 @@ import life
 import scale
 from postgres import Postgres
 from results import Record, Results, median, select, uncertainty
-from settings import RATE_PARTS
 
 NOTHING = "-"
 RIVALS = ("etcd", Postgres.name)
@@ -46,8 +45,6 @@ def of_parts(results: Results, parts: Iterable[str]) -> str:
 
 
 def of_part(results: Results, part: str) -> str:
-    if part in RATE_PARTS:
-        return rates_markdown(results.last_run(part))
     if part == contention.PART:
         return Comparison(results).markdown()
     if part == scale.PART:
@@ -62,22 +59,6 @@ def medians(records: list[Record]) -> str:
         return number(median(rounds, "figure")) if rounds else NOTHING
 
     return table(["what", *columns], [[row, *(cell(select(records, row, it)) for it in columns)] for row in rows])
-
-
-def rates_markdown(records: list[Record]) -> str:
-    def by_kind(times: list[Record]) -> str:
-        return ", ".join(f"{kind} {number(median(times, kind))}" for kind in times[0])
-
-    lines = []
-    for row, system in dict.fromkeys((it["row"], it["system"]) for it in records if "figure" not in it):
-        rounds = select(records, row, system)
-        rate, etcd = median(rounds, "ops_per_second"), select(records, rounds[0]["etcd_row"], "etcd")
-        ratio = number(rate / median(etcd, "ops_per_second")) if etcd else NOTHING
-        latencies = [number(median(rounds, it)) for it in ("p50_ms", "p99_ms")]
-        times = [by_kind([it[name] for it in rounds]) for name in ("cpu_us", "busiest_cpu_us")]
-        lines.append([row, system, rate_text(rate, sum(it["errors"] for it in rounds)), ratio, *latencies, *times])
-    head = ["work", "system", "a second", "of etcd", "p50, ms", "p99, ms", "µs each", "in the busiest process"]
-    return f"{table(head, lines)}\n\n{medians([it for it in records if 'figure' in it])}".strip()
 
 
 def last_scale_runs(results: Results) -> dict[str, dict[int, Record]]:

@@ -34,14 +34,16 @@ pub struct Page {
 }
 
 /// Sets the rules of the cache.
+#[allow(clippy::needless_update, reason = "later releases may add fields to these messages")]
 pub async fn set_up(client: &Client) -> Result<(), Error> {
     let keyspace = Keyspace {
         prefix: PAGES.into(),
         bytes_max: CACHE_BYTES_MAX,
         eviction: Eviction::Lru.into(),
         ttl_default_ms: CACHE_TTL_MS,
+        ..Default::default()
     };
-    let request = SetKeyspaceRequest { keyspace: Some(keyspace) };
+    let request = SetKeyspaceRequest { keyspace: Some(keyspace), ..Default::default() };
     let set = client.admin().set_keyspace(request).await;
     set.map(|_| ()).map_err(|status| Error::Other(Box::new(status)))
 }
