@@ -19,6 +19,8 @@ const NAME_WORDS_MIN: usize = 3;
 const METRIC_PREFIX: &str = "rangedb_";
 /// The tests of the rules name files that do not exist.
 const EXAMPLES: &str = "tests/tidy/";
+/// Its upgrade steps have the names of what was removed.
+const CHANGELOG: &str = "CHANGELOG.md";
 
 /// What the repository has.
 #[derive(Default)]
@@ -179,7 +181,7 @@ pub fn check(text: &Text, index: &Index) -> Vec<Finding> {
     for Part { line, text: link } in &page.links {
         found.extend(index.check_link(&text.path, link).map(|what| (*line, what)));
     }
-    for Part { line, text: span } in &page.spans {
+    for Part { line, text: span } in page.spans.iter().filter(|_| text.path != CHANGELOG) {
         found.extend(index.check_name(span).map(|what| (*line, what)));
     }
     for Part { line, text: code } in page.spans.iter().chain(&page.block_lines) {
