@@ -87,6 +87,7 @@ pub use write_id::WriteId;
 pub use rangedb_types::Timestamp as Version;
 
 /// The generated messages and clients, for calls that this crate does not wrap. See [`Client::channel`].
+/// Releases add members to them, so end literals with `..Default::default()`, and give matches a `_` arm.
 pub use rangedb_proto::v1 as proto;
 
 /// Compiles the example of the README.

@@ -17,7 +17,7 @@ ROW = re.compile(r"^\| (.+?) \| (.*)\|$", re.MULTILINE)
 
 
 def check(released: Path, today: Path) -> str:
-    count, gone = 0, set()
+    count, gone = 0, set[str]()
     for names in (commands, settings, errors, json_fields, descriptors.members):
         old = set(names(released))
         if not old:

@@ -27,18 +27,20 @@ class Break(NamedTuple):
 
 
 PROGRAM = "rangedb-cli"
-PUBLIC, STORED = "proto/rangedb/v1/key_value.proto", "proto/rangedb/internal/v1/raft_command.proto"
+PUBLIC = "proto/rangedb/v1/key_value.proto"
+STORED, IMPORTED = "proto/rangedb/internal/v1/raft_command.proto", "proto/rangedb/internal/v1/range.proto"
 BREAKS = (
     Break("names", "docs/reference/commands.md", "`--keep-value`", "`--keep`", "flag put --keep-value"),
     Break("names", "docs/reference/settings.md", r"^\| `routes_max`.*\n", "", "setting of gateway: routes_max"),
     Break("names", "tests/interface/recorded/cli-json.txt", r"^put: \.version\n", "", "cli-json: put: .version"),
     Break("names", PUBLIC, r"(message GetRequest \{[^}]*?bytes key = )1", r"\g<1>999", "GetRequest.key = 1"),
-    Break("names", STORED, r"^(  )bytes (\w+ = 1;)", r"\1string \2", "rangedb.internal.v1."),
-    Break("python", "client/python/src/rangedb/client.py", "def set_ttl", "def expire", "no attribute 'set_ttl'"),
+    Break("names", STORED, "uint64 check_id = 1;", "", "check_id = 1"),
+    Break("names", IMPORTED, "uint64 replica_id = 1;", "uint32 replica_id = 1;", "replica_id = 1"),
+    Break("python", "client/python/src/rangedb/client.py", r"set_ttl\(key, ttl", "set_ttl(key, 59", "was not extended"),
     Break("typescript", "client/typescript/src/client.ts", r"\bsetTtl\(", "expire(", "'setTtl' does not exist"),
-    Break("rust", "client/rust/src/lib.rs", r"\bIncrementOptions\b", "IncrementOptions as Step", "`IncrementOptions`"),
-    Break("terminal", PROGRAM, "infer-types", "infer-kinds", "--infer-types"),
-    Break("rest", PROGRAM, "value_base64", "value_binary", "value_binary"),
+    Break("rust", "client/rust/src/read.rs", "pub (async fn get_at)", r"pub(crate) \1", "`get_at` is private"),
+    Break("terminal", PROGRAM, "infer-types", "infer-kinds", "unexpected argument '--infer-types'"),
+    Break("rest", PROGRAM, "value_base64", "value_binary", "AssertionError: .entries[1] is"),
 )
 
 
@@ -65,14 +67,14 @@ def check_missing_step() -> str:
 
 def check_break(planted: Break) -> str:
     manual, tree = release.manual(), release.copy_of_today()
+    run_suite = partial(run_suites, [planted.check], manual, tree, PYTEST_ADDOPTS="--exitfirst")
     if planted.file == PROGRAM:
         folder = changed_programs(planted.pattern, planted.replacement)
-        check = partial(run_suites, [planted.check], manual, RANGEDB_BIN_DIR=str(folder))
-        return expect_failure(check, planted.expected)
+        return expect_failure(partial(run_suite, RANGEDB_BIN_DIR=str(folder)), planted.expected)
     release.edit(tree / planted.file, planted.pattern, planted.replacement)
     if planted.check == "names":
         return expect_failure(partial(names.check, manual, tree), planted.expected)
-    return expect_failure(partial(run_suites, [planted.check], manual, tree), planted.expected)
+    return expect_failure(run_suite, planted.expected)
 
 
 def changed_programs(old: str, new: str) -> Path:
