@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// After the last fault, all workloads must end and the clusters must be healthy within this time.
+/// For all work that has begun in the stress, and again for the last checks.
 pub const HEALING_LIMIT: Duration = Duration::from_secs(180);
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(30);
+const CALM_PAUSE_MS_MAX: u64 = 300;
 
 pub struct RunContext {
     pub plan: Plan,
@@ -19,13 +20,23 @@ pub struct RunContext {
     pub clusters: Vec<Cluster>,
     /// Cancelled when no further fault and no further step of the administrator may begin.
     pub faults_end: CancellationToken,
-    /// When the last fault was undone.
-    pub calm_since: Cell<Option<Duration>>,
-    /// Cancelled some time after `calm_since`: the clients finish, and are checked.
+    /// Cancelled at the end of the stress, some time after the last fault was undone.
     pub workloads_end: CancellationToken,
+    /// The number of workloads that have called [`Self::call_calmly`].
+    pub calm_workloads: Cell<usize>,
+    /// Cancelled at the end of the calm phase: the workloads finish, and are checked.
+    pub calm_end: CancellationToken,
+    /// When what is awaited must have happened. Nothing is due in the stress.
+    deadline: Cell<Duration>,
 }
 
 impl RunContext {
+    pub fn new(plan: Plan, clusters: Vec<Cluster>) -> Self {
+        let (faults_end, workloads_end, calm_workloads, calm_end) = Default::default();
+        let deadline = Cell::new(Duration::MAX);
+        Self { plan, clusters, faults_end, workloads_end, calm_workloads, calm_end, deadline }
+    }
+
     /// The cluster on which all workloads run.
     pub fn cluster(&self) -> &Cluster {
         &self.clusters[0]
@@ -36,7 +47,22 @@ impl RunContext {
     }
 
     pub fn is_overdue(&self) -> bool {
-        self.calm_since.get().is_some_and(|since| now() > since + HEALING_LIMIT)
+        now() > self.deadline.get()
+    }
+
+    pub fn renew_deadline(&self) {
+        self.deadline.set(now() + HEALING_LIMIT);
+    }
+
+    /// Repeats a call until the calm phase ends. Every workload calls this once, when its calls of the stress have ended.
+    pub async fn call_calmly(&self, mut call: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+        self.workloads_end.cancelled().await;
+        self.calm_workloads.update(|count| count + 1);
+        while !self.calm_end.is_cancelled() {
+            call().await?;
+            sleep(random::millis(0..=CALM_PAUSE_MS_MAX)).await;
+        }
+        Ok(())
     }
 
     /// Repeats what must succeed in the end. It fails with its last error once [`HEALING_LIMIT`] has passed.

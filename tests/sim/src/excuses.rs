@@ -1,30 +1,29 @@
-//! When the manual allows a call to fail, and a server to log an error. At all other times the checkers accept neither.
+//! Which failures of a call are right. An honest failure is a refusal that has applied nothing, or an unknown outcome. It is
+//! right while a [`Cause`] lasts, and in its aftermath. Any other error always fails the run, unless it is an answer, such as
+//! a conflict, or a version that is beyond the retention.
 
-use crate::{clock_errors, pace};
+use crate::clock_errors;
+use crate::pace::{self, Phase};
+use crate::plan::{Plan, Workload};
 use rangedb_client::{Error, RetryAdvice, Version};
-use rangedb_gateway::ShutdownError;
 use rangedb_proto::error::detail_of;
-use rangedb_proto::internal::names_other_writers;
 use rangedb_sim_world::{Machine, now};
 use std::cell::Cell;
 use std::time::{Duration, UNIX_EPOCH};
 use tonic::{Code, Status};
 
-/// A cause counts for this time after its end. Writes pause for up to 5 s (`docs/operate/faults.md`), and a call that
-/// began in that pause reports its failure up to 8 s later.
-const AFTERMATH: Duration = Duration::from_secs(13);
-/// Calls with short timeouts begin for this part of it. The rest lets their transactions end.
-const IMPATIENT_AFTERMATH: Duration = Duration::from_secs(2);
-/// A stopping server waits this long for open calls (`docs/operate/monitoring.md`).
-const CALLS_DRAIN: Duration = Duration::from_secs(6);
+/// For elections, new connections, and the expiry of what dead callers have left.
+const RECOVERY_TIME: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy)]
 pub enum Cause {
     Fault,
     /// Only this fault excuses `StorageFull`.
     FullDisk,
-    /// A restart in order, or a fault point. Calls may fail, but no server may log an error.
+    /// A restart in order, a fault point, or a fault of a client. Calls may fail, but no server may log an error.
     Disturbance,
+    /// The workloads ask for more than the cluster can do. No server may log an error.
+    Saturation,
 }
 
 /// A cause that lasts until this is dropped.
@@ -38,7 +37,7 @@ struct Activity {
 }
 
 thread_local! {
-    static ACTIVITIES: [Activity; 3] = Default::default();
+    static ACTIVITIES: [Activity; 4] = Default::default();
     static RETENTION: Cell<Duration> = const { Cell::new(Duration::MAX) };
 }
 
@@ -49,11 +48,7 @@ impl Cause {
     }
 
     pub fn is_recent(self) -> bool {
-        self.counts_at(now())
-    }
-
-    fn counts_at(self, time: Duration) -> bool {
-        self.with(|it| it.count.get() > 0 || time < it.counts_until.get())
+        self.with(|it| it.count.get() > 0 || now() < it.counts_until.get())
     }
 
     fn with<T>(self, access: impl FnOnce(&Activity) -> T) -> T {
@@ -65,37 +60,45 @@ impl Drop for Active {
     fn drop(&mut self) {
         self.0.with(|it| {
             it.count.update(|count| count - 1);
-            it.counts_until.set(now() + AFTERMATH);
+            it.counts_until.set(now() + aftermath());
         });
     }
 }
 
-/// True if a call may time out, or find the cluster unavailable.
+/// How long a cause counts after its end: the cluster recovers, and the calls that began meanwhile end.
+pub fn aftermath() -> Duration {
+    RECOVERY_TIME + pace::patient_timeout()
+}
+
+/// True if the load of a plan is saturation. The workloads write few keys, at rates that ignore the distance.
+pub fn is_saturated(plan: &Plan) -> bool {
+    !plan.distances.longest_round_trip().is_zero() || has_busy_keys(plan)
+}
+
+/// The product has no fair order for the calls that wait for a key, so one of them may starve among transactions that hold
+/// their keys for long. Delete this excuse once it has.
+fn has_busy_keys(plan: &Plan) -> bool {
+    plan.workloads.contains(&Workload::Transactions)
+}
+
+/// True if any honest failure is right. Otherwise progress is due.
 pub fn calls_may_fail() -> bool {
-    Cause::Fault.is_recent() || Cause::Disturbance.is_recent()
+    [Cause::Fault, Cause::Disturbance, Cause::Saturation].into_iter().any(Cause::is_recent)
 }
 
-/// True if a call that begins now may have a shorter timeout than the manual advises, because its failure will be excused.
-pub fn allows_impatience() -> bool {
-    let end = now() + AFTERMATH.saturating_sub(IMPATIENT_AFTERMATH);
-    [Cause::Fault, Cause::Disturbance].iter().any(|cause| cause.counts_at(end))
-}
-
-/// True for an error that promises that nothing was applied, if a conflict or a recent fault explains it.
+/// True for an error that promises that nothing was applied, if it is right at present.
 pub fn is_refusal(error: &Error) -> bool {
     match error {
-        Error::Conflict { .. } => true,
-        Error::Unavailable { message } if names_other_writers(message) => true,
-        // A node has refused a retry, the answer was lost, and the reason for the refusal is gone.
-        Error::Other(status) if status.message().starts_with("the write was fenced") => {
-            calls_may_fail()
-        }
+        // In the calm phase no transaction has a rival.
+        Error::Conflict { .. } => pace::phase() != Phase::Calm,
+        // A fenced write: a node has refused a retry, the answer was lost, and the reason for the refusal is gone.
+        Error::Other(status) if status.code() == Code::Aborted => calls_may_fail(),
         Error::StorageFull { .. } => Cause::FullDisk.is_recent(),
         _ => error.retry_advice() == RetryAdvice::Safe && calls_may_fail(),
     }
 }
 
-/// True for a write of unknown outcome, if a recent fault explains it.
+/// True for a write of unknown outcome, if it is right at present.
 pub fn is_unknown(error: &Error) -> bool {
     error.retry_advice() == RetryAdvice::OutcomeUnknown && calls_may_fail()
 }
@@ -110,27 +113,19 @@ pub fn is_unanswered(error: &Error, began: Version) -> bool {
         || (may_be_collected(began) && error.retry_advice() != RetryAdvice::Never)
 }
 
-/// True if a write has waited for a reservation or in a queue until its deadline (`docs/reference/limits.md`).
-pub fn is_behind_writers(status: &Status) -> bool {
-    status.code() == Code::Unavailable && names_other_writers(status.message())
-}
-
-/// True for the failure of a plain gRPC call that a condition, a conflict, its age or a recent fault explains.
+/// True for the failure of a plain gRPC call that a condition, a conflict, its age or a recent cause explains.
 pub fn is_excused(status: &Status) -> bool {
     match (status.code(), detail_of(status)) {
         (Code::FailedPrecondition | Code::Aborted, _) | (Code::Unknown, Some(_)) => true,
-        _ if is_behind_writers(status) => true,
         // A status without a detail comes from the transport.
         (Code::Unavailable | Code::ResourceExhausted, _) | (_, None) => calls_may_fail(),
         _ => false,
     }
 }
 
-/// True if a recent fault explains why a shutdown was aborted, or if it has cut off calls that may last longer.
-pub fn may_abort_shutdown(reason: &str) -> bool {
-    Cause::Fault.is_recent()
-        || (reason == ShutdownError::CallsCutOff.to_string()
-            && pace::patient_timeout() > CALLS_DRAIN)
+/// True if a server may stop without having finished its calls and tasks.
+pub fn may_abort_shutdown() -> bool {
+    Cause::Fault.is_recent() || Cause::Saturation.is_recent()
 }
 
 pub fn set_retention(retention: Duration) {

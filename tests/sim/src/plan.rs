@@ -2,7 +2,6 @@
 //! what another would find (swarm testing).
 
 use crate::distances::Distances;
-use crate::pace;
 use clap::ValueEnum;
 use rangedb_sim_world::random;
 use rangedb_types::SupportedLevels;
@@ -16,8 +15,10 @@ pub const NEWEST_LEVEL: u16 = SupportedLevels::THIS_RELEASE.max.0 as u16;
 /// Most runs are short and busy. One in so many is long, because some steps wait for a retention or for a dead node.
 const LONG_RUN_ODDS: u64 = 12;
 const LONG_RUN_LOAD: u64 = 3;
-/// One in so many runs has no faults, and therefore no excuse for a call that fails.
-const CALM_RUN_ODDS: u64 = 16;
+/// One in so many runs has no faults.
+const FAULTLESS_RUN_ODDS: u64 = 16;
+/// The retention covers so many round trips, and thus every timeout: a later retry could not find the outcome of its write.
+const RETENTION_ROUND_TRIPS: u32 = 100;
 
 /// Every run has one of these, because they make many operations. Keys have the most kinds of reads and writes.
 const BASIC_WORKLOADS: [Workload; 5] = [
@@ -178,8 +179,8 @@ impl Plan {
         let workloads = unless_given(&overrides.work, choose_workloads());
         let faults = unless_given(&overrides.faults, choose_faults());
         let is_asked_for_faults = overrides.lasting || !overrides.faults.is_empty();
-        let is_calm =
-            (random::one_in(CALM_RUN_ODDS) && !is_asked_for_faults) || overrides.no_faults;
+        let is_faultless =
+            (random::one_in(FAULTLESS_RUN_ODDS) && !is_asked_for_faults) || overrides.no_faults;
         let (seconds, load) = if random::one_in(LONG_RUN_ODDS) {
             (random::number(40..=60), LONG_RUN_LOAD)
         } else {
@@ -206,10 +207,10 @@ impl Plan {
             has_default_settings: false,
             limits: Limits::choose(),
             workloads,
-            faults: if is_calm { Vec::new() } else { faults },
+            faults: if is_faultless { Vec::new() } else { faults },
             fault_time: Duration::from_secs(overrides.seconds.unwrap_or(seconds)),
             load: overrides.load.unwrap_or(load),
-            has_lasting_faults: (random::one_in(8) && !is_calm) || overrides.lasting,
+            has_lasting_faults: (random::one_in(8) && !is_faultless) || overrides.lasting,
             has_administrator: !overrides.no_administrator,
             is_whole: *overrides == Overrides::default(),
             retention: Duration::from_secs(*random::pick(&[10, 10, 10, 15])),
@@ -232,12 +233,8 @@ impl Plan {
         self.distances =
             given.or(if is_distant { Distances::choose() } else { Distances::default() });
         self.is_whole &= *given == Distances::default();
-        // A retry beyond the retention cannot find the outcome of its write.
-        let timeout = pace::patient_timeout_at(
-            self.distances.longest_round_trip(),
-            self.load * self.callers_per_load(),
-        );
-        self.retention = self.retention.max(Duration::from_secs(timeout.as_secs() + 2));
+        let distance = RETENTION_ROUND_TRIPS * self.distances.longest_round_trip();
+        self.retention = self.retention.max(Duration::from_secs(distance.as_secs()));
         let Shape { members, nodes, replicas, .. } = self.shape;
         if overrides.whole || (are_whole && replicas >= 3 && overrides.members.is_none()) {
             // The cluster must be able to do without one of them.
@@ -246,12 +243,6 @@ impl Plan {
             self.has_whole_servers = true;
         }
         self
-    }
-
-    /// About so many callers wait for one key at a load of 1. Each copy of a write by a proxy takes its own turn, and
-    /// transactions race in pairs and triples.
-    pub fn callers_per_load(&self) -> u64 {
-        if self.has_proxy || self.workloads.contains(&Workload::Transactions) { 2 } else { 1 }
     }
 
     /// A random time, in percent of the time with faults.

@@ -222,7 +222,7 @@ impl Process {
         if let Err(reason) = Rc::into_inner(server).expect("other references are weak").stop().await
         {
             let aborted = format!("the shutdown was aborted: {reason}");
-            if !may_abort_shutdown(&reason.to_string()) {
+            if !may_abort_shutdown() {
                 return Ok(Exit::Failed(aborted));
             }
             journal::announce(aborted);

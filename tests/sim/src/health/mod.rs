@@ -4,11 +4,11 @@ pub mod doctor;
 pub mod merges;
 mod replicas;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, admin};
 use crate::context::RunContext;
 use crate::journal::announce;
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use rangedb_client::Client;
 use rangedb_diagnosis::ClusterFacts;
 use rangedb_proto::v1::backups_client::BackupsClient;
@@ -16,6 +16,10 @@ use rangedb_proto::v1::{
     GetBackupStatusRequest, GetRangeRequest, ListIndexesRequest, RangeStatus, backup_job,
     range_job_status,
 };
+use std::time::Duration;
+use tokio::time::timeout;
+
+const COMPARISON_LIMIT: Duration = Duration::from_secs(5);
 
 pub async fn check(context: &RunContext) -> Result<()> {
     for cluster in &context.clusters {
@@ -24,6 +28,16 @@ pub async fn check(context: &RunContext) -> Result<()> {
         announce(goal);
     }
     Ok(())
+}
+
+/// Compares the replicas that answer now, before garbage collection can remove a difference between them.
+pub async fn look_for_differences(context: &RunContext) {
+    let clusters = context.clusters.iter().map(async |cluster| {
+        let client = cluster.client();
+        let ranges = admin::ranges(&client).await.unwrap_or_default();
+        join_all(ranges.iter().map(|range| replicas::compare(&client, range))).await;
+    });
+    let _unanswered = timeout(COMPARISON_LIMIT, join_all(clusters)).await;
 }
 
 /// All checks must pass in one attempt. The cheap ones come first.

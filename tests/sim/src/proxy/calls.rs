@@ -10,7 +10,6 @@ use std::fmt::Display;
 use std::future::{poll_fn, ready};
 use std::iter::successors;
 use std::sync::Arc;
-use std::time::Duration;
 use tonic::codegen::Service as _;
 use tonic::codegen::http::{HeaderMap, Request, Response, request, response};
 use tonic::service::AxumBody as Body;
@@ -82,11 +81,6 @@ impl Call {
             // The answers of deletions and commits have the same field.
             _ => decode::<v1::PutResponse>(&answer.message).version,
         })
-    }
-
-    pub fn set_timeout(&mut self, timeout: Duration) {
-        let text = format!("{}m", timeout.as_millis());
-        self.head.headers.insert("grpc-timeout", text.parse().expect("it is ASCII"));
     }
 
     pub async fn send(&self, gateway: &Channel) -> Result<Answer, Status> {

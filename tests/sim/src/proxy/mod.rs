@@ -6,8 +6,9 @@
 
 mod calls;
 
-use crate::excuses::{allows_impatience, calls_may_fail, is_behind_writers, may_be_collected};
-use crate::{journal, pace};
+use crate::excuses::{calls_may_fail, may_be_collected};
+use crate::journal;
+use crate::pace::{self, Phase};
 use anyhow::Result;
 use calls::{Answer, Call, Identity, forward, has_timed_out};
 use futures::FutureExt as _;
@@ -62,25 +63,24 @@ impl PortService for Proxy {
 }
 
 impl Proxy {
-    async fn repeat(&self, mut call: Call) -> Result<Answer, Status> {
+    async fn repeat(&self, call: Call) -> Result<Answer, Status> {
         let other = random::pick(&self.gateways).clone();
-        if call.identity() == Identity::None {
+        if call.identity() == Identity::None || !pace::is_stress() {
             return call.send(&self.own).await;
         }
         if random::one_in(2) {
             return send_together(&call, &self.own, &other).await;
         }
-        let may_be_impatient = allows_impatience();
         let answer = call.send(&self.own).await?;
         let (first, delay) =
             (answer.clone(), random::millis(0..=*random::pick(&LONGEST_DELAYS_MS)));
         tokio::spawn(async move {
             sleep(delay).await;
-            // As for every call: a short timeout is used only while a fault excuses its failure.
-            if may_be_impatient && !allows_impatience() {
-                call.set_timeout(pace::patient_timeout());
+            if pace::phase() != Phase::Calm {
+                // The copy has the timeout of its original, and may end after the aftermath.
+                let (may_fail, copy) = (calls_may_fail(), call.send(&other).await);
+                compare(&call, &first, &copy, may_fail || calls_may_fail());
             }
-            compare(&call, &first, &call.send(&other).await);
         });
         Ok(answer)
     }
@@ -94,7 +94,7 @@ async fn send_together(call: &Call, one: &Channel, other: &Channel) -> Result<An
     match tokio::join!(call.send(one), copy) {
         (Ok(applied), copy) | (copy, Ok(applied)) => {
             if !copy.as_ref().is_err_and(|it| is_refused_before(it, call, &applied)) {
-                compare(call, &applied, &copy);
+                compare(call, &applied, &copy, calls_may_fail());
             }
             Ok(applied)
         }
@@ -112,7 +112,7 @@ fn is_refused_before(refusal: &Status, call: &Call, applied: &Answer) -> bool {
 }
 
 /// Fails the run unless the copy of an applied write has got its result, or could not ask for it.
-fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>) {
+fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>, may_fail: bool) {
     let oldest_needed = match call.identity() {
         Identity::Request { seen } => seen,
         Identity::Commit => call.version_in(applied),
@@ -125,7 +125,6 @@ fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>) {
         }
         Err(status) => match (detail_of(status).and_then(|detail| detail.kind), status.code()) {
             (Some(Kind::KeyLocked(_)), _) => true,
-            _ if is_behind_writers(status) => true,
             (Some(Kind::OutcomeUnknown(_) | Kind::TransactionExpired(_)), _)
                 if may_be_collected(oldest_needed) =>
             {
@@ -133,8 +132,8 @@ fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>) {
             }
             // The gateway tries until just before the deadline, so that answer may be too late for a distant proxy.
             (None, _) if has_timed_out(status) && may_be_collected(oldest_needed) => true,
-            (_, Code::Unavailable | Code::ResourceExhausted | Code::Unknown) => calls_may_fail(),
-            (None, Code::Cancelled | Code::DeadlineExceeded) => calls_may_fail(),
+            (_, Code::Unavailable | Code::ResourceExhausted | Code::Unknown) => may_fail,
+            (None, Code::Cancelled | Code::DeadlineExceeded) => may_fail,
             _ => false,
         },
     };

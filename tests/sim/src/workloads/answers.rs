@@ -1,7 +1,7 @@
-//! Which failures of a call the faults justify.
+//! The clients of the other workloads, and what their errors mean.
 
 use crate::context::RunContext;
-use crate::excuses::{is_refusal, is_unknown};
+use crate::excuses::{calls_may_fail, is_refusal, is_unknown};
 use crate::pace;
 use anyhow::Result;
 use rangedb_checkers::watch_history::Outcome;
@@ -19,13 +19,18 @@ pub fn any_client(context: &RunContext) -> Client {
         .with_timeout(pace::timeout(300..=2000))
 }
 
-/// `None` after a failure that a fault justifies.
+/// `None` after a failure that is excused.
 pub fn answer<T>(result: Result<T, Error>) -> Result<Option<T>> {
     match result {
         Err(error) if is_refusal(&error) => Ok(None),
         Err(error) if is_unknown(&error) => Ok(None),
         result => Ok(Some(result?)),
     }
+}
+
+/// For a call whose answer does not matter, and that must succeed where progress is due.
+pub fn require_progress<T>(result: Result<T>) -> Result<()> {
+    if calls_may_fail() { Ok(()) } else { result.map(drop) }
 }
 
 pub fn outcome(written: Result<Version, Error>) -> Result<Outcome> {

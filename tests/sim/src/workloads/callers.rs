@@ -11,7 +11,6 @@ use futures::stream::FuturesUnordered;
 use rangedb_client::proto::RequestContext;
 use rangedb_client::{Client, Error, Pipeline, Version, WriteId};
 use rangedb_sim_world::random;
-use std::cell::OnceCell;
 use std::fmt::Debug;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -28,22 +27,16 @@ pub struct Caller {
     pipeline: Pipeline,
     /// The share of its calls that use the pipeline if they can.
     pub pipeline_percent: u64,
-    patient: OnceCell<Box<Self>>,
 }
 
 impl Caller {
     pub fn new(number: usize, client: Client) -> Self {
-        let (pipeline, patient) = (client.pipeline(), OnceCell::new());
-        Self { number, pipeline, client, pipeline_percent: 33, patient }
+        Self { number, pipeline: client.pipeline(), client, pipeline_percent: 33 }
     }
 
-    /// The caller for a call that begins now. It has the advised timeout if nothing would excuse a failure.
-    pub fn present(&self) -> &Self {
-        let Some(client) = pace::made_patient(&self.client) else { return self };
-        self.patient.get_or_init(|| {
-            let patient = Self::new(self.number, client);
-            Box::new(Self { pipeline_percent: self.pipeline_percent, ..patient })
-        })
+    fn made_patient(&self) -> Self {
+        let client = self.client.with_timeout(pace::patient_timeout());
+        Self { pipeline_percent: self.pipeline_percent, ..Self::new(self.number, client) }
     }
 
     pub fn maybe_pipeline(&self) -> Option<&Pipeline> {
@@ -54,6 +47,8 @@ impl Caller {
 pub struct Callers {
     context: &'static RunContext,
     pub all: Vec<Caller>,
+    /// The same sessions, for the time after the stress.
+    patient: Vec<Caller>,
 }
 
 impl Callers {
@@ -80,19 +75,24 @@ impl Callers {
             .chain(roaming)
             .zip(0..)
             .map(|(client, number)| Caller { pipeline_percent, ..Caller::new(number, client) });
-        Self { context, all: all.collect() }
+        let all: Vec<_> = all.collect();
+        Self { context, patient: all.iter().map(Caller::made_patient).collect(), all }
+    }
+
+    pub fn any(&self) -> &Caller {
+        random::pick(if pace::is_stress() { &self.all } else { &self.patient })
     }
 
     pub fn any_client(&self) -> &Client {
-        &random::pick(&self.all).present().client
+        &self.any().client
     }
 
-    /// Calls in overlapping bursts until the workload ends, and waits for the last call. The rate is that of a load of 1.
+    /// Calls in overlapping bursts during the stress, and then one at a time until the calm phase ends. The rate is that of a load of 1.
     pub async fn run(&self, calls_per_second: u64, call: impl AsyncFn(&Caller)) {
         let (turns, workloads_end) = (Notify::new(), &self.context.workloads_end);
         let callers = (0..OPEN_CALLS_PER_CALLER).flat_map(|_| &self.all).map(async |caller| {
             while workloads_end.run_until_cancelled(turns.notified()).await.is_some() {
-                call(caller.present()).await;
+                call(caller).await;
             }
         });
         let bursts = async {
@@ -114,6 +114,15 @@ impl Callers {
             }
         };
         tokio::join!(callers.collect::<FuturesUnordered<_>>().count(), bursts, self.keep_polling());
+        self.run_calmly(call).await;
+    }
+
+    pub async fn run_calmly(&self, call: impl AsyncFn(&Caller)) {
+        let calls = self.context.call_calmly(async || {
+            call(self.any()).await;
+            Ok(())
+        });
+        calls.await.expect("a call that fails ends the run");
     }
 
     /// Only a client with many calls seeks the gateways beside the leaders. These calls wake no range.
@@ -156,7 +165,7 @@ impl Callers {
         Ok(first.or(second))
     }
 
-    /// What became of a write or a commit that failed. An error means that no fault explains the failure.
+    /// What became of a write or a commit that failed. An error means that nothing excuses the failure.
     pub async fn outcome_after(&self, key: &str, error: Error) -> Result<Outcome> {
         if !is_unknown(&error) {
             ensure!(is_refusal(&error), "a write failed with {error:?}");

@@ -20,8 +20,14 @@ const PREFIX: &str = "overload/";
 pub async fn run(context: &'static RunContext) -> Result<()> {
     context.cluster().offer_split_key(format!("{PREFIX}2"));
     sleep(context.plan.share_of_fault_time(5..=70)).await;
-    let (puts, client) = (burst(context).await?, context.cluster().client());
-    context.workloads_end.cancelled().await;
+    let (mut puts, client) = (burst(context).await?, context.cluster().client_of(0));
+    let put = async || {
+        let key = format!("{PREFIX}calm/{}", puts.len());
+        let written = outcome(client.put(key.clone(), "value").await)?;
+        puts.push((key, written));
+        Ok(())
+    };
+    context.call_calmly(put).await?;
     let read = async || Ok(scan(&client, RangeQuery::prefix(PREFIX)).await?);
     let entries = context.eventually("the burst is read", read).await?;
     let stored: BTreeMap<_, _> = entries.into_iter().map(|it| (it.key, it.version.0)).collect();

@@ -77,10 +77,12 @@ impl Jobs {
 
     /// Oldest first.
     pub async fn backups(&self) -> Result<Vec<StoredBackup>> {
-        let list = async || {
-            call(self.rpc().list_backups(ListBackupsRequest { location: self.location() })).await
-        };
-        Ok(self.context.eventually("the backups are listed", list).await?.backups)
+        self.context.eventually("the backups are listed", async || self.list_backups().await).await
+    }
+
+    pub async fn list_backups(&self) -> Result<Vec<StoredBackup>> {
+        let request = ListBackupsRequest { location: self.location() };
+        Ok(call(self.rpc().list_backups(request)).await?.backups)
     }
 
     /// No fault is a reason for a job to fail.

@@ -4,6 +4,7 @@
 mod jobs;
 mod target;
 
+use super::answers::require_progress;
 use super::chain::{Chain, Moment, call, random_client, think};
 use crate::context::RunContext;
 use crate::journal;
@@ -37,10 +38,20 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
     if let Err(error) = tokio::try_join!(first, second, workload.operate()) {
         journal::fail("backups", &[PREFIX.as_bytes()], format_args!("{error:#}"));
     }
+    let client = cluster.client();
+    context.call_calmly(async || workload.call_once(&client).await).await?;
     workload.jobs.end_all().await
 }
 
 impl Backups {
+    async fn call_once(&self, client: &Client) -> Result<()> {
+        match random::below(4) {
+            0 => require_progress(self.jobs.status().await),
+            1 => require_progress(self.jobs.list_backups().await),
+            _ => self.chain.write(self.context.cluster(), client).await.map(drop),
+        }
+    }
+
     async fn write(&self, client: Client) -> Result<()> {
         while self.context.is_working() {
             self.chain.write(self.context.cluster(), &client).await?;

@@ -1,15 +1,13 @@
 //! The prefix that a restore or a rewind writes, and applications that try to write it meanwhile.
 
 use super::jobs::Jobs;
-use crate::excuses::Cause;
 use crate::journal;
 use crate::workloads::chain::{HEAD, State, call, outcome, random_key, scan, state_of, think};
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
-use rangedb_checkers::watch_history::Outcome;
 use rangedb_client::proto::split_range_request::At;
 use rangedb_client::proto::{BackupJob, RewindRequest, SplitRangeRequest};
-use rangedb_client::{Conditional, Entry, Operations, RangeQuery, Version};
+use rangedb_client::{Conditional, Entry, Operations, RangeQuery, RetryAdvice, Version};
 use rangedb_sim_world::{now, random};
 use std::cell::RefCell;
 use tokio::time::sleep;
@@ -64,14 +62,14 @@ impl<'a> RestoreTarget<'a> {
             let writes = self.jobs.intruders.iter().map(async |client| {
                 let key = self.key(&format!("{}-{:x}", random_key(), random::number(0..=u64::MAX)));
                 let client = client.with_timeout(random::millis(50..=500));
-                // A closed target refuses writes as unavailable.
-                let _closed = Cause::Disturbance.begin();
-                match outcome(client.put(key, INTRUDER).await)? {
-                    Outcome::Committed(version) => accepted.borrow_mut().push(Version(version)),
-                    Outcome::Refused => {
+                // A closed target is unavailable, and the timeout is short, so no progress is due.
+                match client.put(key, INTRUDER).await {
+                    Ok(version) => accepted.borrow_mut().push(version),
+                    Err(error) if error.retry_advice() == RetryAdvice::Safe => {
                         journal::reached("backups: a closed target refuses a write")
                     }
-                    Outcome::Unknown => {}
+                    Err(error) if error.retry_advice() == RetryAdvice::OutcomeUnknown => {}
+                    failed => outcome(failed).map(drop)?,
                 }
                 anyhow::Ok(())
             });

@@ -38,7 +38,7 @@ async fn next_burst() -> u64 {
     number
 }
 
-async fn call_once(caller: Caller<'_>) -> Result<()> {
+pub async fn call_once(caller: Caller<'_>) -> Result<()> {
     let first = random::below(GROUPS.len());
     let group = |offset: usize| GROUPS[(first + offset) % GROUPS.len()].to_owned();
     let [key, other] = [0, 1].map(|it| format!("{}{}", group(it), random::below(KEYS_PER_GROUP)));
@@ -63,7 +63,7 @@ async fn call_once(caller: Caller<'_>) -> Result<()> {
 }
 
 /// The calls that become conditional writes, and a transaction that they meet.
-async fn use_single_key(caller: Caller<'_>) -> Result<()> {
+pub async fn use_single_key(caller: Caller<'_>) -> Result<()> {
     let key = *random::pick(&SINGLE_KEYS);
     let value = format!("{:x}", random::number(0..=u64::MAX));
     let put = Call { puts: vec![key.into()], value, ..Call::default() };

@@ -5,6 +5,7 @@ use super::history::{Call, Lease, Read, Tenure};
 use super::keys::{put, txn};
 use super::store::{Caller, Failure};
 use crate::journal;
+use crate::pace::{self, Phase};
 use crate::plan::FaultKind;
 use anyhow::{Result, bail};
 use rangedb_etcd::wire::{self, lock_client::LockClient};
@@ -51,6 +52,20 @@ pub async fn contend(caller: Caller<'_>) -> Result<()> {
         }
         holder.finish();
     }
+    Ok(())
+}
+
+/// Makes every call of a lease and of the lock once, without another contender.
+pub async fn use_lease(caller: Caller<'_>) -> Result<()> {
+    let ttl = pace::patient_timeout().as_secs().cast_signed();
+    let Some(mut holder) = Holder::grant(caller, ttl).await else { return Ok(()) };
+    if holder.attach_keys().await? {
+        holder.put_again().await?;
+    }
+    holder.renew().await?;
+    holder.lock_once().await?;
+    holder.revoke().await?;
+    holder.finish();
     Ok(())
 }
 
@@ -147,11 +162,16 @@ impl<'a> Holder<'a> {
             name: LOCK_PREFIX.trim_end_matches('/').into(),
             lease: self.lease.id,
         };
-        // A cancelled call with the same lease may remove the key, so a failure says nothing about the lease.
-        let Ok(held) = self.caller.wait_for(locks.lock(request)).await else { return Ok(true) };
+        let is_due = pace::phase() == Phase::Calm;
+        let held = match self.caller.wait_for(locks.lock(request)).await {
+            Ok(held) => held,
+            Err(failure) if is_due => bail!("{failure:?}: the lock is not granted"),
+            // A cancelled call with the same lease may remove the key, so a failure says nothing about the lease.
+            Err(_) => return Ok(true),
+        };
         let (from, revision) = (now(), store.observe(held.header));
         // Some holders crash, and pass the lock on by the end of their lease.
-        let unlocks = store.goes_on(1000).await && !random::one_in(10);
+        let unlocks = !pace::is_stress() || (store.goes_on(1000).await && !random::one_in(10));
         let until = self.lease.valid_until.min(if unlocks { now() } else { Duration::MAX });
         let tenure =
             Tenure { key: String::from_utf8_lossy(&held.key).into_owned(), revision, from, until };

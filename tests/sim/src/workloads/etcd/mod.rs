@@ -41,7 +41,15 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         try_join_all(callers(1..=2).map(watches::watch)),
         replayer.replay_and_compact(),
     )?;
-    wait_for_expiry(Caller::patient(&store)).await?;
+    let caller = Caller::patient(&store);
+    wait_for_expiry(caller).await?;
+    let call = async || match random::below(8) {
+        0 => leases::use_lease(caller).await,
+        1..4 => keys::use_single_key(caller).await,
+        _ => keys::call_once(caller).await,
+    };
+    context.call_calmly(call).await?;
+    wait_for_expiry(caller).await?;
     replayer.catch_up().await?;
     check(&store, &replayer.events);
     Ok(())

@@ -11,6 +11,7 @@ use rangedb_etcd::wire::{self, kv_client::KvClient, lease_client::LeaseClient};
 use rangedb_sim_world::{now, random};
 use rangedb_types::key::prefix_end;
 use std::cell::{Cell, RefCell};
+use std::error::Error as _;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::service::{Interceptor, interceptor::InterceptedService};
@@ -104,21 +105,22 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Fails the run if no fault explains the status.
+    /// Fails the run if nothing excuses the status. The protocol of etcd names its answers by texts.
     pub fn of(status: &Status) -> Self {
-        let is_of_gateway =
-            ["etcdserver: ", "rangedb: "].iter().any(|it| status.message().starts_with(it));
+        let is_of_transport = status.source().is_some();
         match (status.code(), status.message()) {
             (_, "etcdserver: requested lease not found" | "mutex: session is expired") => {
                 Self::NoLease
             }
             (_, "etcdserver: mvcc: required revision has been compacted") => Self::Compacted,
             _ if !calls_may_fail() => {
-                journal::fail("etcd", &[], format_args!("an error without a fault: {status}"))
+                journal::fail("etcd", &[], format_args!("no progress: {status}"))
             }
-            _ if !is_of_gateway => Self::Unknown,
+            _ if is_of_transport => Self::Unknown,
             (Code::ResourceExhausted, _) | (_, "etcdserver: no leader") => Self::Refused,
-            (Code::Unavailable, _) => Self::Unknown,
+            (Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded, _) => {
+                Self::Unknown
+            }
             _ => journal::fail("etcd", &[], format_args!("an unexpected error: {status}")),
         }
     }
@@ -141,27 +143,30 @@ impl<'a> Caller<'a> {
     }
 
     pub fn patient(store: &'a Store) -> Self {
-        let timeout = Duration::from_millis(TIMEOUT_MS_MAX).max(pace::patient_timeout());
-        Self { store, gateway: None, timeout }
+        Self { store, gateway: None, timeout: pace::patient_timeout() }
     }
 
     pub fn channel(self) -> Channel {
         self.gateway.unwrap_or_else(|| random::pick(&self.store.gateways)).clone()
     }
 
-    /// The gateway learns the timeout only if it is so long because of distance.
     pub fn kv(self) -> KvClient<InterceptedService<Channel, impl Interceptor + use<>>> {
+        KvClient::with_interceptor(self.channel(), self.deadline())
+    }
+
+    pub fn leases(self) -> LeaseClient<InterceptedService<Channel, impl Interceptor + use<>>> {
+        LeaseClient::with_interceptor(self.channel(), self.deadline())
+    }
+
+    /// In the stress the gateway does not learn the timeout, and applies its own limit.
+    fn deadline(self) -> impl Interceptor + use<> {
         let timeout = self.timeout;
-        KvClient::with_interceptor(self.channel(), move |mut request: Request<()>| {
-            if timeout > Duration::from_millis(TIMEOUT_MS_MAX) {
+        move |mut request: Request<()>| -> Result<Request<()>, Status> {
+            if !pace::is_stress() {
                 request.set_timeout(timeout);
             }
             Ok(request)
-        })
-    }
-
-    pub fn leases(self) -> LeaseClient<Channel> {
-        LeaseClient::new(self.channel())
+        }
     }
 
     /// Some calls are cancelled while the gateway works on them.
@@ -169,7 +174,7 @@ impl<'a> Caller<'a> {
         self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Failure> {
-        if random::one_in(30) {
+        if pace::is_stress() && random::one_in(30) {
             return Self { timeout: random::millis(0..=10), ..self }.wait_for(call).await;
         }
         let answer = timeout(self.timeout, call).await;

@@ -27,15 +27,30 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
     context.cluster().offer_split_key(OTHER_KEY);
     join_all((0..random::number(2..=4) + pace::load() / 4).map(|writer| use_keys(context, writer)))
         .await;
-    Ok(())
+    use_calmly(context).await
+}
+
+/// Stays with a key for as long as its content is known.
+async fn use_calmly(context: &RunContext) -> Result<()> {
+    let clients = &[context.cluster().client(), any_client(context)];
+    let new_key = || {
+        let key = Bytes::from(format!("expiry/calm/{}", now().as_micros()));
+        ExpiringKey { context, clients, key, timeline: Timeline::default() }
+    };
+    let mut expiring = new_key();
+    let round = async || {
+        if expiring.round().await?.is_none() {
+            expiring = new_key();
+        }
+        Ok(())
+    };
+    context.call_calmly(round).await
 }
 
 async fn use_keys(context: &RunContext, writer: u64) {
     context.cluster().offer_split_key(format!("expiry/{}", writer % 4));
     let clients = &[context.cluster().client(), any_client(context), any_client(context)];
     for number in (0..).take_while(|_| context.is_working()) {
-        let clients =
-            &clients.each_ref().map(|it| pace::made_patient(it).unwrap_or_else(|| it.clone()));
         let key = Bytes::from(format!("expiry/{writer}/{number:04}"));
         let expiring =
             ExpiringKey { context, clients, key: key.clone(), timeline: Timeline::default() };

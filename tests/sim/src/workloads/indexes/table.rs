@@ -1,9 +1,9 @@
 //! Writes rows by every route that adds entries to an index. The outcomes do not matter: the checker scans the rows.
 
-use crate::journal;
+use crate::{journal, pace};
 use bytes::Bytes;
 use rangedb_checkers::queries::{self, key};
-use rangedb_client::{Client, Error, TransactionOptions, Version};
+use rangedb_client::{Client, Error, Isolation, TransactionOptions, Version};
 use rangedb_sim_world::random;
 use std::ops::Range;
 
@@ -57,7 +57,12 @@ impl Table {
 
     /// The second value replaces the intent of the first.
     async fn put_twice(&self, client: &Client, row: String) -> Result<Version, Error> {
-        let transaction = client.begin_pessimistic(TransactionOptions::default()).await?;
+        let mut options = TransactionOptions::default();
+        if !pace::is_stress() {
+            // The removal of an expired row must cause no conflict.
+            options.isolation = Isolation::ReadCommitted;
+        }
+        let transaction = client.begin_pessimistic(options).await?;
         transaction.put(row.clone(), self.value()).await?;
         transaction.put(row, self.value()).await?;
         transaction.commit().await

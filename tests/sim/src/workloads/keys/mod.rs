@@ -49,10 +49,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
 async fn conclude(context: &RunContext, recorder: &Recorder, callers: &Callers) -> Result<()> {
     let last_read = async || {
         let all = Request::latest((0..recorder.keys).collect());
-        ensure!(
-            all.run(recorder, random::pick(&callers.all).present()).await,
-            "the keys are unavailable"
-        );
+        ensure!(all.run(recorder, callers.any()).await, "the keys are unavailable");
         Ok(())
     };
     context.eventually("the last read", last_read).await?;
@@ -66,7 +63,7 @@ async fn only_read(context: &RunContext, recorder: &Recorder, caller: Caller) {
         // One get for each hot key, so that any range with a stale leader is asked.
         let gets = (0..recorder.keys - COLD_KEYS).map(|key| Request::latest(vec![key]));
         let requests = gets.chain(random::one_in(5).then(|| Request::choose(recorder)));
-        join_all(requests.map(|request| request.run(recorder, caller.present()))).await;
+        join_all(requests.map(|request| request.run(recorder, &caller))).await;
         sleep(pace::pause(0..=1600)).await;
     }
 }

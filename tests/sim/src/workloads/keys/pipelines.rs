@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 const KEYS: usize = 400;
 const BURST_CALLS: RangeInclusive<u64> = 20..=200;
+const CALM_BURST_CALLS: RangeInclusive<u64> = 1..=4;
 const OPEN_BURSTS_MAX: usize = 8;
 const BURST_PAUSE_MS: RangeInclusive<u64> = 0..=18_000;
 
@@ -41,10 +42,14 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         });
         let starts = starts.take_until(context.workloads_end.cancelled());
         starts.for_each_concurrent(OPEN_BURSTS_MAX, async move |()| {
-            join_all((0..random::number(BURST_CALLS)).map(|_| call(caller.present()))).await;
+            join_all((0..random::number(BURST_CALLS)).map(|_| call(caller))).await;
         })
     });
     tokio::join!(join_all(bursts), scan_stale(context, recorder));
+    let burst = async |caller: &Caller| {
+        join_all((0..random::number(CALM_BURST_CALLS)).map(|_| call(caller))).await;
+    };
+    callers.run_calmly(burst).await;
     super::conclude(context, recorder, callers).await
 }
 

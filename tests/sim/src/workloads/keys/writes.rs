@@ -66,9 +66,7 @@ impl Call<'_> {
         self.recorder.end_write(self.number, outcome)?;
         // The leader may not have applied the write yet, and other gateways may know another leader.
         if matches!(outcome, Outcome::Applied(_)) && random::one_in(2) {
-            Request::latest(vec![self.key])
-                .run(self.recorder, random::pick(&self.callers.all).present())
-                .await;
+            Request::latest(vec![self.key]).run(self.recorder, self.callers.any()).await;
         }
         Ok(())
     }

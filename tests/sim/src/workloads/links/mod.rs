@@ -21,7 +21,8 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
     if let Err(error) = replicate(&chain, &shared, &own).await {
         journal::fail("links", &[PREFIX.as_bytes()], format_args!("{error:#}"));
     }
-    context.workloads_end.cancelled().await;
+    let sides = [&shared, &own];
+    context.call_calmly(async || random::pick(&sides).call_once().await).await?;
     tokio::try_join!(shared.remove_link(), own.remove_link())?;
     tokio::try_join!(shared.remove_export(), own.remove_export()).map(drop)
 }

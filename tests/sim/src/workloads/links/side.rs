@@ -2,7 +2,8 @@
 
 use crate::cluster::Cluster;
 use crate::context::RunContext;
-use crate::workloads::chain::{Moment, Position, State, call, scan, state_of};
+use crate::workloads::answers::require_progress;
+use crate::workloads::chain::{Moment, Position, State, answer, call, outcome, scan, state_of};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::replication_client::ReplicationClient;
 use rangedb_client::proto::replication_link::State as LinkState;
@@ -12,6 +13,7 @@ use rangedb_client::proto::{
     ResyncLinkRequest, VerifyLinkRequest,
 };
 use rangedb_client::{Client, FailoverChannel, RangeQuery, TransactionOptions};
+use rangedb_sim_world::random;
 use std::cell::Cell;
 use std::time::Duration;
 
@@ -54,6 +56,15 @@ impl Side {
 
     async fn status(&self) -> Result<ReplicationStatus> {
         call(self.rpc().get_replication_status(GetReplicationStatusRequest {})).await
+    }
+
+    /// One of the calls that are possible in every state of the link. A standby answers that it is read-only.
+    pub async fn call_once(&self) -> Result<()> {
+        match random::below(3) {
+            0 => require_progress(self.status().await),
+            1 => answer(scan(&self.client, RangeQuery::prefix(PREFIX)).await).map(drop),
+            _ => outcome(self.client.put(format!("{PREFIX}calm"), "value").await).map(drop),
+        }
     }
 
     pub async fn link(&self) -> Result<ReplicationLink> {

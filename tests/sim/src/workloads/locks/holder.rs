@@ -2,18 +2,20 @@
 
 use super::history::{DATA_PREFIX, History, NAME};
 use crate::context::RunContext;
+use crate::pace::{self, Phase};
 use crate::workloads::answers::{answer, any_client, outcome};
-use crate::{clock_errors, journal, pace};
+use crate::{clock_errors, journal};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use rangedb_checkers::watch_history::Outcome;
-use rangedb_client::{Client, Error, Lock, LockError, LockOptions, Version};
+use rangedb_client::{Client, Lock, LockError, LockOptions, Version};
 use rangedb_sim_world::{Machine, now, random};
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// A renewal takes up to four round trips, and has a third of the time to live.
 pub const TTL_ROUND_TRIPS: u32 = 12;
+const TTL_MS_MAX: u64 = 4000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Holder<'a> {
@@ -25,10 +27,8 @@ struct Holder<'a> {
 /// Ends after the workload, when it has once more acquired the lock and written through it.
 pub async fn run(context: &RunContext, history: &History) -> Result<()> {
     let round_trip = context.plan.distances.longest_round_trip();
-    let client = any_client(context);
+    let holder = Holder { history, round_trip, client: any_client(context) };
     while context.is_working() {
-        let client = pace::made_patient(&client).unwrap_or_else(|| client.clone());
-        let holder = Holder { history, round_trip, client };
         holder.take_turn(random::number(1..=16)).await?;
         sleep(pace::pause(40..=4000)).await;
     }
@@ -40,15 +40,26 @@ pub async fn run(context: &RunContext, history: &History) -> Result<()> {
     Ok(())
 }
 
+/// The only contender until the calm phase ends.
+pub async fn run_calmly(context: &RunContext, history: &History) -> Result<()> {
+    let round_trip = context.plan.distances.longest_round_trip();
+    let holder = Holder { history, round_trip, client: context.cluster().client() };
+    context.call_calmly(async || holder.take_turn(1).await.map(drop)).await
+}
+
 impl Holder<'_> {
     /// Returns true if it has acquired the lock, and a write was committed.
     async fn take_turn(&self, writes: u64) -> Result<bool> {
         let value = Bytes::from(format!("{} at {:?}", Machine::current(), now()));
         let (ttl, suspensions) = (
-            random::millis(1000..=4000) + TTL_ROUND_TRIPS * self.round_trip,
+            random::millis(1000..=TTL_MS_MAX) + TTL_ROUND_TRIPS * self.round_trip,
             self.history.own_suspensions(),
         );
-        let (began, timeout) = (now(), random::millis(0..=8000));
+        // The release of the previous holder may have failed.
+        let patience = Duration::from_millis(TTL_MS_MAX)
+            + TTL_ROUND_TRIPS * self.round_trip
+            + pace::patient_timeout();
+        let timeout = if pace::is_stress() { random::millis(0..=8000) } else { patience };
         let options = LockOptions::new().ttl(ttl).timeout(timeout);
         let earlier = self.history.newest_token();
         let hold = async |lock: &Lock| {
@@ -79,13 +90,7 @@ impl Holder<'_> {
             },
         };
         match failure {
-            LockError::Timeout { .. } => Ok(false),
-            // The timeout also limits the wait for the cluster, and over a long link it may end during an attempt.
-            LockError::Database(Error::Unavailable { .. })
-                if !self.round_trip.is_zero() && now() >= began + timeout =>
-            {
-                Ok(false)
-            }
+            LockError::Timeout { .. } if pace::phase() != Phase::Calm => Ok(false),
             LockError::Database(error) => answer::<()>(Err(error)).map(|_| false),
             failure => Err(failure.into()),
         }

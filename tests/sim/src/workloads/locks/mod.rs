@@ -7,6 +7,7 @@ mod holder;
 
 use crate::context::RunContext;
 use crate::distances::new_application;
+use crate::excuses::Cause;
 use crate::journal;
 use anyhow::{Result, ensure};
 use history::{DATA_PREFIX, History, NAME, or_fail};
@@ -46,6 +47,7 @@ async fn compete(context: &'static RunContext, history: &'static History) -> Res
     while machines.iter().any(|machine| machine.is_running()) {
         sleep(Duration::from_millis(200)).await;
     }
+    holder::run_calmly(context, history).await?;
     context.eventually("renewals keep a lock", async || outlast_ttl(context).await).await
 }
 
@@ -61,6 +63,7 @@ async fn interrupt(holder: Machine, history: &History) {
     };
     journal::record(NAME, format_args!("{holder} is {what}"));
     journal::reached(&format!("locks: a holder was {what}"));
+    let _interrupted = Cause::Disturbance.begin();
     interrupt(holder);
     sleep(random::millis(500..=5000)).await;
     holder.resume();

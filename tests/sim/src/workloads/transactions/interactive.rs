@@ -25,8 +25,11 @@ pub async fn run(
     client: &Client,
     is_pessimistic: bool,
 ) -> Result<()> {
-    let (isolation, timeout) = (recorder.table.isolation, random::millis(2000..=5000));
-    let options = TransactionOptions { isolation, timeout };
+    let mut options =
+        TransactionOptions { isolation: recorder.table.isolation, ..Default::default() };
+    if pace::is_stress() {
+        options.timeout = random::millis(2000..=5000);
+    }
     let handle = if is_pessimistic {
         Handle::Pessimistic(client.begin_pessimistic(options).await?)
     } else if pace::rarely(10)

@@ -10,13 +10,12 @@ mod without_conflict;
 
 use super::callers::{Caller, Callers, Outcome};
 use crate::context::RunContext;
-use crate::excuses::{calls_may_fail, has_outlasted_retention, is_refusal};
+use crate::excuses::{has_outlasted_retention, is_refusal};
 use crate::{journal, pace};
 use anyhow::Result;
 use history::{History, Recorder};
 use rangedb_client::{Client, Error, Isolation};
 use rangedb_sim_world::random;
-use std::cell::Cell;
 use table::{Kind, ZONES};
 
 const TRANSACTIONS_PER_SECOND: u64 = 6;
@@ -38,7 +37,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         if random::one_in(20) {
             return race(history, &callers, caller).await;
         }
-        if random::one_in(20) {
+        if pace::is_stress() && random::one_in(20) {
             return Box::pin(race_for_locks(history, &callers, caller)).await;
         }
         let recorder = history.begin(caller.number);
@@ -53,16 +52,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         };
         result.unwrap_or_else(|error| record_failure(&recorder, &error));
     };
-    // All of them may queue for one key.
-    let open = Cell::new(0);
-    let transact_if_covered = async |caller: &Caller| {
-        if calls_may_fail() || pace::timeout_covers(open.get() + 1) {
-            open.update(|open| open + 1);
-            transact(caller).await;
-            open.update(|open| open - 1);
-        }
-    };
-    callers.run(TRANSACTIONS_PER_SECOND, transact_if_covered).await;
+    callers.run(TRANSACTIONS_PER_SECOND, transact).await;
     context.eventually("the last reads", async || read_everything(history, &client).await).await?;
     history.abort_undecided();
     for anomaly in history.check_isolation() {
@@ -77,7 +67,11 @@ async fn race(history: &History, callers: &Callers, caller: &Caller) {
         let result = interactive::race(&recorder, callers, &caller.client).await;
         result.unwrap_or_else(|error| record_failure(&recorder, &error));
     };
-    tokio::join!(rival(), rival());
+    if pace::is_stress() {
+        tokio::join!(rival(), rival());
+    } else {
+        rival().await;
+    }
 }
 
 async fn race_for_locks(history: &History, callers: &Callers, caller: &Caller) {
@@ -92,7 +86,9 @@ async fn race_for_locks(history: &History, callers: &Callers, caller: &Caller) {
 fn record_failure(recorder: &Recorder<'_>, error: &anyhow::Error) {
     recorder.note(error);
     match error.downcast_ref() {
-        Some(Error::Conflict { .. }) => journal::reached("transactions: a conflict"),
+        Some(error @ Error::Conflict { .. }) if is_refusal(error) => {
+            journal::reached("transactions: a conflict")
+        }
         Some(error) if has_outlasted_retention(error, recorder.began()) => {}
         Some(error) if is_refusal(error) => {}
         _ => recorder.fail(format_args!("{error:#}")),

@@ -2,9 +2,9 @@
 
 use super::history::Recorder;
 use super::table::{Kind, ZONES, below};
-use crate::excuses::{Cause, calls_may_fail, is_behind_writers};
-use crate::journal;
+use crate::excuses::{Cause, calls_may_fail};
 use crate::workloads::callers::{Callers, Outcome};
+use crate::{journal, pace};
 use anyhow::{Result, bail, ensure};
 use futures::TryStreamExt as _;
 use rangedb_checkers::isolation::Key;
@@ -148,10 +148,10 @@ fn timed<T>(client: &Client, message: T) -> Request<T> {
 fn outcome_of(recorder: &Recorder<'_>, status: &Status) -> Result<Outcome> {
     recorder.note(status.message());
     Ok(match detail_of(status).map(|detail| (detail.retry(), detail.kind)) {
-        Some((RetryAdvice::Safe, _)) if status.code() == Code::Aborted || calls_may_fail() => {
+        Some((RetryAdvice::Safe, _)) if calls_may_fail() => Outcome::Refused,
+        Some((RetryAdvice::Safe, _)) if status.code() == Code::Aborted && pace::is_stress() => {
             Outcome::Refused
         }
-        Some((RetryAdvice::Safe, _)) if is_behind_writers(status) => Outcome::Refused,
         Some((_, Some(ErrorKind::StorageFull(_)))) if Cause::FullDisk.is_recent() => {
             Outcome::Refused
         }

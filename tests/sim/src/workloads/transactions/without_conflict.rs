@@ -32,15 +32,14 @@ pub async fn run(
 
     let id = txn.id();
     txn.put(format!("transactions/unshared/{id}"), "");
-    // A fault may abort any transaction, but not because of a key of the table.
-    let is_excused = |error: &Error| {
-        (is_refusal(error) || is_unknown(error))
-            && calls_may_fail()
-            && !error.to_string().contains(&table.prefix)
-    };
     match txn.commit().await {
         Ok(_) => journal::reached("transactions: committed after reads without conflict"),
-        Err(error) if is_excused(&error) || may_be_collected(id) => {}
+        // Whatever may abort a transaction, a key of the table must not.
+        Err(Error::Conflict { message }) if message.contains(&table.prefix) => {
+            recorder.fail(format_args!("a read without conflict has one: {message}"))
+        }
+        Err(error) if calls_may_fail() && (is_refusal(&error) || is_unknown(&error)) => {}
+        Err(_) if may_be_collected(id) => {}
         Err(error) => recorder.fail(format_args!("after reads without conflict: {error}")),
     }
     Ok(())

@@ -21,7 +21,7 @@ pub enum StreamError {
     },
     /// Another stream may continue this one.
     Temporary,
-    /// No fault justifies it.
+    /// Nothing excuses it.
     Final(anyhow::Error),
 }
 

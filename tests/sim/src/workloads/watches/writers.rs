@@ -78,25 +78,20 @@ impl<'a> Writers<'a> {
     pub async fn run(&self) -> Result<()> {
         let deletion = Operation::Delete { key: QUIET_KEY.into() };
         self.write(&Caller::new(0, self.context.cluster().client()), vec![deletion]).await?;
-        let transactions = Cell::new(0);
         let write = async |caller: &Caller| {
-            let operations = self.choose(pace::timeout_covers(transactions.get() + 1));
-            let added = u64::from(operations.len() > 1);
-            transactions.update(|open| open + added);
-            if let Err(error) = self.write(caller, operations).await {
+            if let Err(error) = self.write(caller, self.choose()).await {
                 journal::fail("watches", &[], format_args!("a write failed: {error:#}"));
             }
-            transactions.update(|open| open - added);
         };
         Callers::new(self.context).run(WRITES_PER_SECOND, write).await;
         Ok(())
     }
 
-    fn choose(&self, allows_transaction: bool) -> Vec<Operation> {
+    fn choose(&self) -> Vec<Operation> {
         if random::one_in(self.span_odds) {
             return vec![Operation::DeleteRange(self.any_span())];
         }
-        let count = if random::one_in(8) && allows_transaction { random::number(2..=5) } else { 1 };
+        let count = if random::one_in(8) { random::number(2..=5) } else { 1 };
         let keys: BTreeSet<Bytes> = (0..count).map(|_| self.any_key()).collect();
         // A write of several keys needs a put, by whose value the checker recognises it.
         let put_at = (count > 1).then(|| random::below(keys.len()));
@@ -148,7 +143,9 @@ async fn send(caller: &Caller, operations: Vec<Operation>) -> Result<Version, Er
 }
 
 async fn commit(client: &Client, operations: Vec<Operation>) -> Result<Version, Error> {
-    let isolation = *random::pick(&[Isolation::ReadCommitted, Isolation::Serializable]);
+    // At the stricter level the removal of an expired key may cause a conflict.
+    let is_strict = pace::is_stress() && random::one_in(2);
+    let isolation = if is_strict { Isolation::Serializable } else { Isolation::ReadCommitted };
     let transaction = client.begin(TransactionOptions { isolation, ..Default::default() }).await?;
     for operation in operations {
         match operation {
