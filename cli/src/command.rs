@@ -51,7 +51,7 @@ pub enum Command {
     Cert(cert::CertArguments),
     /// Check whether a server is ready, for example in a container
     Health(health::HealthArguments),
-    /// Convert a data folder of the release before feature levels
+    /// Raise a stopped data folder of an older release to feature level 5
     Migrate(migrate::MigrateArguments),
 }
 

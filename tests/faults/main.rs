@@ -38,7 +38,6 @@ mod recover_placement;
 mod second_cluster;
 mod security;
 mod server;
-mod skipped_release;
 mod slow_disk;
 mod slow_syncs;
 mod stale_names;

@@ -1,13 +1,12 @@
 //! Errors of a migration.
 
-use std::fmt::Display;
 use std::path::PathBuf;
 
-/// Why a folder was not converted. Every variant is one line that says what to do.
+/// Why a folder was not migrated. Every variant is one line that says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrateError {
     #[error(
-        "{} is not a data folder of RangeDB; name the --data-dir of `dev`, of a storage node or of a placement member",
+        "{} is not a data folder of RangeDB; name the --data-dir of `server` or `dev`, of a storage node or of a placement member",
         path.display()
     )]
     NotADataFolder { path: PathBuf },
@@ -28,24 +27,10 @@ pub enum MigrateError {
     #[error("cannot use {}: {source}; correct that and run the command again", path.display())]
     Io { path: PathBuf, source: std::io::Error },
     #[error("cannot convert {}: {source}; correct that and run the command again", path.display())]
-    Convert { path: PathBuf, source: ConvertError },
-}
-
-/// Why the records of a folder were not converted.
-#[derive(Debug, thiserror::Error)]
-pub enum ConvertError {
-    #[error(transparent)]
-    Database(#[from] rocksdb::Error),
-    #[error(transparent)]
-    Log(#[from] rangedb_raft_log::LogError),
-    #[error(transparent)]
-    Io(#[from] std::io::Error),
-    #[error("{record} cannot be read ({why})")]
-    Record { record: String, why: String },
-}
-
-impl ConvertError {
-    pub(crate) fn record(record: impl Display, why: impl Display) -> Self {
-        Self::Record { record: record.to_string(), why: why.to_string() }
-    }
+    Convert { path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
+    #[error(
+        "data folder {} uses RocksDB, and this program was built without it; use one with the feature `rocksdb`",
+        path.display()
+    )]
+    NoRocksDb { path: PathBuf },
 }

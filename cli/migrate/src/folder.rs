@@ -1,17 +1,21 @@
-//! Finds, locks and marks data folders.
+//! Finds, locks, marks and raises data folders.
 
 use crate::MigrateError;
 use rangedb_service::atomic_file::replace_json;
-use rangedb_service::data_dir::{HALF_MIGRATED, IDENTITY_FILE, LOCK_FILE, is_half_migrated};
+use rangedb_service::data_dir::{HALF_MIGRATED, IDENTITY_FILE, LOCK_FILE};
+use rangedb_types::ClusterLevels;
+use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// The files that `dev` has beside the data folders of its components.
-const DEV_LOCK_FILE: &str = "dev.lock";
-const DEV_PORTS_FILE: &str = "dev.json";
+/// `dev` or `server` has one of these beside the data folders of its components.
+const PROCESS_LOCK_FILES: [&str; 2] = ["dev.lock", "server.lock"];
+/// The folders of their components, besides the `node-N` of `dev`.
+const COMPONENT_DIRS: [&str; 4] =
+    ["placement", "placement-recovered", "placement-removed", "storage-node"];
 
 /// The process that a data folder belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,58 +64,69 @@ impl DataFolder {
         Ok(())
     }
 
-    /// Makes every release refuse the folder.
+    /// The only storage of the release before feature levels.
+    pub(crate) fn uses_plain_rocksdb(&self) -> bool {
+        !self.identity.contains_key("engine") && !self.identity.contains_key("encrypted")
+    }
+
+    /// True for the identity of the release before feature levels, and for that of an unfinished conversion.
+    #[cfg(feature = "rocksdb")]
+    pub(crate) fn has_unconverted_identity(&self) -> bool {
+        !self.identity.contains_key("levels") || self.identity["kind"] != self.kind.name()
+    }
+
+    /// Makes every release refuse the folder, until it is raised.
+    #[cfg(feature = "rocksdb")]
     pub(crate) fn mark(&self) -> Result<(), MigrateError> {
-        self.write_identity(format!("{}{HALF_MIGRATED}", self.kind.name()))
+        self.write_identity([("kind", format!("{}{HALF_MIGRATED}", self.kind.name()).into())])
     }
 
-    pub(crate) fn unmark(&self) -> Result<(), MigrateError> {
-        self.write_identity(self.kind.name().to_owned())
+    pub(crate) fn raise(&self) -> Result<(), MigrateError> {
+        let stored = self.identity.get("levels").and_then(|it| ClusterLevels::deserialize(it).ok());
+        let levels = stored.unwrap_or_default().at_least(ClusterLevels::FLOOR);
+        self.write_identity([("kind", self.kind.name().into()), ("levels", json!(levels))])
     }
 
-    fn write_identity(&self, kind: String) -> Result<(), MigrateError> {
+    fn write_identity(
+        &self,
+        fields: impl IntoIterator<Item = (&'static str, Value)>,
+    ) -> Result<(), MigrateError> {
         let mut identity = self.identity.clone();
-        identity.insert("kind".to_owned(), kind.into());
-        identity.entry("levels").or_insert_with(|| json!({ "target": 1, "active": 1 }));
+        identity.extend(fields.into_iter().map(|(name, value)| (name.to_owned(), value)));
         replace_json(&self.path, IDENTITY_FILE, &identity).map_err(failed(&self.path))
     }
 }
 
-/// True if a data folder has old records, or its conversion is unfinished.
-pub(crate) fn is_old(path: &Path) -> bool {
-    is_half_migrated(path)
-        || rangedb_placement::process::old_format::needs_migration(path)
-        || rangedb_engine::has_old_format(&path.join(crate::node::ENGINE_DIR))
-}
-
-/// The folder itself if it is a data folder, or those of the components of `dev`.
+/// The folder itself if it is a data folder, or those of the components of `dev` or `server`. The storage node of a
+/// `server` comes last, because its folder decides whether the server starts.
 pub(crate) fn data_folders(path: &Path) -> Result<Vec<PathBuf>, MigrateError> {
     if !path.is_dir() {
         return Err(MigrateError::NotADataFolder { path: path.to_owned() });
     }
-    let has = |folder: &Path, file| folder.join(file).try_exists().map_err(failed(folder));
-    if has(path, IDENTITY_FILE)? {
+    let has_identity = |path: &Path| path.join(IDENTITY_FILE).try_exists().map_err(failed(path));
+    if has_identity(path)? {
         return Ok(vec![path.to_owned()]);
-    }
-    if !has(path, DEV_PORTS_FILE)? {
-        return Err(MigrateError::NotADataFolder { path: path.to_owned() });
     }
     let mut folders = Vec::new();
     for entry in std::fs::read_dir(path).map_err(failed(path))? {
         let entry = entry.map_err(failed(path))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_node = name.strip_prefix("node-").is_some_and(|it| it.parse::<u32>().is_ok());
-        if (is_node || name == "placement") && has(&entry.path(), IDENTITY_FILE)? {
+        if (is_node || COMPONENT_DIRS.contains(&name.as_str())) && has_identity(&entry.path())? {
             folders.push(entry.path());
         }
+    }
+    if folders.is_empty() {
+        return Err(MigrateError::NotADataFolder { path: path.to_owned() });
     }
     folders.sort();
     Ok(folders)
 }
 
-/// Keeps `dev` from starting in its folder. `None` for other folders.
-pub(crate) fn lock_dev(path: &Path) -> Result<Option<File>, MigrateError> {
-    path.join(DEV_PORTS_FILE).exists().then(|| lock(path, DEV_LOCK_FILE)).transpose()
+/// Keeps `dev` or `server` from starting in its folder. `None` for other folders.
+pub(crate) fn lock_process(path: &Path) -> Result<Option<File>, MigrateError> {
+    let name = PROCESS_LOCK_FILES.into_iter().find(|name| path.join(name).exists());
+    name.map(|name| lock(path, name)).transpose()
 }
 
 fn lock(folder: &Path, name: &str) -> Result<File, MigrateError> {

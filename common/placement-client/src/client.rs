@@ -17,7 +17,6 @@ use rangedb_types::ClusterId;
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -67,7 +66,6 @@ pub struct PlacementClient {
     members: watch::Sender<Vec<String>>,
     /// Held during a search, so that concurrent callers share one search.
     pub(crate) search: tokio::sync::Mutex<()>,
-    pub(crate) has_checked_releases: AtomicBool,
     pub(crate) last_check: watch::Sender<CheckResult>,
 }
 
@@ -133,7 +131,6 @@ impl PlacementClient {
             state: Mutex::new(State { cluster_id, ..State::default() }),
             members: watch::Sender::default(),
             search: tokio::sync::Mutex::new(()),
-            has_checked_releases: AtomicBool::new(false),
             last_check: watch::Sender::default(),
         })
     }

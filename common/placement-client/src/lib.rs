@@ -11,7 +11,6 @@ mod cluster_selection;
 mod discovery;
 mod error;
 mod outage_log;
-mod releases;
 mod timestamps;
 
 pub use client::{
@@ -20,7 +19,6 @@ pub use client::{
 };
 pub use discovery::OtherServers;
 pub use error::PlacementError;
-pub use releases::{CHECKS_RELEASES_METADATA, ReleaseError, refuses_skipped_releases};
 pub use timestamps::{GuardedJobs, LocalOracle, TimestampClient};
 
 /// The metadata key of an error from a member that is not the leader. Its value is the leader's address, or empty.

@@ -30,8 +30,6 @@ impl FeatureLevel {
     pub const SIXTH: Self = Self(6);
     /// The lowest level at which this release runs: that of the previous release. Lower ones occur only in stored data.
     pub const FLOOR: Self = Self::FIFTH;
-    /// The level of the newest release that cannot run beside this one.
-    pub const NEWEST_SKIPPED: Self = Self::THIRD;
 
     /// The level after this one.
     pub const fn next(self) -> Self {
@@ -70,7 +68,7 @@ pub struct SupportedLevels {
 }
 
 impl SupportedLevels {
-    /// The levels that this release supports.
+    /// The levels that this release can read. It runs only at those that it [announces](Self::announced).
     pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::SIXTH };
 
     pub fn contains(self, level: FeatureLevel) -> bool {
@@ -86,18 +84,9 @@ impl SupportedLevels {
         }
     }
 
-    /// Checks that this release can run beside `process`, whose newest level is `max`. Fails if that process is of
-    /// version 0.2.0 or older, and another release lies between the two.
-    pub fn check_peer(self, process: &str, max: FeatureLevel) -> Result<(), SkippedRelease> {
-        if max <= FeatureLevel::NEWEST_SKIPPED && self.max > max.next() {
-            let (release, steps) = match max {
-                FeatureLevel::THIRD => ("0.2.0", "0.3.0 first"),
-                FeatureLevel::SECOND => ("49b7c6a0", "0.2.0 first and then to 0.3.0"),
-                _ => ("c098985", "49b7c6a0 first and then to 0.2.0 and 0.3.0"),
-            };
-            return Err(SkippedRelease { process: process.to_owned(), release, steps });
-        }
-        Ok(())
+    /// The levels of the clusters that a process with this release may join.
+    pub fn announced(self) -> Self {
+        Self { min: self.min.max(FeatureLevel::FLOOR), ..self }
     }
 }
 
@@ -128,21 +117,6 @@ pub struct UnsupportedLevel {
     pub supported: SupportedLevels,
 }
 
-/// A process of the cluster is at least two releases older than this one. The releases before 0.2.0 are named by their
-/// commits, because they all have the version 0.1.0.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{process} runs the release {release}, which cannot run beside version {}; upgrade all processes to the release \
-     {steps}, or stop all of them and then start the new version",
-    env!("CARGO_PKG_VERSION")
-)]
-pub struct SkippedRelease {
-    pub process: String,
-    release: &'static str,
-    /// The releases through which a rolling upgrade leads.
-    steps: &'static str,
-}
-
 /// The feature levels of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterLevels {
@@ -152,7 +126,17 @@ pub struct ClusterLevels {
     pub active: FeatureLevel,
 }
 
-/// The feature levels of the cluster as known to this process. Clones share their state.
+impl ClusterLevels {
+    /// The lowest levels of a running process, and those of a new data folder.
+    pub const FLOOR: Self = Self { target: FeatureLevel::FLOOR, active: FeatureLevel::FLOOR };
+
+    /// The higher target and the higher active level of the two.
+    pub fn at_least(self, other: Self) -> Self {
+        Self { target: self.target.max(other.target), active: self.active.max(other.active) }
+    }
+}
+
+/// The feature levels of the cluster as known to this process, and never below the floor. Clones share their state.
 ///
 /// Everything that a process writes for others is marked with the active level. If a feature is only used while
 /// [`FeatureGate::is_active`] returns true, no process receives it that does not support it.
@@ -170,8 +154,8 @@ struct SharedLevels {
 
 impl Default for SharedLevels {
     fn default() -> Self {
-        let first = || AtomicU8::new(FeatureLevel::FIRST.0);
-        Self { target: first(), active: first() }
+        let floor = || AtomicU8::new(FeatureLevel::FLOOR.0);
+        Self { target: floor(), active: floor() }
     }
 }
 
@@ -216,18 +200,19 @@ mod tests {
     use super::*;
 
     const SECOND: FeatureLevel = FeatureLevel::SECOND;
+    const NEXT: FeatureLevel = FeatureLevel::FLOOR.next();
 
     #[test]
     fn a_feature_is_off_until_its_level_is_active_everywhere() {
         let levels = FeatureGate::new(SupportedLevels::THIS_RELEASE, ClusterLevels::default());
         let elsewhere = levels.clone();
-        assert!(elsewhere.is_active(FeatureLevel::FIRST) && !elsewhere.is_active(SECOND));
-        levels.raise(ClusterLevels { target: SECOND, active: FeatureLevel::FIRST });
-        assert!(!elsewhere.is_active(SECOND), "some process may not have persisted the target");
-        levels.raise(ClusterLevels { target: SECOND, active: SECOND });
-        assert!(elsewhere.is_active(SECOND));
+        assert!(elsewhere.is_active(FeatureLevel::FLOOR) && !elsewhere.is_active(NEXT));
+        levels.raise(ClusterLevels { target: NEXT, ..ClusterLevels::FLOOR });
+        assert!(!elsewhere.is_active(NEXT), "some process may not have persisted the target");
+        levels.raise(ClusterLevels { target: NEXT, active: NEXT });
+        assert!(elsewhere.is_active(NEXT));
         levels.raise(ClusterLevels::default());
-        assert_eq!(elsewhere.cluster(), ClusterLevels { target: SECOND, active: SECOND });
+        assert_eq!(elsewhere.cluster(), ClusterLevels { target: NEXT, active: NEXT });
     }
 
     #[test]
@@ -241,20 +226,9 @@ mod tests {
     }
 
     #[test]
-    fn only_consecutive_releases_run_side_by_side() {
+    fn a_release_reads_all_levels_and_runs_at_two() {
         let this = SupportedLevels::THIS_RELEASE;
-        let text = this.check_peer("node 2", FeatureLevel::FIRST).unwrap_err().to_string();
-        assert!(text.starts_with("node 2 runs the release c098985"), "{text}");
-        assert!(text.contains("49b7c6a0 first and then to 0.2.0 and 0.3.0"), "{text}");
-        let text = this.check_peer("node 2", SECOND).unwrap_err().to_string();
-        assert!(text.starts_with("node 2 runs the release 49b7c6a0"), "{text}");
-        assert!(text.contains("0.2.0 first and then to 0.3.0"), "{text}");
-        let text = this.check_peer("node 2", FeatureLevel::THIRD).unwrap_err().to_string();
-        assert!(text.starts_with("node 2 runs the release 0.2.0"), "{text}");
-        assert!(text.contains("to the release 0.3.0 first, or stop"), "{text}");
-        assert_eq!(this.check_peer("node 2", FeatureLevel::FOURTH), Ok(()));
-        let previous = SupportedLevels { max: FeatureLevel::FOURTH, ..this };
-        assert_eq!(previous.check_peer("node 2", FeatureLevel::THIRD), Ok(()));
-        assert!(previous.check_peer("node 2", SECOND).is_err());
+        assert!(this.contains(FeatureLevel::FIRST));
+        assert_eq!(this.announced(), SupportedLevels { min: FeatureLevel::FLOOR, max: NEXT });
     }
 }

@@ -30,7 +30,7 @@ pub use clock::{ManualClock, MonotonicClock, MonotonicTime, WallClock};
 pub use disk::{DiskSpace, DiskState};
 pub use epoch::Epoch;
 pub use feature_level::{
-    ClusterLevels, FeatureGate, FeatureLevel, SkippedRelease, SupportedLevels, UnsupportedLevel,
+    ClusterLevels, FeatureGate, FeatureLevel, SupportedLevels, UnsupportedLevel,
 };
 pub use ids::{ClusterId, NodeId, PlacementId, RangeId, ReplicaId, RequestId};
 pub use pacer::Pacer;

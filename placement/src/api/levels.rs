@@ -56,7 +56,6 @@ pub(super) async fn serve(
         })
     };
     check_levels()?;
-    services.consensus.check_release(&format!("the gateway at {}", first.address), supported)?;
     let stream = leader.add_gateway(Gateway {
         address: first.address.clone(),
         release,

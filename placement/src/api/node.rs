@@ -238,7 +238,6 @@ fn command(services: &Services, request: &wire::RegisterNode) -> Result<Command,
         .consensus
         .read(|state| state.check_process_levels(levels))
         .map_err(|error| rejection_status(&Rejection::Level(error)))?;
-    services.consensus.check_release(&format!("the node at {}", request.address), levels)?;
     Ok(Command::RegisterNode {
         node_id,
         store_id,

@@ -2,12 +2,10 @@
 
 use super::feed::{Feed, next_change};
 use super::{ResponseStream, Services, node, timestamps};
-use rangedb_placement_client::{CHECKS_RELEASES_METADATA, refuses_skipped_releases};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_server::Placement;
 use rangedb_proto::v1::PlacementMember;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
-use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum number of commands that wait for a node to read them.
@@ -93,19 +91,14 @@ impl Placement for Services {
             matches!(peer, Some(PeerIdentity::Process(kinds)) if !kinds.intersects(gateways));
         let known = if is_node { 0 } else { request.get_ref().generation };
         let caller = request.into_inner().caller;
-        let mut response = Response::new(wire::HelloResponse {
+        Ok(Response::new(wire::HelloResponse {
             unreached_leader_node_ids: caller.map(|it| self.record_check(it)).unwrap_or_default(),
             generation: self.consensus.check_generation(known),
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             member_id: self.id.get(),
             leader_address: self.leader_address(),
             members: self.present_or_first_members(),
-        });
-        if is_node && refuses_skipped_releases(self.consensus.supported()) {
-            let value = MetadataValue::from_static("true");
-            response.metadata_mut().insert(CHECKS_RELEASES_METADATA, value);
-        }
-        Ok(response)
+        }))
     }
 
     async fn node_session(

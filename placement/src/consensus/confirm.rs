@@ -4,8 +4,7 @@
 //! lease would have gaps.
 //!
 //! Invariants: a round counts only for callers that waited before it began. It is recorded in the lease before they
-//! are answered. It renews the lease only if feature level 2 was active when it began: leaders of releases without that
-//! level do not wait for leases.
+//! are answered. No round ends while the state is below the floor of feature levels.
 
 use super::core::Core;
 use super::error::LeadershipError;
@@ -20,7 +19,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rangedb_host::SystemClock;
-use rangedb_types::{FeatureLevel, MonotonicClock as _};
+use rangedb_types::MonotonicClock as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -149,7 +148,6 @@ impl Rounds {
     /// before, so only earlier terms are waited for.
     async fn ask_quorum(&self) -> Result<Term, LeadershipError> {
         let core = &self.core;
-        let may_lease = core.own.levels().is_active(FeatureLevel::SECOND);
         let began = self.clock.now();
         let (vote, membership) = core.leading_vote_and_membership().await?;
         self.checker.check(&vote, membership.membership()).await?;
@@ -160,20 +158,23 @@ impl Rounds {
         }
         let (mut lease, term) = (self.lease.lock(), Term(vote.leader_id.term));
         lease.record_round(term, stored, self.clock.now());
-        if may_lease {
-            lease.set_busy_percent(rangedb_host::busy_percent());
-            lease.renew(term, began, self.clock.now());
-        }
+        lease.set_busy_percent(rangedb_host::busy_percent());
+        lease.renew(term, began, self.clock.now());
         Ok(term)
     }
 
-    /// Waits until everything of earlier terms is applied. Returns the length of their leases.
+    /// Waits until everything of earlier terms is applied, and the state has reached the floor. Returns the length
+    /// of their leases.
     async fn apply_earlier_terms(&self, vote: Vote) -> Result<Duration, LeadershipError> {
         let known = *self.applied.lock();
         if let Some((_, length)) = known.filter(|(applied, _)| *applied == vote) {
             return Ok(length);
         }
         self.core.wait_for_first_entry(vote).await?;
+        let mut revisions = self.core.shared.revisions();
+        while self.core.shared.read(State::is_below_floor) {
+            revisions.changed().await.map_err(|_| LeadershipError::Stopped)?;
+        }
         let length = self.core.shared.read(earlier_lease_length);
         *self.applied.lock() = Some((vote, length));
         Ok(length)

@@ -156,21 +156,14 @@ fn decide_among_members(
             id = own.id
         ));
     }
-    for (id, answer) in answers {
-        let address = own.peers.get(id).map_or("", String::as_str);
-        let member = format!("placement member {id} at {address}");
-        if let Err(skipped) = own.levels.check_peer(&member, answer.levels.max) {
-            return refuse(skipped.to_string());
-        }
+    if let Some(old) = answers.values().find(|peer| peer.levels.max < own.levels.min) {
+        return refuse(format!(
+            "this member needs feature level {}, and placement member {} supports {}; upgrade that one first",
+            own.levels.min, old.id, old.levels
+        ));
     }
     if own.formed {
         return Decision::Done;
-    }
-    if let Some(old) = answers.values().find(|peer| peer.levels.max < own.levels.min) {
-        return refuse(format!(
-            "the engine or the encryption of this member needs feature level {}, and placement member {} supports {}; upgrade that one first",
-            own.levels.min, old.id, old.levels
-        ));
     }
     let lowest = own.peers.keys().next().copied().unwrap_or(own.id);
     if clusters.iter().any(|cluster| Some(*cluster) != own.cluster_id) {
@@ -232,7 +225,7 @@ pub(super) async fn run(core: Arc<Core>, joins: bool) {
             cluster_id: own.cluster_id(),
             peers: &own.peers,
             formed: core.is_formed(),
-            levels: own.joinable_levels(),
+            levels: own.levels().supported().announced(),
         };
         let decision = match decide(&state, &answers) {
             Decision::Form(_) if joins => {
@@ -352,7 +345,7 @@ mod tests {
             cluster_id: cluster.map(ClusterId),
             peers: &peers,
             formed,
-            levels: SupportedLevels { min: FeatureLevel::SECOND, max: FeatureLevel::SECOND },
+            levels: SupportedLevels::THIS_RELEASE.announced(),
         };
         let expected = (1..=3).map(PlacementId).filter(|peer| peer.get() != id);
         let answers: BTreeMap<_, _> = answers
@@ -431,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_needs_the_second_level_forms_no_quorum_with_an_older_release() {
+    fn a_member_forms_no_quorum_with_a_release_below_the_floor() {
         let levels = SupportedLevels { min: FeatureLevel::FIRST, max: FeatureLevel::FIRST };
         let text =
             refusal(decision(1, None, false, &[fresh(2), PeerAnswer { levels, ..fresh(3) }]));

@@ -23,7 +23,7 @@ use rangedb_host::{Tasks, blocking};
 use rangedb_proto::internal::v1::consensus_server::ConsensusServer;
 use rangedb_service::DataDir;
 use rangedb_service::grpc::{self, ProcessKind, Security};
-use rangedb_types::{NodeId, PlacementId, SupportedLevels, WallClock};
+use rangedb_types::{ClusterLevels, NodeId, PlacementId, SupportedLevels, WallClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -388,7 +388,7 @@ async fn persist_levels(core: Arc<Core>) {
     loop {
         revisions.borrow_and_update();
         let levels = core.shared.read(State::levels);
-        if levels != core.own.levels().cluster()
+        if levels.at_least(ClusterLevels::FLOOR) != core.own.levels().cluster()
             && let Err(failure) = core.own.persist_levels(levels).await
         {
             return core.fail(failure);

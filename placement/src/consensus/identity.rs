@@ -8,9 +8,7 @@ use crate::state::StoreId;
 use rangedb_host::blocking;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::DataDir;
-use rangedb_types::{
-    ClusterId, ClusterLevels, FeatureGate, FeatureLevel, PlacementId, SupportedLevels,
-};
+use rangedb_types::{ClusterId, ClusterLevels, FeatureGate, PlacementId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -72,18 +70,6 @@ impl Identity {
     /// The cluster's feature levels that this member has persisted.
     pub(super) fn levels(&self) -> &FeatureGate {
         self.data_dir.levels()
-    }
-
-    /// The levels of the clusters that this member can join. One at the first level may go back to a release that does
-    /// not know the format of its data folder.
-    pub(super) fn joinable_levels(&self) -> SupportedLevels {
-        let supported = self.levels().supported();
-        let min = if self.needs_second_level() { FeatureLevel::SECOND } else { supported.min };
-        SupportedLevels { min: min.max(supported.min), ..supported }
-    }
-
-    pub(super) fn needs_second_level(&self) -> bool {
-        self.data_dir.needs_second_level()
     }
 
     /// Persists the cluster's feature levels.

@@ -1,4 +1,4 @@
-//! Commits the length of the oracle's lease that the quorum's rounds need. Feature level 5.
+//! Commits the length of the oracle's lease that the quorum's rounds need.
 //!
 //! Invariant: the stored length covers every lease that has not ended. So a length is used only after it was committed
 //! in the same term, and a shorter one is proposed only when the longer leases of this and earlier leaders have ended.
@@ -10,7 +10,7 @@ use super::propose::propose;
 use crate::state::{Command, State};
 use parking_lot::Mutex;
 use rangedb_host::{SystemClock, poll_pause};
-use rangedb_types::{FeatureLevel, MonotonicClock as _, planted};
+use rangedb_types::{MonotonicClock as _, planted};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,8 +21,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn run(core: &Core, lease: &Mutex<Lease>, clock: SystemClock) {
     loop {
         poll_pause(CHECK_INTERVAL).await;
-        if core.own.levels().is_active(FeatureLevel::FIFTH)
-            && core.leadership().is_leader
+        if core.leadership().is_leader
             && let Some(length) = adjust(core, lease, clock).await
         {
             tracing::info!(?length, "changed the length of the oracle's lease");

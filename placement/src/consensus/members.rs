@@ -10,7 +10,7 @@ use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, ServerState};
 use rangedb_host::detached;
 use rangedb_service::grpc;
-use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
+use rangedb_types::{PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -329,17 +329,8 @@ impl Consensus {
             )));
         }
         let supported: SupportedLevels = answer.levels.unwrap_or_default().into();
-        if supported.min == FeatureLevel::SECOND && self.read(State::levels).active < supported.min
-        {
-            return Err(refused(format!(
-                "the engine or the encryption of the member at {address} needs feature level 2; run `rangedb-cli admin upgrade finalise` first"
-            )));
-        }
         self.read(|state| state.check_process_levels(supported))
             .map_err(|error| refused(format!("the member at {address} cannot join: {error}")))?;
-        let checked =
-            self.supported().check_peer(&format!("the member at {address}"), supported.max);
-        checked.map_err(|skipped| refused(skipped.to_string()))?;
         Ok(store_id)
     }
 

@@ -3,9 +3,9 @@
 
 use super::core::Core;
 use super::error::ProposeError;
-use super::founding;
+use super::first_level;
 use super::propose::propose;
-use crate::state::{Command, MemberRecord, State};
+use crate::state::{Command, MemberRecord};
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
 use std::collections::BTreeMap;
@@ -76,9 +76,8 @@ async fn sync(core: &Core) -> Result<(), ProposeError> {
     if tokio::time::timeout(TIMEOUT, applied).await != Ok(Ok(())) {
         return Err(ProposeError::NotLeader { address: None });
     }
-    let is_new = core.shared.read(State::cluster_id).is_none();
-    let first = if is_new { founding::level_commands(core).await } else { Vec::new() };
-    for command in first.into_iter().chain(missing_commands(core)) {
+    first_level::establish(core, TIMEOUT).await?;
+    for command in missing_commands(core) {
         propose(core, command, tokio::time::Instant::now() + TIMEOUT).await?;
     }
     Ok(())

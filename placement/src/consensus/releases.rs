@@ -1,13 +1,11 @@
 //! The releases and feature levels of the quorum's members (`docs/internals/feature-levels.md`).
 
 use super::core::Core;
-use super::error::Failure;
 use super::handle::Consensus;
 use super::types::Member;
 use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::Status;
 
 /// How long a member may take to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,23 +32,6 @@ impl Consensus {
     pub async fn member_levels(&self) -> Vec<MemberLevels> {
         member_levels(&self.core).await
     }
-
-    /// Checks the release of a storage node or a gateway that connects. If it is too old and no node has run this
-    /// member's release yet, the member is the first step of a rolling upgrade that skips a release, and stops: the
-    /// cluster then continues with its old programs. Otherwise a stray old program must not stop the cluster.
-    ///
-    /// The error is UNAVAILABLE if this member stops, and otherwise FAILED_PRECONDITION, which ends the connecting
-    /// process.
-    pub fn check_release(&self, process: &str, levels: SupportedLevels) -> Result<(), Status> {
-        let own = self.supported();
-        let Err(skipped) = own.check_peer(process, levels.max) else { return Ok(()) };
-        if self.read(|state| state.nodes().any(|node| node.levels.max >= own.max)) {
-            tracing::warn!(%skipped, "refused a process of a skipped release");
-            return Err(Status::failed_precondition(skipped.to_string()));
-        }
-        self.core.fail(Failure(skipped.to_string()));
-        Err(Status::unavailable(skipped.to_string()))
-    }
 }
 
 pub(super) async fn member_levels(core: &Core) -> Vec<MemberLevels> {
@@ -63,7 +44,7 @@ pub(super) async fn member_levels(core: &Core) -> Vec<MemberLevels> {
         if id == core.own.id {
             return Some(Release {
                 software_version: env!("CARGO_PKG_VERSION").to_owned(),
-                supported: core.own.levels().supported(),
+                supported: core.own.levels().supported().announced(),
                 persisted_level: core.own.levels().cluster().target,
             });
         }

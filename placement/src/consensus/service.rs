@@ -197,7 +197,7 @@ impl ConsensusService for Service {
             last_log_index: metrics.last_log_index.unwrap_or_default(),
             peer_ids: self.core.own.peers.keys().map(|id| id.get()).collect(),
             clock_ms: self.wall.now_ms(),
-            levels: Some(self.core.own.joinable_levels().into()),
+            levels: Some(self.core.own.levels().supported().announced().into()),
             persisted_level: self.core.own.levels().cluster().target.get().into(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
             region: self.core.own.region.clone(),

@@ -2,7 +2,7 @@
 
 use crate::state::{NodeState, RangeRecovery, State};
 use rangedb_planner::recovery::is_majority;
-use rangedb_types::{FeatureLevel, NodeId, Span};
+use rangedb_types::{NodeId, Span};
 use std::collections::BTreeSet;
 
 /// Why servers are not given up, with what to do instead.
@@ -20,10 +20,6 @@ pub enum LossError {
         "placement keeps its majority; start the other servers, run `admin recover plan --lost {0}` for the ranges, and then `admin servers remove ADDRESS --lost` for each lost server"
     )]
     OnlyRangesLost(String),
-    #[error(
-        "the automatic rewind needs feature level 3, and the cluster is at level {0}; add --no-rewind, and keep the applications stopped until you have run the rewind that `admin recover status` prints"
-    )]
-    RewindNeedsLevel(FeatureLevel),
 }
 
 /// The state may be old, so the recovery of ranges decides by what the nodes report, not by these figures.
@@ -77,9 +73,6 @@ impl LostServers {
                 let ids: Vec<_> = lost.iter().map(NodeId::to_string).collect();
                 return Err(LossError::OnlyRangesLost(ids.join(",")));
             }
-        }
-        if is_new && rewinds && state.levels().active < FeatureLevel::THIRD {
-            return Err(LossError::RewindNeedsLevel(state.levels().active));
         }
         let is_other = |address: &&String| *address != own && !addresses.contains(address);
         Ok(Self {
@@ -173,12 +166,5 @@ mod tests {
             (loss.spans_without_survivor, loss.recovery.is_applied),
             (vec![Span::all()], false)
         );
-    }
-
-    #[test]
-    fn a_rewind_is_refused_before_its_feature_level() {
-        let lost = ["b", "c"].map(str::to_owned);
-        let refused = LostServers::assess(&cluster(3, [1, 2, 3]), "a", &lost, true);
-        assert!(matches!(refused, Err(LossError::RewindNeedsLevel(_))));
     }
 }

@@ -8,7 +8,6 @@ mod disk;
 pub mod founding;
 mod lost_members;
 pub mod lost_servers;
-pub mod old_format;
 mod readiness;
 pub mod recovery;
 
@@ -155,7 +154,6 @@ async fn start_member(
     let (path, storage) = (settings.data_dir.clone(), settings.storage_format()?);
     let encryption = settings.encryption.clone();
     let open = move || {
-        old_format::check(&path)?;
         storage.check_folder(&path, DATA_DIR_KIND)?;
         let keys = SuppliedKeys::read(&encryption, &path)?;
         // Opening writes to the disk, so the reserve must be released first.

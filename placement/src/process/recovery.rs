@@ -6,8 +6,8 @@
 use crate::consensus::engine::Engine;
 use crate::consensus::recovery::{read_member, write_member};
 use crate::consensus::{StartError, StoreError, StoreOptions};
-use crate::process::{DATA_DIR_KIND, old_format};
-use crate::state::{RangeRecovery, Rejection, SnapshotError, State};
+use crate::process::DATA_DIR_KIND;
+use crate::state::{Command, RangeRecovery, Rejection, SnapshotError, State};
 use rangedb_host::SystemClock;
 use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
 use rangedb_service::encryption::{EncryptionSettings, SuppliedKeys};
@@ -36,14 +36,6 @@ pub enum RecoveryError {
     FolderUsed(PathBuf),
     #[error("the new member needs an id that no member has had, such as {0}")]
     IdUsed(PlacementId),
-    #[error(
-        "--engine btree needs feature level 2, and the state is of a cluster at level 1; use --engine rocksdb"
-    )]
-    EngineNeedsLevel,
-    #[error(
-        "encryption needs feature level 2, and the state is of a cluster at level 1; recover without an encryption key"
-    )]
-    EncryptionNeedsLevel,
     #[error(transparent)]
     Ranges(#[from] Rejection),
     #[error(transparent)]
@@ -88,8 +80,7 @@ impl SurvivingState {
     pub fn open(path: &Path, encryption: EncryptionSettings) -> Result<Self, RecoveryError> {
         let no_state = || RecoveryError::NoState(path.to_owned());
         let mut engine = Engine::default();
-        let (state, last_entry) = if path.join(IDENTITY_FILE).exists() {
-            old_format::check(path)?;
+        let (mut state, last_entry) = if path.join(IDENTITY_FILE).exists() {
             let data_dir = DataDir::open(path, DATA_DIR_KIND, FORMAT_VERSION)?;
             let is_encrypted = data_dir.storage().is_encrypted;
             let keys = if is_encrypted { master_keys(&encryption, path)? } else { None };
@@ -104,6 +95,8 @@ impl SurvivingState {
             (State::from_snapshot(&bytes, SupportedLevels::THIS_RELEASE)?, None)
         };
         let cluster_id = state.cluster_id().ok_or_else(no_state)?;
+        let level = FeatureLevel::FLOOR;
+        state.apply_at(level, &Command::RaiseLevel { level });
         let newest_generation = state.generation().number;
         Ok(Self { cluster_id, state, last_entry, engine, newest_generation, encryption })
     }
@@ -133,12 +126,6 @@ impl SurvivingState {
         }
         if !self.engine.is_built_in() {
             return Err(StartError::from(StoreError::NoRocksDb).into());
-        }
-        if self.engine == Engine::BTree && self.state.levels().active < FeatureLevel::SECOND {
-            return Err(RecoveryError::EngineNeedsLevel);
-        }
-        if self.encryption.is_on() && self.state.levels().active < FeatureLevel::SECOND {
-            return Err(RecoveryError::EncryptionNeedsLevel);
         }
         let keys = master_keys(&self.encryption, folder)?;
         let now_ms = SystemClock::new().now_ms().max(self.newest_generation + 1);

@@ -88,7 +88,7 @@ impl LoggedCommand {
         match &self.command {
             CommandBody::Known(command) => {
                 // Once it is applied, other processes may write by the new level.
-                if let Command::SetTargetLevel { level } = command {
+                if let Command::SetTargetLevel { level } | Command::RaiseLevel { level } = command {
                     supported.check(*level)?;
                 }
                 Ok(command)
@@ -193,6 +193,8 @@ pub enum Command {
     ChangeAuth(rangedb_auth::Change),
     /// Activates the target level after every process has persisted it. Ignored if `level` is not the target.
     ActivateLevel { level: FeatureLevel },
+    /// Raises the target and the active level of a migrated cluster, whatever releases its nodes ran last.
+    RaiseLevel { level: FeatureLevel },
 }
 
 /// The response to a command; the same on every member.

@@ -143,6 +143,10 @@ impl State {
                 let levels = ClusterLevels { target: *level, active: *level };
                 (DONE, is_target.then(|| put(LEVELS, &levels)).into_iter().collect())
             }
+            Command::RaiseLevel { level } => {
+                let levels = self.levels.at_least(ClusterLevels { target: *level, active: *level });
+                (DONE, vec![put(LEVELS, &levels)])
+            }
         }
     }
 

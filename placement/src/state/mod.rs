@@ -237,6 +237,11 @@ impl State {
         self.levels
     }
 
+    /// True until a new cluster has its level, or that of a migrated one is raised. No leader serves such a state.
+    pub fn is_below_floor(&self) -> bool {
+        self.levels.active < FeatureLevel::FLOOR
+    }
+
     /// The feature level that is needed to read this state.
     pub const fn written_level(&self) -> FeatureLevel {
         self.written_level

@@ -11,7 +11,7 @@ use super::recovery::{ALL_VERSIONS, Recovery, RecoveryChange};
 use super::{BACKUP_JOBS, NEXT_ID, State};
 use rangedb_jobs::backup::{Job, JobState, StoredEncryptionKey, Task};
 use rangedb_jobs::links::Link;
-use rangedb_types::{FeatureLevel, NodeId, Timestamp};
+use rangedb_types::{NodeId, Timestamp};
 use std::collections::BTreeSet;
 
 /// What an administrator has decided about the ranges of lost servers.
@@ -20,7 +20,6 @@ pub struct RangeRecovery {
     pub lost: BTreeSet<NodeId>,
     /// False leaves the recovery planned, so that a lost node can still return.
     pub is_applied: bool,
-    /// Feature level 3.
     pub rewinds: bool,
 }
 
@@ -32,11 +31,10 @@ impl State {
         if wanted.lost.is_empty() && self.unfinished_recovery().is_none() {
             return Ok(());
         }
-        let level = if wanted.rewinds { FeatureLevel::THIRD } else { FeatureLevel::FIRST };
         let plan = RecoveryChange::Plan { lost: wanted.lost.clone() };
         let apply = wanted.is_applied.then_some(RecoveryChange::Apply { create_empty: false });
         for change in std::iter::once(plan).chain(apply) {
-            if let Response::Rejected(why) = self.apply_at(level, &Command::Recover(change)).0 {
+            if let Response::Rejected(why) = self.apply(&Command::Recover(change)).0 {
                 return Err(why);
             }
         }

@@ -11,7 +11,7 @@ use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_mvcc::MvccError;
 use rangedb_raft_log::{CachedLog, EncryptedLog, RaftLog};
 use rangedb_service::DataDir;
-use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, StorageFormat, is_half_migrated};
+use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, StorageFormat};
 use rangedb_service::disk::DiskGuard;
 use rangedb_service::encryption::SuppliedKeys;
 use rangedb_types::SupportedLevels;
@@ -57,14 +57,12 @@ fn open_blocking(
 ) -> Result<Opened, StartError> {
     let kind = settings.engine_kind()?;
     let folder = &settings.data_dir;
-    let has_interval_sync = unsynced::boot_id_to_record(settings)?.is_some();
+    // A machine that cannot sync by interval is refused before the folder is changed.
+    unsynced::boot_id_to_record(settings)?;
     let is_encrypted = settings.encryption.is_on();
-    let storage = StorageFormat { engine: kind.to_string(), is_encrypted, has_interval_sync };
+    let storage = StorageFormat { engine: kind.to_string(), is_encrypted };
     storage.check_folder(folder, KIND)?;
     let keys = SuppliedKeys::read(&settings.encryption, folder).map_err(DataDirError::from)?;
-    if needs_migration(folder) {
-        return Err(DataDirError::NeedsMigration { path: folder.clone() }.into());
-    }
     // Opening the stores writes to disk, so the reserve is released first.
     if settings.data_dir.join(IDENTITY_FILE).exists() {
         drop(disk_monitor::release_reserve(&settings.data_dir));
@@ -116,17 +114,6 @@ fn with_indexes(engine: Arc<dyn Engine>) -> Result<(Arc<dyn Engine>, Arc<Indexes
 
 fn is_empty(folder: &Path) -> bool {
     std::fs::read_dir(folder).is_ok_and(|mut files| files.next().is_none())
-}
-
-fn needs_migration(folder: &Path) -> bool {
-    // Without its file `CURRENT`, RocksDB is not asked: it would read the clock, which changes a simulated run.
-    #[cfg(feature = "rocksdb")]
-    if folder.join(ENGINE_DIR).join("CURRENT").exists()
-        && rangedb_engine::has_old_format(&folder.join(ENGINE_DIR))
-    {
-        return true;
-    }
-    is_half_migrated(folder)
 }
 
 impl Opened {

@@ -9,10 +9,14 @@ use super::{contents, stored};
 use anyhow::{Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use rangedb_service::data_dir::is_half_migrated;
+use rangedb_service::data_dir::{HALF_MIGRATED, IDENTITY_FILE};
 use rangedb_tests::child::{self, Child};
 use rangedb_tests::{rounds, seed};
 use std::time::{Duration, Instant};
+
+fn is_half_migrated(folder: &std::path::Path) -> bool {
+    std::fs::read_to_string(folder.join(IDENTITY_FILE)).is_ok_and(|it| it.contains(HALF_MIGRATED))
+}
 
 /// How often `migrate` is killed in one folder.
 const KILLS: usize = 3;

@@ -13,7 +13,7 @@ const CHECKED: [&str; 6] = [".rs", ".proto", ".md", ".py", ".sh", ".toml"];
 const EXEMPT: [&str; 3] = [
     "client/rust/src/deprecated.rs",
     "docs/reference/compatibility.md",
-    "cli/migrate/src/placement/records.rs",
+    "cli/migrate/src/conversion/placement/records.rs",
 ];
 
 /// The replacements by old name.

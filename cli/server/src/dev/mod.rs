@@ -10,7 +10,7 @@ mod temporary;
 use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
 use crate::parts::settings::{GatewayArguments, SharedEngine, share_encryption};
-use crate::parts::{Composition, Parts};
+use crate::parts::{Composition, Parts, check_engine};
 use data_folder::{Addresses, DataFolder};
 use rangedb_placement::Deployment;
 use rangedb_service::CommonArgs;
@@ -126,13 +126,7 @@ impl Running for DevProcess {
 }
 
 async fn start(settings: Settings, is_temporary: bool) -> Result<DevProcess, ServerError> {
-    #[cfg(feature = "rocksdb")]
-    if rangedb_migrate::needs_migration(&settings.data_dir) {
-        // The folder is refused as a whole, before any part changes a file.
-        let error =
-            rangedb_service::data_dir::DataDirError::NeedsMigration { path: settings.data_dir };
-        return Err(ServerError::Other(error.to_string()));
-    }
+    migrate(&settings)?;
     let mut folder = DataFolder::open(&settings.data_dir)?;
     let (addresses, opened) = if is_temporary {
         temporary::open_ports(settings.nodes.unwrap_or(1))?
@@ -141,6 +135,20 @@ async fn start(settings: Settings, is_temporary: bool) -> Result<DevProcess, Ser
     };
     let parts = Parts::start(compose(&settings, &addresses, opened)?).await?;
     Ok(DevProcess { parts, is_temporary, _folder: folder })
+}
+
+/// All components stop and start together, so an older folder needs no command.
+fn migrate(settings: &Settings) -> Result<(), ServerError> {
+    let path = &settings.data_dir;
+    if !rangedb_migrate::needs_migration(path) {
+        return Ok(());
+    }
+    // A start with the wrong engine leaves the folder to its release.
+    let data_dir = path.join("node-1");
+    check_engine(&rangedb_storage_node::Settings { data_dir, ..settings.storage_node.clone() })?;
+    rangedb_migrate::migrate(path).map_err(|error| ServerError::Other(error.to_string()))?;
+    tracing::info!(folder = %path.display(), "migrated the data folder of an older release");
+    Ok(())
 }
 
 /// `opened` has the ports of placement and of the nodes, or is empty if the parts open them.

@@ -3,7 +3,7 @@
 use super::role::Membership;
 use crate::error::ServerError;
 use rangedb_service::atomic_file::replace_json;
-use rangedb_service::data_dir::IDENTITY_FILE;
+use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, needs_migration};
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -32,6 +32,10 @@ pub struct ServerFolder {
 
 impl ServerFolder {
     pub fn open(path: PathBuf) -> Result<Self, ServerError> {
+        // The folder is refused as a whole, before any part changes a file. That of a former member may be older.
+        if needs_migration(&path.join(NODE_DIR)) {
+            return Err(ServerError::Other(DataDirError::NeedsMigration { path }.to_string()));
+        }
         let folder = Self { _lock: lock(&path, LOCK_FILE)?, path };
         super::recovered::complete(&folder)?;
         Ok(folder)

@@ -12,8 +12,8 @@ use rangedb_placement::process::recovery::{SurvivingState, accepts_connections};
 use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::grpc::ProcessKind;
 use rangedb_service::security;
+use rangedb_types::PlacementId;
 use rangedb_types::text::printable_lines;
-use rangedb_types::{FeatureLevel, PlacementId};
 use serde::Serialize;
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -202,9 +202,6 @@ impl LossJson {
             "then add servers with empty folders and --join {}, and keep the folders of the lost ones",
             self.address
         ));
-        if source.state.levels().active < FeatureLevel::THIRD {
-            lines.push("they become placement members after `admin upgrade finalise` and `admin placement grow 3`".to_owned());
-        }
         lines
     }
 }

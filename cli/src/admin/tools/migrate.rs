@@ -1,26 +1,27 @@
-//! `migrate`: converts a data folder of the release before feature levels.
+//! `migrate`: raises a stopped data folder to the lowest feature level of this release.
 
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output;
 use crate::support::progress::Progress;
+use rangedb_migrate::MigrateError;
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Stop the process first. If the command is interrupted, run it again. The old release cannot use \
-                  the folder afterwards."
+    after_help = "Stop all processes of the cluster first, and migrate every folder. If the command is interrupted, \
+                  run it again. Older releases cannot run the cluster afterwards."
 )]
 pub struct MigrateArguments {
-    /// The --data-dir of `dev`, of a storage node or of a placement member
+    /// The --data-dir of `server` or `dev`, of a storage node or of a placement member
     #[arg(value_name = "FOLDER")]
     folder: PathBuf,
 }
 
 #[derive(Debug, Serialize)]
 struct MigratedJson {
-    /// The data folders that were converted; none if there was nothing to do.
+    /// The data folders that were changed; none if there was nothing to do.
     migrated: Vec<String>,
 }
 
@@ -28,7 +29,10 @@ struct MigratedJson {
 pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failure> {
     let folder = &arguments.folder;
     let progress = Progress::spinner(&format!("migrating {}", folder.display()));
-    let migrated = convert(folder)?;
+    let migrated = rangedb_migrate::migrate(folder).map_err(|error| match error {
+        MigrateError::NotADataFolder { .. } => Failure::usage(error.to_string()),
+        _ => Failure::other(error.to_string()),
+    })?;
     drop(progress);
     let migrated = migrated.iter().map(|path| path.display().to_string()).collect();
     output::print(options.output, &MigratedJson { migrated }, |json| {
@@ -38,19 +42,4 @@ pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failur
         let lines: Vec<_> = json.migrated.iter().map(|path| format!("migrated {path}")).collect();
         lines.join("\n")
     })
-}
-
-#[cfg(feature = "rocksdb")]
-fn convert(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    rangedb_migrate::migrate(folder).map_err(|error| match error {
-        rangedb_migrate::MigrateError::NotADataFolder { .. } => Failure::usage(error.to_string()),
-        _ => Failure::other(error.to_string()),
-    })
-}
-
-#[cfg(not(feature = "rocksdb"))]
-fn convert(_folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    Err(Failure::usage(
-        "this program was built without RocksDB, which old data folders use; build it with the feature `rocksdb`",
-    ))
 }

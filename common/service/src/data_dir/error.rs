@@ -2,7 +2,7 @@
 
 use crate::advice::KEEP_FOLDER;
 use crate::encryption::KeyError;
-use rangedb_types::{ClusterId, UnsupportedLevel};
+use rangedb_types::{ClusterId, FeatureLevel, UnsupportedLevel};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -40,8 +40,9 @@ pub enum DataDirError {
     )]
     NewerFormat { path: PathBuf, found: u32, known: u32 },
     #[error(
-        "data folder {path} has the format of a release before feature levels; convert it with `rangedb-cli migrate {path}`",
-        path = path.display()
+        "data folder {path} is below feature level {floor}; either finalise the cluster with version 0.4.0, or stop all its processes and migrate every folder, this one with `rangedb-cli migrate {path}`",
+        path = path.display(),
+        floor = FeatureLevel::FLOOR
     )]
     NeedsMigration { path: PathBuf },
     #[error(
@@ -61,11 +62,6 @@ pub enum DataDirError {
     OtherEncryption { path: PathBuf, is_encrypted: bool },
     #[error(transparent)]
     Keys(Box<KeyError>),
-    #[error(
-        "data folder {} belongs to a cluster at feature level 1, and interval sync needs level 2; start with sync = always, and run `rangedb-cli admin upgrade finalise` first",
-        path.display()
-    )]
-    NeedsSecondLevel { path: PathBuf },
     #[error("data folder {} was written by a newer or older release: {source}", path.display())]
     Level { path: PathBuf, source: UnsupportedLevel },
     #[error(

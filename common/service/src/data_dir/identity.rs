@@ -4,7 +4,7 @@ use super::{DataDirError, IDENTITY_FILE, LOCK_FILE};
 use crate::atomic_file::replace_json;
 use crate::text::one_line;
 use rangedb_host::SystemRandom;
-use rangedb_types::{ClusterId, ClusterLevels, Random, SupportedLevels};
+use rangedb_types::{ClusterId, ClusterLevels, FeatureLevel, Random, SupportedLevels};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -44,8 +44,19 @@ pub(super) struct Identity {
 struct Header {
     kind: String,
     format_version: u32,
-    #[serde(default)]
-    levels: ClusterLevels,
+    cluster_id: Option<serde::de::IgnoredAny>,
+    /// `None` in a folder of the release before feature levels.
+    levels: Option<ClusterLevels>,
+}
+
+impl Header {
+    /// A folder that has not joined a cluster has no data, whatever its level.
+    fn needs_migration(&self) -> bool {
+        let is_below_floor = |levels: ClusterLevels| {
+            self.cluster_id.is_some() && levels.active < FeatureLevel::FLOOR
+        };
+        self.kind.ends_with(HALF_MIGRATED) || self.levels.is_none_or(is_below_floor)
+    }
 }
 
 impl Identity {
@@ -56,7 +67,7 @@ impl Identity {
             store_id: SystemRandom.next_id(),
             cluster_id: None,
             node_id: None,
-            levels: ClusterLevels::default(),
+            levels: ClusterLevels::FLOOR,
             engine: None,
             encrypted: false,
         }
@@ -80,10 +91,11 @@ pub(super) fn has_content(path: &Path, except: &[&str]) -> Result<bool, DataDirE
     Ok(false)
 }
 
-/// True if the conversion of a data folder has begun and not ended. Blocks on the disk.
-pub fn is_half_migrated(path: &Path) -> bool {
+/// True if `rangedb-cli migrate` must run before a server can use this data folder. False also if its identity cannot
+/// be read: opening the folder then names the cause. Changes no file, and blocks on the disk.
+pub fn needs_migration(path: &Path) -> bool {
     let bytes = std::fs::read(path.join(IDENTITY_FILE)).unwrap_or_default();
-    serde_json::from_slice(&bytes).is_ok_and(|header: Header| header.kind.ends_with(HALF_MIGRATED))
+    serde_json::from_slice(&bytes).is_ok_and(|header: Header| header.needs_migration())
 }
 
 /// Reads the identity, if there is one. Refuses another kind of process, a format above `known` and unsupported feature
@@ -107,12 +119,13 @@ pub(super) fn read(
     let header: Header = serde_json::from_slice(&bytes).map_err(damaged)?;
     check(path, &header, kind, known)?;
     // The target level is checked, too: other members may start to use it at any time.
-    let ClusterLevels { target, active } = header.levels;
+    let ClusterLevels { target, active } = header.levels.unwrap_or_default();
     supported
         .check(target)
         .and_then(|()| supported.check(active))
         .map_err(|source| DataDirError::Level { path: path.to_owned(), source })?;
-    serde_json::from_slice(&bytes).map(Some).map_err(damaged)
+    let identity: Identity = serde_json::from_slice(&bytes).map_err(damaged)?;
+    Ok(Some(Identity { levels: identity.levels.at_least(ClusterLevels::FLOOR), ..identity }))
 }
 
 fn check(path: &Path, header: &Header, kind: &str, known: u32) -> Result<(), DataDirError> {

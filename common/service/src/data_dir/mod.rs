@@ -16,7 +16,7 @@ mod storage;
 
 pub use error::DataDirError;
 pub use files::FolderFiles;
-pub use identity::{HALF_MIGRATED, is_half_migrated};
+pub use identity::{HALF_MIGRATED, needs_migration};
 pub use storage::{FORMAT_VERSION, StorageFormat};
 
 use crate::encryption::{FolderKeys, Keyring, SuppliedKeys};
@@ -80,7 +80,7 @@ impl DataDir {
     ) -> Result<Self, DataDirError> {
         Self::open_with(path.as_ref(), supported, |path| {
             match identity::read(path, kind, FORMAT_VERSION, supported)? {
-                Some(mut identity) => storage.apply(path, &mut identity).map(|()| identity),
+                Some(identity) => storage.check(path, &identity).map(|()| identity),
                 None => Ok(storage.new_identity(kind)),
             }
         })
@@ -93,9 +93,12 @@ impl DataDir {
     ) -> Result<Self, DataDirError> {
         let path = path.to_owned();
         permissions::create(&path).map_err(|error| DataDirError::from_io(&path, error))?;
-        // Checked before the lock file is created, so that a folder with other files is not changed.
+        // Checked before the lock file is created, so that a folder that is refused is not changed.
         if !path.join(IDENTITY_FILE).exists() && identity::foreign_content(&path)? {
             return Err(DataDirError::Foreign { path });
+        }
+        if needs_migration(&path) {
+            return Err(DataDirError::NeedsMigration { path });
         }
         let lock = lock(&path)?;
         permissions::restrict(&path);
@@ -121,8 +124,7 @@ impl DataDir {
         if let Some(supplied) = supplied {
             // A first start may have been interrupted between the identity and the data keys.
             let is_empty = !identity::has_content(&self.path, &[IDENTITY_FILE, "KEYS.next"])?;
-            let keys =
-                FolderKeys::open(&self.path, &self.lock, supplied, is_empty, self.levels.clone())?;
+            let keys = FolderKeys::open(&self.path, &self.lock, supplied, is_empty)?;
             keys.update_key_check();
             crate::recent_log::persist_in(&self.path, Some(keys.keyring()));
             self.keys = Some(Arc::new(keys));
@@ -177,16 +179,6 @@ impl DataDir {
         StorageFormat::of(&self.identity.lock())
     }
 
-    /// True if the folder may only join a cluster whose feature level 2 is active.
-    pub fn needs_second_level(&self) -> bool {
-        self.format_version() >= FORMAT_VERSION
-    }
-
-    /// The format version of the folder.
-    pub fn format_version(&self) -> u32 {
-        self.identity.lock().format_version
-    }
-
     /// The feature levels of the cluster that are stored in this folder. The gate follows later changes.
     pub const fn levels(&self) -> &FeatureGate {
         &self.levels
@@ -198,13 +190,10 @@ impl DataDir {
         let refused = |source| DataDirError::Level { path: self.path.clone(), source };
         self.levels.supported().check(levels.target).map_err(refused)?;
         self.change(|identity| {
-            let known = &mut identity.levels;
-            known.target = known.target.max(levels.target);
-            known.active = known.active.max(levels.active);
+            identity.levels = identity.levels.at_least(levels);
             Ok(())
         })?;
         self.levels.raise(levels);
-        self.keys.iter().for_each(|keys| keys.update_key_check());
         Ok(())
     }
 

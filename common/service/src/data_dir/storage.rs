@@ -1,11 +1,10 @@
-//! How the data of a folder is stored: which settings a folder keeps for life, and which need format 2.
+//! How the data of a folder is stored: the settings that a folder keeps for life.
 
 use super::identity::Identity;
-use super::{DataDirError, IDENTITY_FILE};
-use rangedb_types::FeatureLevel;
+use super::{DataDirError, IDENTITY_FILE, needs_migration};
 use std::path::Path;
 
-/// The newest format of a data folder. Releases of feature level 1 refuse it.
+/// The format of a new data folder. Format 1 is the same, with RocksDB and without encryption.
 pub const FORMAT_VERSION: u32 = 2;
 /// The engine of a folder that names none.
 const DEFAULT_ENGINE: &str = "rocksdb";
@@ -17,13 +16,11 @@ pub struct StorageFormat {
     pub engine: String,
     /// It never changes.
     pub is_encrypted: bool,
-    /// The Raft log is not synced before every acknowledgement. It may change at any start, but the format stays 2.
-    pub has_interval_sync: bool,
 }
 
 impl Default for StorageFormat {
     fn default() -> Self {
-        Self { engine: DEFAULT_ENGINE.to_owned(), is_encrypted: false, has_interval_sync: false }
+        Self { engine: DEFAULT_ENGINE.to_owned(), is_encrypted: false }
     }
 }
 
@@ -32,26 +29,31 @@ impl StorageFormat {
     /// passes: opening it names the cause. Blocks on the disk.
     pub fn check_folder(&self, path: &Path, kind: &str) -> Result<(), DataDirError> {
         let bytes = std::fs::read(path.join(IDENTITY_FILE)).unwrap_or_default();
-        match serde_json::from_slice::<Identity>(&bytes) {
-            Ok(mut identity) if identity.kind == kind => self.apply(path, &mut identity),
-            _ => Ok(()),
+        if let Ok(identity) = serde_json::from_slice::<Identity>(&bytes)
+            && identity.kind == kind
+        {
+            self.check(path, &identity)?;
         }
+        if needs_migration(path) {
+            return Err(DataDirError::NeedsMigration { path: path.to_owned() });
+        }
+        Ok(())
     }
 
     pub(super) fn of(identity: &Identity) -> Self {
         let engine = identity.engine.as_deref().unwrap_or(DEFAULT_ENGINE).to_owned();
-        Self { engine, is_encrypted: identity.encrypted, has_interval_sync: false }
+        Self { engine, is_encrypted: identity.encrypted }
     }
 
     pub(super) fn new_identity(&self, kind: &str) -> Identity {
-        let mut identity = Identity::new(kind, self.format_version());
+        let mut identity = Identity::new(kind, FORMAT_VERSION);
         identity.engine = (self.engine != DEFAULT_ENGINE).then(|| self.engine.clone());
         identity.encrypted = self.is_encrypted;
         identity
     }
 
-    /// Compares an existing folder with the settings, and raises its format if they need it.
-    pub(super) fn apply(&self, path: &Path, identity: &mut Identity) -> Result<(), DataDirError> {
+    /// Compares an existing folder with the settings.
+    pub(super) fn check(&self, path: &Path, identity: &Identity) -> Result<(), DataDirError> {
         let (path, stored) = (path.to_owned(), Self::of(identity));
         if stored.engine != self.engine {
             let (found, wanted) = (stored.engine, self.engine.clone());
@@ -60,18 +62,7 @@ impl StorageFormat {
         if stored.is_encrypted != self.is_encrypted {
             return Err(DataDirError::OtherEncryption { path, is_encrypted: stored.is_encrypted });
         }
-        if identity.format_version < self.format_version() {
-            // Such a cluster can still go back to a release that would refuse the folder.
-            if identity.cluster_id.is_some() && identity.levels.active < FeatureLevel::SECOND {
-                return Err(DataDirError::NeedsSecondLevel { path });
-            }
-            identity.format_version = self.format_version();
-        }
         Ok(())
-    }
-
-    fn format_version(&self) -> u32 {
-        if *self == Self::default() { 1 } else { FORMAT_VERSION }
     }
 }
 
@@ -79,14 +70,14 @@ impl StorageFormat {
 mod tests {
     use super::*;
     use crate::DataDir;
-    use rangedb_types::{ClusterLevels, SupportedLevels};
+    use rangedb_types::SupportedLevels;
 
     fn open(path: &Path, storage: &StorageFormat) -> Result<DataDir, DataDirError> {
         DataDir::open_for(path, "storage-node", storage, SupportedLevels::THIS_RELEASE)
     }
 
     #[test]
-    fn a_folder_keeps_its_engine_and_encryption_and_only_the_defaults_have_format_1() {
+    fn a_folder_keeps_its_engine_and_encryption() {
         let formats = [
             StorageFormat::default(),
             StorageFormat { engine: "btree".into(), ..StorageFormat::default() },
@@ -96,30 +87,14 @@ mod tests {
         for (index, first) in formats.iter().enumerate() {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
-            assert_eq!(open(path, first).unwrap().needs_second_level(), index > 0);
+            open(path, first).unwrap();
             let identity = std::fs::read_to_string(path.join(IDENTITY_FILE)).unwrap();
             assert_eq!(identity.contains("engine") || identity.contains("encrypted"), index > 0);
-            assert_eq!(DataDir::open(path, "storage-node", 1).is_ok(), index == 0);
             for other in &formats {
                 assert_eq!(other.check_folder(path, "storage-node").is_ok(), other == first);
                 assert_eq!(open(path, other).is_ok(), other == first);
             }
             assert_eq!(std::fs::read_to_string(path.join(IDENTITY_FILE)).unwrap(), identity);
         }
-    }
-
-    #[test]
-    fn interval_sync_raises_the_format_only_at_the_second_level() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, always) = (folder.path(), StorageFormat::default());
-        let interval = StorageFormat { has_interval_sync: true, ..StorageFormat::default() };
-        let cluster_id = format!("{:032x}", 7).parse().unwrap();
-        open(path, &always).unwrap().set_cluster_id(cluster_id).unwrap();
-        assert!(matches!(open(path, &interval), Err(DataDirError::NeedsSecondLevel { .. })));
-        let levels = ClusterLevels { target: FeatureLevel::SECOND, active: FeatureLevel::SECOND };
-        open(path, &always).unwrap().persist_levels(levels).unwrap();
-        assert_eq!(open(path, &always).unwrap().format_version(), 1);
-        assert_eq!(open(path, &interval).unwrap().format_version(), 2);
-        assert_eq!(open(path, &always).unwrap().format_version(), 2);
     }
 }

@@ -71,16 +71,15 @@ fn a_newer_format_is_refused_even_if_the_rest_is_unreadable() {
 
 #[test]
 fn a_folder_of_a_finalised_upgrade_is_refused_by_the_release_before() {
-    use rangedb_types::FeatureLevel;
     let (path, level) = (folder(), SupportedLevels::THIS_RELEASE.max.next());
     let next = SupportedLevels { max: level, ..SupportedLevels::THIS_RELEASE };
     let dir = DataDir::open_at(&path, KIND, 1, next).unwrap();
     drop(dir);
     let dir =
         DataDir::open(&path, KIND, 1).expect("going back is free before the upgrade is finalised");
-    let levels = ClusterLevels { target: level, active: FeatureLevel::FIRST };
+    let levels = ClusterLevels { target: level, ..ClusterLevels::FLOOR };
     assert!(dir.persist_levels(levels).is_err(), "this program does not know the level");
-    assert_eq!(dir.levels().cluster(), ClusterLevels::default());
+    assert_eq!(dir.levels().cluster(), ClusterLevels::FLOOR);
     drop(dir);
     let dir = DataDir::open_at(&path, KIND, 1, next).unwrap();
     dir.persist_levels(levels).unwrap();
@@ -95,10 +94,35 @@ fn a_folder_of_a_finalised_upgrade_is_refused_by_the_release_before() {
 }
 
 #[test]
-fn an_older_format_is_accepted_and_reported() {
+fn an_older_format_is_accepted() {
     let path = folder();
     drop(DataDir::open(&path, KIND, 1).unwrap());
-    assert_eq!(DataDir::open(&path, KIND, 2).unwrap().format_version(), 1);
+    DataDir::open(&path, KIND, 2).unwrap();
+}
+
+#[test]
+fn a_folder_below_the_floor_is_refused_unchanged_unless_it_has_no_cluster() {
+    for has_cluster in [true, false] {
+        let folder = folder();
+        let path = folder.path().to_owned();
+        let (dir, file) = (DataDir::open(&path, KIND, 1).unwrap(), path.join(IDENTITY_FILE));
+        if has_cluster {
+            dir.set_cluster_id(ClusterId(7)).unwrap();
+        }
+        drop(dir);
+        let mut identity: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+        identity["levels"] = serde_json::json!({ "target": 5, "active": 4 });
+        std::fs::write(&file, identity.to_string()).unwrap();
+        if has_cluster {
+            let line = refused(DataDir::open(&path, KIND, 1));
+            assert!(line.contains(&format!("`rangedb-cli migrate {}`", path.display())), "{line}");
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), identity.to_string());
+        } else {
+            DataDir::open(&path, KIND, 1).unwrap().set_cluster_id(ClusterId(7)).unwrap();
+            assert!(!needs_migration(&path));
+        }
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rangedb_encryption::{Keyring, WrappedKeys};
 use rangedb_host::{SystemClock, blocking};
 use rangedb_report::EncryptionStatus;
-use rangedb_types::{FeatureGate, FeatureLevel, WallClock as _};
+use rangedb_types::WallClock as _;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -27,7 +27,6 @@ pub struct FolderKeys {
     keyring: Keyring,
     settings: EncryptionSettings,
     state: Mutex<Refreshed>,
-    levels: FeatureGate,
     /// The number of data keys when this process last wrote `KEY_CHECK`. Locked while that file is written.
     checked_keys: Mutex<u32>,
 }
@@ -47,7 +46,6 @@ impl FolderKeys {
         lock: &Arc<File>,
         supplied: SuppliedKeys,
         is_empty: bool,
-        levels: FeatureGate,
     ) -> Result<Self, KeyError> {
         let keyring = match supplied.stored_keyring(folder)? {
             Some(keyring) => keyring,
@@ -65,16 +63,15 @@ impl FolderKeys {
             keyring,
             settings: supplied.settings.clone(),
             state: Mutex::new(Refreshed { supplied, must_store: false, last_error: None }),
-            levels,
             checked_keys: Mutex::new(0),
         })
     }
 
-    /// Records which data key is the newest, if the feature level allows it. Blocks on the disk.
+    /// Records which data key is the newest. Blocks on the disk.
     pub(crate) fn update_key_check(&self) {
         let mut checked_keys = self.checked_keys.lock();
         let count = self.keyring.data_keys().count;
-        let is_due = *checked_keys != count && self.levels.is_active(FeatureLevel::THIRD);
+        let is_due = *checked_keys != count;
         let Some(_lock) = self.lock.upgrade().filter(|_| is_due) else { return };
         match key_check::store(&self.folder, &self.keyring) {
             Ok(()) => *checked_keys = count,

@@ -2,7 +2,7 @@ use super::*;
 use crate::data_dir::{DataDir, DataDirError, StorageFormat};
 use crate::settings::{Period, load_from};
 use rangedb_encryption::FileCipher;
-use rangedb_types::{ClusterLevels, FeatureLevel, SupportedLevels};
+use rangedb_types::SupportedLevels;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -191,11 +191,11 @@ fn lost_data_keys_are_made_again_only_for_a_folder_without_data() {
     assert!(matches!(refused, Err(KeyError::InsideFolder { .. })));
 }
 
-/// Rotates, lets `write` use the new key, and checks that only the right `KEYS` opens the folder.
-fn assert_only_own_keys_open(level: FeatureLevel, write: fn(&DataDir), tells_foreign: bool) {
+/// Rotates, lets `write` use the new key, and checks that only the right `KEYS` opens the folder. Folders below
+/// feature level 3 have no record of the newest key.
+fn assert_only_own_keys_open(is_recorded: bool, write: fn(&DataDir), tells_foreign: bool) {
     let (machine, other) = (Machine::with_keys("a"), Machine::with_keys("a"));
     let (data_dir, path) = (machine.open().unwrap(), machine.folder().join(KEYS_FILE));
-    data_dir.persist_levels(ClusterLevels { target: level, active: level }).unwrap();
     let mut wrong = vec![fs::read(&path).unwrap()];
     let foreign = other.open().unwrap();
     for folder in [&data_dir, &foreign] {
@@ -203,8 +203,9 @@ fn assert_only_own_keys_open(level: FeatureLevel, write: fn(&DataDir), tells_for
     }
     wrong.extend(tells_foreign.then(|| fs::read(foreign.join(KEYS_FILE)).unwrap()));
     write(&data_dir);
-    let is_recorded = data_dir.join(key_check::KEY_CHECK_FILE).exists();
-    assert_eq!(is_recorded, level >= FeatureLevel::THIRD);
+    if !is_recorded {
+        fs::remove_file(data_dir.join(key_check::KEY_CHECK_FILE)).unwrap();
+    }
     let right = fs::read(&path).unwrap();
     drop(data_dir);
     for keys in wrong {
@@ -218,24 +219,23 @@ fn assert_only_own_keys_open(level: FeatureLevel, write: fn(&DataDir), tells_for
 
 #[test]
 fn older_and_foreign_data_keys_are_refused_at_every_feature_level() {
-    assert_only_own_keys_open(FeatureLevel::THIRD, |_| (), true);
+    assert_only_own_keys_open(true, |_| (), true);
     let log = |data_dir: &DataDir| {
         let line = crate::recent_log::seal("line".to_owned(), data_dir.keyring());
         fs::write(data_dir.join("RECENT_LOG"), line.repeat(2)).unwrap();
     };
-    assert_only_own_keys_open(FeatureLevel::SECOND, log, true);
+    assert_only_own_keys_open(false, log, true);
     let table = |data_dir: &DataDir| {
         let header = FileCipher::new_header(data_dir.keyring().unwrap());
         fs::write(data_dir.private_dir("engine").unwrap().join("000001.sst"), header).unwrap();
     };
-    assert_only_own_keys_open(FeatureLevel::SECOND, table, false);
+    assert_only_own_keys_open(false, table, false);
 }
 
 #[test]
 fn a_flipped_bit_in_the_check_of_the_data_keys_refuses_nothing() {
     let machine = Machine::with_keys("a");
-    let (data_dir, level) = (machine.open().unwrap(), FeatureLevel::THIRD);
-    data_dir.persist_levels(ClusterLevels { target: level, active: level }).unwrap();
+    let data_dir = machine.open().unwrap();
     let path = data_dir.join(key_check::KEY_CHECK_FILE);
     let stored = fs::read(&path).unwrap();
     for bit in 0..8 * stored.len() {

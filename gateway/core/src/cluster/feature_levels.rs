@@ -53,7 +53,7 @@ impl FeatureLevelSync {
     fn report(&self) -> GatewayLevels {
         let (etcd_store, etcd_url) = self.etcd.clone().unwrap_or_default();
         GatewayLevels {
-            supported: Some(self.levels.supported().into()),
+            supported: Some(self.levels.supported().announced().into()),
             acknowledged: self.levels.cluster().target.get().into(),
             address: self.address.clone(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -92,9 +92,6 @@ impl FeatureLevelSync {
                         return StreamEnd::Refused(error.to_string());
                     }
                     self.levels.raise(levels);
-                    if let Err(error) = placement.check_releases(&leader, &self.levels).await {
-                        return StreamEnd::Refused(error.to_string());
-                    }
                     if reports.try_send(self.report()).is_err() {
                         return StreamEnd::Broken;
                     }

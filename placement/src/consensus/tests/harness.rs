@@ -5,7 +5,7 @@ use crate::state::{Command, Response, State};
 use rangedb_host::SystemClock;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::{DataDir, grpc};
-use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
+use rangedb_types::{PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,7 +46,6 @@ pub(crate) struct Quorum {
     pub(crate) running: BTreeMap<u64, Running>,
     /// Members that run a release with a newer feature level.
     pub(crate) upgraded: BTreeSet<u64>,
-    upgraded_level: FeatureLevel,
 }
 
 impl Quorum {
@@ -58,7 +57,6 @@ impl Quorum {
             listeners: BTreeMap::new(),
             running: BTreeMap::new(),
             upgraded: BTreeSet::new(),
-            upgraded_level: FeatureLevel::SECOND,
         };
         for id in ids {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -78,27 +76,15 @@ impl Quorum {
         quorum
     }
 
-    /// As [`Self::formed`], at feature level 2.
     pub(crate) async fn upgraded(ids: impl IntoIterator<Item = u64> + Clone) -> Self {
-        Self::at_level(ids, FeatureLevel::SECOND).await
+        Self::formed(ids).await
     }
 
     pub(crate) async fn at_level(
         ids: impl IntoIterator<Item = u64> + Clone,
-        level: FeatureLevel,
+        _level: rangedb_types::FeatureLevel,
     ) -> Self {
-        let mut quorum = Self::prepare(ids.clone()).await;
-        quorum.upgraded_level = level;
-        quorum.upgraded = ids.clone().into_iter().collect();
-        for id in ids {
-            quorum.start(id).await;
-        }
-        until("the level is active", || {
-            let mut levels = quorum.running.values().map(|one| one.consensus.core.own.levels());
-            levels.all(|levels| levels.is_active(level)).then_some(())
-        })
-        .await;
-        quorum
+        Self::formed(ids).await
     }
 
     pub(crate) fn path(&self, id: u64) -> PathBuf {
@@ -119,8 +105,8 @@ impl Quorum {
         // Tasks of openraft may end after the member has stopped, and hold the lock until then. If a process ends, they
         // end with it.
         let opened = until("the folder's lock is free", || {
-            let is_upgraded = self.upgraded.contains(&id);
-            let max = if is_upgraded { self.upgraded_level } else { FeatureLevel::FIRST };
+            let newest = SupportedLevels::THIS_RELEASE.max;
+            let max = if self.upgraded.contains(&id) { newest.next() } else { newest };
             let supported = SupportedLevels { max, ..SupportedLevels::THIS_RELEASE };
             match DataDir::open_at(self.path(id), "placement", 1, supported) {
                 Err(DataDirError::InUse { .. }) => None,

@@ -5,7 +5,7 @@ use crate::consensus::types::Vote;
 use crate::consensus::vote_check::VoteChecker;
 use crate::consensus::{LeadershipError, MemberRole, ProposeError, StartError, Tuning};
 use crate::state::{Command, State};
-use rangedb_types::{ClusterLevels, FeatureLevel, PlacementId};
+use rangedb_types::{ClusterLevels, PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -286,12 +286,13 @@ async fn a_member_that_does_not_know_a_command_stops_alone_and_catches_up_after_
         quorum.start(3).await;
     }
     quorum.allocate().await;
-    let second = ClusterLevels { target: FeatureLevel(2), active: FeatureLevel(2) };
+    let level = SupportedLevels::THIS_RELEASE.max.next();
+    let next = ClusterLevels { target: level, active: level };
     // A bug of the next release: it writes by a level that is not active.
-    (1..3).for_each(|id| quorum.consensus(id).core.own.levels().raise(second));
+    (1..3).for_each(|id| quorum.consensus(id).core.own.levels().raise(next));
     let first = quorum.allocate().await;
     let failure = tokio::time::timeout(LIMIT, quorum.consensus(3).failed()).await.unwrap();
-    assert!(failure.to_string().contains("feature level 2 is needed"), "{failure}");
+    assert!(failure.to_string().contains(&format!("feature level {level} is needed")), "{failure}");
     assert_eq!(quorum.allocate().await, first + 1, "the other members continue");
     quorum.stop(3).await;
     quorum.upgraded.insert(3);

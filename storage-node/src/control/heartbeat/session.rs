@@ -3,7 +3,7 @@
 use crate::control::recovery::generation;
 use rangedb_host::blocking;
 use rangedb_placement_client::{
-    Leader, PlacementClient, PlacementError, ReleaseError, is_misdirected, placement_client,
+    Leader, PlacementClient, PlacementError, is_misdirected, placement_client,
 };
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::internal::v1::node_report::Report;
@@ -12,7 +12,7 @@ use rangedb_proto::internal::v1::{
 };
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
-use rangedb_types::{ClusterId, ClusterLevels, FeatureLevel, NodeId, SupportedLevels};
+use rangedb_types::{ClusterId, ClusterLevels, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -27,7 +27,6 @@ const OPEN_LIMIT: Duration = Duration::from_secs(3);
 const REPORTS_QUEUED_MAX: usize = 16;
 /// Placement of every release refuses a removed node with these words, and with a code that other refusals have too.
 const REMOVED: &str = "was removed from the cluster";
-const NEEDS_SECOND_LEVEL: &str = "the cluster is at feature level 1, and another engine than rocksdb, encryption and interval sync need level 2; run `rangedb-cli admin upgrade finalise` first, or start with the default settings and an empty data folder";
 
 /// What a node reports about itself when it registers.
 #[derive(Clone, Debug, Default)]
@@ -51,8 +50,6 @@ pub enum SessionError {
     Removed(String),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    #[error(transparent)]
-    Release(#[from] ReleaseError),
     #[error("{0}")]
     Unreachable(String),
 }
@@ -116,18 +113,12 @@ impl PlacementConnector {
         let leader =
             self.client.leader(deadline).await.map_err(|error| self.no_leader_error(&error))?;
         let remaining = deadline.saturating_duration_since(Instant::now());
-        // A new node has the first level until it learns the cluster's. `persist_levels` repeats the check.
-        let may_be_new = self.data_dir.levels().cluster().target == FeatureLevel::FIRST;
-        match self.client.check_releases(&leader, self.data_dir.levels()).await {
-            Err(ReleaseError::Unknown { .. }) if may_be_new => {}
-            checked => checked?,
-        }
         let opened = timeout(remaining, self.register(&leader)).await;
         let (reports, commands) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(OpenError::Status(status))) => {
                 self.client.invalidate(&leader, Some(&status));
-                return Err(self.registration_error(&status));
+                return Err(SessionError::of_status(&status));
             }
             Ok(Err(OpenError::Session(error))) => return Err(error),
             Err(_) => {
@@ -148,24 +139,6 @@ impl PlacementConnector {
                 rangedb_service::advice::KEEP_FOLDER
             )),
             _ => SessionError::Unreachable(error.to_string()),
-        }
-    }
-
-    /// The levels that this node names to placement, which refuses it if the cluster has others.
-    fn supported_levels(&self) -> SupportedLevels {
-        let supported = self.data_dir.levels().supported();
-        let min = self.data_dir.needs_second_level().then_some(FeatureLevel::SECOND);
-        SupportedLevels { min: min.unwrap_or(supported.min), ..supported }
-    }
-
-    /// Placement of every release refuses a level with the same sentence, which advises another release. For a folder
-    /// that needs level 2 that advice is wrong.
-    fn registration_error(&self, status: &Status) -> SessionError {
-        match self.supported_levels().check(FeatureLevel::FIRST) {
-            Err(refusal) if status.message().contains(&refusal.to_string()) => {
-                SessionError::Refused(NEEDS_SECOND_LEVEL.to_owned())
-            }
-            _ => SessionError::of_status(status),
         }
     }
 
@@ -209,7 +182,7 @@ impl PlacementConnector {
             rack,
             cold: !self.info.tier.is_hot(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
-            levels: Some(self.supported_levels().into()),
+            levels: Some(self.data_dir.levels().supported().announced().into()),
         }
     }
 
@@ -222,13 +195,11 @@ impl PlacementConnector {
     /// Persists the cluster's feature levels. Returns the report that confirms it.
     pub(super) async fn persist_levels(
         &self,
-        session: &PlacementSession,
         levels: ClusterLevels,
     ) -> Result<Report, SessionError> {
         let data_dir = Arc::clone(&self.data_dir);
         let persisted = blocking(move || data_dir.persist_levels(levels)).catch_panic().await;
         persisted.map_err(|error| SessionError::Unreachable(error.to_string()))??;
-        self.client.check_releases(&session.leader, self.data_dir.levels()).await?;
         let target = self.data_dir.levels().cluster().target;
         Ok(Report::PersistedLevel(PersistedLevel { target: target.get().into() }))
     }

@@ -1,14 +1,23 @@
 //! Looks for old records in the RocksDB of a member, the only engine of that release.
 
-use super::old_snapshot_body;
 use rocksdb::{DB, IteratorMode, Options};
 use serde_json::Value;
 use std::path::Path;
 
 const NODES: &[u8] = b"_/cluster/nodes/";
 
-/// `None` if the database cannot be read.
-pub(super) fn has_old_records(path: &Path) -> Option<bool> {
+/// False also if the database cannot be read. Changes no file.
+pub(crate) fn has_old_records(folder: &Path) -> bool {
+    find_old_records(&folder.join("consensus")) == Some(true)
+}
+
+/// The body of a snapshot whose header has no feature level: magic, format, CRC-32 of the body.
+pub(super) fn old_snapshot_body(snapshot: &[u8]) -> Option<&[u8]> {
+    let (checksum, body) = snapshot.strip_prefix(b"RDPS\0\0\0\x01")?.split_first_chunk()?;
+    (crc32fast::hash(body) == u32::from_be_bytes(*checksum)).then_some(body)
+}
+
+fn find_old_records(path: &Path) -> Option<bool> {
     // RocksDB creates a missing folder even if it only reads, and the data folder would no longer be empty.
     if !path.join("CURRENT").exists() {
         return Some(false);

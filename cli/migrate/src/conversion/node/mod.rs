@@ -7,8 +7,7 @@ mod staged;
 #[cfg(test)]
 mod tests;
 
-use crate::Pass;
-use crate::error::ConvertError;
+use crate::conversion::{ConvertError, Pass};
 use std::path::Path;
 
 pub(crate) const ENGINE_DIR: &str = "engine";

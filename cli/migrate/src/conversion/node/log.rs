@@ -4,8 +4,7 @@
 //! A converted command begins with its feature level, 1. No protobuf message does, because there is no field 0.
 
 use super::intent;
-use crate::Pass;
-use crate::error::ConvertError;
+use crate::conversion::{ConvertError, Pass};
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType};

@@ -3,7 +3,7 @@
 //! Values are written through today's types. One member may have applied a command before the conversion and another
 //! one after it, and both must end with the same bytes.
 
-use rangedb_placement::process::old_format::old_snapshot_body;
+use super::old_records::old_snapshot_body;
 use rangedb_placement::state::{Command, Hold, LoggedCommand, MetaEntry, NodeRecord, State};
 use rangedb_types::FeatureLevel;
 use serde::Deserialize;

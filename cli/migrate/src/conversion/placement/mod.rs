@@ -1,10 +1,11 @@
 //! Converts the folder of a placement member: its log, its metadata and a received snapshot, in one batch.
 
+mod old_records;
 mod records;
 
-use crate::Pass;
-use crate::database::Database;
-use crate::error::ConvertError;
+pub(crate) use old_records::has_old_records;
+
+use crate::conversion::{ConvertError, Database, Pass};
 use rangedb_placement::state::{MetaEntry, State};
 use rocksdb::{IteratorMode, WriteBatch};
 use std::path::Path;

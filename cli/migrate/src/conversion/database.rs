@@ -1,7 +1,6 @@
 //! A RocksDB of the old release, opened as that release did: today's servers refuse it.
 
-use crate::Pass;
-use crate::error::ConvertError;
+use crate::conversion::{ConvertError, Pass};
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, LogLevel, Options,
     WriteBatch, WriteOptions,

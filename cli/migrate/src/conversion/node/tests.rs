@@ -3,7 +3,7 @@
 use super::engine::PROGRESS_KEY;
 use super::staged::{Totals, length_of};
 use super::*;
-use crate::database::Database;
+use crate::conversion::Database;
 use rangedb_engine::{Engine, EngineKind, EngineSettings, Family, OLD_FAMILIES, has_old_format};
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;

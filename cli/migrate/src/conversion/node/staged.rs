@@ -1,8 +1,7 @@
 //! Copies a staged snapshot, with converted intents. The files are described in `docs/internals/ranges.md`.
 
 use super::intent;
-use crate::Pass;
-use crate::error::ConvertError;
+use crate::conversion::{ConvertError, Pass};
 use rangedb_engine::Family;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};

@@ -4,9 +4,7 @@
 //! key at [`PROGRESS_KEY`] are, which is written in the same batch as they.
 
 use super::{intent, staged};
-use crate::Pass;
-use crate::database::Database;
-use crate::error::ConvertError;
+use crate::conversion::{ConvertError, Database, Pass};
 use rangedb_engine::Family;
 use rangedb_mvcc::state::{PendingInstall, RangeRecord as _};
 use rangedb_types::RangeId;
