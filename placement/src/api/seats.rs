@@ -1,10 +1,11 @@
 //! The `Servers` service, and the requests of administrators to remove a server and to add members.
 
+use super::status::{propose_status, rejection_status};
 use super::{CALL_TIMEOUT, Services};
 use crate::consensus::MEMBERS_MAX;
 use crate::leader::view::policy;
 use crate::leader::{JOIN_ADVICE, LeaderState, Roster, ServerReport};
-use crate::state::{Command, NodeState, Seats, ServerRemoval, State};
+use crate::state::{Command, NodeState, Rejection, Seats, ServerRemoval, State};
 use rangedb_planner::can_drain;
 use rangedb_planner::recovery::is_majority;
 use rangedb_proto::internal::v1 as internal;
@@ -12,7 +13,7 @@ use rangedb_proto::internal::v1::servers_server::Servers;
 use rangedb_proto::v1 as wire;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity, ProcessKind};
 use rangedb_types::text::printable;
-use rangedb_types::{FeatureLevel, PlacementId, Span};
+use rangedb_types::{PlacementId, Span};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
@@ -25,6 +26,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// A server that has just become ready has reported within this time, also if its first attempt takes its full three
 /// seconds. A refusal still arrives within a gateway's default `request_timeout`.
 const REPORT_WAIT: Duration = Duration::from_secs(4);
+/// Attempts of a request that a step of the leader overtakes. Growing to three members has five such steps.
+const ATTEMPTS_MAX: usize = 8;
 /// How long the removal of a lost server waits until its member is no longer listed.
 const UNLISTING_WAIT: Duration = Duration::from_millis(2_500);
 
@@ -36,18 +39,21 @@ impl Servers for Services {
         let leader = self.leader_state()?;
         let peer = request.extensions().get::<ConnectionInfo>().and_then(|it| it.peer.as_ref());
         let may_be_member = !matches!(peer, Some(PeerIdentity::Process(kinds)) if !kinds.contains(ProcessKind::Placement));
-        let internal::SyncSeatRequest { address, member_id, accepts_seat } = request.into_inner();
+        let internal::SyncSeatRequest { address, member_id, accepts_seat, was_never_seated } =
+            request.into_inner();
         let member_id = (member_id != 0).then_some(PlacementId(member_id));
         if may_be_member {
-            leader.record_server(&address, accepts_seat.then_some(ServerReport { member_id }));
+            let report = ServerReport { member_id, was_never_seated };
+            leader.record_server(&address, accepts_seat.then_some(report));
         }
+        let is_growing = may_be_member && accepts_seat && leader.is_growing_with(&address);
         let answer = self.seat_of(&address, member_id);
         if member_id.is_some() && !answer.keeps_member {
             // A deposed leader may not know the member.
             self.confirmed_leader_state().await?;
             return Ok(Response::new(self.seat_of(&address, member_id)));
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(internal::SyncSeatResponse { is_growing, ..answer }))
     }
 
     async fn recognise(
@@ -80,6 +86,7 @@ impl Services {
                 offered_id: offered.map_or(0, PlacementId::get),
                 generation: state.generation().number,
                 members,
+                is_growing: false,
             }
         })
     }
@@ -88,12 +95,34 @@ impl Services {
         &self,
         request: wire::RemoveServerRequest,
     ) -> Result<wire::ServerPlan, Status> {
+        repeat_if_overtaken(|| self.begin_removal(&request)).await
+    }
+
+    pub(super) async fn grow_quorum(
+        &self,
+        request: wire::GrowPlacementRequest,
+    ) -> Result<wire::ServerPlan, Status> {
+        repeat_if_overtaken(|| self.begin_growth(&request)).await
+    }
+
+    /// False if the record is not `expected` any more.
+    async fn store_seats(&self, expected: Seats, seats: Seats) -> Result<bool, Status> {
+        let (command, deadline) =
+            (Command::set_seats(expected, seats), Instant::now() + CALL_TIMEOUT);
+        let response = self.consensus.propose(command, deadline).await;
+        let response = response.map_err(|error| propose_status(&self.consensus, &error))?;
+        Ok(!matches!(response, crate::state::Response::Rejected(_)))
+    }
+
+    async fn begin_removal(
+        &self,
+        request: &wire::RemoveServerRequest,
+    ) -> Result<Option<wire::ServerPlan>, Status> {
         let leader = self.confirmed_leader_state().await?;
-        let old_way = "run `admin placement remove`, start the successor with --member-id NEW_ID, run `admin placement add`, and then `admin nodes drain` and `admin nodes remove`";
-        self.consensus.read(|state| check_seats_usable(state, old_way))?;
+        self.consensus.read(check_not_recovering)?;
         wait_until(CALL_TIMEOUT, || knows_who_runs(&leader, &request.address)).await;
-        let Some(removal) = self.removal_at(&leader, &request).await? else {
-            return Ok(wire::ServerPlan { is_done: true, ..Default::default() });
+        let Some(removal) = self.removal_at(&leader, request).await? else {
+            return Ok(Some(wire::ServerPlan { is_done: true, ..Default::default() }));
         };
         let is_new = !leader.roster().seats.removals.iter().any(|it| it.address == removal.address);
         if is_new && removal.is_lost {
@@ -106,7 +135,9 @@ impl Services {
         let after = with_removal(&before, &removal);
         let steps = removal_steps(&leader, &after, &removal);
         if !request.dry_run && after.seats != before.seats {
-            self.propose(Command::set_seats(before.seats, after.seats)).await?;
+            if !self.store_seats(before.seats, after.seats).await? {
+                return Ok(None);
+            }
             tracing::info!(?removal, "the removal of a server has begun");
         }
         if !request.dry_run && removal.is_lost {
@@ -116,7 +147,7 @@ impl Services {
             wait_until(UNLISTING_WAIT, || !is_listed()).await;
         }
         let node_ids = removal.node_ids.iter().map(|node_id| node_id.get()).collect();
-        Ok(wire::ServerPlan { steps, is_done: false, node_ids })
+        Ok(Some(wire::ServerPlan { steps, is_done: false, node_ids }))
     }
 
     /// The parts that a request means. `None` if they were removed earlier.
@@ -162,10 +193,10 @@ impl Services {
         Ok(Some(ServerRemoval { address: address.clone(), node_ids, member_id, is_lost }))
     }
 
-    pub(super) async fn grow_quorum(
+    async fn begin_growth(
         &self,
-        request: wire::GrowPlacementRequest,
-    ) -> Result<wire::ServerPlan, Status> {
+        request: &wire::GrowPlacementRequest,
+    ) -> Result<Option<wire::ServerPlan>, Status> {
         let wanted = request.members as usize;
         if wanted.is_multiple_of(2) || wanted > MEMBERS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -173,8 +204,7 @@ impl Services {
             )));
         }
         let leader = self.confirmed_leader_state().await?;
-        let old_way = "start servers with --member-id, and run `admin placement add`";
-        self.consensus.read(|state| check_seats_usable(state, old_way))?;
+        self.consensus.read(check_not_recovering)?;
         let grown = |before: &Roster| Roster {
             seats: Seats { wanted, ..before.seats.clone() },
             ..before.clone()
@@ -195,10 +225,12 @@ impl Services {
         }
         let (steps, is_done) = (seat_steps(&after), after.vacant() == 0);
         if !request.dry_run && wanted > present {
-            self.propose(Command::set_seats(before.seats, after.seats)).await?;
+            if !self.store_seats(before.seats, after.seats).await? {
+                return Ok(None);
+            }
             tracing::info!(wanted, "placement grows");
         }
-        Ok(wire::ServerPlan { steps, is_done, node_ids: Vec::new() })
+        Ok(Some(wire::ServerPlan { steps, is_done, node_ids: Vec::new() }))
     }
 }
 
@@ -240,12 +272,19 @@ pub(super) fn pending(listed: &wire::ListPlacementResponse) -> Vec<wire::Pending
     removals.chain(seats).map(|reason| wire::PendingWork { reason }).collect()
 }
 
-fn check_seats_usable(state: &State, old_way: &str) -> Result<(), Status> {
-    if state.levels().active < FeatureLevel::THIRD {
-        return Err(Status::failed_precondition(format!(
-            "this needs feature level 3; run `rangedb-cli admin upgrade finalise` first, or {old_way}"
-        )));
+/// The leader also changes the record of seats by itself. An attempt that has planned with an outdated one returns `None`.
+async fn repeat_if_overtaken<Attempt: Future<Output = Result<Option<wire::ServerPlan>, Status>>>(
+    attempt: impl Fn() -> Attempt,
+) -> Result<wire::ServerPlan, Status> {
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(plan) = attempt().await? {
+            return Ok(plan);
+        }
     }
+    Err(rejection_status(&Rejection::SeatsChanged))
+}
+
+fn check_not_recovering(state: &State) -> Result<(), Status> {
     if state.is_recovering() {
         return Err(Status::failed_precondition(
             "a recovery is not finished; see `rangedb-cli admin recover status`",
@@ -318,7 +357,7 @@ fn check_successors(leader: &LeaderState, removal: &ServerRemoval) -> Result<(),
     let after = with_removal(&before, removal);
     if after.servers_missing() > before.servers_missing() {
         return Err(Status::failed_precondition(format!(
-            "the server at {address} has a seat in placement, and no other server is free to take it; {JOIN_ADVICE} first"
+            "the server at {address} has a seat in placement, and no other server is free to take it; {JOIN_ADVICE} first, or give the seat up with `admin placement remove ID`"
         )));
     }
     let mut cluster = leader.with_state(|state, view, now| rangedb_planner::ClusterView {

@@ -7,7 +7,7 @@
 use super::discovery::{find_role, has_quorum_formed};
 use super::listeners::open_client_port;
 use super::role::{Applicant, FOUNDER_ID, Members, Membership, Role};
-use super::seat::Seat;
+use super::seat::{FIRST_VOTERS, Seat};
 use crate::error::ServerError;
 use crate::parts::CHECK_INTERVAL;
 use rangedb_host::net::Listener;
@@ -135,7 +135,7 @@ async fn settle_role(seat: &Seat, health: &Health) -> Result<Role, ServerError> 
             }
             let Membership { cluster_id, member_id, members } = membership;
             tracing::info!(%cluster_id, ?member_id, folder = shown, "this server belongs to a cluster");
-            if *member_id == Some(FOUNDER_ID) && founders.len() > members.len() {
+            if *member_id == Some(FOUNDER_ID) && founders.len() > members.len().max(FIRST_VOTERS) {
                 tracing::warn!(
                     "the cluster exists already, so --peers adds no placement members; `rangedb-cli admin placement grow` does"
                 );

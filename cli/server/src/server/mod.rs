@@ -34,8 +34,8 @@ Three servers, any one of which may fail. Start them in any order, and later wit
   rangedb-cli server --cluster-init --peers A,B,C --peer-address B --client-address HOST:PORT
   rangedb-cli server --cluster-init --peers A,B,C --peer-address C --client-address HOST:PORT
 
-A, B and C are HOST:PORT. Further servers --join with an address of their own, as storage nodes and gateways;
-`admin servers remove` hands the seat of a server in placement to one of them.
+A, B and C are HOST:PORT. Further servers --join with an address of their own, as storage nodes and gateways.
+They get a seat in placement if it has fewer than three, or when `admin servers remove` hands one over.
 Addresses that other machines can reach need --certs-dir or --insecure. SIGTERM or Ctrl-C stops the server.
 
 Every flag is also a setting of the --config file and a variable RANGEDB_<NAME>. The settings of the parts are under

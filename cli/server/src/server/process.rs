@@ -7,7 +7,7 @@ use super::discovery::FounderPort;
 use super::folder::{NODE_DIR, ServerFolder};
 use super::listeners::Listeners;
 use super::role::{Membership, Role};
-use super::seat::Seat;
+use super::seat::{FIRST_VOTERS, FIRST_VOTERS_WAIT_MAX, Seat};
 use super::settings::Settings;
 use super::siblings;
 use crate::error::ServerError;
@@ -23,10 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// A new cluster of this many servers or more is ready when its first range has as many voters …
-const FIRST_VOTERS: usize = 3;
-/// … or after this time: a server may have failed, or its disk may be too full for a replica.
-const FIRST_VOTERS_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long the connections of the peer port may take to end, after the parts have stopped.
 const CONNECTIONS_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -36,7 +32,7 @@ pub struct ServerProcess {
     /// Locked by the one call of `failure`.
     seat: tokio::sync::Mutex<Seat>,
     role: Role,
-    /// Not ready while a candidate's cluster is being founded.
+    /// Not ready while the cluster is being founded, or grows to three copies, with this server.
     founding: Health,
     has_outdated_members: Cell<bool>,
     peer_port: Tasks,
@@ -68,7 +64,10 @@ impl ServerProcess {
             Seat { member: None, folder, settings, ports: internal, memory, direct, health };
         let (role, gateway) = take_place(&mut seat, early_http, gateway).await?;
         let founding = Health::new();
-        match role {
+        match &role {
+            Role::Settled(it) if it.member_id.is_none() && it.members.len() < FIRST_VOTERS => {
+                founding.set_not_ready("placement and the first range are being replicated");
+            }
             Role::Settled(_) => founding.set_ready(true),
             Role::Candidate { .. } => founding.set_not_ready("the first range is being replicated"),
         }
@@ -98,7 +97,7 @@ impl ServerProcess {
             reason = seat.member_failure(), if !matches!(self.role, Role::Settled(_)) => Err(reason),
         };
         match settled {
-            Ok(membership) => seat.keep(membership).await,
+            Ok(membership) => seat.keep(membership, &self.founding).await,
             Err(reason) => reason,
         }
     }

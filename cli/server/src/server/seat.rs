@@ -28,6 +28,10 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a member could not start, the server accepts no seat for this long, so that another one is chosen.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
+/// A cluster that is founded with this many servers, or grows to them, is ready when its first range has as many voters …
+pub const FIRST_VOTERS: usize = 3;
+/// … or after this time: a server may have failed, or its disk may be too full for a replica.
+pub const FIRST_VOTERS_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A running member and its id.
 pub struct SeatedMember {
@@ -102,12 +106,14 @@ impl Seat {
     }
 
     /// Starts and stops the member as placement's leader says. Resolves only if the process must end.
-    pub async fn keep(&mut self, mut stored: Membership) -> String {
+    /// Makes `joining` ready once the cluster has made use of this server to survive the loss of one.
+    pub async fn keep(&mut self, mut stored: Membership, joining: &Health) -> String {
         let addresses = stored.members.values().cloned().collect();
         let security = self.ports.security.clone();
         let (cluster_id, direct) = (Some(stored.cluster_id), self.direct.clone());
         let placement = PlacementClient::within(addresses, cluster_id, security, direct);
-        let mut refuses_until = Instant::now();
+        let (mut refuses_until, joins_until) =
+            (Instant::now(), Instant::now() + FIRST_VOTERS_WAIT_MAX);
         let (mut ticks, mut has_changed) = (call_interval(SYNC_INTERVAL), false);
         loop {
             invariant!(
@@ -129,6 +135,12 @@ impl Seat {
                 },
             };
             has_changed = false;
+            if !joining.is_ready() {
+                let has_joined = answer.as_ref().is_some_and(|it| self.has_joined(it));
+                if has_joined || joins_until <= Instant::now() {
+                    joining.set_ready(true);
+                }
+            }
             let Some(answer) = answer else { continue };
             let had = self.member_id();
             if let Err(failure) = self.follow(&answer, &mut stored, accepts_seat).await {
@@ -141,6 +153,13 @@ impl Seat {
             placement.set_members(&Vec::from_iter(stored.members.values().cloned()));
             has_changed = self.member_id() != had;
         }
+    }
+
+    /// False while placement grows, and if this server has got a vote, until the first range has grown too.
+    fn has_joined(&self, answer: &SyncSeatResponse) -> bool {
+        let has_vote = |id| answer.members.iter().any(|it| it.id == id && it.role != "learner");
+        let voter = self.member.as_ref().filter(|member| has_vote(member.id));
+        !answer.is_growing && voter.is_none_or(|it| it.server.first_range_voters() >= FIRST_VOTERS)
     }
 
     /// Stops the failed member. Returns the leader's answer if the member has no seat anyway, as after a recovery that
@@ -165,7 +184,7 @@ impl Seat {
         self.member.as_ref().map(|member| member.id)
     }
 
-    /// `None` if no leader answers, or it runs a release without seats.
+    /// `None` if no leader answers.
     async fn sync(
         &self,
         placement: &PlacementClient,
@@ -177,6 +196,7 @@ impl Seat {
             address: self.settings.peer_address().to_owned(),
             member_id: member_id.unwrap_or(0),
             accepts_seat,
+            was_never_seated: !self.folder.has_member_data(),
         };
         let call = |channel| {
             let request = request.clone();

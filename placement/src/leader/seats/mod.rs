@@ -1,4 +1,4 @@
-//! Removes servers and fills vacant seats of the quorum, while this member leads. See docs/internals/placement.md.
+//! Removes servers, grows the quorum and fills its vacant seats, while this member leads. See docs/internals/placement.md.
 //!
 //! This module keeps the reports of servers, and executes the steps of `plan`. Every round starts from the stored
 //! record and the membership, so a change of leader only costs time.
@@ -12,7 +12,7 @@ use crate::consensus::MembershipError;
 use crate::oracle::TimestampService;
 use crate::state::{Command, NodeRecord, NodeState, Response, Seats, State};
 use parking_lot::Mutex;
-use plan::{MemberFacts, NodeFacts, SeatStep};
+use plan::{MemberFacts, NodeFacts, SeatStep, VOTERS_MIN};
 use rangedb_host::poll_pause;
 use rangedb_types::{MonotonicTime, Span};
 use std::collections::BTreeMap;
@@ -85,10 +85,27 @@ impl LeaderState {
         })
     }
 
-    /// The roster, unless no seat is vacant and no server is being removed.
+    /// The roster, if a seat is vacant, a server is being removed, or placement may have to grow.
     pub(crate) fn roster_in_motion(&self) -> Option<Roster> {
         let Seats { wanted, offers, removals, .. } = self.consensus.read(State::seats);
-        (wanted > 0 || !offers.is_empty() || !removals.is_empty()).then(|| self.roster())
+        let has_free_server =
+            || self.seats.reports.lock().values().any(|it| it.0.member_id.is_none());
+        let may_grow = self.consensus.voters().len() < VOTERS_MIN && has_free_server();
+        (wanted > 0 || !offers.is_empty() || !removals.is_empty() || may_grow)
+            .then(|| self.roster())
+    }
+
+    /// True while placement gets further voters, or may once it knows the server at this address.
+    pub(crate) fn is_growing_with(&self, address: &str) -> bool {
+        if self.consensus.voters().len() >= VOTERS_MIN {
+            // The number is stored until the new voters are committed.
+            return self.consensus.read(State::seats).wanted > 0;
+        }
+        let roster = self.roster();
+        let is_known = |node: &NodeFacts| {
+            node.record.address == address && node.is_running && node.report.is_some()
+        };
+        roster.is_growing() || !roster.nodes.iter().any(is_known)
     }
 }
 

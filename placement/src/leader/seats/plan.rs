@@ -1,4 +1,4 @@
-//! Decides the next step of the removal of servers, and of filling vacant seats. Pure.
+//! Decides the next step of the removal of servers, of placement's growth, and of filling vacant seats. Pure.
 //!
 //! Invariants: a seat is offered to one server at a time, under a new id; only a learner that has caught up gets a vote;
 //! a member that is not lost keeps its vote until its successor has one; a node is removed after the member of its
@@ -9,12 +9,16 @@ use rangedb_types::{NodeId, PlacementId};
 use std::collections::BTreeSet;
 
 pub(crate) const JOIN_ADVICE: &str = "start one with `rangedb-cli server --join`";
+/// Placement grows to this many voters by itself: the fewest that survive the loss of one.
+pub(super) const VOTERS_MIN: usize = 3;
 
 /// What a server that can run a member has reported recently.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServerReport {
     /// The member that it runs.
     pub(crate) member_id: Option<PlacementId>,
+    /// Its data folder has never had a member. A server of 0.4.0 reports false.
+    pub(crate) was_never_seated: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -103,7 +107,7 @@ impl Roster {
         steps
     }
 
-    /// The record without what has ended, and with an offer for a vacant seat.
+    /// The record without what has ended, and with further seats or an offer for a vacant one.
     fn next_seats(&self) -> Seats {
         let mut seats = self.seats.clone();
         seats.removals.retain(|removal| {
@@ -121,7 +125,7 @@ impl Roster {
             return seats;
         }
         if self.vacant() == 0 && seats.removals.iter().all(|it| self.member_of(it).is_none()) {
-            seats.wanted = 0;
+            seats.wanted = if self.should_grow() { VOTERS_MIN } else { 0 };
         }
         if let Some(node) = self.candidates().first().filter(|_| seats.offers.len() < self.vacant())
         {
@@ -131,6 +135,33 @@ impl Roster {
                 .push(SeatOffer { member_id: self.unused_id, node_id: node.record.node_id });
         }
         seats
+    }
+
+    /// True if placement has too few voters, enough servers are free, and no administrator has chosen otherwise.
+    fn should_grow(&self) -> bool {
+        let voters = self.staying_voters().len();
+        // A learner without an offer belongs to `admin placement add`.
+        voters < VOTERS_MIN
+            && voters == self.members.len()
+            && voters + self.candidates().len() >= VOTERS_MIN
+            && !self.may_have_been_shrunk()
+    }
+
+    /// True if a member has left, and its server may still be in the cluster: `admin placement remove` has no successor.
+    /// Ids count up from 1 and are never used again, so without a gap no member has left.
+    fn may_have_been_shrunk(&self) -> bool {
+        let has_gap = self.unused_id.get() > self.members.len() as u64 + 1;
+        let may_have_left = |node: &NodeFacts| {
+            node.record.state == NodeState::Active
+                && !self.has_seat(node)
+                && !node.report.is_some_and(|report| report.was_never_seated)
+        };
+        has_gap && self.nodes.iter().any(may_have_left)
+    }
+
+    /// True if seats are vacant or about to be, and there are servers for all of them.
+    pub(super) fn is_growing(&self) -> bool {
+        self.next_seats().wanted > 0 && self.servers_missing() == 0
     }
 
     /// An even number of voters survives no more failures than one less, so it is never a step on the way.
@@ -156,8 +187,8 @@ impl Roster {
         };
         let is_free = |node: &&NodeFacts| {
             let is_able = node.is_running && node.report.is_some();
-            let has_seat = self.members.iter().any(|it| it.address == node.record.address);
-            is_able && node.record.state == NodeState::Active && !has_seat && !has_offer(node)
+            let is_active = node.record.state == NodeState::Active;
+            is_able && is_active && !self.has_seat(node) && !has_offer(node)
         };
         let staying = self.staying_voters();
         let has_seat = |node: &&NodeFacts| {
@@ -233,6 +264,10 @@ impl Roster {
         self.member(removal.member_id?)
     }
 
+    fn has_seat(&self, node: &NodeFacts) -> bool {
+        self.members.iter().any(|member| member.address == node.record.address)
+    }
+
     fn node(&self, node_id: NodeId) -> Option<&NodeFacts> {
         self.nodes.iter().find(|node| node.record.node_id == node_id)
     }
@@ -263,7 +298,7 @@ mod tests {
             },
             is_running: true,
             replicas: 0,
-            report: Some(ServerReport { member_id: None }),
+            report: Some(ServerReport { member_id: None, was_never_seated: id > members }),
         };
         let member = |id| MemberFacts {
             id: PlacementId(id),
@@ -299,8 +334,9 @@ mod tests {
                     for offer in &seats.offers {
                         let node =
                             roster.nodes.iter_mut().find(|it| it.record.node_id == offer.node_id);
+                        let member_id = Some(offer.member_id);
                         node.unwrap().report =
-                            Some(ServerReport { member_id: Some(offer.member_id) });
+                            Some(ServerReport { member_id, was_never_seated: false });
                     }
                     roster.unused_id = roster.unused_id.max(PlacementId(seats.last_id.get() + 1));
                     roster.seats = seats;
@@ -335,7 +371,7 @@ mod tests {
         assert_eq!(settle(&mut roster, true), steps);
         assert_eq!(roster.seats, Seats { last_id: PlacementId(10), ..Seats::default() });
         roster.members.pop();
-        assert!(settle(&mut roster, true).is_empty(), "only a removal makes a seat vacant");
+        assert!(settle(&mut roster, true).is_empty(), "`admin placement remove` has no successor");
     }
 
     #[test]
@@ -376,6 +412,57 @@ mod tests {
         assert_eq!(settle(&mut roster, true), ["add 10 at h:2"]);
         roster.nodes.push(third);
         assert_eq!(settle(&mut roster, true), ["add 11 at h:3", "promote 2"]);
+    }
+
+    #[test]
+    fn placement_grows_by_itself_with_the_third_server_and_no_further() {
+        let grown = |servers, members| {
+            let mut roster = roster(servers, members);
+            roster.unused_id = PlacementId(members + 1);
+            // As from servers of 0.4.0.
+            let reports = roster.nodes.iter_mut().flat_map(|node| &mut node.report);
+            reports.for_each(|report| report.was_never_seated = false);
+            let is_growing = roster.is_growing();
+            let steps = settle(&mut roster, true);
+            assert_eq!((is_growing, roster.seats.wanted), (!steps.is_empty(), 0));
+            steps
+        };
+        assert!([grown(1, 1), grown(2, 1), grown(2, 2), grown(5, 3)].iter().all(Vec::is_empty));
+        assert_eq!(grown(3, 1), ["add 2 at h:2", "add 3 at h:3", "promote 2"]);
+        assert_eq!(grown(6, 1), grown(3, 1));
+        assert_eq!(grown(3, 2), ["add 3 at h:3", "promote 1"]);
+    }
+
+    #[test]
+    fn only_running_servers_that_stay_count_for_growth() {
+        let changes: [fn(&mut NodeFacts); _] = [
+            |node| node.report = None,
+            |node| node.is_running = false,
+            |node| node.record.state = NodeState::Draining,
+        ];
+        for change in changes {
+            let mut roster = Roster { unused_id: PlacementId(2), ..roster(3, 1) };
+            change(&mut roster.nodes[2]);
+            assert!(roster.steps().is_empty(), "{roster:?}");
+        }
+    }
+
+    #[test]
+    fn a_removed_member_gets_no_successor_while_its_server_is_in_the_cluster() {
+        let mut roster = Roster { unused_id: PlacementId(4), ..roster(4, 3) };
+        roster.members.pop();
+        assert!(roster.steps().is_empty());
+        roster.nodes[2].report = None;
+        assert!(roster.steps().is_empty(), "the server may only be restarting");
+        roster.nodes.remove(2);
+        assert_eq!(settle(&mut roster, true), ["add 4 at h:4", "promote 1"]);
+    }
+
+    #[test]
+    fn a_member_that_an_administrator_is_adding_delays_growth() {
+        let mut roster = Roster { unused_id: PlacementId(3), ..roster(4, 2) };
+        roster.members[1].is_voter = false;
+        assert!(roster.steps().is_empty());
     }
 
     #[test]
