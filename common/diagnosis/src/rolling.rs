@@ -218,8 +218,10 @@ fn member_blocker(cluster: &ClusterFacts, member: &SurveyedProcess) -> Option<St
         role => role == "leader",
     });
     let (left, all) = (left.count(), cluster.voting_members().count());
+    let advice =
+        if all < 3 { "; with three servers, run `admin placement grow 3 --wait`" } else { "" };
     (2 * left <= all).then(|| {
-        format!("without {member}, placement has no majority: {left} of {all} members would be left that have caught up")
+        format!("without {member}, placement has no majority: {left} of {all} members would be left that have caught up{advice}")
     })
 }
 

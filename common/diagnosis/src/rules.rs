@@ -38,7 +38,7 @@ const NAMED_MAX: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Operations fail, or are about to.
+    /// Operations fail, are about to, or would after a single loss that the cluster seems to survive.
     Critical,
     /// The cluster serves, but needs attention.
     Warning,

@@ -1,7 +1,7 @@
 mod servers;
 
 use super::rolling::{RollingAction, RollingGoal, next_step};
-use super::rules::diagnose;
+use super::rules::{Severity, diagnose};
 use super::survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
 use rangedb_proto::v1::{
     ConfigEntry, NodeStatus, PendingWork, PlacementMember, ProcessStatus, RangeStatus,
@@ -315,13 +315,21 @@ fn a_node_with_halted_replicas_is_upgraded_first() {
 }
 
 #[test]
-fn a_single_member_is_noted_unless_it_serves_only_its_own_machine() {
-    let rules = |address: &str| {
+fn a_single_member_is_critical_if_the_keys_have_more_copies() {
+    let found = |address: &str, nodes: u64, factor: &str| {
         let mut survey = healthy();
+        survey.processes.retain(|it| it.kind != ServerKind::Node || it.id <= nodes);
         survey.facts().status.placement.truncate(1);
         survey.facts().status.placement[0].address = address.to_owned();
-        diagnose(&survey).iter().map(|found| found.rule).collect::<Vec<_>>()
+        let (name, value) = ("replication_factor".to_owned(), factor.to_owned());
+        survey.facts().settings.push(ConfigEntry { name, value, ..Default::default() });
+        diagnose(&survey).iter().map(|found| (found.rule, found.severity)).collect::<Vec<_>>()
     };
-    assert_eq!([rules("10.0.0.1:8281"), rules("a:8281")], [["few_members"]; 2]);
-    assert!(rules("127.0.0.1:8281").is_empty() && rules("[::1]:8281").is_empty());
+    for (address, nodes) in [("a:8281", 2), ("127.0.0.1:8281", 3)] {
+        assert_eq!(found(address, nodes, "3"), [("few_members", Severity::Critical)]);
+    }
+    for (address, nodes, factor) in [("10.0.0.1:8281", 1, "3"), ("a:8281", 3, "1")] {
+        assert_eq!(found(address, nodes, factor), [("few_members", Severity::Note)]);
+    }
+    assert!(found("127.0.0.1:8281", 1, "3").is_empty() && found("[::1]:8281", 1, "3").is_empty());
 }

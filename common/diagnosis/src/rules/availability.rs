@@ -84,23 +84,38 @@ impl Diagnoses<'_> {
                 self.add(Warning, "member_lags", problem, remedy);
             }
         }
-        let combined = self.servers.iter().filter(|server| server.is_combined).count();
+        self.check_member_count(cluster);
+    }
+
+    /// Critical if more servers were set up than placement uses, because the cluster then seems to survive a loss.
+    fn check_member_count(&mut self, cluster: &ClusterFacts) {
+        let voters = cluster.voting_members().count();
+        // The nodes of a `dev` are one server.
+        let with_nodes = || self.servers.iter().filter(|server| server.node().is_some());
+        let combined = with_nodes().filter(|it| it.is_combined && it.responds()).count();
+        let factor = cluster.settings.iter().find(|setting| setting.name == "replication_factor");
+        let factor = factor.and_then(|it| it.value.parse().ok()).unwrap_or(MEMBERS_MIN);
+        let is_weakest = voters < combined.max(with_nodes().count().min(factor));
         // Members on other machines could not reach a member on loopback, such as that of `dev`.
         let is_local =
             |address: &str| address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
         let is_alone = matches!(&cluster.status.placement[..], [only] if is_local(&only.address));
-        if cluster.voting_members().count() >= MEMBERS_MIN || (is_alone && combined < MEMBERS_MIN) {
+        if voters >= MEMBERS_MIN || (is_alone && !is_weakest) {
             return;
         }
-        let problem = "placement has fewer than three members; writes fail while one is down";
+        let problem = match cluster.voting_members().next() {
+            Some(only) if voters == 1 && is_weakest => format!(
+                "placement has one member, at {}; if its disk is lost, no key can be read, whatever the other nodes hold",
+                only.address
+            ),
+            _ => "placement has fewer than three members; writes fail while one is down".to_owned(),
+        };
         let remedy = match combined {
             0 => "add members with `admin placement add` (docs/operate/separate-services.md)",
-            1..MEMBERS_MIN => {
-                "start servers with --join until there are three, then run `admin placement grow 3`"
-            }
-            _ => "`admin placement grow 3` gives seats to servers that have none",
+            1..MEMBERS_MIN => "start servers with --join until three run; they become members",
+            _ => "`admin placement grow 3 --wait` gives seats to servers that have none",
         };
-        self.add(Note, "few_members", problem.to_owned(), remedy);
+        self.add(if is_weakest { Critical } else { Note }, "few_members", problem, remedy);
     }
 
     pub(super) fn check_nodes(&mut self, cluster: &ClusterFacts) {

@@ -241,7 +241,7 @@ fn the_remedies_for_servers_keep_their_members() {
     survey.processes.retain(|it| it.kind != ServerKind::Placement || it.id == 1);
     survey.facts().status.placement.truncate(1);
     survey.facts().status.placement[0].address = "127.0.0.1:7001".into();
-    assert!(diagnose(&survey)[0].remedy.starts_with("`admin placement grow 3`"));
+    assert!(diagnose(&survey)[0].remedy.starts_with("`admin placement grow 3 "));
 }
 
 #[test]

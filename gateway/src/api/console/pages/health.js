@@ -9,6 +9,7 @@ const TONES = { critical: "bad", warning: "warn", note: "info" };
 const OUTAGES = {
   placement_no_majority: "Writes are not available at this gateway",
   placement_no_leader: "This gateway finds no leader of placement",
+  few_members: "The loss of one server can stop the cluster",
   range_no_majority: "Some keys are not available",
   range_no_leader: "Some keys are not available",
   disk_full: "A disk is full",
