@@ -43,10 +43,7 @@ fn expect_refusal<T: std::fmt::Debug>(result: &Result<T, Error>) -> Result<()> {
 async fn a_single_founder_that_has_grown_founds_no_second_cluster_without_its_folder() -> Result<()>
 {
     let folder = tempfile::tempdir()?;
-    let mut servers = vec![Server::new(folder.path(), "--cluster-init")?];
-    for _ in 0..2 {
-        servers.push(Server::new(folder.path(), &format!("--join {}", servers[0].peer))?);
-    }
+    let mut servers = Server::one_and_two_joining(folder.path())?;
     start_all(&mut servers).await?;
     let grown = cli(&endpoints(&servers), "admin placement grow 3 --wait").await?;
     ensure!(grown.code == Some(0), "{grown:?}");

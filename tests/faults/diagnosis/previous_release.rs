@@ -1,6 +1,8 @@
 //! Today's programs together with the real ones of the previous release, 0.4.0. The part `upgrade` builds those and
 //! names their folder in `RANGEDB_PREVIOUS_BIN_DIR`; without it these tests fail.
 
+mod growth;
+
 use super::cli::{Cli, LIMIT};
 use super::dev::Dev;
 use super::rolling::{Load, roll};

@@ -3,6 +3,7 @@
 mod broken_links;
 mod diagnosis;
 mod founders;
+pub mod growth;
 mod new_address;
 mod recovery;
 mod regions;

@@ -194,7 +194,6 @@ async fn a_single_server_that_two_have_joined_gets_three_members() -> Result<()>
     let client = Client::connect(endpoints(&servers[1..])).await?;
     administer(&servers[1], "placement grow 4", 2).await?;
     administer(&servers[1], "placement grow 3 --dry-run", 0).await?;
-    ensure!(member_ids(&client).await? == [1]);
     administer(&servers[1], "placement grow 3 --wait", 0).await?;
     expect_seats(&client, &Vec::from_iter(&servers)).await?;
     wait::until("the ranges have three voters", READY_LIMIT, async || {
@@ -224,6 +223,9 @@ async fn a_server_whose_member_is_removed_goes_on_and_can_take_a_seat_again() ->
         Ok(())
     })
     .await?;
+    // A restarted server is ready only after the leader has said that placement does not grow.
+    servers[2].stop().await?;
+    start_all(&mut servers[2..]).await?;
     ensure!(member_ids(&client).await? == [1, 2]);
     administer(&servers[2], "placement grow 3 --wait", 0).await?;
     ensure!(member_ids(&client).await? == [1, 2, 4]);

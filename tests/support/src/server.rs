@@ -24,6 +24,8 @@ pub struct Server {
     pub flags: String,
     /// Further variables of its environment.
     pub environment: Vec<(String, String)>,
+    /// The folder of another release's programs. `None`: today's.
+    pub program_dir: Option<PathBuf>,
     folder: PathBuf,
     child: Option<Child>,
     /// The length of the log before the last start.
@@ -38,6 +40,7 @@ impl Server {
             http_listen: Some(ports::free_address()?),
             flags: flags.to_owned(),
             environment: Vec::new(),
+            program_dir: None,
             folder: folder.to_owned(),
             child: None,
             old_log_bytes: 0,
@@ -53,6 +56,13 @@ impl Server {
             server.flags = format!("{role} {peers} {flags}");
         }
         Ok(servers)
+    }
+
+    /// A single server and two that join it, none of them started yet.
+    pub fn one_and_two_joining(folder: &Path) -> Result<Vec<Self>> {
+        let founder = Self::new(folder, "--cluster-init")?;
+        let join = format!("--join {}", founder.peer);
+        Ok(vec![founder, Self::new(folder, &join)?, Self::new(folder, &join)?])
     }
 
     pub fn data_dir(&self) -> PathBuf {
@@ -74,8 +84,12 @@ impl Server {
             self.http_listen.as_ref().map_or(String::new(), |it| format!("--http-listen {it}"));
         let Self { peer, client, flags, .. } = &*self;
         let line = format!("server {flags} --peer-address {peer} --client-address {client} {http}");
-        let program = child::program("rangedb-cli")?.display().to_string();
-        let mut words = vec![format!("--chdir={}", self.folder.display()), program];
+        let program = match &self.program_dir {
+            Some(folder) => folder.join("rangedb-cli"),
+            None => child::program("rangedb-cli")?,
+        };
+        let mut words =
+            vec![format!("--chdir={}", self.folder.display()), program.display().to_string()];
         words.extend(line.split_whitespace().map(str::to_owned));
         let environment = ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let environment = [&environment[..], &self.environment].concat();

@@ -1,6 +1,7 @@
 //! Servers with one command line found a cluster, by the code of `rangedb-cli server`. The seed chooses the order of their
 //! starts, partitions, power cuts and lost folders. They never have two clusters, or two folders for one member.
 
+mod growth;
 pub mod restarts;
 mod servers;
 
@@ -33,7 +34,9 @@ pub async fn run() -> Result<()> {
     let set = ServerSet::new("losses", FOUNDERS);
     set.supervise(lose_at_any_moment(&set)).await;
     let set = ServerSet::new("new", FOUNDERS + random::below(2));
-    set.supervise(found_and_replace(&set)).await
+    set.supervise(found_and_replace(&set)).await?;
+    let set = ServerSet::with_founders("grown", FOUNDERS, 1);
+    set.supervise(growth::grow_and_lose_one(&set)).await
 }
 
 /// One founder is cut off just as the quorum is formed. The other two serve without it, and then lose their folders.

@@ -107,7 +107,11 @@ pub struct ServerSet {
 
 impl ServerSet {
     pub fn new(name: &str, count: usize) -> Self {
-        let founders: Vec<_> = (0..FOUNDERS).map(|at| format!("{name}-{at}:8281")).collect();
+        Self::with_founders(name, count, FOUNDERS)
+    }
+
+    pub fn with_founders(name: &str, count: usize, founders: usize) -> Self {
+        let founders: Vec<_> = (0..founders).map(|at| format!("{name}-{at}:8281")).collect();
         let server = |at| {
             let machine = Machine::new(format!("{name}-{at}"));
             let (name, disk) = (machine.name(), SimDisk::new(machine.name()));
