@@ -8,13 +8,8 @@ use std::collections::HashMap;
 
 pub const LIST: &str = include_str!("retired_names.tsv");
 const CHECKED: [&str; 6] = [".rs", ".proto", ".md", ".py", ".sh", ".toml"];
-/// The deprecated aliases of the Rust client, and the page that lists them; and the conversion of stored
-/// records.
-const EXEMPT: [&str; 3] = [
-    "client/rust/src/deprecated.rs",
-    "docs/reference/compatibility.md",
-    "cli/migrate/src/conversion/placement/records.rs",
-];
+/// The steps of upgrades, and the conversion of stored records.
+const EXEMPT: [&str; 2] = ["CHANGELOG.md", "cli/migrate/src/conversion/placement/records.rs"];
 
 /// The replacements by old name.
 pub struct RetiredNames<'a> {
@@ -118,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn only_deprecated_aliases_may_have_retired_names() {
-        assert!(found("client/rust/src/deprecated.rs", "pub type Gizmo = Device;").is_empty());
+    fn the_changelog_may_have_retired_names() {
+        assert!(found("CHANGELOG.md", "`Gizmo` is removed").is_empty());
         assert_eq!(found("client/rust/src/lib.rs", "pub type Gizmo = Device;").len(), 1);
     }
 
