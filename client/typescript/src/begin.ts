@@ -2,7 +2,6 @@
 // written (docs/internals/transactions.md).
 
 import { compare, type Span, toBase64 } from "./data.js";
-import { InvalidArgumentError } from "./errors.js";
 import type { Gateways, StepOptions } from "./gateways.js";
 
 export interface Begun {
@@ -23,16 +22,8 @@ export async function begin(
   { losses, spans }: { losses: number; spans: () => Span[] },
   options: StepOptions,
 ): Promise<Begun> {
-  if (losses >= LOSSES_MIN) {
-    const body = { ...settings, lost_attempts: losses, reserve: joined(spans()) };
-    try {
-      return await post(gateways, "/transactions", body, options);
-    } catch (error) {
-      // A gateway of an older release refuses members that it does not know.
-      if (!(error instanceof InvalidArgumentError)) throw error;
-    }
-  }
-  return post(gateways, "/transactions", settings, options);
+  const body = losses < LOSSES_MIN ? settings : { ...settings, lost_attempts: losses, reserve: joined(spans()) };
+  return post(gateways, "/transactions", body, options);
 }
 
 /** Ends the reservation of a run that may have sent no commit, by one without writes. After a failure it expires. */

@@ -92,6 +92,7 @@ export function resumeTransaction(
 ): OpenTransaction & TransactionScope {
   try {
     const state = JSON.parse(saved);
+    // Version 0.4.0 nests the state of a transaction with increments.
     return openFrom(gateways, state.withIncrements ?? state, options);
   } catch {
     throw new InvalidArgumentError("resume needs the unchanged text that save has returned", "saved");
@@ -104,9 +105,7 @@ function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenT
   transaction.restore(saved);
   const save = (): string => {
     transaction.close();
-    const state = { token, id, isolation, ...transaction.content(isolation !== "read_committed") };
-    // Version 0.2.0 would take increments for checks. It refuses the nested form.
-    return JSON.stringify(state.writes.some(({ by }) => by) ? { withIncrements: state } : state);
+    return JSON.stringify({ token, id, isolation, ...transaction.content(isolation !== "read_committed") });
   };
   const end = async (argument?: unknown): Promise<bigint> => {
     const { timeoutMs = options.timeoutMs, signal = options.signal } = optionsUnlessForeign(argument);

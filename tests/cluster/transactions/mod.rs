@@ -13,7 +13,6 @@ mod increments;
 mod interface;
 mod levels;
 mod lock_waits;
-mod old_gateway;
 mod performance;
 mod pessimistic;
 mod reclaim;

@@ -93,6 +93,22 @@ async fn after_a_failed_call_only_its_repetition_is_accepted() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_answer_that_is_too_large_counts_as_a_failed_call_with_locks() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let client = cluster.client().await?.with_timeout(LIMIT);
+    let keys: Vec<String> = (0..14).map(|number| format!("large/{number}")).collect();
+    for key in &keys {
+        client.put(key.clone(), vec![7; 4 << 20]).await?;
+    }
+    let txn = client.begin_pessimistic(TransactionOptions::default()).await?;
+    ensure!(txn.get_many_for_update(keys).await.is_err(), "the values fit into the answer");
+    let other = txn.put("z", "1").await;
+    ensure!(matches!(other, Err(Error::Invalid { .. })), "{other:?}");
+    txn.rollback().await?;
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn serializable_checks_reads_that_were_not_locked() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(2, &["m"]).await?;
     let options =

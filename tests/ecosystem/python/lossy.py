@@ -17,6 +17,7 @@ METHODS = {
     "/rangedb.v1.KeyValue/Conditional",
     "/rangedb.v1.KeyValue/CommitStatus",
     "/rangedb.v1.Transactions/Begin",
+    "/rangedb.v1.Transactions/BeginAgain",
     "/rangedb.v1.Transactions/Acquire",
     "/rangedb.v1.Transactions/TakeSnapshot",
     "/rangedb.v1.Transactions/Renew",
@@ -25,8 +26,6 @@ METHODS = {
 COMMIT = "/rangedb.v1.Transactions/Commit"
 # Unimplemented, so the waiters for a lock poll.
 RANGE = "/rangedb.v1.KeyValue/Range"
-# Refused, as by a gateway of the release 49b7c6a0.
-BEGIN_AGAIN = "/rangedb.v1.Transactions/BeginAgain"
 
 
 class LossyGateway(grpc.GenericRpcHandler):
@@ -74,7 +73,7 @@ class LossyGateway(grpc.GenericRpcHandler):
             )
         if method == RANGE:
             return None
-        assert method in METHODS or method == BEGIN_AGAIN, method
+        assert method in METHODS, method
         return grpc.unary_unary_rpc_method_handler(
             lambda message, context: self._forward(method, self._channel.unary_unary, message, context)
         )
@@ -83,8 +82,6 @@ class LossyGateway(grpc.GenericRpcHandler):
         name = method.rpartition("/")[2]
         messages = request if isinstance(request, list) else [request]
         self.requests += [(method, message) for message in messages]
-        if method == BEGIN_AGAIN:
-            context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
         self._stopped.wait(self._delay)
         self._drop(self.requests_lost, name, context)
         metadata = [it for it in context.invocation_metadata() if self._passes_metadata and it.key != "user-agent"]

@@ -59,9 +59,9 @@ def test_a_transaction_that_reads_a_busy_prefix_commits(database, prefix):
             assert len(asyncio.run(read_with_asyncio())) == KEYS
 
 
-def test_a_gateway_without_begin_again_gets_begin(database, prefix):
+def test_the_run_after_three_losses_asks_for_a_reservation(database, prefix):
     key, attempts = f"{prefix}key", []
-    with Client(database.address) as rival, LossyGateway(database.address) as old, Client(old.address) as client:
+    with Client(database.address) as rival, LossyGateway(database.address) as proxy, Client(proxy.address) as client:
 
         def lose_three_times(txn):
             attempts.append(txn.get(key))
@@ -71,4 +71,4 @@ def test_a_gateway_without_begin_again_gets_begin(database, prefix):
 
         client.transact(lose_three_times)
         assert rival.get(key) == b"won"
-        assert [it.lost_attempts for it in old.requests_of("BeginAgain", BeginAgainRequest)] == [3]
+        assert [it.lost_attempts for it in proxy.requests_of("BeginAgain", BeginAgainRequest)] == [3]

@@ -55,9 +55,4 @@ describe("starvation", { concurrency: false }, () => {
     await rejects(loseThreeRuns(recording, fail), RangeError);
     deepEqual(commits, [undefined, undefined]);
   });
-
-  it("goes on with a gateway that does not know reservations", async () => {
-    const older = (url, init) => fetch(url, { ...init, body: init.body?.replace('"reserve"', '"unknown"') });
-    equal(await loseThreeRuns(older, () => "done"), "done");
-  });
 });

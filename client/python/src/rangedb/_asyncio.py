@@ -203,10 +203,6 @@ class AsyncioRuntime:
     async def response(self, call: Any) -> Any:
         return await _wait_for_call(call, call)
 
-    async def response_with_metadata(self, method: Any, request: object, timeout: float) -> tuple[Any, Any]:
-        call = method(request, timeout=timeout)
-        return await self.response(call), await call.initial_metadata() or ()
-
     def stream(self, call: Any) -> AsyncioStream:
         return AsyncioStream(call)
 

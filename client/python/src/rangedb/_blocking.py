@@ -151,11 +151,6 @@ class BlockingRuntime:
     async def response(self, call: Any) -> Any:
         return call
 
-    async def response_with_metadata(self, method: Any, request: object, timeout: float) -> tuple[Any, Any]:
-        # The method is a `partial` that names the expected cluster.
-        response, call = method.func.with_call(request, timeout=CallTimeout(timeout), **method.keywords)
-        return response, call.initial_metadata() or ()
-
     def stream(self, call: Any) -> BlockingStream:
         return BlockingStream(call, self.usage)
 

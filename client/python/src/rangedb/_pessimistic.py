@@ -41,11 +41,8 @@ class KeyLocks:
         gateways: Gateways,
         token: bytes,
         deadline: float,
-        commit_takes_writes: bool,
         before_locking: Callable[[Iterable[bytes]], None],
     ) -> None:
-        # Then the cluster also waits for the keys of an Acquire in their order.
-        self._commit_takes_writes = commit_takes_writes
         self.locked: set[bytes] = set()
         # Committed values of locked keys, which can neither change nor expire. At most `TRANSACTION_BYTES_MAX`.
         self.values: dict[bytes, bytes | None] = {}
@@ -76,12 +73,12 @@ class KeyLocks:
     async def lock_first(self, keys: Iterable[bytes]) -> None:
         """Locks keys before any other call. The same order in all transactions avoids deadlocks."""
         ordered = sorted(set(keys))
-        if self._commit_takes_writes and sum(map(len, ordered)) <= _CALL_BYTES_MAX:
+        if sum(map(len, ordered)) <= _CALL_BYTES_MAX:
             try:
                 await self._acquire([_check(key) for key in ordered], read=True)
                 return
             except _ValuesTooLarge:
-                # Single calls find their keys locked.
+                # The lost call has written nothing, and the first single call names the same primary.
                 self._unfinished, self._failure = b"", None
         for key in ordered:
             await self.lock(key)
@@ -117,8 +114,7 @@ class KeyLocks:
 
     def _can_carry(self, writes: list[wire.TransactionWrite]) -> bool:
         return (
-            self._commit_takes_writes
-            and len(writes) <= _COMMIT_WRITES_MAX
+            len(writes) <= _COMMIT_WRITES_MAX
             and all(write.key in self.locked for write in writes)
             and sum(len(write.key) + len(write.put) for write in writes) <= _CALL_BYTES_MAX
         )

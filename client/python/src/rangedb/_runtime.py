@@ -73,9 +73,6 @@ class Runtime(Protocol):
 
     async def response(self, call: Any) -> Any: ...
 
-    async def response_with_metadata(self, method: Any, request: object, timeout: float) -> tuple[Any, Any]:
-        """Calls a method of a gateway's stubs. Also returns the initial metadata."""
-
     def stream(self, call: Any) -> Stream: ...
 
     async def sleep(self, seconds: float) -> None: ...

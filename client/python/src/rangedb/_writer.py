@@ -23,7 +23,7 @@ from rangedb._limit import CLEAN_UP_SHORTEST, Limit, to_timeout
 from rangedb._pessimistic import KeyLocks
 from rangedb._runtime import Result
 from rangedb._self_conflicts import SelfConflicts, check_outside_writes
-from rangedb.errors import Conflict, InvalidArgument, NotSupported, OutcomeUnknown, RangeDBError
+from rangedb.errors import Conflict, InvalidArgument, OutcomeUnknown, RangeDBError
 from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
 from rangedb.v1 import key_value_pb2 as wire
 from rangedb.v1 import transactions_pb2 as transactions
@@ -125,11 +125,11 @@ class Writer:
             bearer = self.gateways.credentials.bearer
             try:
                 if for_update is not None:
-                    begun, takes_writes = await self._begin_pessimistic(isolation, lifetime, limit)
+                    begun = await self._begin(isolation, lifetime, limit, pessimistic=True)
                     transaction = self._transaction(begun, isolation, limit)
                     end = min(deadline, time.monotonic() + lifetime)
                     check = partial(check_outside_writes, self.gateways, by=transaction)
-                    locks = KeyLocks(self.gateways, begun.token, end, takes_writes, check)
+                    locks = KeyLocks(self.gateways, begun.token, end, check)
                     return await self._run_locked(observed, transaction, locks, for_update)
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
                 begun, reserved = await self._begin_attempt(isolation, lifetime, limit, losses, reserve)
@@ -276,27 +276,16 @@ class Writer:
             request = transactions.BeginAgainRequest(
                 isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), lost_attempts=losses, reserve=reserve
             )
-            # A gateway of an older release does not know the call.
-            with contextlib.suppress(NotSupported):
-                begun: transactions.BeginAgainResponse
-                begun = await self.gateways.unary(lambda it: it.transactions.BeginAgain, request, limit.step())
-                self._record_version(begun.id)
-                return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
+            begun: transactions.BeginAgainResponse
+            begun = await self.gateways.unary(lambda it: it.transactions.BeginAgain, request, limit.step())
+            self._record_version(begun.id)
+            return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
         return await self._begin(isolation, lifetime, limit), False
 
-    async def _begin_pessimistic(
-        self, isolation: Isolation, lifetime: float, limit: Limit
-    ) -> tuple[transactions.BeginResponse, bool]:
-        """Also tells whether the Commit takes writes."""
-        request, send = _begin_request(isolation, lifetime, True), self.gateways.runtime.response_with_metadata
-        begun, metadata = await self.gateways.call(
-            lambda gateway, seconds, _: send(gateway.transactions.Begin, request, seconds), limit.step()
-        )
-        self._record_version(begun.id)
-        return begun, any(name == "rangedb-commit-writes" for name, _ in metadata)
-
-    async def _begin(self, isolation: Isolation, lifetime: float, limit: Limit) -> transactions.BeginResponse:
-        request = _begin_request(isolation, lifetime, False)
+    async def _begin(
+        self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False
+    ) -> transactions.BeginResponse:
+        request = _begin_request(isolation, lifetime, pessimistic)
         begun: transactions.BeginResponse
         begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, limit.step())
         self._record_version(begun.id)

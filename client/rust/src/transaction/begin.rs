@@ -12,7 +12,6 @@ use rangedb_proto::v1::{
     self, BeginAgainRequest, BeginAgainResponse, BeginRequest, BeginResponse, ReadSpan,
 };
 use std::time::Duration;
-use tonic::Response;
 
 /// Isolation levels of transactions, described in `docs/develop/consistency.md`. Weaker levels are faster but permit
 /// anomalies: two transactions may both count the free seats and both book the last one.
@@ -45,7 +44,7 @@ impl Client {
         &self,
         options: TransactionOptions,
     ) -> Result<(Bytes, Version), Error> {
-        let begun = self.send_begin(options, false).await?.into_inner();
+        let begun = self.send_begin(options, false).await?;
         Ok((begun.token, Version(begun.id)))
     }
 
@@ -53,7 +52,7 @@ impl Client {
         &self,
         options: TransactionOptions,
         pessimistic: bool,
-    ) -> Result<Response<BeginResponse>, Error> {
+    ) -> Result<BeginResponse, Error> {
         let request = begin_request(options, pessimistic);
         let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
         let attempts = client.attempts().with_target(Some(Target::Anywhere));
@@ -61,30 +60,27 @@ impl Client {
             let (mut rpc, request) = (transactions(gateway), timed(request, time));
             async move { rpc.begin(request).await.map_err(classify_status) }
         });
-        let begun = begun.await.map_err(|end| end.error)?;
-        self.record_version(Version(begun.get_ref().id));
+        let begun = begun.await.map_err(|end| end.error)?.into_inner();
+        self.record_version(Version(begun.id));
         Ok(begun)
     }
 
-    /// Begins an attempt that asks for a reservation. `None` if the gateway is of a release without this call.
+    /// Begins an attempt that asks for a reservation.
     pub(super) async fn begin_again(
         &self,
         options: TransactionOptions,
         lost_attempts: u32,
         reserve: Vec<ReadSpan>,
-    ) -> Result<Option<BeginAgainResponse>, Error> {
+    ) -> Result<BeginAgainResponse, Error> {
         let BeginRequest { isolation, timeout_ms, .. } = begin_request(options, false);
         let request = BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve };
         let begun = self.repeat(|gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
             async move { rpc.begin_again(request).await.map_err(classify_status) }
         });
-        let begun = match begun.await.map_err(|end| end.error) {
-            Err(Error::NotImplemented { .. }) => return Ok(None),
-            begun => begun?.into_inner(),
-        };
+        let begun = begun.await.map_err(|end| end.error)?.into_inner();
         self.record_version(Version(begun.id));
-        Ok(Some(begun))
+        Ok(begun)
     }
 }
 

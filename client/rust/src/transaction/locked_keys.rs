@@ -14,8 +14,8 @@ const VALUES_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct LockedKeys {
-    commit_takes_writes: bool,
-    /// The locked keys, if the Commit takes writes.
+    is_saved: bool,
+    /// The locked keys, until the transaction is saved.
     writable: BTreeSet<Bytes>,
     /// The writes that the Commit carries.
     unsent: BTreeMap<Bytes, TransactionWrite>,
@@ -29,19 +29,15 @@ fn size(write: &TransactionWrite) -> usize {
 }
 
 impl LockedKeys {
-    pub(super) fn new(commit_takes_writes: bool) -> Self {
-        Self { commit_takes_writes, ..Self::default() }
-    }
-
     /// Continues with the result of [`Self::unsent`]. Further writes are sent at once.
     pub(super) fn resume(unsent: Vec<TransactionWrite>) -> Self {
         let unsent = unsent.into_iter().map(|write| (write.key.clone(), write)).collect();
-        Self { unsent, ..Self::default() }
+        Self { is_saved: true, unsent, ..Self::default() }
     }
 
     /// For a transaction that was saved. Another copy may commit it, which would not know of a deferred write.
     pub(super) fn stop_deferring(&mut self) {
-        self.commit_takes_writes = false;
+        self.is_saved = true;
         self.writable.clear();
     }
 
@@ -74,7 +70,7 @@ impl LockedKeys {
     }
 
     fn add(&mut self, key: &Bytes) {
-        if self.commit_takes_writes {
+        if !self.is_saved {
             self.writable.insert(key.clone());
         }
     }

@@ -37,13 +37,13 @@ impl LostAttempts {
         options: TransactionOptions,
     ) -> Result<Transaction, Error> {
         let spans = self.spans.take().map(|slot| std::mem::take(&mut *slot.lock()));
-        let begun = match spans {
-            Some(spans) => Box::pin(client.begin_again(options, self.count, joined(spans))).await?,
-            None => None,
-        };
-        self.reserved = begun.as_ref().filter(|it| it.reserved).map(|it| it.token.clone());
-        let (token, id) = match begun {
-            Some(begun) => (begun.token, Version(begun.id)),
+        let (token, id) = match spans {
+            Some(spans) => {
+                let begun =
+                    Box::pin(client.begin_again(options, self.count, joined(spans))).await?;
+                self.reserved = begun.reserved.then(|| begun.token.clone());
+                (begun.token, Version(begun.id))
+            }
             None => client.begin_token(options).await?,
         };
         let scope = TransactionScope::new(client.clone(), token, id, options.isolation);

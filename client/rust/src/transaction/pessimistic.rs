@@ -17,7 +17,6 @@ use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
 use rangedb_host::boxed;
-use rangedb_proto::COMMIT_WRITES_METADATA;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
 use rangedb_proto::v1::{
     AcquireRequest, AcquiredValue, RenewRequest, RequestContext, RollbackRequest,
@@ -160,10 +159,9 @@ impl Client {
         &self,
         options: TransactionOptions,
     ) -> Result<PessimisticTransaction, Error> {
-        let (metadata, begun, _) = self.send_begin(options, true).await?.into_parts();
-        let locked = LockedKeys::new(metadata.contains_key(COMMIT_WRITES_METADATA));
+        let begun = self.send_begin(options, true).await?;
         let (token, id) = (begun.token, Version(begun.id));
-        let state = State { token, locked, ..State::default() };
+        let state = State { token, ..State::default() };
         let timeout = if options.timeout.is_zero() { TIMEOUT } else { options.timeout };
         Ok(self.pessimistic(id, (options.isolation, timeout), state))
     }
@@ -261,7 +259,7 @@ impl PessimisticTransaction {
     }
 
     /// Like [`Self::get_for_update`], for up to 10,000 keys in one call. Returns the values in the order of `keys`, at
-    /// most 48 MiB. From feature level 5 on it waits for the keys in their sorted order, which avoids deadlocks.
+    /// most 48 MiB. It waits for the keys in their sorted order, which avoids deadlocks.
     ///
     /// # Errors
     /// As for [`Self::get_for_update`].
@@ -364,7 +362,12 @@ impl PessimisticTransaction {
             waiting.final_error(end.error, end.maybe_applied, time)
         });
         let mut state = self.shared.lock();
-        if matches!(taken, Ok(_) | Err(Error::Invalid { .. })) {
+        // A gateway checks these fields before it locks a key. Other errors, such as a response that is too large, may
+        // follow the locks.
+        let is_unlocked = |field: &str| field == "token" || field.starts_with("writes");
+        if taken.is_ok()
+            || matches!(&taken, Err(Error::Invalid { field, .. }) if is_unlocked(field))
+        {
             state.unfinished.clear();
         }
         let taken = taken?.into_inner();
@@ -442,7 +445,7 @@ impl PessimisticTransaction {
     }
 
     /// Returns the state of the transaction, with which another process can continue it within about four seconds. Not
-    /// possible after its commit.
+    /// possible after its commit. Once one copy has written, the others can only roll back.
     #[must_use]
     pub fn save(&self) -> SavedTransaction {
         let mut state = self.shared.lock();

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
-/// Metadata of a Commit whose writes need not be atomic. A gateway that does not know it commits them atomically.
+/// Metadata of a Commit whose writes need not be atomic.
 const NON_ATOMIC_METADATA: &str = "rangedb-non-atomic";
 
 impl Client {
