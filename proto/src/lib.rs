@@ -49,6 +49,9 @@ pub mod internal {
     pub const KEYS_RESERVED: &str =
         "the keys are reserved by a transaction that has had several conflicts";
     pub const KEYS_AWAITED: &str = "others wait for the same keys";
+    /// The end of a node's `OutcomeUnknown` for a status check below the safe point. No retry can tell more.
+    pub const RECORDS_COLLECTED: &str =
+        "the transaction is too old: the records of its outcome may have been removed";
 
     /// True if the message of an unavailable range ends with one of these two. The range then works.
     #[must_use]

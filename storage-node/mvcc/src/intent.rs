@@ -38,7 +38,8 @@ pub struct LockRecord {
     pub pessimistic: bool,
     /// Identifies the transaction. It is also the version of a long value in the data family.
     pub start_ts: Timestamp,
-    /// Distinguishes attempts of one transaction that write different things: see [`TransactionId`].
+    /// Distinguishes attempts of one transaction that write different things: see [`TransactionId`]. In a pessimistic
+    /// primary: [`crate::txn::Transaction::acquired_digest`] of the only tokens that may write or commit.
     pub writes_digest: u64,
     /// The transaction cannot commit below this timestamp.
     pub min_commit_ts: Timestamp,
@@ -64,9 +65,10 @@ pub struct LockRecord {
 }
 
 impl LockRecord {
-    /// The transaction that the intent belongs to.
+    /// The transaction that the intent belongs to. A pessimistic intent belongs to no attempt yet.
     pub const fn id(&self) -> TransactionId {
-        TransactionId { start_ts: self.start_ts, writes_digest: self.writes_digest }
+        let writes_digest = if self.pessimistic { 0 } else { self.writes_digest };
+        TransactionId { start_ts: self.start_ts, writes_digest }
     }
 
     /// True if the transaction may commit a version that a read at `read_ts` has to return.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rangedb_mvcc::record::Origin;
 use rangedb_mvcc::txn::{
     ConflictRule, Increment, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction,
-    WriteOp,
+    Verdict, WriteOp,
 };
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -111,6 +111,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             id: id(renew.id)?,
             primary: key(renew.primary)?,
             lifetime_ms: renew.lifetime_ms,
+            advance: (renew.digest_after != 0).then_some([renew.digest_before, renew.digest_after]),
         },
         Kind::CheckReads(check) => TransactionStep::CheckReads {
             id: id(check.id)?,
@@ -157,13 +158,16 @@ pub(super) fn restrict_to_range(
 }
 
 fn decode_resolve(resolve: transaction_step::Resolve) -> Result<TransactionStep, RequestError> {
-    let id = id(resolve.id)?;
-    let commit_ts = optional_version(resolve.commit_version);
+    let verdict = Verdict {
+        id: id(resolve.id)?,
+        primary: (!resolve.primary.is_empty()).then(|| resolve.primary.to_vec()),
+        commit_ts: optional_version(resolve.commit_version),
+    };
     if resolve.keys.is_empty() {
         let span = span(&resolve.start, &resolve.end)?;
-        return Ok(TransactionStep::Resolve { id, span, commit_ts });
+        return Ok(TransactionStep::Resolve { verdict, span });
     }
-    Ok(TransactionStep::ResolveKeys { id, keys: keys(resolve.keys)?, commit_ts })
+    Ok(TransactionStep::ResolveKeys { verdict, keys: keys(resolve.keys)? })
 }
 
 fn decode_resolutions(steps: Vec<wire::TransactionStep>) -> Result<TransactionStep, RequestError> {
@@ -216,6 +220,7 @@ fn transaction(
         primary: key(transaction.primary)?.to_vec(),
         lifetime_ms: transaction.lifetime_ms,
         sequence: transaction.sequence,
+        acquired_digest: transaction.acquired_digest,
         is_aligned: transaction.aligned,
         link: transaction.link.map(|link| Link {
             id: link.id,

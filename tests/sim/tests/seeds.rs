@@ -202,6 +202,11 @@ fn locks_are_awaited_in_order_and_commit_one_set_of_writes() {
 }
 
 #[test]
+fn callers_that_lose_and_mix_tokens_never_commit_half_a_transaction() {
+    trace_of("1 --scenario=mixed-tokens");
+}
+
+#[test]
 fn locks_leases_and_reservations_last_as_long_as_promised() {
     trace_of("1 --scenario=holders");
 }

@@ -8,6 +8,7 @@ use crate::errors::Failure;
 use crate::nodes::RequestOutcome;
 use crate::routing::{Route, Routes};
 use bytes::Bytes;
+use rangedb_proto::internal::RECORDS_COLLECTED;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_error::increment_refused::Reason;
 use rangedb_proto::internal::v1::node_error::{Invalid, Kind};
@@ -108,6 +109,9 @@ fn interpret_error(
         Some(Kind::NotReady(_)) => return not_ready(message),
         Some(Kind::Overloaded(_)) => return retry(RetryReason::Overloaded, false),
         Some(Kind::NoTimestamp(_)) => return retry(RetryReason::NoTimestamp, false),
+        Some(Kind::OutcomeUnknown(_)) if message.ends_with(RECORDS_COLLECTED) => {
+            Failure::TransactionTooOld
+        }
         Some(Kind::OutcomeUnknown(_)) | None => return retry(RetryReason::OutcomeUnknown, false),
         Some(Kind::ConditionFailed(failed)) => condition_failed(failed.current),
         Some(Kind::KeyLocked(intent)) => return AttemptResult::KeyLocked(Box::new(intent)),

@@ -5,16 +5,13 @@
 //! again by its node.
 
 use super::intent_conflict;
-use super::range_batches::for_each_range;
-use super::steps::{mark_resolved, transaction_of};
+use super::steps::{Decided, mark_resolved, resolve_spans, transaction_of};
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use crate::metrics;
 use crate::nodes::Node;
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::node_client::NodeClient;
-use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_proto::internal::v1::{
     TakeAbandonedIntentsRequest, TakeAbandonedIntentsResponse, UnresolvedPrimary,
 };
@@ -102,28 +99,20 @@ fn record_result(
 }
 
 /// Resolves the intents of a committed transaction in the spans that its primary names, and then marks the primary as
-/// resolved. A primary of feature level 1 names no spans, so all ranges are visited.
+/// resolved. A primary that was stored at feature level 1 names no spans, so all ranges are visited.
 async fn resolve_transaction(
     dispatcher: &Dispatcher,
     primary: &UnresolvedPrimary,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + TRANSACTION_TIMEOUT;
-    let resolve = |start: &Bytes, end: &Bytes| {
-        Kind::Resolve(transaction_step::Resolve {
-            id: primary.id,
-            commit_version: primary.commit_version,
-            start: start.clone(),
-            end: end.clone(),
-            keys: Vec::new(),
-        })
-    };
     let named = primary.intent_spans.iter().cloned();
     let mut spans: Vec<_> = named.map(|it| Span { start: it.start, end: it.end }).collect();
     if spans.is_empty() {
         spans.push(Span::all().into());
     }
-    for_each_range(dispatcher, &spans, deadline, &resolve).await?;
     let id = primary.id.unwrap_or_default().into();
     let version = Timestamp(primary.commit_version);
+    let decided = Decided { id, primary: &primary.key, version: Some(version) };
+    resolve_spans(dispatcher, decided, &spans, deadline).await?;
     mark_resolved(dispatcher, id, &primary.key, version, deadline).await
 }

@@ -5,10 +5,10 @@
 //!
 //! 1. A read sends the outcome along, and the node treats the intents as if they were resolved.
 //! 2. An operation that cannot do that resolves them: at first singly, and then on all of its keys, or in pages of its
-//!    span, twice as many each time. These are writes, checks of reads, histories, and reads for which the node reports the
-//!    transaction again, as a node of an older release does.
+//!    span, twice as many each time. These are writes, checks of reads, histories, and reads that meet the
+//!    transaction again.
 
-use super::steps::{execute_step, resolve_between, resolve_intent, resolve_keys, transaction_of};
+use super::steps::{Decided, execute_step, resolve_intent, resolve_keys, transaction_of};
 use crate::dispatch::{Dispatcher, KeyBound, Operation, TransactionStep};
 use crate::errors::Failure;
 use crate::metrics;
@@ -59,7 +59,7 @@ impl DecidedIntents {
         };
         let keys = listed_keys(operation);
         if keys.binary_search(&intent.key).is_ok() {
-            return resolve_keys(dispatcher, id, &keys, version, deadline).await;
+            return resolve_keys(dispatcher, Decided::of(intent, version), &keys, deadline).await;
         }
         let (end, pages) = (span_end(operation, &intent.key), 2_u32.saturating_pow(doublings));
         resolve_pages(dispatcher, intent, end, version, pages, deadline).await
@@ -133,7 +133,7 @@ async fn resolve_pages(
     let range_end = dispatcher.range_end(&KeyPosition::At(first.clone()), deadline).await?;
     let end = if reaches(&range_end, &end) { end } else { range_end };
     for _ in 0..pages {
-        let kind = resolve_between(transaction_of(intent), &first, &end, version);
+        let kind = Decided::of(intent, version).span_step(&first, &end);
         let step = TransactionStep { first, upper: KeyBound::Excluded(end.clone()), kind };
         match execute_step(dispatcher, step, deadline).await.map(|result| result.resume) {
             Ok(Some(resume)) => first = resume,

@@ -2,10 +2,11 @@
 
 use super::read_set::ReadSet;
 use super::write::{Write, WriteOp};
+use ring::digest::{Context, SHA256};
 
 /// The digest of sorted writes and of the reads that they depend on; never zero.
 pub fn digest(writes: &[Write], reads: Option<&ReadSet>) -> u64 {
-    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut context = Context::new(&SHA256);
     for Write { key, write_op, ttl_ms } in writes {
         let (kind, value): (u8, &[u8]) = match write_op {
             WriteOp::Put(value) => (1, value),
@@ -30,6 +31,21 @@ pub fn digest(writes: &[Write], reads: Option<&ReadSet>) -> u64 {
             context.update(bytes);
         }
     }
+    finish(context)
+}
+
+/// The digest of numbers and keys; never zero.
+pub(super) fn combine<'a>(numbers: &[u64], keys: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+    let mut context = Context::new(&SHA256);
+    numbers.iter().for_each(|number| context.update(&number.to_be_bytes()));
+    for key in keys {
+        context.update(&(key.len() as u64).to_be_bytes());
+        context.update(key);
+    }
+    finish(context)
+}
+
+fn finish(context: Context) -> u64 {
     let digest = context.finish();
     let first = digest.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
     u64::from_be_bytes(*first).max(1)

@@ -11,7 +11,7 @@
 
 use super::decided_intents::DecidedIntents;
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{resolve_intent, resolve_keys, transaction_of};
+use super::steps::{Decided, resolve_intent, resolve_keys, transaction_of};
 use crate::admission::CountedCall;
 use crate::backoff::Backoff;
 use crate::dispatch::{Dispatcher, IntentResolver, Operation};
@@ -224,7 +224,7 @@ pub(super) async fn resolve_if_decided(
             None => keys.push(intent.key.clone()),
         }
     }
-    resolve_keys(dispatcher, transaction_of(first), &keys, version, deadline).await?;
+    resolve_keys(dispatcher, Decided::of(first, version), &keys, deadline).await?;
     Ok(true)
 }
 

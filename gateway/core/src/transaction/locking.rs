@@ -14,7 +14,7 @@ use crate::errors::Failure;
 use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind, PlacedLock};
-use rangedb_types::{FeatureLevel, Timestamp, planted};
+use rangedb_types::{Timestamp, planted};
 use tokio::time::Instant;
 
 /// A wait for a single key is fair, but costs a round. After so many, a call waits for whole batches.
@@ -62,14 +62,13 @@ impl<'a> Locking<'a> {
     /// A version at which all values were the latest, even if the transaction has lost a lock between two steps. No
     /// earlier holder of the locks has committed after it.
     pub(super) fn common_version(&self) -> Option<Timestamp> {
-        // Older nodes do not report when a key was touched.
-        let is_untouched = self.can_try() && self.touched_at <= self.first_version;
+        let is_untouched = self.touched_at <= self.first_version;
         (is_untouched || self.version == self.first_version).then_some(self.first_version)
     }
 
     /// Locks the first key, with those of its range that follow it and are free.
     pub(super) async fn lock_primary(&mut self) -> Result<(), Failure> {
-        let end = if self.can_try() { self.batch_end().await? } else { 1 };
+        let end = self.batch_end().await?;
         if end > 1 {
             self.lock(end, Kind::TryAcquire).await?;
         }
@@ -80,19 +79,12 @@ impl<'a> Locking<'a> {
     }
 
     pub(super) async fn lock_rest(&mut self) -> Result<(), Failure> {
-        if !self.can_try() {
-            return self.lock(self.writes.len(), Kind::Acquire).await;
-        }
         let locked = self.lock_in_order().await;
         if let Err(Failure::WriteConflict { .. }) = locked {
             // A Rollback follows, which names only the first key. Locks that remain expire.
             let _unlocked = self.unlock_from(1).await;
         }
         locked
-    }
-
-    fn can_try(&self) -> bool {
-        self.dispatcher.levels.is_active(FeatureLevel::FIFTH)
     }
 
     async fn lock_in_order(&mut self) -> Result<(), Failure> {

@@ -2,7 +2,6 @@
 //! answer stays true.
 
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::roll_back_key;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -31,13 +30,7 @@ pub fn decide_outcome<'a>(
             without_intent: true,
             deadline,
         };
-        let unknown = |failure| match failure {
-            Failure::OutcomeUnknown { .. } => {
-                Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() }
-            }
-            failure => failure,
-        };
-        match check.run().await.map_err(unknown)? {
+        match check.run().await.map_err(|failure| unknown_outcome(failure, id, primary))? {
             TransactionOutcome::Committed(version) => Ok(Some(version)),
             TransactionOutcome::RolledBack => Ok(None),
             TransactionOutcome::Pending { .. } => {
@@ -45,6 +38,25 @@ pub fn decide_outcome<'a>(
             }
         }
     })
+}
+
+/// The failure of a call whose status check has failed.
+pub(super) fn unknown_outcome(failure: Failure, id: TransactionId, primary: &Bytes) -> Failure {
+    match failure {
+        Failure::OutcomeUnknown { .. } | Failure::TransactionTooOld => {
+            Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() }
+        }
+        failure => failure,
+    }
+}
+
+/// True if a node refuses like this although a copy of the Commit has succeeded: the records of the transaction may be
+/// collected, or the node lacks room and has not read them.
+pub(super) const fn may_hide_commit(refusal: &Failure) -> bool {
+    matches!(
+        refusal,
+        Failure::TransactionTooOld | Failure::StorageFull { .. } | Failure::KeyspaceFull { .. }
+    )
 }
 
 /// The result of a failed Commit if there may have been another Commit of the same transaction, which may have
@@ -72,8 +84,7 @@ pub async fn resolve_failed_commit(
 /// The result of a refused Commit that the client has sent only once. A proxy may have repeated it, so another copy may
 /// have succeeded, or may be about to.
 ///
-/// Unlike [`resolve_failed_commit`], it takes a primary without records for one that has not committed, also below the
-/// safe point. That is wrong only for a copy that is delayed until the committed version was collected.
+/// Unlike [`resolve_failed_commit`], it leaves the transaction pending if the same Commit may succeed later.
 pub async fn confirm_refusal(
     dispatcher: &Dispatcher,
     id: TransactionId,
@@ -95,11 +106,12 @@ pub async fn confirm_refusal(
         }
         _ => return Err(refusal),
     };
-    let (push_above, without_intent) = (Timestamp::ZERO, false);
+    let (push_above, without_intent) = (Timestamp::ZERO, true);
     let check =
         StatusCheck { dispatcher, id, primary, push_above, rollback, without_intent, deadline };
     match Box::pin(check.run()).await {
         Ok(TransactionOutcome::Committed(version)) => Ok(version),
+        Err(collected @ Failure::TransactionTooOld) => Err(unknown_outcome(collected, id, primary)),
         Ok(TransactionOutcome::Pending { .. }) | Err(_) if needs_proof => {
             Err(Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() })
         }
@@ -117,7 +129,7 @@ pub fn roll_back<'a>(
     Box::pin(async move {
         match decide_outcome(dispatcher, id, primary, deadline).await? {
             Some(version) => Err(Failure::AlreadyCommitted { version }),
-            None => roll_back_key(dispatcher, id, primary, deadline).await,
+            None => Ok(()),
         }
     })
 }

@@ -1,19 +1,22 @@
 //! Pessimistic transactions: every call locks its keys with pessimistic intents, which the commit prewrites.
 //!
 //! The gateway keeps no state between calls. The primary and the spans of the locks are in the client's token.
+//! A caller may lose a token or use an old one, so every Acquire that writes is recorded at the primary first.
 
 use super::Keyed as _;
 use super::commit::{CLEAN_UP_TIMEOUT, CommitInput, INTENT_LIFETIME};
+use super::digest::{combine, digest};
 use super::locking::Locking;
-use super::outcome::{confirm_refusal, resolve_failed_commit};
+use super::outcome::{confirm_refusal, may_hide_commit, resolve_failed_commit, unknown_outcome};
 use super::range_batches::for_each_range;
 use super::read_set::{ReadCheck, ReadSet};
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{
-    commit_primary, execute_step, mark_in_background, resolve_spans, single_key_step, undecided,
+    Decided, commit_primary, execute_step, mark_in_background, resolve_spans, single_key_step,
+    undecided,
 };
 use super::token::{Isolation, PessimisticState, Token};
-use super::write::Write;
+use super::write::{Write, WriteOp};
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -60,8 +63,14 @@ pub fn acquire<'a>(
                 return Err(Failure::invalid("writes.key", message));
             }
         }
+        let before = state.acquired_digest;
         record_call(state, &writes)?;
         let sets_snapshot = read && state.snapshot.is_zero();
+        // The first call gives the primary its digest with the lock.
+        if !first && state.acquired_digest != before {
+            let digests = [before, state.acquired_digest];
+            renew_primary(dispatcher, &token, now, digests, deadline).await?;
+        }
         let renew_now = || {
             let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
             let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
@@ -127,18 +136,29 @@ pub fn renew<'a>(
     now: Timestamp,
     deadline: Instant,
 ) -> BoxFuture<'a, Result<(), Failure>> {
-    Box::pin(async move {
-        let state = token.pessimistic.as_ref().ok_or_else(not_pessimistic)?;
-        if state.primary.is_empty() {
-            return Ok(());
-        }
-        let kind = Kind::Renew(transaction_step::Renew {
-            id: Some(TransactionId::new(token.id).into()),
-            primary: state.primary.clone(),
-            lifetime_ms: lifetime_ms(token, now),
-        });
-        execute_step(dispatcher, single_key_step(&state.primary, kind), deadline).await.map(|_| ())
-    })
+    Box::pin(renew_primary(dispatcher, token, now, [0, 0], deadline))
+}
+
+/// Unless the two digests are zero, also replaces the first by the second at the primary.
+async fn renew_primary(
+    dispatcher: &Dispatcher,
+    token: &Token,
+    now: Timestamp,
+    [digest_before, digest_after]: [u64; 2],
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let state = token.pessimistic.as_ref().ok_or_else(not_pessimistic)?;
+    if state.primary.is_empty() {
+        return Ok(());
+    }
+    let kind = Kind::Renew(transaction_step::Renew {
+        id: Some(TransactionId::new(token.id).into()),
+        primary: state.primary.clone(),
+        lifetime_ms: lifetime_ms(token, now),
+        digest_before,
+        digest_after,
+    });
+    execute_step(dispatcher, single_key_step(&state.primary, kind), deadline).await.map(|_| ())
 }
 
 fn lifetime_ms(token: &Token, now: Timestamp) -> u64 {
@@ -153,6 +173,7 @@ fn wire(token: &Token, now: Timestamp) -> transaction_step::Transaction {
         primary: state.primary,
         lifetime_ms: lifetime_ms(token, now),
         sequence: state.calls,
+        acquired_digest: state.acquired_digest,
         aligned: false,
         link: None,
     }
@@ -196,9 +217,8 @@ pub fn commit_pessimistic<'a>(
             Err(failure) if !is_first => {
                 resolve_failed_commit(dispatcher, id, &state.primary, failure, deadline).await
             }
-            // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed. And
-            // a node refuses for lack of room before it reads the records of the transaction.
-            Err(failure) if !is_whole || lacks_room(&failure) => {
+            // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed.
+            Err(failure) if !is_whole || may_hide_commit(&failure) => {
                 confirm_refusal(dispatcher, id, &state.primary, failure, deadline).await
             }
             done => done,
@@ -224,19 +244,11 @@ pub fn commit_pessimistic<'a>(
     })
 }
 
-const fn lacks_room(failure: &Failure) -> bool {
-    matches!(failure, Failure::StorageFull { .. } | Failure::KeyspaceFull { .. })
-}
-
 /// Checks the writes of a Commit as far as the token allows. The nodes check that each key is locked.
 fn check_commit_writes(state: &PessimisticState, writes: &[Write]) -> Result<(), Failure> {
     let is_covered =
         |write: &Write| state.spans.as_slice().iter().any(|it| it.contains(&write.key));
     let bytes: usize = writes.iter().map(Write::byte_size).sum();
-    if !writes.is_empty() && !state.commit_takes_writes {
-        let message = "a pessimistic transaction writes with Acquire, before its Commit";
-        return Err(Failure::invalid("writes", message));
-    }
     if writes.len() > LOCKED_WRITES_MAX
         || bytes > LOCKED_WRITES_BYTES_MAX
         || !writes.iter().all(is_covered)
@@ -271,6 +283,10 @@ fn total_bytes(state: &PessimisticState, writes: &[Write]) -> Result<u64, Failur
 fn record_call(state: &mut PessimisticState, writes: &[Write]) -> Result<(), Failure> {
     state.write_bytes = total_bytes(state, writes)?;
     state.calls += 1;
+    if state.acquired_digest != 0 && writes.iter().any(|write| write.write_op != WriteOp::Check) {
+        let numbers = [state.acquired_digest, state.calls.into(), digest(writes, None)];
+        state.acquired_digest = combine(&numbers, []);
+    }
     state.keys = state.keys.saturating_add(u32::try_from(writes.len()).unwrap_or(u32::MAX));
     writes.iter().for_each(|write| state.spans.add(&write.key));
     Ok(())
@@ -287,7 +303,8 @@ fn roll_back_in_background(dispatcher: &Arc<Dispatcher>, token: &Token) {
     });
 }
 
-/// Rolls a transaction back, and removes its locks. Fails with `AlreadyCommitted` if the transaction has committed.
+/// Rolls a transaction back, and removes its locks. Fails with `AlreadyCommitted` if the transaction has committed,
+/// and with `TransactionOutcomeUnknown` if it may have.
 pub fn roll_back_pessimistic<'a>(
     dispatcher: &'a Arc<Dispatcher>,
     token: &'a Token,
@@ -304,16 +321,17 @@ pub fn roll_back_pessimistic<'a>(
             primary: &state.primary,
             push_above: Timestamp::ZERO,
             rollback: RollbackPolicy::Always,
-            without_intent: false,
+            // The token of Begin commits nothing, so only later ones need a proof.
+            without_intent: state.calls > 0,
             deadline,
         };
-        match check.run().await? {
-            TransactionOutcome::Committed(version) => {
-                return Err(Failure::AlreadyCommitted { version });
-            }
-            TransactionOutcome::RolledBack | TransactionOutcome::Pending { .. } => {}
+        let (id, primary) = (check.id, check.primary);
+        let outcome = check.run().await.map_err(|failure| unknown_outcome(failure, id, primary))?;
+        if let TransactionOutcome::Committed(version) = outcome {
+            return Err(Failure::AlreadyCommitted { version });
         }
-        resolve_spans(dispatcher, check.id, state.spans.as_slice(), None, deadline).await
+        let decided = Decided { id, primary, version: None };
+        resolve_spans(dispatcher, decided, state.spans.as_slice(), deadline).await
     })
 }
 
@@ -404,8 +422,8 @@ impl PessimisticCommitter<'_> {
         self.dispatcher.spawn_background(async move {
             let deadline = Instant::now() + CLEAN_UP_TIMEOUT.max(INTENT_LIFETIME);
             let resolved = async {
-                let spans = state.spans.as_slice();
-                resolve_spans(&dispatcher, id, spans, Some(version), deadline).await?;
+                let decided = Decided { id, primary: &state.primary, version: Some(version) };
+                resolve_spans(&dispatcher, decided, state.spans.as_slice(), deadline).await?;
                 mark_in_background(&dispatcher, id, &state.primary, version, deadline).await
             };
             if let Err(error) = resolved.await {

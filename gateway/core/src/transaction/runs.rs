@@ -116,6 +116,7 @@ async fn commit_run<'a>(
         sequence: 1,
         aligned: options.is_aligned,
         link: options.job_id.map(|id| transaction_step::Link { id, ..Default::default() }),
+        acquired_digest: 0,
     };
     let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
         transaction: Some(transaction),

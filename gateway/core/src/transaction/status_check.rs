@@ -6,7 +6,8 @@
 use super::condensed_spans::CondensedSpans;
 use super::range_batches::for_each_batch;
 use super::steps::{
-    commit_primary, mark_resolved, primary_status, resolve_keys, roll_back_key, transaction_of,
+    Decided, commit_primary, mark_resolved, primary_status, resolve_keys, roll_back_key,
+    transaction_of,
 };
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
@@ -28,7 +29,7 @@ pub(super) struct StatusCheck<'a> {
     pub(super) push_above: Timestamp,
     pub(super) rollback: RollbackPolicy,
     /// True if the caller has encountered no intent of the transaction. Garbage collection may then have removed the
-    /// primary's record, so a missing record does not prove a rollback.
+    /// primary's record, so a missing record does not prove a rollback: the check fails with `TransactionTooOld`.
     pub(super) without_intent: bool,
     pub(super) deadline: Instant,
 }
@@ -82,9 +83,10 @@ impl StatusCheck<'_> {
             State::RolledBack(_) => TransactionOutcome::RolledBack,
             State::Absent(_) => self.pending(),
             State::Intent(primary) => {
-                // Continue with the full transaction id from the primary's intent. The caller's id may lack the digest
-                // of the writes, which tells different Commits of one transaction apart. A pessimistic intent has none yet.
-                let id = if primary.pessimistic { self.id } else { transaction_of(&primary) };
+                // The caller's id may lack the digest of the writes, which tells different Commits of one transaction
+                // apart. The check then concerns the Commit that holds the primary.
+                let id =
+                    if self.id.writes_digest == 0 { transaction_of(&primary) } else { self.id };
                 let found = StatusCheck { id, ..*self };
                 found.outcome_of_intent(&primary).await?
             }
@@ -165,10 +167,7 @@ impl StatusCheck<'_> {
             commit_primary(self.dispatcher, id, primary, version, &spans, self.deadline).await;
         let version = match committed {
             Ok(version) => version,
-            Err(Failure::Aborted | Failure::TransactionTooOld) => {
-                return Ok(TransactionOutcome::RolledBack);
-            }
-            Err(failure) => return Err(failure),
+            Err(failure) => return self.outcome_after(failure),
         };
         if resolve_others && let Err(error) = self.resolve_secondaries(keys, version).await {
             // The transaction is committed regardless. Transactions that encounter the remaining intents resolve them.
@@ -178,17 +177,28 @@ impl StatusCheck<'_> {
     }
 
     async fn resolve_secondaries(&self, keys: &[Bytes], version: Timestamp) -> Result<(), Failure> {
-        resolve_keys(self.dispatcher, self.id, keys, Some(version), self.deadline).await?;
+        let decided = Decided { id: self.id, primary: self.primary, version: Some(version) };
+        resolve_keys(self.dispatcher, decided, keys, self.deadline).await?;
         mark_resolved(self.dispatcher, self.id, self.primary, version, self.deadline).await
     }
 
     async fn roll_back(&self) -> Result<TransactionOutcome, Failure> {
         match roll_back_key(self.dispatcher, self.id, self.primary, self.deadline).await {
             Ok(()) => Ok(TransactionOutcome::RolledBack),
-            Err(Failure::AlreadyCommitted { version }) => {
-                Ok(TransactionOutcome::Committed(version))
+            Err(failure) => self.outcome_after(failure),
+        }
+    }
+
+    /// The outcome if the primary has refused its commit or its rollback.
+    fn outcome_after(&self, refusal: Failure) -> Result<TransactionOutcome, Failure> {
+        match refusal {
+            Failure::AlreadyCommitted { version } => Ok(TransactionOutcome::Committed(version)),
+            Failure::Aborted => Ok(TransactionOutcome::RolledBack),
+            // A committed primary is collected only after all of its intents are resolved.
+            Failure::TransactionTooOld if !self.without_intent => {
+                Ok(TransactionOutcome::RolledBack)
             }
-            Err(failure) => Err(failure),
+            failure => Err(failure),
         }
     }
 }

@@ -120,27 +120,50 @@ pub(super) async fn roll_back_key(
     execute_step(dispatcher, single_key_step(key, kind), deadline).await.map(|_| ())
 }
 
-/// The step that resolves some keys of a transaction whose primary is resolved.
-pub(super) fn resolve(id: TransactionId, keys: Vec<Bytes>, version: Option<Timestamp>) -> Kind {
-    let commit_version = version.unwrap_or_default().0;
-    Kind::Resolve(transaction_step::Resolve {
-        id: Some(id.into()),
-        commit_version,
-        keys,
-        ..transaction_step::Resolve::default()
-    })
+/// A transaction whose primary is resolved.
+#[derive(Clone, Copy)]
+pub(super) struct Decided<'a> {
+    pub(super) id: TransactionId,
+    pub(super) primary: &'a Bytes,
+    /// `None` after a rollback.
+    pub(super) version: Option<Timestamp>,
+}
+
+impl<'a> Decided<'a> {
+    pub(super) fn of(intent: &'a Intent, version: Option<Timestamp>) -> Self {
+        Self { id: transaction_of(intent), primary: &intent.primary, version }
+    }
+
+    /// The step that resolves the intents of some keys.
+    pub(super) fn keys_step(self, keys: Vec<Bytes>) -> Kind {
+        Kind::Resolve(transaction_step::Resolve { keys, ..self.to_wire() })
+    }
+
+    /// The step that resolves one page of the intents in a span.
+    pub(super) fn span_step(self, start: &Bytes, end: &Bytes) -> Kind {
+        let (start, end) = (start.clone(), end.clone());
+        Kind::Resolve(transaction_step::Resolve { start, end, ..self.to_wire() })
+    }
+
+    fn to_wire(self) -> transaction_step::Resolve {
+        transaction_step::Resolve {
+            id: Some(self.id.into()),
+            commit_version: self.version.unwrap_or_default().0,
+            primary: self.primary.clone(),
+            ..transaction_step::Resolve::default()
+        }
+    }
 }
 
 /// Resolves sorted keys of a transaction whose primary is resolved.
 pub(super) async fn resolve_keys(
     dispatcher: &Dispatcher,
-    id: TransactionId,
+    decided: Decided<'_>,
     keys: &[Bytes],
-    version: Option<Timestamp>,
     deadline: Instant,
 ) -> Result<(), Failure> {
     let step =
-        |part: &[usize]| resolve(id, part.iter().map(|at| keys[*at].clone()).collect(), version);
+        |part: &[usize]| decided.keys_step(part.iter().map(|at| keys[*at].clone()).collect());
     let all = (0..keys.len()).collect();
     for_each_batch(dispatcher, keys, all, deadline, &step).await.failure.map_or(Ok(()), Err)
 }
@@ -152,15 +175,15 @@ pub(super) async fn resolve_intent(
     version: Option<Timestamp>,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let id = transaction_of(intent);
+    let decided = Decided::of(intent, version);
     match &intent.span_end {
         None => {
-            let step = single_key_step(&intent.key, resolve(id, vec![intent.key.clone()], version));
+            let step = single_key_step(&intent.key, decided.keys_step(vec![intent.key.clone()]));
             execute_step(dispatcher, step, deadline).await.map(|_| ())
         }
         Some(end) => {
             let span = Span { start: intent.key.clone(), end: end.clone() };
-            resolve_spans(dispatcher, id, &[span], version, deadline).await
+            resolve_spans(dispatcher, decided, &[span], deadline).await
         }
     }
 }
@@ -168,29 +191,12 @@ pub(super) async fn resolve_intent(
 /// Resolves all intents of a transaction in some spans.
 pub(super) async fn resolve_spans(
     dispatcher: &Dispatcher,
-    id: TransactionId,
+    decided: Decided<'_>,
     spans: &[Span<Bytes>],
-    version: Option<Timestamp>,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let resolve = |start: &Bytes, end: &Bytes| resolve_between(id, start, end, version);
+    let resolve = |start: &Bytes, end: &Bytes| decided.span_step(start, end);
     for_each_range(dispatcher, spans, deadline, &resolve).await
-}
-
-/// The step that resolves one page of a transaction's intents in a span.
-pub(super) fn resolve_between(
-    id: TransactionId,
-    start: &Bytes,
-    end: &Bytes,
-    version: Option<Timestamp>,
-) -> Kind {
-    Kind::Resolve(transaction_step::Resolve {
-        id: Some(id.into()),
-        commit_version: version.unwrap_or_default().0,
-        start: start.clone(),
-        end: end.clone(),
-        keys: Vec::new(),
-    })
 }
 
 /// Records at the primary that all other keys of a committed transaction are resolved.

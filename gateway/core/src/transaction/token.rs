@@ -4,6 +4,7 @@
 //! secret, so a token of another cluster, or a modified one, is refused.
 
 use super::condensed_spans::CondensedSpans;
+use super::digest::combine;
 use super::reservation::SpanReservation;
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::{TokenKeyRequest, TokenSpan, TransactionToken};
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{FeatureGate, FeatureLevel, Span, Timestamp, TransactionId};
 use ring::hmac;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,11 +61,17 @@ pub struct PessimisticState {
     pub write_bytes: u64,
     /// Spans that contain all intents of the transaction.
     pub spans: CondensedSpans,
-    /// Feature level 5 was active at Begin. All gateways thus agree on whether a Commit has a digest.
-    pub commit_takes_writes: bool,
+    /// The digest of all Acquires that write. The primary has that of the newest, and refuses writes and Commits with
+    /// any other. Zero throughout if the transaction began below feature level 6.
+    pub acquired_digest: u64,
 }
 
 impl PessimisticState {
+    /// The state after Begin.
+    pub fn new(levels: &FeatureGate) -> Self {
+        Self { acquired_digest: levels.is_active(FeatureLevel::SIXTH).into(), ..Self::default() }
+    }
+
     /// Adds a locked key; the first one is the primary.
     pub fn add(&mut self, key: &Bytes) {
         if self.primary.is_empty() {
@@ -75,10 +82,14 @@ impl PessimisticState {
 }
 
 impl Token {
-    /// The id of the Commit that has this digest.
+    /// The id of the Commit that has this digest. Commits with tokens that cover other locks have other ids.
     pub fn commit_id(&self, digest: u64) -> TransactionId {
-        let has_digest = self.pessimistic.as_ref().is_none_or(|state| state.commit_takes_writes);
-        TransactionId { start_ts: self.id, writes_digest: if has_digest { digest } else { 0 } }
+        let state = self.pessimistic.as_ref().filter(|state| state.acquired_digest != 0);
+        let writes_digest = state.map_or(digest, |state| {
+            let bounds = state.spans.as_slice().iter().flat_map(|it| [&it.start[..], &it.end[..]]);
+            combine(&[digest, state.acquired_digest], bounds.chain([&state.primary[..]]))
+        });
+        TransactionId { start_ts: self.id, writes_digest }
     }
 
     /// True if the transaction has exceeded its timeout at this time of the oracle.
@@ -168,7 +179,8 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
         calls: state.calls,
         keys: state.keys,
         write_bytes: state.write_bytes,
-        commit_takes_writes: state.commit_takes_writes,
+        commit_takes_writes: token.pessimistic.is_some(),
+        acquired_digest: state.acquired_digest,
         spans: spans.map(|Span { start, end }| TokenSpan { start, end }).collect(),
         owner: token.owner.clone(),
         reservation: reservation.map_or(0, |it| it.id.0),
@@ -191,7 +203,7 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
         calls: message.calls,
         keys: message.keys,
         write_bytes: message.write_bytes,
-        commit_takes_writes: message.commit_takes_writes,
+        acquired_digest: message.acquired_digest,
         spans: CondensedSpans::new(spans),
     };
     Some(Token {
@@ -242,7 +254,7 @@ mod tests {
             calls: u32::MAX,
             keys: u32::MAX,
             write_bytes: 64 << 20,
-            commit_takes_writes: true,
+            acquired_digest: u64::MAX,
             spans,
         };
         let token = Token { pessimistic: Some(state), ..token };

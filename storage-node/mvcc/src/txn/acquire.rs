@@ -14,6 +14,8 @@ use rangedb_types::{Timestamp, TransactionId, planted};
 
 /// The sequence number of an intent whose content came with the Commit.
 pub(super) const COMMIT_SEQUENCE: u32 = u32::MAX;
+/// The sequence number of a prewritten primary whose Commit gives its digest to all intents.
+pub(super) const COMMIT_PRIMARY_SEQUENCE: u32 = u32::MAX - 1;
 
 /// A key that the transaction holds as soon as the mutations of [`Self::into_intent`] are applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +44,13 @@ pub fn acquire(
     let newest_commit = history.newest_commit;
     let own = check_writable(history, txn, &key)?;
     let write_op = match &own {
-        Some(own) if own.sequence > txn.sequence && own.sequence != COMMIT_SEQUENCE => None,
+        Some(own) if own.sequence > txn.sequence && own.sequence < COMMIT_PRIMARY_SEQUENCE => {
+            // No check replaces a write, so this call is not late: it has an old token.
+            if own.kind == LockKind::Check && write_op.kind() != LockKind::Check {
+                return Err(ActionError::OutOfSequence { key: key.to_vec() });
+            }
+            None
+        }
         Some(own) if !own.pessimistic => {
             return Err(ActionError::OutOfSequence { key: key.to_vec() });
         }
@@ -133,6 +141,9 @@ impl AcquiredLock {
         };
         let mut mutations = value_mutations(&key, txn.id.start_ts, &write_op, own.as_ref());
         let mut lock = txn.lock(&write_op, min_commit_ts, true, None);
+        if key == txn.primary {
+            lock.writes_digest = txn.acquired_digest;
+        }
         if let Some(own) = own {
             // Pushes by reads and renewals of the existing intent remain valid.
             lock.min_commit_ts = lock.min_commit_ts.max(own.min_commit_ts);

@@ -3,10 +3,13 @@
 //! Two Commits of one transaction may have different writes, and reach its ranges in any order. A Commit passes only the
 //! intents that are pessimistic, or prewritten exactly as it would leave them. So the sets are never mixed.
 //!
-//! Only the primary gets the digest of the Commit. Another intent with the digest of a refused Commit would count as
-//! rolled back, and the other Commit would not notice that it is gone.
+//! Two tokens of one transaction may cover different keys, so a Commit does not pass all intents of another. Every
+//! intent therefore gets the digest of its Commit, and shares only that Commit's outcome. It stays while another Commit
+//! holds the primary (`check_primary`), which would not notice that it is gone.
+//!
+//! Without an `acquired_digest`, nodes of the previous release may take part. Then only the primary gets the digest.
 
-use super::acquire::{COMMIT_SEQUENCE, has_content};
+use super::acquire::{COMMIT_PRIMARY_SEQUENCE, COMMIT_SEQUENCE, has_content};
 use super::key_status::{KeyOutcome, load_key_history};
 use super::prewrite::{prewrite_lock, value_mutations};
 use super::{ActionError, PreparedWrite, Result, Transaction, WriteOp, transaction_intents};
@@ -47,8 +50,11 @@ pub fn prepare_locks(
         match outcome(key)? {
             None => return Err(ActionError::NotLocked { key: key.to_vec() }),
             Some(KeyOutcome::RolledBack) => return Err(ActionError::Aborted { key: key.to_vec() }),
-            // Only the primary tells which Commit has succeeded.
-            Some(KeyOutcome::Committed(_) | KeyOutcome::WritesMismatch) => {}
+            Some(KeyOutcome::WritesMismatch) => {
+                return Err(ActionError::WritesMismatch { key: key.to_vec() });
+            }
+            // The primary tells whether this Commit has succeeded.
+            Some(KeyOutcome::Committed(_)) => {}
         }
     }
     // As in `acquire`, a check does not replace a write.
@@ -68,28 +74,33 @@ fn prepare_lock(
     mut own: LockRecord,
     write_op: Option<&WriteOp>,
 ) -> Result<PreparedWrite> {
+    txn.check_own(&key, &own)?;
     if !own.pessimistic {
         let is_same = match write_op {
-            _ if planted!("commits-of-locks-are-mixed") => true,
             Some(write_op) => has_content(snapshot, &key, &own, write_op)?,
             None => own.sequence != COMMIT_SEQUENCE,
         };
-        if !is_same || !own.id().matches(txn.id) {
+        if !(planted!("commits-of-locks-are-mixed") || (is_same && own.id().matches(txn.id))) {
             return Err(ActionError::WritesMismatch { key });
         }
         return Ok(prewrite_lock(key.into(), own, Vec::new()));
     }
-    if key == txn.primary && !planted!("second-set-of-writes-accepted") {
-        own.writes_digest = txn.id.writes_digest;
+    let mut values = Vec::new();
+    if let Some(write_op) = write_op {
+        values = value_mutations(&key, own.start_ts, write_op, Some(&own));
+        own = LockRecord {
+            kind: write_op.kind(),
+            short_value: write_op.short_value().map(|value| value.to_vec()),
+            ttl_ms: write_op.ttl_ms(),
+            sequence: COMMIT_SEQUENCE,
+            ..own
+        };
     }
-    let Some(write_op) = write_op else { return Ok(prewrite_lock(key.into(), own, Vec::new())) };
-    let values = value_mutations(&key, own.start_ts, write_op, Some(&own));
-    let lock = LockRecord {
-        kind: write_op.kind(),
-        short_value: write_op.short_value().map(|value| value.to_vec()),
-        ttl_ms: write_op.ttl_ms(),
-        sequence: COMMIT_SEQUENCE,
-        ..own
-    };
-    Ok(prewrite_lock(key.into(), lock, values))
+    let (is_primary, all_have_digest) = (key == txn.primary, txn.acquired_digest != 0);
+    let has_digest = (is_primary || all_have_digest) && !planted!("second-set-of-writes-accepted");
+    own.writes_digest = if has_digest { txn.id.writes_digest } else { 0 };
+    if is_primary && all_have_digest {
+        own.sequence = COMMIT_PRIMARY_SEQUENCE;
+    }
+    Ok(prewrite_lock(key.into(), own, values))
 }

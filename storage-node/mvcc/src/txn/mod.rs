@@ -3,7 +3,8 @@
 //!
 //! The actions define the meaning of intents, commits and rollback records (`docs/internals/transactions.md`).
 //! Invariants: every action is idempotent, and a repetition returns the result of the first execution; a transaction
-//! with a rollback record on a key never gets an intent or a version there; a key has at most one intent.
+//! with a rollback record on a key never gets an intent or a version there; a key has at most one intent; a step
+//! changes only intents that name its primary.
 //!
 //! The caller holds a latch over all keys of an action from the snapshot until the mutations are applied.
 
@@ -27,7 +28,7 @@ pub use increment::Increment;
 pub use key_status::load_intent;
 pub use prewrite::{PreparedWrite, WriteOp, commit_intent, prepare_checked_write, prepare_write};
 pub use resolve::{
-    IntentPage, commit, intents_below, mark_cached, mark_resolved, resolve, resolve_keys,
+    IntentPage, Verdict, commit, intents_below, mark_cached, mark_resolved, resolve, resolve_keys,
     roll_back, scan_intents, transaction_intents,
 };
 pub use run::untouched_keys;
@@ -39,7 +40,7 @@ pub use two_way::{ConflictRule, Link};
 use crate::MvccError;
 use crate::counter::IncrementRefusal;
 use crate::record::LockRecord;
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId, planted};
 
 /// The properties that all intents of one call share.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +55,9 @@ pub struct Transaction {
     pub lifetime_ms: u64,
     /// The number of the call within the transaction.
     pub sequence: u32,
+    /// Of a pessimistic transaction: the digest of all its Acquires that write, up to this call. Zero if it began below
+    /// feature level 6.
+    pub acquired_digest: u64,
     /// Its one-phase commit and its prewrites get aligned timestamps ([`Timestamp::is_aligned`]).
     pub is_aligned: bool,
     /// Set if it applies changes of another cluster.
@@ -64,6 +68,20 @@ impl Transaction {
     /// The rule that decides about its writes, if it belongs to a two-way link. Such writes need [`prepare_write`].
     pub fn two_way(&self) -> Option<ConflictRule> {
         self.link?.two_way
+    }
+
+    /// Checks that the step may use an intent with its start timestamp. A caller that goes on after a lost answer, or
+    /// with an old token, has another primary than the intent, or other writes than the primary.
+    fn check_own(&self, key: &[u8], own: &LockRecord) -> Result<()> {
+        let has_other_primary = own.primary != self.primary && !planted!("other-primary-accepted");
+        let has_other_writes = own.pessimistic
+            && key == self.primary
+            && own.writes_digest != self.acquired_digest
+            && !planted!("old-token-accepted");
+        if has_other_primary || has_other_writes {
+            return Err(ActionError::OutOfSequence { key: key.to_vec() });
+        }
+        Ok(())
     }
 }
 
@@ -90,10 +108,10 @@ pub enum ActionError {
     /// The intent on the key names another key as the primary.
     #[error("the key is not the transaction's primary")]
     NotPrimary { key: Vec<u8> },
-    /// An earlier call with the same sequence number had another operation for the key, or the transaction is being
+    /// The records of the key come from a call that the step's token does not cover, or the transaction is being
     /// committed.
     #[error(
-        "the outcome of the transaction's last call is unknown: repeat it unchanged, or roll back"
+        "the token lacks a call of its transaction: use the newest one, repeat the failed call unchanged, or roll back"
     )]
     OutOfSequence { key: Vec<u8> },
     /// The commit timestamp is below the intent's `min_commit_ts`, for example because a read has pushed it.

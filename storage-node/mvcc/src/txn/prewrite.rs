@@ -200,7 +200,7 @@ pub(super) fn check_writable(
     }
     match history.lock {
         // No other transaction could write the key since the intent was placed.
-        Some(lock) if lock.id().matches(txn.id) => Ok(Some(lock)),
+        Some(lock) if lock.id().matches(txn.id) => txn.check_own(key, &lock).map(|()| Some(lock)),
         Some(lock) if lock.start_ts == txn.id.start_ts => {
             Err(ActionError::WritesMismatch { key: key.to_vec() })
         }
@@ -318,6 +318,7 @@ impl PreparedWrite {
         match (self.content, self.own) {
             (Content::Existing(values), own) => {
                 let own = own.expect("existing content has an intent");
+                let own = LockRecord { pessimistic: false, ..own };
                 values.into_iter().chain(commit_intent(&self.key, &own, commit_ts, None)).collect()
             }
             (Content::New(write_op), own) => {

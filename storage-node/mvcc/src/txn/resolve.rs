@@ -6,7 +6,7 @@ use super::prewrite::{commit_intent, has_long_value, write_record};
 use super::{ActionError, Result};
 use crate::key::{bounds, decode_key, decode_version, encode_key, versioned_key};
 use crate::lock_family::find_intent;
-use crate::record::{LockRecord, WriteKind, WriteRecord};
+use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord};
 use crate::{Mutation, TombstoneSet};
 use rangedb_engine::{Engine, Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId};
@@ -26,6 +26,9 @@ pub fn commit(
     let aborted = || ActionError::Aborted { key: key.to_vec() };
     match key_status(snapshot, key, id)? {
         KeyStatus::Locked(lock) if lock.pessimistic => Err(aborted()),
+        KeyStatus::Locked(lock) if unresolved.is_some() && lock.primary != key => {
+            Err(ActionError::NotPrimary { key: key.to_vec() })
+        }
         KeyStatus::Locked(lock) if commit_ts < lock.min_commit_ts => {
             Err(ActionError::CommitTooEarly { min_commit_ts: lock.min_commit_ts })
         }
@@ -59,21 +62,41 @@ pub struct IntentPage {
     pub resume: Option<Vec<u8>>,
 }
 
-/// Resolves the intents of a transaction in a span, at most `limit` single keys a page. `commit_ts` is `None` if the
-/// transaction was rolled back.
+/// The final outcome of a transaction, as one primary has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    pub id: TransactionId,
+    /// `None` from a gateway of the previous release.
+    pub primary: Option<Vec<u8>>,
+    /// `None` if the transaction was rolled back.
+    pub commit_ts: Option<Timestamp>,
+}
+
+impl Verdict {
+    /// True if the intent shares this outcome. Others with the same start timestamp have another primary, or belong to
+    /// another Commit. An id without a digest does not tell which Commit has succeeded.
+    pub fn decides(&self, lock: &LockRecord) -> bool {
+        let is_attempt_known = self.id.writes_digest != 0 || lock.id().writes_digest == 0;
+        lock.id().matches(self.id)
+            && self.primary.as_ref().is_none_or(|primary| *primary == lock.primary)
+            && (self.commit_ts.is_none() || is_attempt_known)
+    }
+}
+
+/// Resolves the intents of a transaction in a span, at most `limit` single keys a page.
 pub fn resolve(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
-    id: TransactionId,
+    verdict: &Verdict,
     span: &Span,
-    commit_ts: Option<Timestamp>,
     limit: usize,
 ) -> Result<IntentPage> {
-    let mut page = scan_intents(snapshot, span, limit, |lock| lock.id().matches(id))?;
+    let commit_ts = verdict.commit_ts;
+    let mut page = scan_intents(snapshot, span, limit, |lock| verdict.decides(lock))?;
     for (key, lock) in &page.intents {
         page.mutations.extend(resolve_intent(key, lock, commit_ts));
     }
-    for intent in tombstones.intents_over(span).filter(|intent| intent.id().matches(id)) {
+    for intent in tombstones.intents_over(span).filter(|intent| verdict.decides(intent)) {
         page.mutations.extend(resolve_deletion(snapshot, intent, commit_ts)?);
     }
     Ok(page)
@@ -83,18 +106,20 @@ pub fn resolve(
 /// keeps a late prewrite out.
 pub fn resolve_keys(
     snapshot: &dyn Snapshot,
-    id: TransactionId,
+    verdict: &Verdict,
     keys: &[impl AsRef<[u8]>],
-    commit_ts: Option<Timestamp>,
 ) -> Result<Vec<Mutation>> {
+    let Verdict { id, commit_ts, .. } = *verdict;
     let mut mutations = Vec::new();
     for key in keys.iter().map(AsRef::as_ref) {
         match key_status(snapshot, key, id)? {
-            KeyStatus::Locked(lock) => mutations.extend(resolve_intent(key, &lock, commit_ts)),
+            KeyStatus::Locked(lock) if verdict.decides(&lock) => {
+                mutations.extend(resolve_intent(key, &lock, commit_ts));
+            }
             KeyStatus::Absent if commit_ts.is_none() => {
                 mutations.push(rollback_record(key, id.start_ts));
             }
-            KeyStatus::Absent | KeyStatus::Committed(_) | KeyStatus::RolledBack => {}
+            _ => {}
         }
     }
     Ok(mutations)
@@ -102,9 +127,13 @@ pub fn resolve_keys(
 
 fn resolve_intent(key: &[u8], lock: &LockRecord, commit_ts: Option<Timestamp>) -> Vec<Mutation> {
     match commit_ts {
-        Some(commit_ts) if !lock.pessimistic => commit_intent(key, lock, commit_ts, None),
-        // A late call acquired the key after the transaction had ended: the commit does not include it.
-        Some(_) => remove_intent(key, lock),
+        // A late call acquired the key, which a copy of the Commit may have prewritten: the commit does not include it.
+        Some(at)
+            if lock.pessimistic || (lock.kind == LockKind::Check && at < lock.min_commit_ts) =>
+        {
+            remove_intent(key, lock)
+        }
+        Some(commit_ts) => commit_intent(key, lock, commit_ts, None),
         None => roll_back_intent(key, lock),
     }
 }

@@ -1,13 +1,14 @@
 //! Queries for the status of a transaction: at its primary, and for an async commit at the other keys.
 
-use super::key_status::{KeyStatus, key_status};
+use super::acquire::COMMIT_PRIMARY_SEQUENCE;
+use super::key_status::{KeyStatus, key_status, load_intent};
 use super::resolve::{roll_back_intent, rollback_record};
 use super::{ActionError, Result};
 use crate::Mutation;
 use crate::key::{encode_key, versioned_key};
 use crate::record::LockRecord;
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId, planted};
 
 /// Asks a transaction's primary for its status (TiKV: `CheckTxnStatus`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +46,11 @@ pub fn check_primary(
         KeyStatus::Committed(version) => {
             return Ok((PrimaryStatus::Committed(version), Vec::new()));
         }
-        KeyStatus::RolledBack => return Ok((PrimaryStatus::RolledBack, Vec::new())),
+        KeyStatus::RolledBack => match load_intent(snapshot, primary)? {
+            // Another Commit holds the primary. The intents of this one have replaced locks which that Commit must find.
+            Some(it) if it.start_ts == id.start_ts && it.sequence == COMMIT_PRIMARY_SEQUENCE => it,
+            _ => return Ok((PrimaryStatus::RolledBack, Vec::new())),
+        },
         KeyStatus::Absent if *rollback_if_absent => {
             // Clients choose the id. If it is the version of a write, no transaction has it, and a rollback record would
             // replace that write.
@@ -116,16 +121,34 @@ pub fn check_secondaries(
 
 /// Extends the lifetime of a transaction to `lifetime_ms` after its start (TiKV: `TxnHeartBeat`). It never shortens it.
 /// Fails with `Aborted` or `Committed` if the transaction has ended.
+///
+/// `advance` announces an Acquire that writes: the [`super::Transaction::acquired_digest`] before and after it. It is
+/// refused unless the primary has one of the two, so the writes of a transaction form one sequence.
 pub fn renew(
     snapshot: &dyn Snapshot,
     id: TransactionId,
     primary: &[u8],
     lifetime_ms: u64,
+    advance: Option<[u64; 2]>,
 ) -> Result<Vec<Mutation>> {
     match key_status(snapshot, primary, id)? {
-        KeyStatus::Locked(lock) if lock.lifetime_ms >= lifetime_ms => Ok(Vec::new()),
+        KeyStatus::Locked(lock) if lock.primary != primary => {
+            Err(ActionError::NotPrimary { key: primary.to_vec() })
+        }
         KeyStatus::Locked(lock) => {
-            let lock = LockRecord { lifetime_ms, ..lock };
+            let is_next = |digests: [u64; 2]| {
+                lock.pessimistic
+                    && (digests.contains(&lock.writes_digest) || planted!("old-token-accepted"))
+            };
+            if !advance.is_none_or(is_next) {
+                return Err(ActionError::OutOfSequence { key: primary.to_vec() });
+            }
+            let writes_digest = advance.map_or(lock.writes_digest, |[_, after]| after);
+            if lock.lifetime_ms >= lifetime_ms && lock.writes_digest == writes_digest {
+                return Ok(Vec::new());
+            }
+            let lifetime_ms = lifetime_ms.max(lock.lifetime_ms);
+            let lock = LockRecord { lifetime_ms, writes_digest, ..lock };
             Ok(vec![Mutation::put(Family::Lock, encode_key(primary), lock.encode())])
         }
         KeyStatus::Committed(version) => Err(ActionError::Committed { version }),

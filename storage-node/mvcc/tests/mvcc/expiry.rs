@@ -256,6 +256,7 @@ fn transactions_find_an_expiry_between_snapshot_and_commit() {
                 primary: key.name.to_vec(),
                 lifetime_ms: 3_000,
                 sequence: 1,
+                acquired_digest: 0,
                 is_aligned: false,
                 link: None,
             };

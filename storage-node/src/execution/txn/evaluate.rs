@@ -14,6 +14,7 @@ use rangedb_mvcc::txn::{
     prepare_write, renew, resolve, resolve_keys, roll_back, unlock, untouched_keys,
 };
 use rangedb_mvcc::{Mutation, ReadContext, Value, check_no_intents, expire};
+use rangedb_proto::internal::RECORDS_COLLECTED;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -36,10 +37,6 @@ const CHECK_PAGE: usize = 50_000;
 /// Maximum number of keys that a one-phase commit scans to check its reads. The limit is low because the commit holds
 /// their latches meanwhile.
 const ONE_PHASE_READS_MAX: usize = 10_000;
-
-const STATUS_UNKNOWN: RequestError = RequestError::OutcomeUnknown(
-    "the transaction is too old: the records of its outcome may have been removed",
-);
 
 /// Whether an evaluated step is answered directly or needs a proposal.
 pub(super) enum StepDecision {
@@ -144,11 +141,25 @@ impl TransactionStep {
         self.scope().map_or(Timestamp::ZERO, |scope| scope.safe_point(&view.metadata.safe_points))
     }
 
+    /// Fails unless a primary without the transaction's version proves that the transaction has not committed. Below the
+    /// safe point only its intent does. Even a rollback record may have been written after the version was collected.
+    fn check_provable(
+        &self,
+        view: &RangeSnapshot,
+        id: TransactionId,
+        primary: &[u8],
+    ) -> Result<(), RequestError> {
+        let is_provable = id.start_ts > self.safe_point(view)
+            || load_intent(&*view.snapshot, primary)?.is_some_and(|it| it.start_ts == id.start_ts);
+        if is_provable { Ok(()) } else { Err(RequestError::OutcomeUnknown(RECORDS_COLLECTED)) }
+    }
+
     /// The transaction that this step may commit.
     const fn committed_id(&self) -> Option<TransactionId> {
         match self {
             Self::Prewrite { transaction, .. }
             | Self::OnePhaseCommit { transaction, .. }
+            | Self::PrewriteSpan { transaction, .. }
             | Self::CommitSpan { transaction, .. } => Some(transaction.id),
             Self::Commit { id, .. } => Some(*id),
             _ => None,
@@ -214,17 +225,14 @@ impl TransactionStep {
                 let mut mutations = Vec::new();
                 for key in keys {
                     mutations.extend(roll_back(snapshot, *id, key)?);
+                    self.check_provable(view, *id, key)?;
                 }
                 ready(mutations, Timestamp::ZERO, StepResult::Done)
             }
             Self::CheckStatus { query, without_intent } => {
                 let (status, mutations) = check_primary(snapshot, query)?;
-                // Below the safe point even a rollback record proves nothing: it may have been written after garbage
-                // collection removed the committed primary.
-                let unknown = matches!(status, PrimaryStatus::Absent | PrimaryStatus::RolledBack)
-                    || !mutations.is_empty();
-                if *without_intent && unknown && query.id.start_ts <= self.safe_point(view) {
-                    return Err(STATUS_UNKNOWN);
+                if *without_intent && !matches!(status, PrimaryStatus::Committed(_)) {
+                    self.check_provable(view, query.id, &query.primary)?;
                 }
                 ready(mutations, Timestamp::ZERO, StepResult::PrimaryStatus(status))
             }
@@ -233,14 +241,14 @@ impl TransactionStep {
                     check_secondaries(snapshot, *id, keys, *rollback_if_absent)?;
                 ready(mutations, Timestamp::ZERO, StepResult::SecondaryStatuses(found))
             }
-            Self::Resolve { id, span, commit_ts } => {
-                let page = resolve(snapshot, tombstones, *id, span, *commit_ts, RESOLVE_PAGE)?;
-                let resume = page.resume.map(Bytes::from);
-                ready(page.mutations, commit_ts.unwrap_or_default(), StepResult::Resolved(resume))
+            Self::Resolve { verdict, span } => {
+                let page = resolve(snapshot, tombstones, verdict, span, RESOLVE_PAGE)?;
+                let result = StepResult::Resolved(page.resume.map(Bytes::from));
+                ready(page.mutations, verdict.commit_ts.unwrap_or_default(), result)
             }
-            Self::ResolveKeys { id, keys, commit_ts } => {
-                let mutations = resolve_keys(snapshot, *id, keys, *commit_ts)?;
-                ready(mutations, commit_ts.unwrap_or_default(), StepResult::Done)
+            Self::ResolveKeys { verdict, keys } => {
+                let mutations = resolve_keys(snapshot, verdict, keys)?;
+                ready(mutations, verdict.commit_ts.unwrap_or_default(), StepResult::Done)
             }
             Self::Acquire { transaction, writes } => {
                 let locks = writes.iter().map(|(key, write_op)| {
@@ -288,8 +296,8 @@ impl TransactionStep {
                 let reads = check_reads_unchanged(view, transaction, reads)?;
                 Ok(Evaluation::Writes { writes, reads, resume: None })
             }
-            Self::Renew { id, primary, lifetime_ms } => {
-                let mutations = renew(snapshot, *id, primary, *lifetime_ms)?;
+            Self::Renew { id, primary, lifetime_ms, advance } => {
+                let mutations = renew(snapshot, *id, primary, *lifetime_ms, *advance)?;
                 ready(mutations, Timestamp::ZERO, StepResult::Done)
             }
             Self::CheckReads { id, snapshot_ts, commit_ts, keys, spans } => {
@@ -499,14 +507,15 @@ fn prepare_writes(
             Err(error) => drop(conflict.get_or_insert(error)),
         }
     }
-    if let Some(conflict) = conflict {
-        return Err(conflict.into());
-    }
-    // Below the safe point, rollback records and committed versions may have been removed.
+    // Below the safe point, rollback records and committed versions may have been removed. So a conflict there does not
+    // prove that the transaction has not committed.
     if transaction.id.start_ts <= safe_point_of(view, writes)
-        && prepared.iter().any(PreparedWrite::is_new)
+        && (conflict.is_some() || prepared.iter().any(PreparedWrite::is_new))
     {
         return Err(RequestError::TransactionTooOld);
+    }
+    if let Some(conflict) = conflict {
+        return Err(conflict.into());
     }
     if is_one_phase {
         check_not_prewritten(&prepared)?;

@@ -292,7 +292,9 @@ impl TransactionExecutor {
         step: TransactionStep,
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
-        if let TransactionStep::Resolve { commit_ts: Some(_), .. } = &step {
+        if let TransactionStep::Resolve { verdict, .. } = &step
+            && verdict.commit_ts.is_some()
+        {
             // A committed transaction places no more intents. If none is left in the span, as is usual, the step can
             // answer without a latch.
             let evaluation = self.evaluate_confirmed(&target, step.clone(), deadline);

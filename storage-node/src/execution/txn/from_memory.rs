@@ -12,12 +12,12 @@ use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
-use rangedb_mvcc::record::WriteRecord;
+use rangedb_mvcc::record::{LockRecord, WriteRecord};
 use rangedb_mvcc::txn::{
     CheckedReads, Transaction, WriteOp, commit_intent, intents_below, mark_cached,
     prepare_checked_write,
 };
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp};
 use tokio::time::Instant;
 
 /// Maximum number of intents that are loaded into the intent table. Steps in a range with more read the engine.
@@ -73,14 +73,19 @@ impl TransactionStep {
                     .then(|| new_writes(writes))
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
+                let is_own = |lock: &LockRecord| {
+                    lock.id().matches(*id) && (unresolved.is_none() || lock.primary == keys[0])
+                };
                 let mutations =
-                    commit_intents(target, *id, keys, *commit_ts, unresolved.as_deref())?;
+                    commit_intents(target, is_own, keys, *commit_ts, unresolved.as_deref())?;
                 let result = StepResult::Committed(*commit_ts);
                 Some(Evaluation::Ready { mutations, version: *commit_ts, result })
             }
-            Self::ResolveKeys { id, keys, commit_ts: Some(commit_ts) } => {
-                let mutations = commit_intents(target, *id, keys, *commit_ts, None)?;
-                Some(Evaluation::Ready { mutations, version: *commit_ts, result: StepResult::Done })
+            Self::ResolveKeys { verdict, keys } => {
+                let version = verdict.commit_ts?;
+                let is_own = |lock: &LockRecord| verdict.decides(lock);
+                let mutations = commit_intents(target, is_own, keys, version, None)?;
+                Some(Evaluation::Ready { mutations, version, result: StepResult::Done })
             }
             Self::MarkResolved { primaries } => {
                 // Only a step with one primary is evaluated from memory. That is the usual case, because gateways send
@@ -129,7 +134,7 @@ fn new_writes(writes: &[(Bytes, WriteOp)]) -> Evaluation {
 /// `commit_ts`. If the first key is the primary, `unresolved` gives the spans of the intents that are resolved later.
 fn commit_intents(
     target: &Target,
-    id: TransactionId,
+    is_own: impl Fn(&LockRecord) -> bool,
     keys: &[Bytes],
     commit_ts: Timestamp,
     unresolved: Option<&[Span]>,
@@ -137,7 +142,7 @@ fn commit_intents(
     let intents = target.state().intents.get_all(target.leadership, keys)?;
     let mut mutations = Vec::with_capacity(2 * keys.len());
     for (at, (key, lock)) in keys.iter().zip(&intents).enumerate() {
-        if !lock.id().matches(id) || lock.pessimistic || commit_ts < lock.min_commit_ts {
+        if !is_own(lock) || lock.pessimistic || commit_ts < lock.min_commit_ts {
             return None;
         }
         mutations.extend(commit_intent(key, lock, commit_ts, unresolved.filter(|_| at == 0)));

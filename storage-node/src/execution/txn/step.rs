@@ -6,7 +6,7 @@ use crate::execution::write::WriteIdentity;
 use bytes::Bytes;
 use rangedb_mvcc::Value;
 use rangedb_mvcc::txn::{
-    Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp,
+    Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, Verdict, WriteOp,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -88,14 +88,12 @@ pub enum TransactionStep {
         push_above: Option<Timestamp>,
     },
     Resolve {
-        id: TransactionId,
+        verdict: Verdict,
         span: Span,
-        commit_ts: Option<Timestamp>,
     },
     ResolveKeys {
-        id: TransactionId,
+        verdict: Verdict,
         keys: Vec<Bytes>,
-        commit_ts: Option<Timestamp>,
     },
     /// Places pessimistic intents and returns the present values.
     Acquire {
@@ -145,6 +143,8 @@ pub enum TransactionStep {
         id: TransactionId,
         primary: Bytes,
         lifetime_ms: u64,
+        /// See [`rangedb_mvcc::txn::renew`].
+        advance: Option<[u64; 2]>,
     },
     CheckReads {
         id: TransactionId,

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::state::{GcState, RangeRecord as _};
-use rangedb_mvcc::txn::{PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
+use rangedb_mvcc::txn::{
+    PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, Verdict, WriteOp,
+};
 use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,6 +26,10 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
+const fn verdict(id: TransactionId, commit_ts: Option<Timestamp>) -> Verdict {
+    Verdict { id, primary: None, commit_ts }
+}
+
 fn transaction(start_ts: Timestamp, primary: &str) -> Transaction {
     let id = TransactionId::new(start_ts);
     Transaction {
@@ -32,6 +38,7 @@ fn transaction(start_ts: Timestamp, primary: &str) -> Transaction {
         primary: primary.into(),
         lifetime_ms: 3_000,
         sequence: 1,
+        acquired_digest: 0,
         is_aligned: false,
         link: None,
     }
@@ -109,13 +116,8 @@ async fn a_transaction_goes_from_intents_to_versions() {
     let again = node.execute(commit).await;
     assert_eq!(again, Err(RequestError::Committed { version: commit_ts }));
     let keys = vec![bytes("d")];
-    node.execute(TransactionStep::ResolveKeys {
-        id: TransactionId::new(id),
-        keys,
-        commit_ts: Some(commit_ts),
-    })
-    .await
-    .unwrap();
+    let verdict = verdict(TransactionId::new(id), Some(commit_ts));
+    node.execute(TransactionStep::ResolveKeys { verdict, keys }).await.unwrap();
     for key in ["c", "d"] {
         assert_eq!(node.get(key, commit_ts).await.unwrap(), Some(bytes("1")));
     }
@@ -285,13 +287,13 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
             writes: Vec::new(),
             reads: ReadSet::default(),
         },
-        TransactionStep::Resolve { id, span, commit_ts: Some(commit_ts) },
-        TransactionStep::ResolveKeys { id, keys: keys.clone(), commit_ts: Some(commit_ts) },
+        TransactionStep::Resolve { verdict: verdict(id, Some(commit_ts)), span },
+        TransactionStep::ResolveKeys { verdict: verdict(id, Some(commit_ts)), keys: keys.clone() },
         TransactionStep::Commit { id, commit_ts, keys: keys.clone(), unresolved: None },
         TransactionStep::CheckSecondaries { id, keys, rollback_if_absent: false, push_above: None },
         TransactionStep::CheckStatus { query, without_intent: false },
         TransactionStep::MarkResolved { primaries: vec![(bytes("x"), id, commit_ts)] },
-        TransactionStep::Renew { id, primary: bytes("x"), lifetime_ms: 1 },
+        TransactionStep::Renew { id, primary: bytes("x"), lifetime_ms: 1, advance: None },
         // The replaced leader would report an intent that may have been removed.
         one_phase_commit(other, &["c"], ReadSet::default()),
     ];
@@ -457,8 +459,12 @@ async fn a_renewal_does_not_wait_for_every_reader_that_pushes() {
     let reading: Vec<_> = pushes.iter().map(ask).collect();
     until("all readers have asked", || asked.load(Ordering::SeqCst) == READERS).await;
     let of = TransactionId::new(id);
-    let renewing =
-        spawn(TransactionStep::Renew { id: of, primary: bytes("c"), lifetime_ms: 60_000 });
+    let renewing = spawn(TransactionStep::Renew {
+        id: of,
+        primary: bytes("c"),
+        lifetime_ms: 60_000,
+        advance: None,
+    });
     until("the renewal has started", || asked.load(Ordering::SeqCst) > READERS).await;
     let mut rounds = 0;
     while !renewing.is_finished() {

@@ -138,6 +138,20 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "--scenario=pessimistic",
     },
     Bug {
+        name: "other-primary-accepted",
+        description: "an Acquire and a Commit pass the transaction's intents that name another primary",
+        workload: Workload::Transactions,
+        checkers: &["scenario"],
+        flags: "--scenario=mixed-tokens",
+    },
+    Bug {
+        name: "old-token-accepted",
+        description: "a token that lacks a write of its transaction writes and commits",
+        workload: Workload::Transactions,
+        checkers: &["scenario"],
+        flags: "--scenario=mixed-tokens",
+    },
+    Bug {
         name: "commit-carries-replaced-write",
         description: "the client commits a write of a locked key that a later Acquire has replaced",
         workload: Workload::Transactions,

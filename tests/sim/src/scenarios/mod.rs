@@ -14,6 +14,7 @@ mod idle;
 pub mod links;
 mod load;
 mod lost_answers;
+mod mixed_tokens;
 mod narrow;
 mod oracle_lease;
 mod overload;
@@ -62,6 +63,7 @@ pub enum Scenario {
     DistantReads,
     Holders,
     Pessimistic,
+    MixedTokens,
     Unresolved,
     LostAnswers,
     Forwarding,
@@ -135,6 +137,7 @@ impl Scenario {
                 | Self::FarContention
                 | Self::Idle
                 | Self::Pessimistic
+                | Self::MixedTokens
                 | Self::Holders
                 | Self::LockWaiters
         );
@@ -161,6 +164,7 @@ impl Scenario {
             Self::FormerNeighbours => idle::move_away_and_back().await,
             Self::Holders => holders::run().await,
             Self::Pessimistic => pessimistic::run().await,
+            Self::MixedTokens => mixed_tokens::run().await,
             Self::Unresolved => unresolved::run().await,
             Self::DistantReads => distant_reads::run().await,
             Self::LostAnswers => lost_answers::run().await,

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{CommitRequest, TransactionReads, TransactionWrite};
-use rangedb_client::{Client, PessimisticTransaction, TransactionOptions};
+use rangedb_client::{Client, Error, PessimisticTransaction, TransactionOptions};
 use rangedb_types::limits::LOCKED_WRITES_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -62,13 +62,15 @@ async fn commit(
     answer.map(|it| it.into_inner().version).map_err(|it| it.code())
 }
 
-/// The copy commits the writes from before it was saved, and those that the original has made since.
+/// The copy commits the writes from before it was saved, unless the original has written since.
 async fn commit_saved_copy(client: &Client) -> Result<()> {
     let txn = lock(client, &["d", "e"]).await?;
     txn.put("d", "before").await?;
-    let saved = txn.save();
+    let outdated = client.resume_pessimistic(txn.save());
     txn.put("e", "after").await?;
-    client.resume_pessimistic(saved).commit().await?;
+    let refused = outdated.commit().await;
+    ensure!(matches!(refused, Err(Error::Invalid { .. })), "an outdated copy got {refused:?}");
+    client.resume_pessimistic(txn.save()).commit().await?;
     let found = client.batch_get(["d", "e"]).await?;
     ensure!(found.iter().all(Option::is_some), "{found:?}");
     Ok(())

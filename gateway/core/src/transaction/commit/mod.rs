@@ -27,7 +27,7 @@ pub use urgent::{StepContent, StepHooks, commit_urgent};
 
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
-use super::outcome::{confirm_refusal, resolve_failed_commit};
+use super::outcome::{confirm_refusal, may_hide_commit, resolve_failed_commit};
 use super::range_batches::{first_batch, for_each_batch_paced, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
 use super::steps::{commit_primary, execute_step, single_key_step, undecided};
@@ -88,7 +88,6 @@ pub fn commit_at_snapshot(
 }
 
 /// As [`commit_at_snapshot`], but serializable over `reads`, and at an aligned timestamp that no other commit has.
-/// Needs feature level 2.
 ///
 /// In all three protocols, the timestamp is fetched for this transaction alone: by the leader for a one-phase commit,
 /// by one of the leaders for the prewrites of an async commit, which no reader pushes, and here for a two-phase commit.
@@ -267,13 +266,9 @@ impl Committer {
             Err(failure) if !self.is_first_commit => {
                 resolve_failed_commit(dispatcher, *id, self.primary(), failure, *deadline).await
             }
-            // A node refuses for lack of room before it reads the records of the transaction, and another key than the
-            // primary may have lost its record to garbage collection.
-            Err(
-                refusal @ (Failure::TransactionTooOld
-                | Failure::StorageFull { .. }
-                | Failure::KeyspaceFull { .. }),
-            ) => confirm_refusal(dispatcher, *id, self.primary(), refusal, *deadline).await,
+            Err(refusal) if may_hide_commit(&refusal) => {
+                confirm_refusal(dispatcher, *id, self.primary(), refusal, *deadline).await
+            }
             done => done,
         }
     }
@@ -336,7 +331,7 @@ impl Committer {
             lifetime_ms: u64::try_from(self.lifetime.as_millis()).unwrap_or(u64::MAX),
             sequence: 1,
             aligned: self.is_aligned && decides_version,
-            link: None,
+            ..transaction_step::Transaction::default()
         };
         let mut content: StepContent =
             (transaction, part.iter().map(|at| self.writes[*at].to_wire()).collect());
@@ -573,6 +568,7 @@ impl Committer {
                 id: Some(self.id.into()),
                 primary: self.primary().clone(),
                 lifetime_ms: u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX),
+                ..transaction_step::Renew::default()
             });
             let step = single_key_step(self.primary(), kind);
             match execute_step(&self.dispatcher, step, deadline).await {

@@ -8,7 +8,7 @@ use crate::dispatch::Resolution;
 use crate::errors::Failure;
 use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch_paced, small_batches};
 use crate::transaction::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use crate::transaction::steps::{commit_primary_with, mark_in_background, resolve, resolve_spans};
+use crate::transaction::steps::{Decided, commit_primary_with, mark_in_background, resolve_spans};
 use crate::transaction::write::Write;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -108,9 +108,9 @@ impl Committer {
         others: Vec<ResolvedWrite<'_>>,
         version: Option<Timestamp>,
     ) -> Result<(), Failure> {
+        let decided = Decided { id: self.id, primary: self.primary(), version };
         let step = |part: &[usize]| {
-            let keys = part.iter().map(|at| others[*at].key().clone()).collect();
-            resolve(self.id, keys, version)
+            decided.keys_step(part.iter().map(|at| others[*at].key().clone()).collect())
         };
         let (dispatcher, is_paced) = (&self.dispatcher, !self.is_urgent);
         let left = if others.len() <= ASYNC_KEYS_MAX {
@@ -129,8 +129,7 @@ impl Committer {
         let done =
             for_each_batch_paced(dispatcher, &others, left, is_paced, self.deadline, &step).await;
         if let Some(deletion) = &self.deletion {
-            Box::pin(resolve_spans(dispatcher, self.id, &deletion.spans, version, self.deadline))
-                .await?;
+            Box::pin(resolve_spans(dispatcher, decided, &deletion.spans, self.deadline)).await?;
         }
         done.failure.map_or(Ok(()), Err)
     }

@@ -1,6 +1,7 @@
 //! Checks the answers that clients received against the contents of the store.
 
 use super::client::{CommitMode, Event, Keys, OTHER_VALUE, Script, SeenValue};
+use super::mixed_tokens::check_whole;
 use super::store::Version;
 use crate::errors::Failure;
 use crate::transaction::Isolation;
@@ -36,6 +37,7 @@ impl Checker<'_> {
                         self.check_isolation(number, call.reads(), *how)?;
                     }
                 }
+                Script::MixedTokens { .. } => check_whole(self.events_of(number), self.versions)?,
                 _ => {}
             }
         }
@@ -259,6 +261,8 @@ impl Checker<'_> {
                 })
             }
             Event::Committed(_)
+            | Event::Offered(_)
+            | Event::Applied(..)
             | Event::RolledBackOwn(_)
             | Event::RolledBack(Err(_))
             | Event::Outcome(Err(_))

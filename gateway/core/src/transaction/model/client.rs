@@ -1,5 +1,6 @@
 //! The clients: what they do, and which answers they got.
 
+use super::mixed_tokens::{Call, WriteSet};
 use super::pessimistic::PessimisticCall;
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
@@ -62,6 +63,8 @@ pub(super) enum Script {
     Update { reads: Keys, writes: Keys, how: CommitMode, end: Ending },
     /// Begins a pessimistic transaction, makes these calls at one gateway, and ends it at another.
     Pessimistic { calls: &'static [PessimisticCall], how: CommitMode, end: Ending },
+    /// Begins a pessimistic transaction, and makes these calls with any of its tokens.
+    MixedTokens { acquires: &'static [Call], commits: &'static [Call] },
     /// Writes a batch.
     WriteAll(Keys),
     /// Reads the latest state of some keys at one version.
@@ -75,7 +78,7 @@ pub(super) enum Script {
 }
 
 impl Script {
-    /// The keys that the script writes, sorted.
+    /// The keys that the script writes if it commits, sorted; none if that depends on the run.
     pub(super) fn writes(&self) -> Vec<&'static str> {
         let mut names = match self {
             Self::Update { writes, .. }
@@ -84,7 +87,10 @@ impl Script {
             Self::Pessimistic { calls, .. } => {
                 calls.iter().flat_map(|call| call.writes()).copied().collect()
             }
-            Self::Read(_) | Self::RollBackShared(_) | Self::OutcomeOfShared(_) => Vec::new(),
+            Self::MixedTokens { .. }
+            | Self::Read(_)
+            | Self::RollBackShared(_)
+            | Self::OutcomeOfShared(_) => Vec::new(),
         };
         names.sort_unstable();
         names
@@ -101,14 +107,14 @@ impl Script {
 
     /// True if the script locks keys before its commit.
     pub(super) const fn is_pessimistic(&self) -> bool {
-        matches!(self, Self::Pessimistic { .. })
+        matches!(self, Self::Pessimistic { .. } | Self::MixedTokens { .. })
     }
 
     /// True if the script's client calls two gateways.
     pub(super) fn calls_two(&self) -> bool {
         match self {
             Self::Update { end, .. } => *end != Ending::Commit,
-            Self::Pessimistic { .. } => true,
+            Self::Pessimistic { .. } | Self::MixedTokens { .. } => true,
             _ => false,
         }
     }
@@ -144,6 +150,10 @@ pub(super) enum Event {
     Committed(Result<Timestamp, Failure>),
     /// The Commit of [`OTHER_VALUE`] has succeeded.
     CommittedOther(Timestamp),
+    /// A Commit is about to be sent that may apply exactly these writes.
+    Offered(WriteSet),
+    /// A Commit of these writes has succeeded.
+    Applied(WriteSet, Timestamp),
     /// The answer to a rollback of the shared transaction.
     RolledBack(Result<(), Failure>),
     /// The answer to a rollback of the client's own transaction.
@@ -222,6 +232,9 @@ impl Client {
             }
             Script::Pessimistic { calls, how, end } => {
                 return self.run_pessimistic(calls, &own, (how, end), deadline).await;
+            }
+            Script::MixedTokens { acquires, commits } => {
+                return self.mix_tokens(acquires, commits, deadline).await;
             }
             Script::WriteAll(names) => {
                 let done = write_all(

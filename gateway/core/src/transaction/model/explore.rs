@@ -297,7 +297,10 @@ fn check_intent_spans(world: &World) -> Result<(), String> {
     for primary in versions.filter(|version| version.kind == WriteKind::Put) {
         let is_named = |key: &[u8]| primary.intent_spans.iter().any(|span| span.contains(key));
         let mut own = locks.iter().filter(|(_, lock)| {
-            lock.start_ts == primary.id && lock.primary == primary.key && !lock.pessimistic
+            lock.start_ts == primary.id
+                && [0, primary.writes_digest].contains(&lock.writes_digest)
+                && lock.primary == primary.key
+                && !lock.pessimistic
         });
         if let Some(missed) = own.find(|(key, _)| !is_named(key)) {
             return Err(format!("{primary:?} does not name {missed:?}"));

@@ -18,6 +18,7 @@ mod client;
 mod explore;
 mod gateway;
 mod leaders;
+mod mixed_tokens;
 mod node;
 mod pessimistic;
 mod resolver_tests;

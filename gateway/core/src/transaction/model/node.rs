@@ -2,6 +2,7 @@
 
 use super::store::Store;
 use bytes::Bytes;
+use rangedb_engine::Snapshot as _;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::record::{LockRecord, WriteKind, WriteRecord};
 use rangedb_proto::internal::v1 as wire;
@@ -60,6 +61,12 @@ pub(super) enum InjectedBug {
     LaterResolutionsLost,
     /// The primary of a pessimistic transaction does not get the digest of its Commit.
     LocksIgnoreDigest,
+    /// Acquires and prewrites pass the transaction's intents that name another primary.
+    OtherPrimaryAccepted,
+    /// The primary does not record the Acquires that write.
+    OldTokenAccepted,
+    /// A Resolve applies to the intents of every primary.
+    ResolveIgnoresPrimary,
 }
 
 /// An answer, and the changes that it requires.
@@ -161,6 +168,26 @@ impl Node<'_> {
             (InjectedBug::LocksIgnoreDigest, Some(Kind::CommitSpan(own))) => {
                 let id = own.transaction.iter_mut().flat_map(|it| &mut it.id);
                 id.for_each(|id| id.writes_digest = 0);
+            }
+            (
+                InjectedBug::OtherPrimaryAccepted,
+                Some(
+                    Kind::Acquire(transaction_step::Acquire { transaction: Some(own), .. })
+                    | Kind::PrewriteSpan(transaction_step::LockedSpan {
+                        transaction: Some(own), ..
+                    }),
+                ),
+            ) => {
+                let primary = own.primary.to_vec();
+                store =
+                    store.with_locks(|lock| Some(LockRecord { primary: primary.clone(), ..lock }));
+                let (answer, mut mutations) = self.answer_correctly(&store, &request, oracle);
+                mutations.iter_mut().for_each(|mutation| keep_primary(self.store, mutation));
+                return (answer, mutations);
+            }
+            (InjectedBug::OldTokenAccepted, Some(Kind::Renew(renew))) => renew.digest_after = 0,
+            (InjectedBug::ResolveIgnoresPrimary, Some(Kind::Resolve(resolve))) => {
+                resolve.primary.clear();
             }
             (InjectedBug::IntentSpanLost, Some(Kind::Commit(commit))) => {
                 commit.intent_spans.pop();
@@ -268,6 +295,17 @@ fn is_rollback_record(mutation: &Mutation) -> bool {
     let record = mutation.value.as_ref().map(|value| WriteRecord::decode(value));
     mutation.family == rangedb_engine::Family::Write
         && matches!(record, Some(Ok(WriteRecord { kind: WriteKind::Rollback, .. })))
+}
+
+/// Makes a changed intent name the primary that it has in `store`.
+fn keep_primary(store: &Store, mutation: &mut Mutation) {
+    if mutation.family == rangedb_engine::Family::Lock
+        && let Some(changed) = &mut mutation.value
+        && let Some(stored) = store.get(mutation.family, &mutation.key).unwrap()
+    {
+        let primary = LockRecord::decode(&stored).unwrap().primary;
+        *changed = LockRecord { primary, ..LockRecord::decode(changed).unwrap() }.encode().into();
+    }
 }
 
 fn pretend_pushed((mut answer, mutations): NodeResult, above: u64) -> NodeResult {

@@ -43,7 +43,7 @@ impl PessimisticCall {
     }
 }
 
-fn checks(names: Keys) -> Vec<Write> {
+pub(super) fn checks(names: Keys) -> Vec<Write> {
     keys(names).into_iter().map(|key| Write { key, write_op: WriteOp::Check, ttl_ms: 0 }).collect()
 }
 
@@ -54,6 +54,22 @@ fn unsent(calls: &[PessimisticCall], value: &str) -> Vec<Write> {
 }
 
 impl Client {
+    pub(super) async fn begin_pessimistic(
+        &self,
+        how: CommitMode,
+        deadline: Instant,
+    ) -> Option<Token> {
+        Some(Token {
+            id: self.begin(deadline).await?,
+            isolation: how.isolation(),
+            default_isolation: false,
+            timeout: Duration::from_secs(60),
+            owner: String::new(),
+            reservation: None,
+            pessimistic: Some(PessimisticState::new(&self.dispatcher.levels)),
+        })
+    }
+
     pub(super) async fn run_pessimistic(
         &self,
         calls: &[PessimisticCall],
@@ -61,19 +77,8 @@ impl Client {
         (how, end): (CommitMode, Ending),
         deadline: Instant,
     ) {
-        let Some(id) = self.begin(deadline).await else { return };
-        let commit_takes_writes = !unsent(calls, value).is_empty();
-        let state = Some(PessimisticState { commit_takes_writes, ..PessimisticState::default() });
-        let timeout = Duration::from_secs(60);
-        let token = Token {
-            id,
-            isolation: how.isolation(),
-            default_isolation: false,
-            timeout,
-            owner: String::new(),
-            reservation: None,
-            pessimistic: state,
-        };
+        let Some(token) = self.begin_pessimistic(how, deadline).await else { return };
+        let id = token.id;
         let copy = async {
             if let [PessimisticCall::LockWithCopy(names), ..] = calls {
                 let writes = (checks(names), true);

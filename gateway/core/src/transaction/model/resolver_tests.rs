@@ -4,7 +4,7 @@ use super::client::key;
 use super::gateway::{FIRST, Gateway, range};
 use crate::dispatch::{Dispatcher, Resolution, Resolvers};
 use crate::nodes::RequestOutcome;
-use crate::transaction::steps::{mark, resolve};
+use crate::transaction::steps::{Decided, mark};
 use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -62,7 +62,9 @@ async fn a_mark_waits_for_another_step_of_its_range_but_not_for_ever() {
     Arc::get_mut(&mut dispatcher).unwrap().resolvers = Resolvers::holding_marks();
     let _marks = ["a", "b"].map(|it| add(&dispatcher, it));
     assert!(sent(&gateway).await.is_empty());
-    let kind = resolve(TransactionId::new(Timestamp(3)), vec![key("a")], None);
+    let decided =
+        Decided { id: TransactionId::new(Timestamp(3)), primary: &key("b"), version: None };
+    let kind = decided.keys_step(vec![key("a")]);
     let (step, second) =
         (Resolution { first: key("a"), last: key("a"), kind }, Duration::from_secs(1));
     tokio::spawn(async move { dispatcher.try_resolve(step, Instant::now() + 9 * second).await });

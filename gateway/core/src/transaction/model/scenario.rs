@@ -48,7 +48,9 @@ impl Scenario {
         if self.at_first_gateway > 1 {
             return &["a", "aa", "ab", "b", "ba", "bb"];
         }
-        let has_three = self.clients.iter().any(|script| script.writes().contains(&"aa"));
+        let has_three = self.clients.iter().any(|script| {
+            matches!(script, Script::MixedTokens { .. }) || script.writes().contains(&"aa")
+        });
         if has_three { &["a", "aa", "b"] } else { &["a", "b"] }
     }
 }

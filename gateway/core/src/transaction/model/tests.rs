@@ -1,5 +1,6 @@
 use super::client::{CommitMode, Ending, Keys, Script};
 use super::explore::{Explored, Violation, explore, explore_randomly, replay};
+use super::mixed_tokens::Call::{self, Lock, Put};
 use super::node::InjectedBug;
 use super::pessimistic::PessimisticCall;
 use super::scenario::{Bounds, Ranges, Scenario};
@@ -100,8 +101,40 @@ const LOCKED_THREE: Script = pessimistic(
 const LOCKED_LATER: Script =
     pessimistic(&[PessimisticCall::Lock(&["aa", "b"])], CommitMode::Snapshot, Ending::Commit);
 
+const fn mixed(acquires: &'static [Call], commits: &'static [Call]) -> Script {
+    Script::MixedTokens { acquires, commits }
+}
+
+/// The answer to the first call is lost, and its second key is locked again under another primary.
+const OTHER_PRIMARY: Script =
+    mixed(&[Lock(0, AB), Lock(0, &["aa"]), Lock(2, B)], &[Put(3, &["aa", "b"])]);
+/// The answer to the first call is lost, and its keys are locked singly.
+const LOCKED_AGAIN: Script = mixed(&[Lock(0, AB), Lock(0, A), Lock(2, B)], &[Put(3, AB)]);
+const OLD_TOKEN: Script = mixed(&[Put(0, A), Put(1, B)], &[Put(1, &[])]);
+const OLD_AND_NEW_TOKEN: Script = mixed(&[Put(0, A), Put(1, B)], &[Put(1, &[]), Put(2, &[])]);
+const FEWER_LOCKS: Script = mixed(&[Lock(0, A), Lock(1, B)], &[Put(1, A), Put(2, AB)]);
+/// The answer to a call that writes is lost, and one of its keys is locked again.
+const LOST_WRITES: Script =
+    mixed(&[Lock(0, A), Put(1, &["aa", "b"]), Lock(1, A), Lock(3, B)], &[Put(4, A)]);
+/// A write with an old token meets a lock of a later call.
+const WRITE_BEHIND_LOCK: Script =
+    mixed(&[Lock(0, A), Lock(1, A), Lock(2, B), Put(1, B)], &[Put(4, A)]);
+/// Two tokens with different primaries, which commit independently.
+const TWO_PRIMARIES: Script = mixed(&[Lock(0, A), Put(0, &["aa", "b"])], &[Put(1, A), Put(2, &[])]);
+/// The Rollback of a lost call that has not reached `b`, which another call has written since.
+const ROLLED_BACK_BRANCH: Script =
+    mixed(&[Put(0, &["aa", "b"]), Lock(0, AB), Call::RollBack(0, AB)], &[Put(1, &[])]);
+
 /// The clients that run together.
-const PAIRS: [(&str, &[Script]); 39] = [
+const PAIRS: [(&str, &[Script]); 47] = [
+    ("locks under another primary, and a reader", &[OTHER_PRIMARY, Script::Read(&["aa", "b"])]),
+    ("single locks after a lost answer", &[LOCKED_AGAIN]),
+    ("Commits with an old and a new token", &[OLD_AND_NEW_TOKEN]),
+    ("Commits that cover different locks, and a reader", &[FEWER_LOCKS, READ]),
+    ("a Commit after lost writes", &[LOST_WRITES]),
+    ("a write with an old token", &[WRITE_BEHIND_LOCK]),
+    ("Commits with two primaries, and a reader", &[TWO_PRIMARIES, Script::Read(&["a", "aa", "b"])]),
+    ("a Rollback with another primary", &[ROLLED_BACK_BRANCH]),
     ("two async commits", &[ASYNC, ASYNC]),
     ("an async and a two-phase commit", &[TWO_PHASE, ASYNC]),
     ("two two-phase commits", &[TWO_PHASE, TWO_PHASE]),
@@ -276,7 +309,7 @@ fn guarantees_hold_in_an_exact_search() {
 }
 
 /// The bugs that the model must detect, each with a scenario that exposes it.
-const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 19] = [
+const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 22] = [
     (InjectedBug::NoRollbackRecords, Ranges::One, NO_FAULTS, &[SHARED, ROLL_BACK]),
     (InjectedBug::OnePhaseIgnoresRollback, Ranges::One, NO_FAULTS, &[SHARED, OUTCOME]),
     (InjectedBug::NoWriteConflicts, Ranges::Two, NO_FAULTS, &[ASYNC, ASYNC]),
@@ -294,6 +327,9 @@ const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 19] = [
     (InjectedBug::UnconfirmedAnswers, Ranges::Two, CHANGE, &[PESSIMISTIC]),
     (InjectedBug::CommitIgnoresSecondaries, Ranges::Two, NO_FAULTS, &[BATCH_OF_THREE]),
     (InjectedBug::LocksIgnoreDigest, Ranges::One, NO_FAULTS, &[LOCKED_TWO_SETS]),
+    (InjectedBug::OtherPrimaryAccepted, Ranges::Two, NO_FAULTS, &[OTHER_PRIMARY]),
+    (InjectedBug::OldTokenAccepted, Ranges::Two, NO_FAULTS, &[OLD_TOKEN]),
+    (InjectedBug::ResolveIgnoresPrimary, Ranges::Two, NO_FAULTS, &[ROLLED_BACK_BRANCH]),
     (InjectedBug::IntentSpanLost, Ranges::Two, CRASH, &[BATCH]),
     (InjectedBug::PrewriteIgnoresAlignment, Ranges::Two, NO_FAULTS, &[ALIGNED]),
 ];

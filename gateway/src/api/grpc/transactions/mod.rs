@@ -28,7 +28,7 @@ use rangedb_proto::v1::{
     BeginRequest, BeginResponse, CommitRequest, CommitResponse, RenewRequest, RenewResponse,
     RollbackRequest, RollbackResponse, TakeSnapshotRequest, TakeSnapshotResponse,
 };
-use rangedb_types::{FeatureLevel, Span, Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -67,12 +67,11 @@ impl TransactionsService {
     async fn handle_begin(
         &self,
         request: Authorized<BeginRequest>,
-        commit_takes_writes: bool,
     ) -> Result<BeginResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
-        let state = PessimisticState { commit_takes_writes, ..PessimisticState::default() };
-        let pessimistic = request.pessimistic.then_some(state);
+        let pessimistic =
+            request.pessimistic.then(|| PessimisticState::new(&self.dispatcher.levels));
         let begun = self.issue_token(&caller, request, pessimistic, None, deadline).await?;
         Ok(BeginResponse { token: begun.token, id: begun.id })
     }
@@ -259,11 +258,10 @@ impl Transactions for TransactionsService {
         request: Request<BeginRequest>,
     ) -> Result<Response<BeginResponse>, Status> {
         let call = CallTimer::start(Method::Begin);
-        let takes_writes =
-            request.get_ref().pessimistic && self.dispatcher.levels.is_active(FeatureLevel::FIFTH);
-        let result = authorized(request, |request| self.handle_begin(request, takes_writes)).await;
+        let is_pessimistic = request.get_ref().pessimistic;
+        let result = authorized(request, |request| self.handle_begin(request)).await;
         let mut response = call.finish(result)?;
-        if takes_writes {
+        if is_pessimistic {
             let value = MetadataValue::from_static("true");
             response.metadata_mut().insert(COMMIT_WRITES_METADATA, value);
         }

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::{
     ActionError, Increment, IntentPage, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
-    SecondaryStatus, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
-    commit, intents_below, mark_resolved, prepare_deletion, prepare_locks, prepare_write, renew,
-    resolve, resolve_keys, roll_back, unlock,
+    SecondaryStatus, Transaction, Verdict, WriteOp, acquire, check_primary, check_reads,
+    check_secondaries, commit, intents_below, mark_resolved, prepare_deletion, prepare_locks,
+    prepare_write, renew, resolve, resolve_keys, roll_back, unlock,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -44,9 +44,15 @@ fn transaction(words: &Words<'_>) -> Transaction {
         primary: primary.unwrap_or_else(|| first.to_vec()),
         lifetime_ms: words.number("lifetime").unwrap_or(3_000),
         sequence: u32::try_from(words.number("sequence").unwrap_or(1)).expect("small"),
+        acquired_digest: words.number("acquired").unwrap_or(0),
         is_aligned: false,
         link: None,
     }
+}
+
+fn verdict(words: &Words<'_>) -> Verdict {
+    let primary = words.named.get("primary").map(|key| key.as_bytes().to_vec());
+    Verdict { id: transaction(words).id, primary, commit_ts: timestamp(words, "at") }
 }
 
 fn timestamp(words: &Words<'_>, name: &str) -> Option<Timestamp> {
@@ -113,9 +119,12 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
             each.collect::<Result<Vec<_>, _>>()?.concat()
         }
         "mark_resolved" => mark_resolved(snapshot, txn.id, words.key(2), commit_ts(words))?,
-        "resolve_keys" => resolve_keys(snapshot, txn.id, keys, timestamp(words, "at"))?,
+        "resolve_keys" => resolve_keys(snapshot, &verdict(words), keys)?,
         "unlock_placed" => unlock(snapshot, txn.id, words.key(2), commit_ts(words))?,
-        "renew" => renew(snapshot, txn.id, &txn.primary, txn.lifetime_ms)?,
+        "renew" => {
+            let advance = words.number("before").map(|before| [before, txn.acquired_digest]);
+            renew(snapshot, txn.id, &txn.primary, txn.lifetime_ms, advance)?
+        }
         other => panic!("no such command: {other}"),
     };
     Ok(history.write(&mutations))
@@ -123,8 +132,7 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
 
 fn run_resolve(history: &History, words: &Words<'_>) -> Result<String, ActionError> {
     let (snapshot, tombstones) = history.snapshot();
-    let (id, span, at) = (transaction(words).id, span(words), timestamp(words, "at"));
-    let page = resolve(&*snapshot, &tombstones, id, &span, at, limit(words))?;
+    let page = resolve(&*snapshot, &tombstones, &verdict(words), &span(words), limit(words))?;
     history.write(&page.mutations);
     Ok(show_intents(&page))
 }

@@ -12,7 +12,7 @@ use rangedb_mvcc::history::{
     history_of_keys,
 };
 use rangedb_mvcc::key::versioned_key;
-use rangedb_mvcc::txn::{Transaction, WriteOp, prepare_deletion, prepare_write, resolve};
+use rangedb_mvcc::txn::{Transaction, Verdict, WriteOp, prepare_deletion, prepare_write, resolve};
 use rangedb_mvcc::{
     Mutation, ReadContext, TombstoneSet, Value, delete, delete_range, expire, put,
     tombstones_for_split,
@@ -237,8 +237,8 @@ impl Store {
     /// Commits or rolls back.
     fn end(&mut self, transaction: &Transaction, commit_ts: Option<Timestamp>) {
         let (snapshot, tombstones) = (self.engine.snapshot(), self.tombstones());
-        let (id, all) = (transaction.id, Span::all());
-        let page = resolve(&*snapshot, &tombstones, id, &all, commit_ts, usize::MAX);
+        let verdict = Verdict { id: transaction.id, primary: None, commit_ts };
+        let page = resolve(&*snapshot, &tombstones, &verdict, &Span::all(), usize::MAX);
         self.write(&page.expect("resolve").mutations);
     }
 }
@@ -250,6 +250,7 @@ fn transaction(start_ts: Timestamp, primary: &[u8]) -> Transaction {
         primary: primary.to_vec(),
         lifetime_ms: 3_000,
         sequence: 1,
+        acquired_digest: 0,
         is_aligned: false,
         link: None,
     }

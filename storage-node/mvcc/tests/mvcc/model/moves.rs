@@ -42,6 +42,7 @@ fn transaction(start_ts: Timestamp, primary: &[u8]) -> Transaction {
         primary: primary.to_vec(),
         lifetime_ms: 1,
         sequence: 0,
+        acquired_digest: 0,
         is_aligned: false,
         link: None,
     }

@@ -36,7 +36,7 @@ fn commit(id: Timestamp, keys: &[&str], commit_ts: Timestamp) -> TransactionStep
 
 fn resolve(id: Timestamp, keys: &[&str], commit_ts: Option<Timestamp>) -> TransactionStep {
     let (id, keys) = (TransactionId::new(id), keys.iter().map(|key| bytes(key)).collect());
-    TransactionStep::ResolveKeys { id, keys, commit_ts }
+    TransactionStep::ResolveKeys { verdict: verdict(id, commit_ts), keys }
 }
 
 fn target(node: &TestNode) -> Target {
@@ -261,7 +261,9 @@ async fn an_evaluation_from_memory_equals_that_on_a_snapshot() {
         }
         if round % 5 == 0 && ids.len() > 3 {
             let (id, span) = (TransactionId::new(ids[ids.len() - 4]), target(&node).span().clone());
-            node.execute(TransactionStep::Resolve { id, span, commit_ts: None }).await.unwrap();
+            node.execute(TransactionStep::Resolve { verdict: verdict(id, None), span })
+                .await
+                .unwrap();
         }
         if round % 97 == 0 {
             node.replica.next_term();

@@ -189,6 +189,7 @@ async fn an_intent_blocks_increments_but_not_the_answer_to_a_retry() {
         primary: KEY.to_vec(),
         lifetime_ms: 3_000,
         sequence: 1,
+        acquired_digest: 0,
         is_aligned: false,
         link: None,
     };

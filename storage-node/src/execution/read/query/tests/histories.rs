@@ -106,6 +106,7 @@ impl OrderHistory {
             primary: key(number),
             lifetime_ms: 1,
             sequence: 0,
+            acquired_digest: 0,
             is_aligned: false,
             link: None,
         };
