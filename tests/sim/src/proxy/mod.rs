@@ -125,11 +125,7 @@ fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>, may_fai
         }
         Err(status) => match (detail_of(status).and_then(|detail| detail.kind), status.code()) {
             (Some(Kind::KeyLocked(_)), _) => true,
-            (Some(Kind::OutcomeUnknown(_) | Kind::TransactionExpired(_)), _)
-                if may_be_collected(oldest_needed) =>
-            {
-                true
-            }
+            (Some(Kind::OutcomeUnknown(_)), _) if may_be_collected(oldest_needed) => true,
             // The gateway tries until just before the deadline, so that answer may be too late for a distant proxy.
             (None, _) if has_timed_out(status) && may_be_collected(oldest_needed) => true,
             (_, Code::Unavailable | Code::ResourceExhausted | Code::Unknown) => may_fail,
