@@ -3,7 +3,7 @@
 
 use super::meta::Change;
 use super::{CLUSTER_ID, LEVELS, NEXT_ID, NEXT_NODE_ID, SAFE_POINT_FLOOR, State, TIMESTAMPS_UNTIL};
-use rangedb_types::{ClusterLevels, Timestamp};
+use rangedb_types::{ClusterLevels, FeatureLevel, Timestamp};
 use serde::de::DeserializeOwned;
 
 /// The rule that a command would break.
@@ -34,8 +34,11 @@ impl State {
                 "a feature level is the target first, and stays",
                 |new: ClusterLevels| {
                     let old = self.levels;
+                    // `RaiseLevel` skips that step. A log can still have one for the floor of an earlier release.
+                    let floors = FeatureLevel::FIFTH..=FeatureLevel::FLOOR;
+                    let is_raised = old.active < new.active && floors.contains(&new.active);
                     new.target >= old.target
-                        && (new.active == old.active || new.active == old.target)
+                        && (new.active == old.active || new.active == old.target || is_raised)
                 },
             ),
             CLUSTER_ID => require(new, "the cluster keeps its id", |id| {
@@ -60,7 +63,7 @@ mod tests {
     use super::*;
     use crate::state::Command;
     use crate::state::meta::put;
-    use rangedb_types::{ClusterId, FeatureLevel};
+    use rangedb_types::ClusterId;
 
     #[test]
     fn changes_that_go_back_or_skip_a_step_are_refused() {
@@ -84,8 +87,12 @@ mod tests {
             put(SAFE_POINT_FLOOR, &Timestamp(3)),
             levels(FeatureLevel::FIRST),
             levels(FeatureLevel::THIRD),
+            levels(FeatureLevel::FLOOR.next()),
         ] {
             assert!(state.check_invariants(&change).is_err(), "{change:?}");
         }
+        let raise = Command::RaiseLevel { level: FeatureLevel::FLOOR };
+        state.apply_checked(FeatureLevel::SECOND, &raise).unwrap();
+        assert_eq!(state.levels(), ClusterLevels::FLOOR);
     }
 }
