@@ -66,13 +66,13 @@ impl State {
             put(NEXT_NODE_ID, &(self.next_node_id + NODE_IDS_SKIPPED)),
             put(TIMESTAMPS_UNTIL, &until),
             Self::forget_window_end(),
+            self.seats_of_next_generation(),
             put(
                 format!("{HOLDS}{hold_id}"),
                 &Hold { hold_id, version: ALL_VERSIONS, expires, purpose },
             ),
         ]);
         changes.extend(self.interrupt_backup_jobs());
-        changes.extend(self.seats_of_next_generation());
         changes.extend(self.close_etcd_stores_without_users());
         let changed = changes.iter().filter_map(|(key, value)| {
             Some(MetaEntry { key: key.clone(), value: value.clone()?, revision })

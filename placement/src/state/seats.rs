@@ -1,8 +1,8 @@
 //! The seats of placement's quorum that are vacant or being handed over, and the servers that are being removed. Feature
 //! level 3. See docs/internals/placement.md.
 //!
-//! The quorum's membership is the authority on who has a seat. This record holds only what administrators have asked
-//! for, so a new leader continues from the two.
+//! The quorum's membership is the authority on who has a seat. This record holds only the changes that are under
+//! way, so a new leader continues from the two.
 
 use super::command::Rejection;
 use super::meta::{Change, put};
@@ -17,7 +17,7 @@ pub(super) const SEATS: &str = "_/cluster/seats";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seats {
     /// The number of voters that the quorum is being brought to, without those that are being removed. 0 once it has
-    /// them, so that a member that leaves in another way is not replaced.
+    /// them, so that a member that `admin placement remove` takes away is not replaced.
     pub wanted: usize,
     /// At least the id of every offer, and of every member that was removed at this feature level.
     pub last_id: PlacementId,
@@ -54,14 +54,11 @@ impl State {
         PlacementId(last.get().saturating_add(1))
     }
 
-    /// Makes seats vacant in a recovered state, until the quorum has `wanted` voters. Below feature level 3 it does
-    /// nothing.
+    /// Makes seats vacant in a recovered state, until the quorum has `wanted` voters.
     pub fn want_members(&mut self, wanted: usize) {
-        if self.levels.active >= FeatureLevel::THIRD {
-            let expected = self.seats();
-            let seats = Seats { wanted, ..expected.clone() };
-            self.apply_at(self.levels.active, &Command::set_seats(expected, seats));
-        }
+        let expected = self.seats();
+        let seats = Seats { wanted, ..expected.clone() };
+        self.apply_at(self.levels.active, &Command::set_seats(expected, seats));
     }
 
     /// Replaces the record, and begins to drain the nodes of new removals.
@@ -90,10 +87,9 @@ impl State {
     }
 
     /// The record after a recovery of placement: the offers and removals concerned a quorum that no longer exists.
-    pub(super) fn seats_of_next_generation(&self) -> Option<Change> {
+    pub(super) fn seats_of_next_generation(&self) -> Change {
         let last_id = PlacementId(self.unused_member_id().get() - 1);
-        (self.levels.active >= FeatureLevel::THIRD)
-            .then(|| put(SEATS, &Seats { last_id, ..Seats::default() }))
+        put(SEATS, &Seats { last_id, ..Seats::default() })
     }
 }
 
@@ -127,13 +123,6 @@ mod tests {
         state.want_members(5);
         let next = state.next_generation(1).unwrap();
         assert_eq!((next.unused_member_id(), next.seats().wanted), (PlacementId(4), 0));
-    }
-
-    #[test]
-    fn nothing_is_stored_below_the_third_level() {
-        let mut state = state_at(FeatureLevel::SECOND).next_generation(1).unwrap();
-        state.want_members(3);
-        assert_eq!(state.meta(SEATS), None);
     }
 
     #[test]
