@@ -111,7 +111,7 @@ def test_a_pessimistic_transaction_is_applied_once_despite_lost_answers(lossy, c
 
     async def main():
         async with AsyncClient(lossy.address) as through:
-            await through.transact(add, isolation=isolation, for_update=[prefix + "locked"])
+            await through.transact(add, isolation=isolation, pessimistic=True)
 
     lossy.responses_lost.update(Acquire=1, TakeSnapshot=1, Commit=1)
     asyncio.run(main())
