@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
-from launcher import Process, program
+from launcher import Process, program, wait_until
 from lossy import COMMIT, LossyGateway
 from rangedb import Client
 from rangedb.v1 import admin_pb2, admin_pb2_grpc, transactions_pb2_grpc
@@ -84,6 +86,35 @@ def test_an_old_token_neither_writes_nor_commits(calls: Calls, client: Client, p
     assert calls.commit(new) and client.get_many(keys) == [b"new", None, b"new"]
     with pytest.raises(grpc.RpcError):
         calls.commit(old)
+
+
+def test_a_late_commit_with_another_token_of_a_committed_transaction_has_not_expired(
+    calls: Calls, client: Client, prefix: str
+) -> None:
+    request = wire.BeginRequest(isolation=wire.ISOLATION_READ_COMMITTED, pessimistic=True, timeout_ms=3000)
+    first = calls.put(calls.rpc.Begin(request, timeout=LIMIT).token, "a")
+    lock = wire.TransactionWrite(key=f"{prefix}b".encode(), check=wire.TransactionWrite.Check())
+    calls.commit(calls.rpc.Acquire(wire.AcquireRequest(token=first, writes=[lock]), timeout=LIMIT).token)
+    client.put(prefix + "clock", "", ttl=3)
+    wait_until("the timeout has passed", lambda: client.get(prefix + "clock") is None)
+    client.put(prefix + "clock", "")
+    with fails_with(grpc.StatusCode.INVALID_ARGUMENT):
+        calls.commit(first)
+
+
+def test_the_cli_rolls_back_a_collected_transaction_that_sent_no_commit(
+    database: Process, calls: Calls, client: Client, prefix: str, tmp_path: Path
+) -> None:
+    def txn(*arguments: str) -> int:
+        command = [program("rangedb-cli"), "--endpoints", database.address, "txn", *arguments]
+        environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
+        return subprocess.run(command, env=environment, capture_output=True, timeout=LIMIT, check=False).returncode
+
+    assert txn("begin", "--pessimistic") == txn("put", prefix + "a", "new") == 0
+    client.put(prefix + "a", "rival", timeout=LIMIT)
+    calls.reclaim()
+    assert txn("rollback") == 0
+    assert not list(tmp_path.rglob("*.json")) and client.get(prefix + "a") == b"rival"
 
 
 @pytest.mark.parametrize("pessimistic", [False, True])

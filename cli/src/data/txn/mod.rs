@@ -60,12 +60,7 @@ pub async fn run(arguments: TxnArguments, options: &Options) -> Result<(), Failu
         TxnCommand::Begin(arguments) => invocation.begin(arguments).await,
         TxnCommand::Step(step) => invocation.step(step).await,
         TxnCommand::Commit { args } => invocation.commit(args.id).await,
-        TxnCommand::Rollback { args } => {
-            let transaction = invocation.resume(args.id)?;
-            let id = transaction.save().id;
-            transaction.rollback().await?;
-            invocation.store.remove(id)
-        }
+        TxnCommand::Rollback { args } => invocation.roll_back(args.id).await,
     }
 }
 
@@ -129,10 +124,22 @@ impl Invocation<'_> {
         result?.print(self.options)
     }
 
+    async fn roll_back(&self, id: Option<u64>) -> Result<(), Failure> {
+        let transaction = self.resume(id)?;
+        let id = transaction.save().id;
+        match transaction.rollback().await {
+            // The gateway cannot know that no commit was sent.
+            Err(Error::TransactionUnknown { .. }) if !self.store.is_committing(id)? => {}
+            rolled_back => rolled_back?,
+        }
+        self.store.remove(id)
+    }
+
     async fn commit(&self, id: Option<u64>) -> Result<(), Failure> {
         // Not renewed, because an earlier invocation may have committed it.
         let transaction = self.resume(id)?;
         let id = transaction.save().id;
+        self.store.mark_committing(id)?;
         let committed = transaction.commit().await;
         if !committed.as_ref().is_err_and(may_repeat_commit) {
             self.store.remove(id)?;

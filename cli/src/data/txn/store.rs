@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// Files that have not changed for this long are deleted. Transactions last at most ten minutes.
 const KEPT: Duration = Duration::from_secs(3600);
+/// The extension of an empty file beside that of a transaction.
+const COMMITTING: &str = "committing";
 
 /// The open transactions of this user on one cluster.
 pub struct Store {
@@ -115,9 +117,22 @@ impl Store {
         })
     }
 
-    /// Deletes the file of a transaction.
+    /// Records that a commit of the transaction may have been sent.
+    pub fn mark_committing(&self, id: Version) -> Result<(), Failure> {
+        let path = self.path_of(id)?.with_extension(COMMITTING);
+        files::replace(&path, &[], Access::Owner)
+            .map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
+    }
+
+    pub fn is_committing(&self, id: Version) -> Result<bool, Failure> {
+        Ok(self.path_of(id)?.with_extension(COMMITTING).exists())
+    }
+
+    /// Deletes the files of a transaction.
     pub fn remove(&self, id: Version) -> Result<(), Failure> {
         let path = self.path_of(id)?;
+        // Most transactions that are rolled back have none.
+        let _ = std::fs::remove_file(path.with_extension(COMMITTING));
         std::fs::remove_file(&path)
             .map_err(|error| Failure::other(format!("cannot remove {}: {error}", path.display())))
     }

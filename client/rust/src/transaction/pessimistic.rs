@@ -17,6 +17,7 @@ use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
 use rangedb_host::boxed;
+use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
 use rangedb_proto::v1::{
     AcquireRequest, AcquiredValue, RenewRequest, RequestContext, RollbackRequest,
@@ -450,6 +451,7 @@ impl PessimisticTransaction {
     pub fn save(&self) -> SavedTransaction {
         let mut state = self.shared.lock();
         state.locked.stop_deferring();
+        state.may_be_committed = true;
         SavedTransaction {
             token: pack_token(state.token.clone(), state.locked.unsent()),
             id: self.id,
@@ -542,23 +544,36 @@ impl PessimisticTransaction {
     /// Rolls the transaction back and releases its locks.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// [`Error::TransactionUnknown`]: a commit may have been sent, also by a saved copy, and its outcome could not be
+    /// determined. See [`Error`].
     pub async fn rollback(&self) -> Result<(), Error> {
         let _token = self.token_lock.lock().await;
-        let request = {
+        let (request, primary, may_be_committed) = {
             let mut state = self.shared.lock();
             if std::mem::replace(&mut state.closed, true) {
                 return Err(invalid(CLOSED));
             }
             // The token does not contain the key of the failed call, which may be locked.
             let key = state.unfinished.drain(..).next().map(|write| write.key).unwrap_or_default();
-            RollbackRequest { token: state.token.clone(), key }
+            let primary = state.primary_key.clone().unwrap_or_default();
+            (RollbackRequest { token: state.token.clone(), key }, primary, state.may_be_committed)
+        };
+        // The gateway's own "unknown" lasts once the records of the transaction are collected.
+        let classify = |status: tonic::Status| match (detail_of(&status), classify_status(status)) {
+            (Some(_), AttemptError::MaybeApplied(_)) => {
+                AttemptError::Final(Error::TransactionUnknown { id: self.id, key: primary.clone() })
+            }
+            (_, attempt_error) => attempt_error,
         };
         let attempts = self.client.attempts().without_budget();
         let rolled_back = self.client.repeat_with(attempts, |gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
-            async move { rpc.rollback(request).await.map_err(classify_status) }
+            async move { rpc.rollback(request).await.map_err(classify) }
         });
-        rolled_back.await.map(|_| ()).map_err(|end| end.error)
+        match rolled_back.await.map_err(|end| end.error) {
+            // Without a commit, the locks that may be left only have to expire.
+            Err(Error::TransactionUnknown { .. }) if !may_be_committed => Ok(()),
+            ended => ended.map(drop),
+        }
     }
 }

@@ -43,7 +43,9 @@ pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
 pub use outcome::{confirm_refusal, decide_outcome, resolve_failed_commit, roll_back};
-pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};
+pub use pessimistic::{
+    acquire, commit_pessimistic, renew, resolve_failed_pessimistic_commit, roll_back_pessimistic,
+};
 pub use range_batches::Keyed;
 pub use read_set::ReadSet;
 pub use reservation::{

@@ -7,7 +7,9 @@ use super::Keyed as _;
 use super::commit::{CLEAN_UP_TIMEOUT, CommitInput, INTENT_LIFETIME};
 use super::digest::{combine, digest};
 use super::locking::Locking;
-use super::outcome::{confirm_refusal, may_hide_commit, resolve_failed_commit, unknown_outcome};
+use super::outcome::{
+    confirm_refusal, decide_outcome, may_hide_commit, resolve_failed_commit, unknown_outcome,
+};
 use super::range_batches::for_each_range;
 use super::read_set::{ReadCheck, ReadSet};
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
@@ -215,7 +217,8 @@ pub fn commit_pessimistic<'a>(
         let done = if is_whole { one_phase } else { commit.two_phase(reads.as_ref()).await };
         let done = match done.or_else(|failure| commit.result_after(failure)) {
             Err(failure) if !is_first => {
-                resolve_failed_commit(dispatcher, id, &state.primary, failure, deadline).await
+                resolve_failed_pessimistic_commit(dispatcher, id, &state.primary, failure, deadline)
+                    .await
             }
             // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed.
             Err(failure) if !is_whole || may_hide_commit(&failure) => {
@@ -241,6 +244,41 @@ pub fn commit_pessimistic<'a>(
             Err(_) => {}
         }
         done
+    })
+}
+
+/// As [`resolve_failed_commit`]. A Commit with another token of the transaction has another id, but may have the same
+/// writes. So `failure` is returned only if none of the transaction's Commits can succeed.
+pub fn resolve_failed_pessimistic_commit<'a>(
+    dispatcher: &'a Dispatcher,
+    id: TransactionId,
+    primary: &'a Bytes,
+    failure: Failure,
+    deadline: Instant,
+) -> BoxFuture<'a, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let failure = match resolve_failed_commit(dispatcher, id, primary, failure, deadline).await
+        {
+            done @ (Ok(_)
+            | Err(Failure::TransactionOutcomeUnknown { .. } | Failure::Invalid { .. })) => {
+                return done;
+            }
+            Err(failure) => failure,
+        };
+        Err(
+            match decide_outcome(dispatcher, TransactionId::new(id.start_ts), primary, deadline)
+                .await
+            {
+                Ok(None) => failure,
+                Ok(Some(_)) => Failure::invalid(
+                    "token",
+                    "this transaction was committed with another token or other writes",
+                ),
+                Err(_) => {
+                    Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() }
+                }
+            },
+        )
     })
 }
 

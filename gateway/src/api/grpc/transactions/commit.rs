@@ -17,7 +17,8 @@ use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{
     CommitInput, Contender, Isolation, ReadSet, ReservationGuard, RunOptions, Token, Write, commit,
-    commit_pessimistic, confirm_refusal, resolve_failed_commit, write_runs,
+    commit_pessimistic, confirm_refusal, resolve_failed_commit, resolve_failed_pessimistic_commit,
+    write_runs,
 };
 use rangedb_proto::v1::{CommitRequest, CommitResponse};
 use rangedb_types::{Timestamp, TransactionId};
@@ -244,8 +245,15 @@ impl TransactionsService {
             && !state.primary.is_empty()
             && token.is_expired(now)
         {
-            let id = token.commit_id(input.digest);
-            return self.earlier_outcome(id, &state.primary, false, deadline).await;
+            let (dispatcher, id) = (&self.dispatcher, token.commit_id(input.digest));
+            let earlier = resolve_failed_pessimistic_commit(
+                dispatcher,
+                id,
+                &state.primary,
+                Failure::Expired,
+                deadline,
+            );
+            return Ok(CommitResponse { version: earlier.await?.0 });
         }
         let dispatcher = Arc::clone(&self.dispatcher);
         let committing = async move {
