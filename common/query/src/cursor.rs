@@ -11,7 +11,7 @@ use rangedb_types::key::next_key;
 
 /// The checksum covers the whole query. Storage nodes get this format.
 pub(crate) const SAME_LIMIT: u8 = 1;
-/// The checksum omits `LIMIT` and `OFFSET`. Gateways below feature level 5 refuse this format.
+/// The checksum omits `LIMIT` and `OFFSET`. Callers get this format.
 pub(crate) const ANY_LIMIT: u8 = 2;
 /// A row with a longer sort key is passed by counting, so that a cursor stays small.
 const SORT_KEY_BYTES_MAX: usize = 32 << 10;
@@ -50,8 +50,6 @@ pub(crate) struct Paging {
     query_checksum: u32,
     /// Of the text before `LIMIT` and `OFFSET`, and of the parameters that it uses.
     selection_checksum: u32,
-    /// Of the cursor for the next part.
-    pub format: u8,
     /// Both are empty for the first part.
     pub cursor: String,
     pub from: Vec<u8>,
@@ -69,7 +67,7 @@ pub(crate) fn checksum_of<'a>(sql: &'a str, parameters: impl Iterator<Item = &'a
 impl Paging {
     pub fn new(sql: &str, parameters: &[String], selection_checksum: u32) -> Self {
         let query_checksum = checksum_of(sql, parameters.iter());
-        Self { query_checksum, selection_checksum, format: SAME_LIMIT, ..Self::default() }
+        Self { query_checksum, selection_checksum, ..Self::default() }
     }
 
     /// True if a row with this sort key lies before the cursor.

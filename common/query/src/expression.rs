@@ -49,8 +49,6 @@ pub struct Input<'a> {
     pub key: &'a [u8],
     pub version: u64,
     pub fields: Row<'a>,
-    /// See [`Query::round_unsigned`](crate::Query::round_unsigned).
-    pub rounds_unsigned: bool,
     /// The values of [`Expression::Slot`].
     pub slots: &'a [Value<'a>],
     /// The text that functions and patterns may still read. At 0, the results of expressions are invalid.
@@ -67,7 +65,6 @@ impl<'a> Input<'a> {
             key: &[],
             version: 0,
             fields: Fields::default().extract(&[]),
-            rounds_unsigned: false,
             slots,
             text_bytes_left: Cell::new(text_bytes_left),
             slot_origins: &[],
@@ -79,11 +76,6 @@ impl<'a> Input<'a> {
         match source {
             Source::Key => Value::String(Cow::Borrowed(self.key)),
             Source::Version => Value::Number(Number::Integer(self.version.into())),
-            Source::Field(field) if self.rounds_unsigned => {
-                let mut value = self.fields.value(field);
-                value.round_unsigned();
-                value
-            }
             Source::Field(field) => self.fields.value(field),
         }
     }
@@ -282,16 +274,6 @@ impl Expression {
             }
             _ => self.value(input).write_json(out),
         }
-    }
-
-    /// Applies [`Value::round_unsigned`] to all constants.
-    pub fn round_unsigned(&mut self) {
-        match self {
-            Self::Constant(value) => value.round_unsigned(),
-            Self::In(_, values) => values.iter_mut().for_each(Value::round_unsigned),
-            _ => {}
-        }
-        self.operands_mut().iter_mut().for_each(Self::round_unsigned);
     }
 }
 

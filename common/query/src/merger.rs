@@ -2,7 +2,7 @@
 
 use crate::aggregate::{Aggregate, State};
 use crate::collector::{write_cells, write_sort_key};
-use crate::cursor::Position;
+use crate::cursor::{ANY_LIMIT, Position};
 use crate::encoding::decode_exact;
 use crate::error::ResultError;
 use crate::expression::Input;
@@ -77,7 +77,7 @@ impl Merger {
         let query = &self.query;
         let has_rows = !query.is_explain && !query.is_describe && query.rows_kept() > 0;
         (has_rows && self.rows_left == 0)
-            .then(|| query.paging.encode(query.paging.format, version, &self.position))
+            .then(|| query.paging.encode(ANY_LIMIT, version, &self.position))
     }
 
     /// For a query in key order: names the key that follows the last page, so that a cursor need not read that page

@@ -1,7 +1,7 @@
 //! A parsed query, with its parameters filled in.
 
 use crate::aggregate::Aggregate;
-use crate::cursor::{ANY_LIMIT, CursorError, Paging, SAME_LIMIT};
+use crate::cursor::{CursorError, Paging, SAME_LIMIT};
 use crate::encoding::encode_sorted;
 use crate::expression::{Expression, Input, Source};
 use crate::fields::{FieldPath, Fields};
@@ -28,7 +28,6 @@ pub struct Query {
     pub(crate) limit: Option<u64>,
     pub(crate) offset: u64,
     pub(crate) paging: Paging,
-    pub(crate) rounds_unsigned: bool,
     /// A `CAST` that the parser has evaluated has dropped characters.
     pub(crate) has_cut_constant: bool,
 }
@@ -74,13 +73,6 @@ impl Sort {
 }
 
 impl Query {
-    /// Makes the query read integers from 2^127 on as their nearest doubles. Processes without feature level 3 do so,
-    /// and cannot decode the exact ones in a page.
-    pub fn round_unsigned(&mut self) {
-        self.rounds_unsigned = true;
-        self.filter.round_unsigned();
-    }
-
     /// Makes the query return the rows after a cursor, instead of those after its `OFFSET`. Returns the version at
     /// which it must be read.
     ///
@@ -90,11 +82,6 @@ impl Query {
         self.paging.cursor = self.paging.encode(SAME_LIMIT, version, &position);
         (self.paging.from, self.offset) = (position.from, position.skip);
         Ok(version)
-    }
-
-    /// Makes the cursor of this result valid with another `LIMIT`, too. Needs feature level 5.
-    pub const fn allow_other_limits(&mut self) {
-        self.paging.format = ANY_LIMIT;
     }
 
     /// The cursor that storage nodes must apply; empty if [`Self::span`] and the merger do all.
@@ -109,7 +96,6 @@ impl Query {
             key,
             version,
             fields: self.fields.extract(value),
-            rounds_unsigned: self.rounds_unsigned,
             slots: &[],
             text_bytes_left: Cell::new(usize::MAX),
             slot_origins: &[],

@@ -107,8 +107,6 @@ impl Types {
 /// | one for each field | the low byte of its [`Types`] |
 /// | one for each field | the high byte, and [`CUT`] |
 /// | one | [`CUT`] for text that is no field |
-///
-/// Release 0.2.0 sends only the first part, and ignores the others.
 #[derive(Clone, Debug, Default)]
 pub struct FieldTypes {
     bytes: Vec<u8>,

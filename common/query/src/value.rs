@@ -61,13 +61,6 @@ impl<'a> Value<'a> {
         if let Self::String(text) | Self::Composite(text) = self { text.len() } else { 0 }
     }
 
-    /// Replaces a [`Number::Unsigned`] by its nearest double.
-    pub(crate) fn round_unsigned(&mut self) {
-        if let Self::Number(number @ Number::Unsigned(_)) = self {
-            *number = Number::from_f64(number.to_f64());
-        }
-    }
-
     /// The place of the type in the order of all values. It is the first byte of the encodings, which are stored.
     pub(crate) const fn type_tag(&self) -> u8 {
         match self {

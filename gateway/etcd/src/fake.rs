@@ -43,7 +43,6 @@ pub struct Data {
     pub faults: VecDeque<Fault>,
     pub is_placement_down: bool,
     pub lacks_conditional_writes: bool,
-    pub has_chained_puts: bool,
 }
 
 pub struct Fake {
@@ -202,10 +201,6 @@ impl Backend for Fake {
 
     fn has_conditional_writes(&self) -> bool {
         !self.data.lock().lacks_conditional_writes
-    }
-
-    fn has_chained_puts(&self) -> bool {
-        self.data.lock().has_chained_puts
     }
 
     fn write_if<'a>(

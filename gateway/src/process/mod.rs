@@ -313,7 +313,6 @@ async fn start_server(
             dispatcher,
             forwarder: Arc::clone(&forwarder),
             watches,
-            levels: levels.clone(),
             address: address.clone(),
             calls: Tasks { tracker: http_calls.open.clone(), cancel: stop.clone() },
             health: process_health.clone(),

@@ -13,7 +13,7 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{NewerVersions, PageDeadline, RangeWindow};
 use rangedb_query::{Cells, Merger, Query, ResultError};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
-use rangedb_types::{FeatureLevel, Timestamp};
+use rangedb_types::Timestamp;
 pub use report::{EXPLAIN_COLUMNS, QueryReport};
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,14 +77,11 @@ impl QueryReader {
     /// `template` has the text of the query, its version, and the size of the pages of the result.
     pub fn new(
         dispatcher: Arc<Dispatcher>,
-        mut query: Query,
+        query: Query,
         mut template: QueryPage,
         deadline: PageDeadline,
     ) -> Self {
-        template.wire.exact_unsigned = dispatcher.levels.is_active(FeatureLevel::THIRD);
-        if dispatcher.levels.is_active(FeatureLevel::FIFTH) {
-            query.allow_other_limits();
-        }
+        template.wire.exact_unsigned = true;
         template.wire.cursor = query.cursor_for_nodes();
         template.wire.walk = (!query.row_orders().is_empty()).then(Default::default);
         let query = Arc::new(query);
@@ -120,7 +117,6 @@ impl QueryReader {
 
     /// Does a bounded amount of work, and returns the rows that are ready, which may be none.
     pub async fn step(&mut self) -> Result<QueryRows, Failure> {
-        self.check_level()?;
         let result = self.try_step().await;
         match (result, &mut self.newer_versions) {
             (Err(failure @ Failure::VersionTooOld { .. }), Some(versions)) => {
@@ -133,17 +129,6 @@ impl QueryReader {
             }
             (result, _) => result.map_err(|failure| self.explain_failure(failure)),
         }
-    }
-
-    /// A node of level 2 would ignore a cursor.
-    fn check_level(&self) -> Result<(), Failure> {
-        let has_cursor = !self.parts.template.wire.cursor.is_empty();
-        if has_cursor && !self.dispatcher.levels.is_active(FeatureLevel::THIRD) {
-            let message = "the cursor of sorted rows needs feature level 3: upgrade all processes, then run \
-                           `rangedb-cli admin upgrade finalise`";
-            return Err(Failure::NotAvailable { feature: "cursor", message: message.to_owned() });
-        }
-        Ok(())
     }
 
     fn explain_failure(&self, failure: Failure) -> Failure {

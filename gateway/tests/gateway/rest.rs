@@ -47,16 +47,6 @@ async fn a_value_is_written_read_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_increment_below_its_feature_level_asks_for_the_upgrade() {
-    let fake = Fake::start(1).await;
-    let server = fake.gateway(fake.settings()).await;
-    let refused = send(&server, "POST /increment/a", &[], b"").await;
-    assert_eq!((refused.status, refused.code()), (501, "not_implemented".to_owned()));
-    assert!(refused.text().contains("upgrade finalise"), "{refused:?}");
-    server.shutdown().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn conditions_use_etags() {
     let fake = Fake::start(1).await;
     let server = fake.gateway(fake.settings()).await;

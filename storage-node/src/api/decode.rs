@@ -319,7 +319,6 @@ fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
         sql: query.sql,
         parameters: query.parameters,
         no_index: query.no_index,
-        exact_unsigned: query.exact_unsigned,
         bytes_max: usize::try_from(query.bytes_max).unwrap_or(usize::MAX),
         rows_max: query.rows_max,
         cursor: query.cursor,

@@ -55,7 +55,6 @@ impl Query {
             limit,
             offset,
             paging: Paging::new(sql, parameters, selection_checksum),
-            rounds_unsigned: false,
             has_cut_constant: parser.has_cut_constant,
         })
     }

@@ -92,15 +92,6 @@ fn whole_numbers_are_exact_at_both_ends_of_128_bits() {
 }
 
 #[test]
-fn below_feature_level_3_unsigned_numbers_are_doubles() {
-    let sql = format!("SELECT _value, count(*) FROM '' WHERE _value = {} GROUP BY 1", u128::MAX);
-    let mut query = parse(&sql, &[]).unwrap();
-    query.round_unsigned();
-    let values = [u128::MAX, u128::MAX - 1].map(|it| it.to_string());
-    assert_eq!(paged(&query, &values, 1).unwrap(), ["3.402823669209385e38,2"]);
-}
-
-#[test]
 fn other_numbers_are_the_nearest_double_and_keep_their_digits_in_a_field() {
     let values = ["-1e400", "-5e-324", "1e-400", "0.10000000000000000001", "1E+400"];
     assert_eq!(result("SELECT _value FROM '' ORDER BY 1", &values), values.join(" "));

@@ -22,8 +22,6 @@ const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
 
 /// The start of a node's error message for a read version that the oracle has not reached yet.
 const FUTURE_VERSION: &str = "the read version is in the future";
-/// The end of the error message with which a node of feature level 3 refuses a step that has an increment.
-const UNKNOWN_WRITE: &str = "a write has no operation";
 
 /// The result of one attempt.
 #[derive(Debug)]
@@ -155,10 +153,11 @@ fn interpret_error(
         Some(Kind::ReadOnly(guard)) if guard.temporary => Failure::PrefixClosed { message },
         Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
         Some(Kind::IncrementRefused(refused)) => {
-            increment_refused(operation, refused.reason(), message)
-        }
-        Some(Kind::Invalid(_)) if message.ends_with(UNKNOWN_WRITE) => {
-            increments_unavailable(operation)
+            let reason = match refused.reason() {
+                Reason::NotANumber | Reason::LevelInactive => Refusal::NotANumber,
+                Reason::Overflow => Refusal::Overflow,
+            };
+            Failure::IncrementRefused { reason, message }
         }
         Some(Kind::Invalid(_)) => Failure::Invalid { field: "request", message },
         Some(Kind::Fenced(_)) => Failure::Fenced { message },
@@ -183,26 +182,6 @@ fn condition_failed(current: Option<NodeValue>) -> Failure {
             (if fits { detached(&value) } else { Bytes::new() }, Timestamp(version))
         });
     Failure::ConditionFailed { current }
-}
-
-fn increment_refused(operation: &Operation, reason: Reason, message: String) -> Failure {
-    match reason {
-        Reason::NotANumber => Failure::IncrementRefused { reason: Refusal::NotANumber, message },
-        Reason::Overflow => Failure::IncrementRefused { reason: Refusal::Overflow, message },
-        Reason::LevelInactive => increments_unavailable(operation),
-    }
-}
-
-fn increments_unavailable(operation: &Operation) -> Failure {
-    let needed = match operation {
-        Operation::TransactionStep(_) => {
-            "increments in transactions and batches need feature level 4"
-        }
-        _ => "increments need feature level 2",
-    };
-    let message =
-        format!("{needed}: upgrade all processes, then run `rangedb-cli admin upgrade finalise`");
-    Failure::NotAvailable { feature: "increment", message }
 }
 
 /// Updates the leader of a route. Returns true if the node named another one.

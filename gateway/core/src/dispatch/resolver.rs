@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{FeatureLevel, RangeId, planted};
+use rangedb_types::{RangeId, planted};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,8 +102,7 @@ impl Dispatcher {
     /// Passes a step to the resolver of its range. True if it was executed; otherwise the caller has to send it.
     pub(crate) async fn try_resolve(self: &Arc<Self>, step: Resolution, deadline: Instant) -> bool {
         // A traced call sends its steps itself, or its trace would show the steps of other calls.
-        let is_traced = TraceContext::current().is_some();
-        if is_traced || !self.levels.is_active(FeatureLevel::THIRD) {
+        if TraceContext::current().is_some() {
             return false;
         }
         let Some(route) = self.routes.cached_at(&step.first) else { return false };

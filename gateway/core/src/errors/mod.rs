@@ -31,7 +31,7 @@ pub enum Failure {
     ExportDenied,
     #[error("your rate limit is used up; nothing was done, try again after a pause")]
     QuotaExceeded { retry_after: Duration },
-    /// The gateway was started without this feature, or the feature level of the cluster lacks it.
+    /// The gateway was started without this feature, or a storage node runs a release without it.
     #[error("{message}")]
     NotAvailable { feature: &'static str, message: String },
     /// A refusal with its own status code and message, usually of an administrative change.

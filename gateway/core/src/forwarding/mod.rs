@@ -26,7 +26,7 @@ use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_service::grpc::Security;
 use rangedb_service::server::is_declined;
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{FeatureLevel, NodeId, Timestamp, planted, reaches};
+use rangedb_types::{NodeId, Timestamp, planted, reaches};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -94,9 +94,7 @@ impl Forwarder {
         let tasks = background.clone();
         background.run(async move {
             loop {
-                if self.dispatcher.levels.is_active(FeatureLevel::FIFTH) {
-                    self.update_peers(&security, &tasks);
-                }
+                self.update_peers(&security, &tasks);
                 poll_pause(SEARCH_INTERVAL).await;
             }
         });

@@ -94,7 +94,6 @@ impl EtcdListener {
         let backend = NativeBackend {
             dispatcher: Arc::clone(dispatcher),
             hub: Arc::clone(&parts.watches),
-            levels: parts.levels.clone(),
             prefix: prefix.clone(),
         };
         let mut store = Store::new(Arc::new(backend), prefix.clone(), settings.limits);

@@ -36,7 +36,6 @@ use rangedb_host::Tasks;
 use rangedb_service::Health;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::PortService;
-use rangedb_types::FeatureGate;
 use start::Startup;
 use std::sync::Arc;
 use tonic::codegen::Service as _;
@@ -52,7 +51,6 @@ pub struct EtcdParts {
     pub dispatcher: Arc<Dispatcher>,
     pub forwarder: Arc<Forwarder>,
     pub watches: Arc<Hub>,
-    pub levels: FeatureGate,
     /// The advertised address of the gateway, which is its name as a member.
     pub address: String,
     /// The port counts as one of these. Their cancellation ends streams, and calls that wait for a lock.

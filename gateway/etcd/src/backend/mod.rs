@@ -204,9 +204,6 @@ pub trait Backend: Send + Sync {
     /// True if [`Self::write_if`] may be called.
     fn has_conditional_writes(&self) -> bool;
 
-    /// True if [`Self::write_if`] also takes [`Expected::SameLease`].
-    fn has_chained_puts(&self) -> bool;
-
     /// Writes at the version of a revision, and returns that version. After `Timeout` the outcome is unknown; after
     /// `None` and all other errors nothing was written or will be.
     fn write_if<'a>(

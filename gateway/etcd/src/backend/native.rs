@@ -22,7 +22,7 @@ use rangedb_proto::internal::v1::write_condition::Predicate;
 use rangedb_proto::internal::v1::{NodeDelete, NodeEntry, NodePut, NodeValue, WriteCondition};
 use rangedb_service::calls::CallMemory;
 use rangedb_types::limits::BATCH_BYTES_MAX;
-use rangedb_types::{FeatureGate, FeatureLevel, Random as _, Timestamp};
+use rangedb_types::{Random as _, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -44,7 +44,6 @@ const PLACEMENT_SILENCE_MAX: Duration = Duration::from_secs(2);
 pub struct NativeBackend {
     pub dispatcher: Arc<Dispatcher>,
     pub hub: Arc<Hub>,
-    pub levels: FeatureGate,
     pub prefix: Bytes,
 }
 
@@ -232,12 +231,7 @@ impl Backend for NativeBackend {
     }
 
     fn has_conditional_writes(&self) -> bool {
-        self.levels.is_active(FeatureLevel::THIRD)
-            && self.placement_silence() < PLACEMENT_SILENCE_MAX
-    }
-
-    fn has_chained_puts(&self) -> bool {
-        self.levels.is_active(FeatureLevel::FIFTH)
+        self.placement_silence() < PLACEMENT_SILENCE_MAX
     }
 
     fn write_if<'a>(

@@ -33,8 +33,7 @@ impl Store {
         if !self.backend.has_conditional_writes() {
             return Ok(None);
         }
-        if let Some(write) = Unconditional::of(program).filter(|_| self.backend.has_chained_puts())
-        {
+        if let Some(write) = Unconditional::of(program) {
             return self.try_chained_write(call, program, key, write).await;
         }
         if !depends_only_on(program, key) {

@@ -94,7 +94,7 @@ async fn a_txn_of_one_key_takes_a_timestamp_only_if_it_does_not_write() {
     let created = run(0, &update, true, &["write_if"]).await;
     let updated = run(created, &update, true, &["get", "write_if"]).await;
     let other = write(&store, put("b")).await;
-    assert_eq!(fake.take_calls(), ["get", "write_if"]);
+    assert_eq!(fake.take_calls(), ["write_if"]);
     assert_eq!(run(0, &update, false, &["write_if", "timestamp", "get"]).await, other);
     assert_eq!(run(created, &update, false, &["get", "timestamp", "get"]).await, other);
     let stored = read(&store, range("a", "")).await.kvs.remove(0);
@@ -108,7 +108,7 @@ async fn a_txn_of_one_key_takes_a_timestamp_only_if_it_does_not_write() {
 }
 
 #[tokio::test]
-async fn a_put_is_a_transaction_if_it_is_overtaken_or_concerns_a_lease() {
+async fn a_put_is_a_transaction_if_it_is_overtaken_or_changes_the_lease() {
     let (store, fake) = fake::store();
     let lease = LeaseRecord { ttl_seconds: 9, revoking: false }.encode();
     fake.data.lock().write([(store.keys.lease(LeaseId(7)), Some(lease))]);
@@ -116,9 +116,9 @@ async fn a_put_is_a_transaction_if_it_is_overtaken_or_concerns_a_lease() {
     write(&store, put("a")).await;
     assert!(fake.take_calls().ends_with(&["write_if", "timestamp", "get", "commit"]));
     write(&store, PutRequest { lease: 7, ..put("a") }).await;
-    assert_eq!(fake.take_calls(), ["timestamp", "get", "commit"]);
+    assert_eq!(fake.take_calls(), ["get", "write_if", "timestamp", "get", "commit"]);
     write(&store, put("a")).await;
-    assert_eq!(fake.take_calls(), ["get", "timestamp", "get", "commit"]);
+    assert_eq!(fake.take_calls(), ["write_if", "timestamp", "get", "commit"]);
     assert_eq!(read(&store, range("a", "")).await.kvs[0].version, 4);
 }
 
@@ -130,7 +130,6 @@ async fn a_put_is_chained_unless_it_changes_the_lease_or_the_lease_is_ending() {
         fake.data.lock().write([(store.keys.lease(LeaseId(7)), Some(record))]);
     };
     write_lease(false);
-    fake.data.lock().has_chained_puts = true;
     let run = async |lease, prev_kv, calls: &[&str]| {
         let before = read(&store, range("a", "")).await.kvs.pop().filter(|_| prev_kv);
         fake.take_calls();

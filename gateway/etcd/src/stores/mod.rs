@@ -131,7 +131,6 @@ impl Stores {
         // The keys of a running restore are not complete.
         self.cluster.closed.store(&prefix)?;
         let (dispatcher, keys) = (&self.dispatcher, Keys::new(prefix.clone()));
-        // Not aligned while the store may not exist: an older placement refuses such a request.
         let now = dispatcher.timestamp(deadline).await?;
         let revision_max = Revisions::imported_max(now);
         if !(0..=revision_max).contains(&imported_revision) {

@@ -192,7 +192,7 @@ pub(super) async fn finish_rewind(
     let now = metadata::read(&jobs.dispatcher, keys, jobs.now().await?, deadline()).await?;
     let is_replaced = then.zip(now).is_some_and(|(then, now)| then.revisions != now.revisions);
     let store = restart_history(run, keys, (to, to)).await?;
-    // A removal below feature level 4 leaves no trace of a login.
+    // A removal by a release before 0.3.0 has left no trace of a login.
     let warning = (is_replaced && !store.requires_login).then(|| {
         format!(
             "the etcd store `{}` was created again after that moment, and requires no login; if it did, create its users, and run `etcdctl auth enable`",

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 /// Limits of the changes that wait for the log. Further ones are combined with the last.
 const CHANGES_MAX: usize = 256;
 const CHANGES_BYTES_MAX: usize = 4 << 20;
-/// How often placement is asked while it fails, or its feature level is too low.
+/// How often placement is asked while it fails.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The changes of the metadata that the change log may not have yet. Clones share them.
@@ -40,7 +40,7 @@ struct Followed {
     error: Option<Arc<JobError>>,
     /// The position of the log in placement. Of the changes up to it, only the last one is kept.
     stored: Timestamp,
-    /// All changes above this version are recorded. `None` while the feature level is too low.
+    /// All changes above this version are recorded. `None` before the first snapshot.
     after: Option<Timestamp>,
     /// All changes up to this version are known.
     until: Timestamp,
@@ -99,7 +99,7 @@ impl MetadataLog {
         loop {
             let Followed { epoch, revision, with_secrets, .. } = *self.0.borrow();
             let answer = jobs.follow_metadata(revision, with_secrets).await;
-            let is_served = answer.as_ref().is_ok_and(|it| it.revision > 0);
+            let has_failed = answer.is_err();
             self.0.send_modify(|followed| match answer {
                 _ if followed.epoch != epoch => {}
                 Ok(answer) => {
@@ -108,7 +108,7 @@ impl MetadataLog {
                 }
                 Err(error) => followed.error = Some(Arc::new(error)),
             });
-            if !is_served {
+            if has_failed {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }

@@ -53,8 +53,6 @@ struct RunState {
     /// The number of the last report. A report contains all updates of the earlier ones.
     sequence: u64,
     lease_expires: Timestamp,
-    /// Storage nodes refuse all writes of the target that do not name this job.
-    is_guarded: bool,
     bandwidth: Pacer<Instant>,
 }
 
@@ -66,7 +64,6 @@ impl Run {
             progress: job.progress.clone(),
             errors: Default::default(),
             streaks: [ErrorStreak::begin(); 3],
-            is_guarded: false,
             store_outages: Default::default(),
             inherited_error: job.progress.error.clone(),
             has_archive: true,
@@ -197,10 +194,6 @@ impl Run {
         !is_refused && !self.has_lost_store()
     }
 
-    pub(super) fn set_guarded(&self) {
-        self.state.lock().is_guarded = true;
-    }
-
     /// How the job writes its target.
     pub(super) fn write_options(&self) -> RunOptions {
         let state = self.state.lock();
@@ -208,7 +201,7 @@ impl Run {
             state.progress.closed && state.progress.has_written,
             "a job writes only a target that stays closed if the job fails"
         );
-        RunOptions { job_id: state.is_guarded.then_some(self.job.id), is_aligned: false }
+        RunOptions { job_id: Some(self.job.id), is_aligned: false }
     }
 
     /// A new timestamp that lies below every version that a later holder of the lease writes.

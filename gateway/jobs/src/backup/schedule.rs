@@ -22,7 +22,7 @@ use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};
 use rangedb_jobs::backup::{JobState, LogPosition, Progress, Schedule};
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
-use rangedb_types::{FeatureLevel, Span, Timestamp};
+use rangedb_types::{Span, Timestamp};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,8 +155,7 @@ async fn merge_log(run: &Run, schedule: &Schedule) -> Infallible {
     loop {
         sleep(MERGE_INTERVAL).await;
         let merged = async {
-            let is_allowed = run.jobs.dispatcher.levels.is_active(FeatureLevel::FIFTH);
-            let is_new = |log: &LogPosition| is_allowed && log.files_until > merger.reached();
+            let is_new = |log: &LogPosition| log.files_until > merger.reached();
             let Some(position) = run.progress().log.filter(is_new) else {
                 return Ok(MergeReport::default());
             };

@@ -19,7 +19,6 @@ use rangedb_gateway_core::transaction::{
     write_runs,
 };
 use rangedb_jobs::backup::{JobState, Task};
-use rangedb_proto::internal::v1::CheckWriteGuardsRequest;
 use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::{Span, Timestamp, is_before_end};
 use std::time::Duration;
@@ -43,32 +42,21 @@ pub(super) enum WhenFull {
 }
 
 /// Closes the target to applications. Afterwards only this job, expiry and eviction change `spans`, the parts that it
-/// will write. Every attempt repeats this, because the target may have been closed by a recovery or at a lower level.
+/// will write. Every attempt repeats this, because the target may have been closed without waiting for the nodes.
 pub(super) async fn close(run: &Run, spans: &[Span]) -> Result<(), JobError> {
     run.update(|progress| progress.closed = true);
     run.report(JobState::Running).await?;
     let gateways_know = tokio::time::sleep(CLOSING_TIME);
-    if has_guard(run).await? {
-        run.set_guarded();
-        // A node that does not confirm the guard learns of it with its next timestamp, and then refuses writes.
-        await_guards(&run.jobs.placement, deadline()).await?;
-        for span in spans {
-            drain(run, span.clone()).boxed().await?;
-        }
+    // A node that does not confirm the guard learns of it with its next timestamp, and then refuses writes.
+    await_guards(&run.jobs.placement, deadline()).await?;
+    for span in spans {
+        drain(run, span.clone()).boxed().await?;
     }
-    // Only gateways refuse reads and watches, and below feature level 3 also writes.
+    // Only gateways refuse reads and watches.
     if !run.progress().has_written {
         gateways_know.await;
     }
     Ok(())
-}
-
-/// True if placement has given a guard to the job, which it does from feature level 3 on.
-async fn has_guard(run: &Run) -> Result<bool, JobError> {
-    let request = CheckWriteGuardsRequest {};
-    let check =
-        run.jobs.call(request, |mut rpc, it| async move { rpc.check_write_guards(it).await });
-    Ok(check.await?.guarded_job_ids.contains(&run.job.id))
 }
 
 /// Waits for the writes that have passed before the guard. Each range has its own time limit.

@@ -84,9 +84,7 @@ impl Retries {
 
     /// Pauses before the next attempt, or returns the error if there is to be none.
     pub async fn pause_after(&mut self, error: JobError) -> Result<(), JobError> {
-        // Feature level 3 has given the running job a guard, which only its next attempt passes.
-        let is_closed = matches!(error, JobError::Cluster(Failure::PrefixClosed { .. }));
-        if self.left == 0 || is_closed || !error.is_retryable() {
+        if self.left == 0 || !error.is_retryable() {
             return Err(error);
         }
         self.left -= 1;

@@ -235,16 +235,13 @@ impl Store {
                 Answer::Write(wire::NodeWriteResult { version })
             }
             Operation::Scan(scan) => Answer::Scan(self.scan(range, &scan)),
-            Operation::TransactionStep(_) | Operation::History(_) | Operation::CloseRanges(_) => {
+            Operation::TransactionStep(_)
+            | Operation::History(_)
+            | Operation::CloseRanges(_)
+            | Operation::Increment(_) => {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
             }
             Operation::Query(_) => Answer::Query(Box::default()),
-            // As in a cluster at feature level 1.
-            Operation::Increment(_) => {
-                let mut refused = wire::node_error::IncrementRefused::default();
-                refused.set_reason(wire::node_error::increment_refused::Reason::LevelInactive);
-                refusal(Kind::IncrementRefused(refused))
-            }
             Operation::CloseTimestamp(_) => {
                 Answer::CloseTimestamp(wire::NodeCloseTimestampResult { index: 0 })
             }

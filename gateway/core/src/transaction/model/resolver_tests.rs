@@ -9,7 +9,7 @@ use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_step::Kind;
-use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels, Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -88,14 +88,4 @@ async fn steps_return_to_their_callers_if_their_range_is_split() {
     answer(&gateway, tag, Vec::new());
     assert!(sent(&gateway).await.is_empty() && gateway.tasks.is_empty());
     assert!(!left.await.unwrap() && !right.await.unwrap());
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_resolver_runs_while_a_node_may_not_know_its_step() {
-    let mut gateway = Gateway::new(false);
-    let mut dispatcher = gateway.dispatcher(&[1], false);
-    let levels = FeatureGate::new(SupportedLevels::THIS_RELEASE, ClusterLevels::default());
-    Arc::get_mut(&mut dispatcher).unwrap().levels = levels;
-    let step = add(&dispatcher, "a");
-    assert!(sent(&gateway).await.is_empty() && !step.await.unwrap());
 }

@@ -1,7 +1,7 @@
 //! The side of the source: answers the calls of a target.
 //!
 //! Invariant: keys are sent only after the export and the caller's permission were checked again, later than the read.
-//! From feature level 3 on, placement stores a version before it is sent.
+//! Placement stores a version before it is sent.
 
 mod changes;
 

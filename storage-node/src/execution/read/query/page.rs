@@ -38,8 +38,6 @@ pub struct QueryOptions {
     pub sql: String,
     pub parameters: Vec<String>,
     pub no_index: bool,
-    /// If false, integers from 2^127 on are read as doubles: see [`Query::round_unsigned`].
-    pub exact_unsigned: bool,
     pub bytes_max: usize,
     /// Maximum number of rows in the page of a query in key order; 0: no limit.
     pub rows_max: u64,
@@ -145,9 +143,6 @@ pub(super) fn execute(
 
 fn parse(options: &QueryOptions) -> Result<Query, RequestError> {
     let mut query = Query::parse(&options.sql, &options.parameters).map_err(invalid)?;
-    if !options.exact_unsigned {
-        query.round_unsigned();
-    }
     if !options.cursor.is_empty() {
         query.continue_after(&options.cursor).map_err(invalid)?;
     }

@@ -98,7 +98,6 @@ impl OrderStore {
             sql: format!("SELECT _key FROM 'o/' WHERE {clauses}"),
             parameters: Vec::new(),
             no_index: false,
-            exact_unsigned: true,
             bytes_max: 1 << 20,
             rows_max: 0,
             cursor: String::new(),
