@@ -20,8 +20,7 @@ use rangedb_multiraft::store::{
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{
-    Epoch, FeatureLevel, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
-    Timestamp,
+    Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -56,8 +55,6 @@ pub struct FakeReplica {
     metadata_generation: AtomicU64,
     largest_commit: AtomicU64,
     applied_index: AtomicU64,
-    /// True while no later feature level is active.
-    pub is_at_first_level: AtomicBool,
     /// True if proposals that are held count as committed, as with a stalled engine.
     pub commits_held: AtomicBool,
     pub read_index_rounds: AtomicUsize,
@@ -94,7 +91,6 @@ impl FakeReplica {
             metadata_generation: AtomicU64::new(0),
             largest_commit: AtomicU64::new(0),
             applied_index: AtomicU64::new(0),
-            is_at_first_level: AtomicBool::new(false),
             commits_held: AtomicBool::new(false),
             read_index_rounds: AtomicUsize::new(0),
             proposals: AtomicUsize::new(0),
@@ -312,10 +308,6 @@ impl LocalReplicas for OneReplica {
 
     fn quorum_space(&self, _: &RangeDescriptor) -> QuorumSpace {
         QuorumSpace::Available
-    }
-
-    fn is_level_active(&self, level: FeatureLevel) -> bool {
-        level == FeatureLevel::FIRST || !self.0.is_at_first_level.load(Ordering::SeqCst)
     }
 }
 

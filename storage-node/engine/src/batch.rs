@@ -101,7 +101,7 @@ impl WriteBatch {
     }
 
     /// Promises that no other thread writes between the first and the last write record of this batch. The engine may
-    /// then ingest these records, and delete their span after a crash. Its undo record needs feature level 4.
+    /// then ingest these records, and delete their span after a crash.
     pub const fn claim_span(&mut self) {
         self.owns_span = true;
     }

@@ -23,8 +23,6 @@ pub enum IncrementRefusal {
     NotANumber,
     #[error("{value} + {delta} does not fit into a signed 64-bit integer; nothing was written")]
     Overflow { value: i64, delta: i64 },
-    #[error("the cluster's feature level does not have such increments")]
-    LevelInactive,
 }
 
 /// The number in a value. Only the form that increments write is one: no spaces, no `+`, no leading zeros.

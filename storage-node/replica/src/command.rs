@@ -16,7 +16,7 @@ use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Replica, Repl
 pub const BOUNDARY: &[u8] = b"b";
 
 /// Marks, in `Entry::context`, a log entry that may be acknowledged before it is synced
-/// (`docs/internals/durability.md`). Needs feature level 2.
+/// (`docs/internals/durability.md`).
 pub const DEFERRABLE: &[u8] = b"d";
 
 /// True if a replica may acknowledge the write before syncing its log.
@@ -35,7 +35,7 @@ pub fn is_deferrable(write: &WriteCommand) -> bool {
 pub struct SplitPlan {
     /// The leader's estimate of the size of the part that keeps the range's id, for reports only.
     pub left_bytes: u64,
-    /// The new ranges, in key order. More than one need feature level 3.
+    /// The new ranges, in key order.
     pub parts: Vec<SplitPart>,
 }
 

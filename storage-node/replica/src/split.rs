@@ -2,7 +2,7 @@
 
 use super::command::SplitPlan;
 use rangedb_types::limits::SPLIT_KEYS_MAX;
-use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, Replica, Span};
+use rangedb_types::{Epoch, RangeDescriptor, Replica, Span};
 use std::collections::BTreeSet;
 
 /// Why a split is refused.
@@ -14,21 +14,17 @@ pub enum SplitError {
     Joint,
     #[error("the split keys do not ascend strictly inside the range")]
     KeyOutside,
-    #[error("the split has {keys} keys; it must have from 1 to {keys_max}")]
-    KeyCount { keys: usize, keys_max: usize },
+    #[error("the split has {keys} keys; it must have from 1 to {SPLIT_KEYS_MAX}")]
+    KeyCount { keys: usize },
     #[error("{ids} new replica ids were given for {replicas} replicas")]
     Ids { ids: usize, replicas: usize },
 }
 
-/// Checks the number of split keys against the limit of the active feature level. Only the proposing leader checks
-/// `SPLIT_KEYS_MAX`; replicas that apply the split do not.
-pub fn check_key_count(plan: &SplitPlan, level: FeatureLevel) -> Result<(), SplitError> {
-    let keys_max = if level >= FeatureLevel::THIRD { SPLIT_KEYS_MAX } else { 1 };
-    let keys = plan.parts.len();
-    if (1..=keys_max).contains(&keys) {
-        Ok(())
-    } else {
-        Err(SplitError::KeyCount { keys, keys_max })
+/// Only the proposing leader checks `SPLIT_KEYS_MAX`; replicas that apply the split do not.
+pub fn check_key_count(plan: &SplitPlan) -> Result<(), SplitError> {
+    match plan.parts.len() {
+        1..=SPLIT_KEYS_MAX => Ok(()),
+        keys => Err(SplitError::KeyCount { keys }),
     }
 }
 
@@ -135,17 +131,16 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_several_split_keys_only_from_the_third_level_on() {
-        let check = |keys, level| check_key_count(&plan_of(&vec![&b"m"[..]; keys]), level).is_ok();
-        assert!(check(1, FeatureLevel::FIRST) && !check(2, FeatureLevel::SECOND));
-        assert!(check(SPLIT_KEYS_MAX, FeatureLevel::THIRD));
-        assert!(!check(SPLIT_KEYS_MAX + 1, FeatureLevel::THIRD) && !check(0, FeatureLevel::THIRD));
+    fn an_entry_has_a_limited_number_of_split_keys() {
+        let check = |keys| check_key_count(&plan_of(&vec![&b"m"[..]; keys])).is_ok();
+        assert!(check(1) && check(SPLIT_KEYS_MAX));
+        assert!(!check(0) && !check(SPLIT_KEYS_MAX + 1));
     }
 
     #[test]
     fn all_parts_of_a_split_are_in_its_entry() {
         let (epoch, change) = (range().epoch, BoundaryChange::Split(plan_of(&[b"c", b"m", b"t"])));
-        let data = encode_boundary(FeatureLevel::THIRD, epoch, &change);
+        let data = encode_boundary(rangedb_types::FeatureLevel::FLOOR, epoch, &change);
         let mut command = decode(9, data[1..].to_vec().into()).unwrap();
         assert_eq!(decode_boundary(9, &mut command), Ok(Some((epoch, change))));
     }

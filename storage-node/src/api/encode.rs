@@ -148,7 +148,6 @@ fn increment_refused(refusal: IncrementRefusal) -> Kind {
     let reason = match refusal {
         IncrementRefusal::NotANumber => Reason::NotANumber,
         IncrementRefusal::Overflow { .. } => Reason::Overflow,
-        IncrementRefusal::LevelInactive => Reason::LevelInactive,
     };
     Kind::IncrementRefused(node_error::IncrementRefused { reason: reason.into() })
 }

@@ -8,7 +8,7 @@ use rangedb_multiraft::store::{
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
+use rangedb_types::{RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +21,6 @@ pub trait LocalReplicas: Send + Sync {
 
     /// Whether a majority of the disks of the range accept new data.
     fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace;
-
-    /// True if proposals may use the formats of this feature level.
-    fn is_level_active(&self, level: FeatureLevel) -> bool;
 
     /// The round trip to the farthest node that is in contact with this one.
     fn longest_round_trip(&self) -> Duration {
@@ -97,10 +94,6 @@ impl LocalReplicas for Store {
 
     fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace {
         Store::quorum_space(self, range)
-    }
-
-    fn is_level_active(&self, level: FeatureLevel) -> bool {
-        Store::is_level_active(self, level)
     }
 
     fn longest_round_trip(&self) -> Duration {

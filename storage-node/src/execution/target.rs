@@ -9,7 +9,7 @@ use crate::execution::keyspaces::{KeyspaceAdmission, LedRange};
 use bytes::Bytes;
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::limits::WaitTime;
-use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Span};
+use rangedb_types::{Epoch, RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -166,11 +166,6 @@ impl Target {
     /// The length of a wait at the distances of this cluster.
     pub fn limit(&self, time: WaitTime) -> Duration {
         time.at(self.parts.replicas.longest_round_trip())
-    }
-
-    /// True if proposals may use the formats of this feature level.
-    pub fn is_level_active(&self, level: FeatureLevel) -> bool {
-        self.parts.replicas.is_level_active(level)
     }
 
     /// Refuses new data while the disks of the range's replicas are full.

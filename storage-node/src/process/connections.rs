@@ -34,8 +34,7 @@ pub(super) fn open(context: &Context, opened: &Opened) -> Result<PeerConnections
     let replicas = context.settings.store_settings(&memory).replica;
     let support = Arc::new(SupportTable::new(SystemRandom.next_u64(), replicas, clock.now()));
     let (book, table) = (Arc::clone(&addresses), Arc::clone(&support));
-    let levels = opened.data_dir.levels().clone();
-    let outbox = Outbox::new(identity, memory.outbox, book, table, levels, runtime.clone());
+    let outbox = Outbox::new(identity, memory.outbox, book, table, runtime.clone());
     let options = SnapshotOptions {
         identity,
         engine: Arc::clone(&opened.engine),

@@ -63,7 +63,7 @@ fn two_damaged_replicas_elect_the_third_and_are_filled_by_it() {
     assert_eq!(cluster.leader(LEFT).expect("it has a leader").0, (leader + 2) % 3);
 }
 
-/// Regression: the damaged replica refused the thaw while it waited for a snapshot, which a frozen range does not give.
+/// Regression: the damaged replica refused the thaw while it waited for a snapshot.
 #[test]
 fn a_damaged_replica_helps_to_thaw_its_range() {
     let (mut cluster, right) = (SimCluster::healthy(), RangeId(2));
@@ -102,7 +102,7 @@ fn a_damaged_replica_repeats_a_lost_acknowledgement() {
 #[test]
 fn damage_does_not_spread_by_splits_merges_or_snapshots() {
     run_seeds(|seed| {
-        let mut cluster = SimCluster::new(seed, Plan::of_seed_at_any_level(seed));
+        let mut cluster = SimCluster::new(seed, Plan::of_seed(seed));
         for _ in 0..std::mem::take(&mut cluster.plan.steps) {
             cluster.step()?;
             if cluster.random.below(STEPS_BETWEEN_DAMAGE) == 0 && cluster.nodes[0].running.is_some()

@@ -10,7 +10,7 @@ use rangedb_engine::Engine as _;
 use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
 use rangedb_replica::Replica;
 use rangedb_replica::command::BoundaryChange;
-use rangedb_types::{FeatureLevel, RangeDescriptor, ReplicaRole};
+use rangedb_types::{RangeDescriptor, ReplicaRole};
 
 const STEPS: u64 = 40_000;
 
@@ -56,13 +56,7 @@ fn is_rejoining(node: &Node) -> bool {
 fn plan(seed: u64) -> Plan {
     let plan = Plan::of_seed(seed);
     let deferring_nodes = plan.nodes - seed % 2;
-    Plan {
-        steps: STEPS,
-        deferring_nodes,
-        batch_delay_ms: seed % 5 * 10,
-        level: FeatureLevel::SECOND,
-        ..plan
-    }
+    Plan { steps: STEPS, deferring_nodes, batch_delay_ms: seed % 5 * 10, ..plan }
 }
 
 #[test]

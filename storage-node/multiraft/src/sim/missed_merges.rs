@@ -5,17 +5,9 @@ use super::network::{Packet, SnapshotTransfer};
 use super::regressions::{LEFT, RIGHT};
 use crate::transport::Inbound;
 use rangedb_replica::command::{BoundaryChange, MergePlan};
-use rangedb_types::{ClusterLevels, Epoch, FeatureLevel, ReplicaId, Span};
+use rangedb_types::{Epoch, ReplicaId, Span};
 
 impl SimCluster {
-    fn healthy_at_second_level() -> Self {
-        let (cluster, second) = (Self::healthy(), FeatureLevel::SECOND);
-        for node in &cluster.nodes {
-            node.levels.raise(ClusterLevels { target: second, active: second });
-        }
-        cluster
-    }
-
     /// Freezes the right range, and lets a node that has applied the freeze need a snapshot. Returns the merge, the
     /// node, and its snapshot, which is not delivered.
     fn snapshot_behind_freeze(&mut self) -> (MergePlan, usize, SnapshotTransfer) {
@@ -61,7 +53,7 @@ fn a_replica_votes_although_a_merged_range_still_has_its_keys() {
 /// Regression: the thaw needed the follower, and the follower a snapshot, which the frozen range did not give.
 #[test]
 fn a_frozen_range_is_thawed_with_a_follower_that_needs_a_snapshot() {
-    let mut cluster = SimCluster::healthy_at_second_level();
+    let mut cluster = SimCluster::healthy();
     let behind = cluster.follower();
     cluster.crash(behind, true);
     let merge_id = cluster.freeze();
@@ -78,7 +70,7 @@ fn a_frozen_range_is_thawed_with_a_follower_that_needs_a_snapshot() {
 #[test]
 fn a_range_is_not_merged_while_it_installs_a_snapshot() {
     for tasks_before in 0..8 {
-        let mut cluster = SimCluster::healthy_at_second_level();
+        let mut cluster = SimCluster::healthy();
         let (merge, behind, snapshot) = cluster.snapshot_behind_freeze();
         let (at, _) = cluster.leader(LEFT).expect("it has a leader");
         cluster.propose_boundary(at, LEFT, cluster.epoch(LEFT), BoundaryChange::Merge(merge));

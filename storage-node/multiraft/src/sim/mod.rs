@@ -106,7 +106,8 @@ impl SimCluster {
                 (id <= plan.deferring_nodes).then_some(Duration::from_secs(1));
             let staged = folder.path().join(id.to_string());
             let node = Node::new(NodeId(id), staged, settings, &plan.bugs);
-            node.levels.raise(ClusterLevels { target: plan.level, active: plan.level });
+            let newest = node.levels.supported().max;
+            node.levels.raise(ClusterLevels { target: newest, active: newest });
             nodes.push(node);
         }
         let mut cluster = Self {

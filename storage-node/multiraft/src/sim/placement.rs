@@ -9,15 +9,14 @@ use rangedb_replica::Input;
 use rangedb_replica::command::{BoundaryChange, SplitPart, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{
-    Epoch, FeatureLevel, NodeId, Random as _, RangeDescriptor, RangeId, Replica as Member,
-    ReplicaId, ReplicaRole,
+    Epoch, NodeId, Random as _, RangeDescriptor, RangeId, Replica as Member, ReplicaId, ReplicaRole,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of ranges; more splits are not requested.
 const RANGES_MAX: usize = 6;
-/// Maximum number of keys in one split, from feature level 3 on.
+/// Maximum number of keys in one split.
 const SPLIT_KEYS_MAX: u64 = 4;
 /// Maximum number of merges that are requested at the same time.
 const MERGES_MAX: usize = 3;
@@ -110,12 +109,10 @@ impl SimCluster {
         let range = handle.descriptor();
         // The first key may lie outside the range; then the split is refused.
         let mut numbers = vec![self.random.below(KEYS)];
-        if self.plan.level >= FeatureLevel::THIRD {
-            let more = (1..SPLIT_KEYS_MAX).map(|_| self.random.below(KEYS));
-            numbers.extend(more.filter(|number| range.span.contains(&key(*number))));
-            numbers.sort_unstable_by_key(|number| key(*number));
-            numbers.dedup();
-        }
+        let more = (1..SPLIT_KEYS_MAX).map(|_| self.random.below(KEYS));
+        numbers.extend(more.filter(|number| range.span.contains(&key(*number))));
+        numbers.sort_unstable_by_key(|number| key(*number));
+        numbers.dedup();
         let Some(running) = &self.nodes[at].running else { return };
         let plan = self.placement.split_plan(&numbers, range.replicas.len());
         let change = BoundaryChange::Split(plan);

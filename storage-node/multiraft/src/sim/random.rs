@@ -228,7 +228,7 @@ fn run(seed: u64, plan: Plan) -> Result<SimCluster> {
 fn many_ranges_survive_random_faults() {
     let mut quiescent = 0;
     run_seeds(|seed| {
-        let plan = Plan { batch_delay_ms: seed % 5 * 10, ..Plan::of_seed_at_any_level(seed) };
+        let plan = Plan { batch_delay_ms: seed % 5 * 10, ..Plan::of_seed(seed) };
         let cluster = run(seed, plan)?;
         let checker = &cluster.checker;
         quiescent += checker.quiescent;

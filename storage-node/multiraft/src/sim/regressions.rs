@@ -233,27 +233,6 @@ impl SimCluster {
     }
 }
 
-/// At the first feature level a frozen range gives no snapshots. Regression: raft-rs treated that as a disk failure and
-/// ended the process.
-#[test]
-fn a_frozen_leader_survives_a_follower_that_needs_a_snapshot() {
-    let mut cluster = SimCluster::healthy();
-    let behind = cluster.follower();
-    cluster.crash(behind, true);
-    let merge_id = cluster.freeze();
-    cluster.truncate_log(RIGHT);
-    cluster.start(behind).expect("it starts");
-    cluster.rounds(40);
-    assert_eq!(cluster.checker.snapshots, 0);
-    cluster.thaw(merge_id);
-    cluster.until("a snapshot", |cluster| cluster.checker.snapshots > 0);
-    cluster.until("the follower", |cluster| {
-        let leader = cluster.leader(RIGHT).expect("it has a leader").1;
-        let follower = cluster.handle(behind, RIGHT);
-        follower.is_some_and(|follower| follower.applied_index() == leader.applied_index())
-    });
-}
-
 /// Regression: the replica stayed frozen, and served nothing after it had become leader.
 #[test]
 fn a_replica_that_is_thawed_by_a_snapshot_serves() {
@@ -313,7 +292,7 @@ fn a_merge_whose_right_range_is_gone_waits_for_a_snapshot() {
 }
 
 /// A node is behind two merges, and the right range of the first one no longer exists there. The right range of the
-/// second merge stalls at the first one and gets no snapshot, because it is frozen.
+/// second merge stalls at the first one.
 #[test]
 fn a_merge_whose_right_range_is_stalled_waits_for_a_snapshot() {
     let mut cluster = SimCluster::healthy();

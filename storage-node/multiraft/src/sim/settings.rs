@@ -1,7 +1,6 @@
 //! The parameters of a run, and the bugs injected into it.
 
 use super::engine::Tamper;
-use rangedb_types::FeatureLevel;
 
 /// Bugs that are injected to prove that the invariants detect them.
 #[derive(Clone, Copy, Default)]
@@ -34,8 +33,6 @@ pub struct Plan {
     pub batch_delay_ms: u64,
     /// This many nodes, the first ones, sync on an interval.
     pub deferring_nodes: u64,
-    /// The active feature level. Deferred syncs need the second one.
-    pub level: FeatureLevel,
     pub bugs: InjectedBugs,
 }
 
@@ -51,21 +48,8 @@ impl Plan {
             mixed_ticks: seed % 4 == 3,
             batch_delay_ms: 0,
             deferring_nodes: 0,
-            level: FeatureLevel::FIRST,
             bugs: InjectedBugs::default(),
         }
-    }
-
-    /// As [`Self::of_seed`], and for most seeds at a later feature level.
-    pub fn of_seed_at_any_level(seed: u64) -> Self {
-        let level = match seed % 7 {
-            0..2 => FeatureLevel::FIRST,
-            2 => FeatureLevel::SECOND,
-            3 => FeatureLevel::THIRD,
-            4 => FeatureLevel::FOURTH,
-            _ => FeatureLevel::FIFTH,
-        };
-        Self { level, ..Self::of_seed(seed) }
     }
 }
 

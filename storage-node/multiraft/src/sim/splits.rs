@@ -9,21 +9,16 @@ use raft::eraftpb::{Message, MessageType};
 use rangedb_engine::Engine as _;
 use rangedb_mvcc::state::{RangeRecord as _, RangeState};
 use rangedb_raft_log::RaftLog as _;
-use rangedb_replica::ProposeError;
 use rangedb_replica::command::{BoundaryChange, SplitPart};
 use rangedb_replica::membership::conf_state;
-use rangedb_types::{ClusterLevels, FeatureLevel, RangeId};
+use rangedb_types::RangeId;
 
 /// The numbers of the split keys, which all lie inside the left range.
 const KEY_NUMBERS: [u64; 5] = [2, 3, 5, 8, 11];
 
-/// Proposes the split at the third feature level. Returns a follower that has committed it without applying it.
+/// Proposes the split. Returns a follower that has committed it without applying it.
 fn split_with_follower_behind() -> (SimCluster, usize, Vec<SplitPart>) {
     let mut cluster = SimCluster::healthy();
-    let third = FeatureLevel::THIRD;
-    for node in &cluster.nodes {
-        node.levels.raise(ClusterLevels { target: third, active: third });
-    }
     cluster.rounds(10);
     let (at, _) = cluster.leader(LEFT).expect("it has a leader");
     let behind = (at + 1) % cluster.nodes.len();
@@ -63,17 +58,6 @@ fn all_parts_of_a_split_take_one_write_of_the_data_and_one_of_the_logs() {
             });
         }
     }
-}
-
-#[test]
-fn a_split_at_several_keys_is_refused_below_the_third_level() {
-    let mut cluster = SimCluster::healthy();
-    let (at, _) = cluster.leader(LEFT).expect("it has a leader");
-    let (plan, epoch) = (cluster.placement.split_plan(&KEY_NUMBERS, 3), cluster.epoch(LEFT));
-    let answer = cluster.propose_boundary(at, LEFT, epoch, BoundaryChange::Split(plan));
-    cluster.rounds(4);
-    assert_eq!(*answer.lock(), Some(Err(ProposeError::EpochMismatch)));
-    assert_eq!(cluster.epoch(LEFT), epoch);
 }
 
 /// Regression: the parts of a split were on their way to the Raft thread, and a snapshot of a range that was split off one

@@ -70,7 +70,7 @@ pub fn set_closed_timestamp(message: &mut Message, timestamp: Timestamp) {
 }
 
 impl StagedSnapshot {
-    /// See [`set_closed_timestamp`]. Zero if the sender knows none, or runs release 0.2.0.
+    /// See [`set_closed_timestamp`]. Zero if the sender knows none.
     pub fn closed_timestamp(&self) -> Timestamp {
         let bytes = self.message.get_snapshot().data[..].try_into();
         Timestamp(bytes.map_or(0, u64::from_be_bytes))

@@ -197,11 +197,6 @@ impl Store {
         self.shared.freed_bytes.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// True if proposals may use the formats of this feature level.
-    pub fn is_level_active(&self, level: rangedb_types::FeatureLevel) -> bool {
-        self.shared.levels.is_active(level)
-    }
-
     /// Replicas that stopped at a log entry which this release cannot apply, or because their data is damaged. The list
     /// is truncated if there are very many.
     pub fn halted(&self) -> Vec<HaltedReplica> {

@@ -1,6 +1,6 @@
 //! The task that sends the queue of one node over one stream.
 
-use super::frames::{FrameSource, OwnState, StreamReceipts};
+use super::frames::{FrameSource, OwnState};
 use super::metrics::{self, dropped};
 use super::queue::{PeerQueue, QueueSize};
 use super::wire::hello;
@@ -13,7 +13,7 @@ use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -157,7 +157,7 @@ impl PeerConnection {
         // The connection may outlive this call, and must not take frames that belong on the next stream.
         let ended = CancellationToken::new();
         let source = FrameSource::new(self.identity.node_id, self.to, Arc::clone(&self.own));
-        let receipts = self.receive_receipts(channel.clone(), Arc::clone(&source.receipts));
+        let receipts = self.receive_receipts(channel.clone(), Arc::clone(&source.newest_receipt));
         let frames = self.frames(source, ended.clone());
         let _end_frames = ended.drop_guard();
         let mut client = RaftTransportClient::new(channel);
@@ -188,20 +188,19 @@ impl PeerConnection {
         end
     }
 
-    /// Passes the node's receipts on to the frames, as soon as the feature level allows them.
+    /// Passes the node's receipts on to the frames.
     fn receive_receipts(
         &self,
         channel: Channel,
-        receipts: Arc<StreamReceipts>,
+        newest_receipt: Arc<AtomicU64>,
     ) -> impl Future<Output = Result<(), Status>> + use<> {
         let (peer, book) = (Arc::clone(&self.peer), Arc::clone(&self.address_book));
         let hello = hello(self.identity, self.to);
         async move {
-            receipts.allowed.notified().await;
             let mut client = RaftTransportClient::new(channel);
             let mut answers = client.receipts(book.stream_request(hello)).await?.into_inner();
             while let Some(answer) = answers.message().await? {
-                receipts.newest.store(answer.receipt, Ordering::Release);
+                newest_receipt.store(answer.receipt, Ordering::Release);
                 peer.queue.changed.notify_one();
             }
             Ok(())

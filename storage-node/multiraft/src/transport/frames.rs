@@ -9,10 +9,9 @@ use rangedb_host::{SystemRandom, fault_point};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
-use rangedb_types::{FeatureGate, FeatureLevel, NodeId, Random as _};
+use rangedb_types::{NodeId, Random as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The size of the pieces at a fault point, which cuts nearly every message.
@@ -24,15 +23,6 @@ pub(super) struct OwnState {
     pub is_stalled: AtomicBool,
     pub reaches_placement: AtomicBool,
     pub support: Arc<SupportTable>,
-    pub levels: FeatureGate,
-}
-
-/// Connects the frames of a stream with the call that returns their receipts.
-#[derive(Default)]
-pub(super) struct StreamReceipts {
-    /// Notified when the feature level allows that call.
-    pub allowed: Notify,
-    pub newest: AtomicU64,
 }
 
 pub(super) struct FrameSource {
@@ -41,15 +31,15 @@ pub(super) struct FrameSource {
     /// Empty between frames, and kept for its capacity.
     arrived: Vec<Queued>,
     turns: RangeTurns,
-    /// `None` below feature level 5.
-    window: Option<SendWindow>,
-    pub receipts: Arc<StreamReceipts>,
+    window: SendWindow,
+    /// Set by the call that returns the receipts of this stream.
+    pub newest_receipt: Arc<AtomicU64>,
 }
 
 impl FrameSource {
     pub fn new(from: NodeId, to: NodeId, own: Arc<OwnState>) -> Self {
-        let turns = RangeTurns::new(from);
-        Self { to, own, arrived: Vec::new(), turns, window: None, receipts: Arc::default() }
+        let (turns, window) = (RangeTurns::new(from), SendWindow::new(SystemRandom.next_u64()));
+        Self { to, own, arrived: Vec::new(), turns, window, newest_receipt: Arc::default() }
     }
 
     /// Waits until something may be sent. A heartbeat is sent even if the window is full.
@@ -75,15 +65,8 @@ impl FrameSource {
     }
 
     fn allowance(&mut self, now: Instant) -> Allowance {
-        if !self.own.levels.is_active(FeatureLevel::FIFTH) {
-            return Allowance::UNLIMITED;
-        }
-        let window = self.window.get_or_insert_with(|| {
-            self.receipts.allowed.notify_one();
-            SendWindow::new(SystemRandom.next_u64())
-        });
-        window.record_receipt(self.receipts.newest.load(Ordering::Acquire), now);
-        let allowance = window.allowance(now);
+        self.window.record_receipt(self.newest_receipt.load(Ordering::Acquire), now);
+        let allowance = self.window.allowance(now);
         if fault_point!(refuse "a message is cut into pieces") {
             return Allowance { piece_bytes: FAULT_PIECE_BYTES, ..allowance };
         }
@@ -101,7 +84,7 @@ impl FrameSource {
         frame.reaches_placement = self.own.reaches_placement.load(Ordering::Relaxed);
         frame.support = Some(self.own.support.header(self.to));
         let bytes = frame.encoded_len();
-        frame.receipt = self.window.as_mut().map_or(0, |window| window.record_frame(bytes, now));
+        frame.receipt = self.window.record_frame(bytes, now);
         let begins_message =
             frame.piece.as_ref().is_some_and(|it| it.offset == 0 && it.range_id != 0);
         let messages = frame.messages.len() + frame.notices.len() + usize::from(begins_message);

@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use rangedb_host::Tasks;
 use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
-use rangedb_types::{FeatureGate, NodeId};
+use rangedb_types::NodeId;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -41,7 +41,6 @@ impl Outbox {
         queue_bytes: u64,
         addresses: Arc<AddressBook>,
         support: Arc<SupportTable>,
-        levels: FeatureGate,
         runtime: Handle,
     ) -> Arc<Self> {
         metrics::register();
@@ -54,7 +53,6 @@ impl Outbox {
                 is_stalled: false.into(),
                 reaches_placement: false.into(),
                 support,
-                levels,
             }),
             connections: RwLock::default(),
             runtime,

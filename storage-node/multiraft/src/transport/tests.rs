@@ -15,10 +15,7 @@ use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_replica::ReplicaOptions;
 use rangedb_replica::support::{SupportEpoch, SupportTable};
 use rangedb_service::grpc;
-use rangedb_types::{
-    ClusterId, ClusterLevels, Epoch, FeatureGate, FeatureLevel, MonotonicTime, NodeId, RangeId,
-    ReplicaId, Span,
-};
+use rangedb_types::{ClusterId, Epoch, MonotonicTime, NodeId, RangeId, ReplicaId, Span};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -149,9 +146,7 @@ fn identity(node_id: NodeId) -> NodeIdentity {
 fn outbox() -> Arc<Outbox> {
     let addresses = Arc::new(AddressBook::new());
     let support = SupportTable::new(1, ReplicaOptions::default(), MonotonicTime::default());
-    let levels = FeatureGate::default();
-    levels.raise(ClusterLevels { target: FeatureLevel::FIFTH, active: FeatureLevel::FIFTH });
-    Outbox::new(identity(ONE), 64 << 20, addresses, Arc::new(support), levels, Handle::current())
+    Outbox::new(identity(ONE), 64 << 20, addresses, Arc::new(support), Handle::current())
 }
 
 fn addresses(address: SocketAddr) -> HashMap<NodeId, String> {

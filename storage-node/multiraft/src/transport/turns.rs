@@ -174,7 +174,8 @@ mod tests {
     use rangedb_service::memory::ByteBudget;
     use rangedb_types::RangeId;
 
-    const NARROW: Allowance = Allowance { piece_bytes: PIECE_BYTES_MIN, ..Allowance::UNLIMITED };
+    const WIDE: Allowance = Allowance { piece_bytes: usize::MAX, message_bytes_max: usize::MAX };
+    const NARROW: Allowance = Allowance { piece_bytes: PIECE_BYTES_MIN, ..WIDE };
 
     fn append(range: u64, index: u64, kib: usize) -> Queued {
         let mut append = Outbound { range_id: RangeId(range), ..append_of(kib << 10) };
@@ -221,7 +222,7 @@ mod tests {
         let sizes = [1, 2, 3 << 10, 1, 600, 600, 1];
         let mut queued = (0..).zip(sizes).map(|(index, kib)| append(1, index, kib)).collect();
         let mut turns = RangeTurns::new(NodeId(1));
-        let frames = std::iter::from_fn(|| turns.next_frame(&mut queued, Allowance::UNLIMITED));
+        let frames = std::iter::from_fn(|| turns.next_frame(&mut queued, WIDE));
         assert_eq!(frames.map(|it| it.messages.len()).collect::<Vec<_>>(), [3, 3, 1]);
     }
 }

@@ -38,10 +38,6 @@ pub(super) struct Allowance {
     pub message_bytes_max: usize,
 }
 
-impl Allowance {
-    pub const UNLIMITED: Self = Self { piece_bytes: usize::MAX, message_bytes_max: usize::MAX };
-}
-
 /// Amounts of bytes with their times, oldest first.
 #[derive(Default)]
 struct TimedBytes {

@@ -78,7 +78,7 @@ impl GcState {
     }
 
     /// Raises the safe point of the keys in `span`, and their newest discarded version unless they are `tracked`.
-    /// Those spans are disjoint and in key order, and need feature level 3.
+    /// Those spans are disjoint and in key order.
     pub fn raise(&mut self, span: &Span, version: Timestamp, tracked: &[Span]) {
         self.safe_points.raise(&Span::all(), span, version);
         for untracked in span.clone().without(tracked) {

@@ -5,7 +5,7 @@ use crate::Result;
 use crate::codec::seal;
 use rangedb_types::{RangeId, Timestamp};
 
-/// The result of a pass. No read depends on it: a range without this record is collected once more. Feature level 3.
+/// The result of a pass. No read depends on it: a range without this record is collected once more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcCounts {
     /// The state of the range when the pass began.

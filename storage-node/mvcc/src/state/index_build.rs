@@ -20,7 +20,7 @@ pub struct IndexDefinition {
     pub fields: Vec<String>,
 }
 
-/// While it exists, every put version in the span has an entry. Feature level 2.
+/// While it exists, every put version in the span has an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildRecord {
     pub definition: IndexDefinition,

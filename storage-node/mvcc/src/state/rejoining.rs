@@ -5,7 +5,7 @@ use crate::Result;
 use crate::codec::seal;
 use rangedb_types::{RangeId, ReplicaId};
 
-/// This replica does not vote until it has caught up with a leader (`docs/internals/durability.md`). Feature level 2.
+/// This replica does not vote until it has caught up with a leader (`docs/internals/durability.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RejoiningReplica {
     pub replica_id: ReplicaId,

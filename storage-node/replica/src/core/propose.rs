@@ -12,7 +12,7 @@ use crate::merge::merge;
 use crate::proposals::{EntryReplies, ProposeReply, Sequence, WriteProposal, reject};
 use crate::split::{check_key_count, has_new_ids, split};
 use rangedb_proto::internal::v1::WriteCommand;
-use rangedb_types::{Epoch, FeatureLevel, MonotonicTime, Replica as Member, ReplicaRole};
+use rangedb_types::{Epoch, MonotonicTime, Replica as Member, ReplicaRole};
 
 /// The maximum size of the writes in one entry, unless a single write is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -65,9 +65,7 @@ impl Replica {
         debug_assert!(!self.frozen, "a frozen range proposes no write");
         debug_assert!(writes.len() == replies.on_outcome.len(), "every write has one reply");
         let level = self.feature_gate.active();
-        let may_defer = self.options.sync_interval.is_some()
-            && level >= FeatureLevel::SECOND
-            && writes.iter().all(is_deferrable);
+        let may_defer = self.options.sync_interval.is_some() && writes.iter().all(is_deferrable);
         let data = encode_writes(level, self.descriptor.epoch.version, writes);
         self.propose(if may_defer { DEFERRABLE } else { &[] }, data, replies);
     }
@@ -149,7 +147,7 @@ impl Replica {
                 Err("the ids of the split are in use".to_owned())
             }
             BoundaryChange::Split(plan) => {
-                check_key_count(plan, self.feature_gate.active()).map_err(|error| text(&error))?;
+                check_key_count(plan).map_err(|error| text(&error))?;
                 split(range, epoch, plan).map(|_| ()).map_err(|error| text(&error))
             }
             BoundaryChange::Merge(plan) => {

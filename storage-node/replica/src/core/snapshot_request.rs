@@ -48,14 +48,13 @@ impl Replica {
 
     /// Makes the leader send entries to the followers whose requests for a snapshot it may be unable to serve.
     ///
-    /// No snapshot covers an uncommitted entry, and at feature level 1 a frozen range gives none at all. The range
-    /// could deadlock: the leader may need those followers' acknowledgements to commit that entry or the thaw.
+    /// No snapshot covers an uncommitted entry. The range could deadlock: the leader may need those followers'
+    /// acknowledgements to commit that entry.
     pub(super) fn decline_impossible_snapshot_requests(&mut self) {
         if !self.is_leader() {
             return;
         }
-        let covered =
-            if self.frozen { raft::INVALID_INDEX } else { self.node.raft.raft_log.committed };
+        let covered = self.node.raft.raft_log.committed;
         let (last, mut declined) = (self.last_index(), Vec::new());
         for (id, progress) in self.node.raft.mut_prs().iter_mut() {
             if progress.pending_request_snapshot > covered

@@ -33,8 +33,8 @@ use rangedb_engine::{BatchOp, Family, WriteBatch};
 use rangedb_proto::internal::v1::{Mutation, WriteCommand};
 use rangedb_raft_log::{LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_types::{
-    Epoch, FeatureGate, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId,
-    Replica as Member, ReplicaId, ReplicaRole, Span, SupportedLevels, Timestamp,
+    Epoch, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, Replica as Member,
+    ReplicaId, ReplicaRole, Span, SupportedLevels, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,7 +88,6 @@ struct Cluster {
     batch_delay: Duration,
     /// The nodes that sync on an interval. Their timers never fire.
     deferring: Vec<u64>,
-    levels: FeatureGate,
     snapshots: NoSnapshots,
     logger: slog::Logger,
 }
@@ -133,7 +132,6 @@ impl Cluster {
             starts: 0,
             batch_delay: Duration::ZERO,
             deferring: Vec::new(),
-            levels: FeatureGate::default(),
             snapshots: NoSnapshots::default(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
         };
@@ -196,7 +194,7 @@ impl Cluster {
             &self.logger,
             self.now,
         );
-        node.replica = Some(replica.expect("raft starts").with_feature_gate(self.levels.clone()));
+        node.replica = Some(replica.expect("raft starts"));
     }
 
     /// Ends the process of a node. Unsynced log entries may be lost. The applied state is kept, because entries are

@@ -5,16 +5,15 @@ use crate::Input;
 use crate::command::is_deferrable;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_engine::Family;
-use rangedb_types::{ClusterLevels, FeatureLevel, ReplicaId};
+use rangedb_types::ReplicaId;
 
 /// Far more than an election takes.
 const TICKS: u32 = 100;
 const WRITES: u64 = 5;
 
 impl Cluster {
-    fn deferring(nodes: &[u64], level: FeatureLevel) -> Self {
+    fn deferring(nodes: &[u64]) -> Self {
         let mut cluster = Self::voters(3);
-        cluster.levels.raise(ClusterLevels { target: level, active: level });
         cluster.deferring = nodes.to_vec();
         (1..=3).for_each(|id| cluster.start(id));
         cluster
@@ -50,7 +49,7 @@ impl Cluster {
 
 /// A cluster with a leader, and the ids of that leader and its followers.
 fn led_cluster() -> (Cluster, [u64; 3]) {
-    let mut cluster = Cluster::deferring(&[1, 2, 3], FeatureLevel::SECOND);
+    let mut cluster = Cluster::deferring(&[1, 2, 3]);
     let leader = cluster.elect();
     cluster.pass_ticks(5);
     (cluster, [leader, 1 + leader % 3, 1 + (leader + 1) % 3])
@@ -75,17 +74,14 @@ fn only_writes_of_committed_versions_are_deferrable() {
 }
 
 #[test]
-fn a_sync_is_deferred_only_if_leader_replica_and_feature_level_allow_it() {
-    let (first, second) = (FeatureLevel::FIRST, FeatureLevel::SECOND);
-    for (nodes, level) in
-        [(&[1, 2, 3][..], second), (&[1, 2], second), (&[3], second), (&[1, 2, 3], first)]
-    {
-        let mut cluster = Cluster::deferring(nodes, level);
+fn a_sync_is_deferred_only_if_leader_and_replica_allow_it() {
+    for nodes in [&[1, 2, 3][..], &[1, 2], &[3]] {
+        let mut cluster = Cluster::deferring(nodes);
         let leader = cluster.elect();
         cluster.propose(leader, 1);
         cluster.pass_ticks(2);
         for id in 1..=3 {
-            let defers = level == second && nodes.contains(&leader) && nodes.contains(&id);
+            let defers = nodes.contains(&leader) && nodes.contains(&id);
             assert_eq!(cluster.unsynced_entries(id), u64::from(defers), "{id} of {nodes:?}");
         }
         cluster.step(leader, Input::ConsistencyCheck { check_id: 1, reply: Box::new(|_| {}) });

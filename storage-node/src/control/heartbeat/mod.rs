@@ -210,8 +210,6 @@ impl Heartbeat {
         let report = match command.command {
             Some(Command::Levels(levels)) => {
                 metrics::COMMANDS.with_label_values(&["levels"]).inc();
-                // Placement sends write guards before the levels, if the cluster can have any.
-                self.commands.write_guards.mark_known();
                 let persisted = self.connector.persist_levels(levels.into()).await;
                 Some(persisted.map_err(|error| match error {
                     error if error.is_final() => SessionEnd::Refused(error),

@@ -11,7 +11,7 @@ use rangedb_multiraft::store::{PointsSnapshot, Store};
 use rangedb_proto::internal::v1::{StoredFloors, StoredPoint, StoredPoints};
 use rangedb_service::atomic_file;
 use rangedb_service::data_dir::FolderFiles;
-use rangedb_types::{FeatureLevel, Random as _};
+use rangedb_types::Random as _;
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::time::Duration;
@@ -19,8 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 const FILE: &str = "RECOVERY_POINTS";
 const FLOORS_FILE: &str = "RECOVERY_FLOORS";
+/// Of points without floors, which are only read.
 const FORMAT: u8 = 1;
-/// Of both files, from feature level 3 on.
+/// Of both files.
 const FORMAT_WITH_FLOORS: u8 = 2;
 /// A disk writes this much completely or not at all.
 const SECTOR_BYTES: usize = 512;
@@ -73,12 +74,7 @@ fn update(
         }
     }
     let mut snapshot = store.update_recovery_points();
-    let mut points = std::mem::take(&mut snapshot.points);
-    if !store.is_level_active(FeatureLevel::THIRD) {
-        points.iter_mut().for_each(|point| point.floor = 0);
-        return write(files, FILE, encode(FORMAT, &StoredPoints { points, floors_id: 0 }))
-            .map(|()| None);
-    }
+    let points = std::mem::take(&mut snapshot.points);
     let floors_id = SystemRandom.next_u64();
     write(files, FILE, encode(FORMAT_WITH_FLOORS, &StoredPoints { points, floors_id }))?;
     Ok((!snapshot.is_lagging).then_some((floors_id, snapshot)))

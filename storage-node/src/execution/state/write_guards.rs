@@ -57,7 +57,7 @@ impl Default for WriteGuards {
 }
 
 impl WriteGuards {
-    /// Refuses all writes until [`Self::replace`] or [`Self::mark_known`].
+    /// Refuses all writes until [`Self::replace`].
     pub const fn unknown(guarded_jobs: Arc<GuardedJobs>) -> Self {
         Self {
             guards: RwLock::new(None),
@@ -65,12 +65,6 @@ impl WriteGuards {
             job_spans: RwLock::new(BTreeMap::new()),
             guarded_jobs,
         }
-    }
-
-    /// Ends the wait for the guards. If placement has sent none so far, there are none.
-    pub fn mark_known(&self) {
-        let mut guards = self.guards.write();
-        self.is_empty.store(guards.get_or_insert_default().is_empty(), Ordering::SeqCst);
     }
 
     pub fn replace(&self, new: Vec<WriteGuard>) {

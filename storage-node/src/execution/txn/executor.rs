@@ -30,7 +30,7 @@ use super::from_memory::record_proposal;
 use super::resolutions::execute_resolutions;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
-use crate::execution::error::{IncrementRefusal, RequestError};
+use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
 use crate::execution::state::{WaitGuard, WaitKind};
@@ -43,7 +43,7 @@ use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::limits::{AWAITED_AGE_MAX, WaitTime};
-use rangedb_types::{FeatureLevel, Timestamp, planted};
+use rangedb_types::{Timestamp, planted};
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,17 +119,6 @@ impl TransactionExecutor {
         mut step: TransactionStep,
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
-        if let TransactionStep::Commit { unresolved: Some(spans), .. } = &mut step
-            && !target.is_level_active(FeatureLevel::SECOND)
-        {
-            spans.clear();
-        }
-        if step.link().is_some() && !target.is_level_active(FeatureLevel::SECOND) {
-            return Err(RequestError::NotReady("links need feature level 2"));
-        }
-        if step.has_increments() && !target.is_level_active(FeatureLevel::FOURTH) {
-            return Err(RequestError::IncrementRefused(IncrementRefusal::LevelInactive));
-        }
         if let TransactionStep::TryAcquire { writes, has_waiters, .. } = &mut step {
             let first = |key| target.state().waiters.first(WaitKind::Lock, slice::from_ref(key));
             *has_waiters = writes.iter().map(|(key, _)| first(key).is_some()).collect();

@@ -9,7 +9,7 @@ use crate::execution::keyspaces::{Keyspace, metrics};
 use parking_lot::Mutex;
 use rangedb_engine::DiskUsage;
 use rangedb_host::{Tasks, blocking};
-use rangedb_multiraft::store::{ReplicaHandle, Store};
+use rangedb_multiraft::store::ReplicaHandle;
 use rangedb_proto::internal::v1::SafePointResponse;
 use rangedb_raft_log::RaftLogSettings;
 use rangedb_types::{RangeId, Timestamp};
@@ -123,11 +123,7 @@ impl Policy for CachePolicy {
         })
     }
 
-    async fn collect(
-        pass: &Pass<'_>,
-        _: &Store,
-        finished: &mut Option<u64>,
-    ) -> Result<(), PassError> {
+    async fn collect(pass: &Pass<'_>, finished: &mut Option<u64>) -> Result<(), PassError> {
         *finished = (!pass.run().await?.has_more_later).then(|| pass.handle.applied_index());
         Ok(())
     }

@@ -38,7 +38,7 @@ use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
 use rangedb_raft_log::RaftLogSettings;
 use rangedb_types::key::ETCD_KEY_KIND;
-use rangedb_types::{FeatureLevel, RangeId, Span, Timestamp};
+use rangedb_types::{RangeId, Span, Timestamp};
 use reclaim::let_watches_pass;
 use retention::RetentionPolicy;
 use std::sync::Arc;
@@ -86,7 +86,6 @@ trait Policy: Send {
     /// Runs the pass if it is worth its cost. It is not called for a range that this node does not lead.
     fn collect(
         pass: &Pass<'_>,
-        store: &Store,
         record: &mut Self::Record,
     ) -> impl Future<Output = Result<(), PassError>> + Send;
 
@@ -117,7 +116,7 @@ impl GarbageCollector {
             policy.await_round().await;
             let Some(response) = self.safe_point().await else { continue };
             let (ended_until, tracked) =
-                (Timestamp(response.version), self.tracked_spans(&response));
+                (Timestamp(response.version), Self::tracked_spans(&response));
             let mut due = policy.due_ranges(&response).into_iter();
             let mut running = FuturesUnordered::new();
             loop {
@@ -137,10 +136,7 @@ impl GarbageCollector {
 
     /// The keys of the clients of all etcd stores. Their watches resume at the last event, however old that is, while
     /// the renewals of leases in the same range keep raising the safe point.
-    fn tracked_spans(&self, response: &SafePointResponse) -> Vec<Span> {
-        if !self.store.is_level_active(FeatureLevel::THIRD) {
-            return Vec::new();
-        }
+    fn tracked_spans(response: &SafePointResponse) -> Vec<Span> {
         let keys = |prefix: &[u8]| Span::of_prefix(&[prefix, &[ETCD_KEY_KIND]].concat());
         response.prefixes.iter().map(|store| keys(&store.prefix)).collect()
     }
@@ -170,13 +166,12 @@ impl GarbageCollector {
             state: &self.states.get_or_create(range_id, handle.replica_id()),
             leadership,
             safe_point,
-            stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
             tracked,
             ended_until,
             now: self.timestamps.latest_seen(),
             abandoned: &self.abandoned,
         };
-        if let Ok(Err(error)) = catch_panic(P::collect(&pass, &self.store, &mut record)).await {
+        if let Ok(Err(error)) = catch_panic(P::collect(&pass, &mut record)).await {
             tracing::debug!(%range_id, %error, "a garbage collection pass was aborted");
         }
         (range_id, record)

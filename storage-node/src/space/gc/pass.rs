@@ -75,9 +75,7 @@ pub(super) struct Pass<'a> {
     pub(super) leadership: Leadership,
     /// Versions below it are removed. It may be lower than the safe point that some keys have already.
     pub(super) safe_point: Timestamp,
-    /// Spans may have safe points of their own, which feature level 1 cannot store.
-    pub(super) stores_spans: bool,
-    /// The spans whose newest discarded version is recorded, which needs feature level 3. Disjoint, in key order.
+    /// The spans whose newest discarded version is recorded. Disjoint, in key order.
     pub(super) tracked: &'a [Span],
     /// Transactions that began at or below it have ended.
     pub(super) ended_until: Timestamp,
@@ -150,7 +148,7 @@ impl Pass<'_> {
         blocking(load).catch_panic().await.ok()?.ok()?
     }
 
-    /// Replicates the counts of a pass. Needs feature level 3.
+    /// Replicates the counts of a pass.
     pub(super) async fn store_counts(&self, counts: &GcCounts) -> Result<(), PassError> {
         let key = GcCounts::key(self.handle.range_id());
         self.propose(vec![Mutation::put(Family::Meta, key, counts.encode())], 0).await
@@ -279,7 +277,6 @@ impl Pass<'_> {
             let mut proposed = self.state.proposed_safe_points.lock();
             proposed.raise_to(&Span::all(), needed);
             state.raise_to(&range.span, &proposed);
-            let state = if self.stores_spans { state } else { state.without_spans() };
             let record = Mutation::put(Family::Meta, GcState::key(range.range_id), state.encode());
             self.handle.propose(self.leadership, command(vec![record], 0))
         };

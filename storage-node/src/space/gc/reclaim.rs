@@ -9,7 +9,7 @@ use crate::execution::state::ExecutionStates;
 use rangedb_engine::Engine;
 use rangedb_host::{catch_panic, poll_pause};
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
-use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Span, Timestamp};
+use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -69,7 +69,6 @@ impl Reclaimer {
             state: &state,
             leadership,
             safe_point,
-            stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
             tracked: &[],
             ended_until: Timestamp::ZERO,
             now: Timestamp::ZERO,

@@ -6,9 +6,9 @@ use super::pass::{Pass, PassError};
 use super::schedule::Schedule;
 use super::{GarbageCollector, Policy, Visit};
 use rangedb_host::{SystemRandom, blocking};
-use rangedb_multiraft::store::{ReplicaChanges, Store};
+use rangedb_multiraft::store::ReplicaChanges;
 use rangedb_proto::internal::v1::SafePointResponse;
-use rangedb_types::{FeatureLevel, Random as _, RangeId, Span, Timestamp};
+use rangedb_types::{Random as _, RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -105,12 +105,8 @@ impl Policy for RetentionPolicy {
         Some(Visit { handle, safe_point, span: Some(span), age: None, record: (last, None) })
     }
 
-    async fn collect(
-        pass: &Pass<'_>,
-        store: &Store,
-        (last, wait): &mut Self::Record,
-    ) -> Result<(), PassError> {
-        *wait = collect_if_due(store, pass, last).await?;
+    async fn collect(pass: &Pass<'_>, (last, wait): &mut Self::Record) -> Result<(), PassError> {
+        *wait = collect_if_due(pass, last).await?;
         Ok(())
     }
 
@@ -122,7 +118,6 @@ impl Policy for RetentionPolicy {
 /// Runs the pass if it is due, and otherwise looks for abandoned intents, which reads no versions. Returns what the
 /// next visit waits for; `None`: the next round.
 async fn collect_if_due(
-    store: &Store,
     pass: &Pass<'_>,
     last: &mut Option<LastPass>,
 ) -> Result<Option<Wait>, PassError> {
@@ -147,7 +142,7 @@ async fn collect_if_due(
     }
     let new = LastPass::new(&pass.run().await?, &now, last.as_ref(), doubt_delay);
     let last = last.insert(new);
-    if last.must_be_stored() && store.is_level_active(FeatureLevel::THIRD) {
+    if last.must_be_stored() {
         pass.store_counts(&last.counts).await?;
         last.mark_stored();
     }

@@ -26,7 +26,7 @@ use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
 use rangedb_replica::{Halt, ProposeError};
-use rangedb_types::{FeatureLevel, RangeId, SupportedLevels, invariant};
+use rangedb_types::{RangeId, SupportedLevels, invariant};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -252,7 +252,7 @@ impl ApplyThread {
     /// because its keys lie in one range, which only this thread writes. The entry needs a batch of its own: together
     /// with other entries, the batch would span existing keys.
     fn write_run(&mut self) -> Result<()> {
-        if !self.batch.is_empty() && self.shared.levels.is_active(FeatureLevel::FOURTH) {
+        if !self.batch.is_empty() {
             self.batch.claim_span();
         }
         self.write()

@@ -167,7 +167,6 @@ impl RaftThread {
         let source = EngineSource {
             engine: Arc::clone(&self.shared.engine),
             range_id: applier.descriptor.range_id,
-            levels: self.shared.levels.clone(),
         };
         let storage = LogStorage::new(
             replica_id,

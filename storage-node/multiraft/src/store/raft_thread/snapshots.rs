@@ -12,7 +12,7 @@ use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogWrite;
 use rangedb_replica::log_storage::{SnapshotData, SnapshotSource};
 use rangedb_replica::{InvalidMessage, membership};
-use rangedb_types::{FeatureGate, FeatureLevel, MonotonicTime, RangeId};
+use rangedb_types::{MonotonicTime, RangeId};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -20,7 +20,6 @@ use std::sync::Arc;
 pub struct EngineSource {
     pub engine: Arc<dyn Engine>,
     pub range_id: RangeId,
-    pub levels: FeatureGate,
 }
 
 impl SnapshotSource for EngineSource {
@@ -31,11 +30,6 @@ impl SnapshotSource for EngineSource {
             // The range was merged into its left neighbour, or the replica was removed; this thread is notified next.
             return Ok(None);
         };
-        if applier.frozen.is_some() && !self.levels.is_active(FeatureLevel::SECOND) {
-            // At feature level 1 a frozen range gives no snapshot: the receiver may run a release that could merge the
-            // range in the middle of the installation.
-            return Ok(None);
-        }
         let is_damaged = DamageMark::is_set(data.as_ref(), self.range_id, applier.replica_id);
         if is_damaged.map_err(|error| error.to_string())? {
             // Damaged data must not spread. This leader was just found to differ from its followers, and its node is

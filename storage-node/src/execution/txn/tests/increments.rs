@@ -1,7 +1,6 @@
 //! Increments among the writes of steps.
 
 use super::*;
-use crate::execution::IncrementRefusal;
 use crate::execution::state::WriteGuard;
 use futures::future::join_all;
 use rangedb_mvcc::txn::Increment;
@@ -32,15 +31,12 @@ async fn concurrent_and_repeated_batches_count_once_each() {
 }
 
 #[tokio::test]
-async fn a_standby_and_an_older_feature_level_refuse_increments() {
+async fn a_standby_refuses_increments() {
     let node = TestNode::start();
     let (span, name) = (Span::of_key(b"c00"), "counters".to_owned());
     let guard = WriteGuard { span, is_two_way: false, link_id: Some(7), name };
     node.states.write_guards.replace(vec![guard]);
     let guarded = node.execute(batch(node.oracle.now(), 1)).await;
     assert!(matches!(guarded, Err(RequestError::ReadOnly(_))), "{guarded:?}");
-    node.replica.is_at_first_level.store(true, Ordering::SeqCst);
-    let inactive = RequestError::IncrementRefused(IncrementRefusal::LevelInactive);
-    assert_eq!(node.execute(batch(node.oracle.now(), 1)).await, Err(inactive));
     assert_eq!(node.replica.proposals.load(Ordering::SeqCst), 0);
 }

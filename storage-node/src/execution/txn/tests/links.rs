@@ -121,14 +121,11 @@ async fn the_check_for_intents_waits_for_a_prewrite_that_passed_before_the_guard
 }
 
 #[tokio::test]
-async fn only_its_own_link_passes_a_guard_and_only_at_the_second_level() {
+async fn only_its_own_link_passes_a_guard() {
     let node = TestNode::start();
     node.guard(false);
     let (link, keys) = (Link { id: 7, two_way: None }, [("k".to_owned(), Timestamp(1))]);
     assert!(is_read_only(&node.replicate(Link { id: 8, ..link }, &keys).await));
-    node.replica.is_at_first_level.store(true, Ordering::SeqCst);
-    assert!(matches!(node.replicate(link, &keys).await, Err(RequestError::NotReady(_))));
-    node.replica.is_at_first_level.store(false, Ordering::SeqCst);
     node.replicate(link, &keys).await.unwrap();
     assert_eq!(node.get("k", node.oracle.now()).await, Ok(Some(bytes("remote"))));
     node.guard(true);

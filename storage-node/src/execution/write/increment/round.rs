@@ -2,7 +2,7 @@
 
 use super::request::{Increment, IncrementResult, Incremented};
 use super::sums::Sums;
-use crate::execution::error::{IncrementRefusal, RequestError};
+use crate::execution::error::RequestError;
 use crate::execution::latch::Scope;
 use crate::execution::read::RangeSnapshot;
 use crate::execution::state::{RangeMetadata, WriteGuards};
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use rangedb_mvcc::counter::{EarlierAttempt, find_requests};
 use rangedb_mvcc::record::Receipt;
 use rangedb_mvcc::{ReadContext, Value};
-use rangedb_types::{FeatureLevel, RequestId, Timestamp};
+use rangedb_types::{RequestId, Timestamp};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -133,12 +133,9 @@ impl<'a> Round<'a> {
         let Self { latched, key, members, .. } = self;
         let Prepared { value, metadata, timestamped } = prepared;
         let (target, version) = (latched.target(), timestamped.version());
-        let is_active = target.is_level_active(FeatureLevel::SECOND);
         let mut sums = Sums::new(value.as_ref(), version);
-        let results: Vec<_> = members
-            .iter()
-            .map(|it| add(&mut sums, &it.increment, &metadata, version, is_active))
-            .collect();
+        let results: Vec<_> =
+            members.iter().map(|it| add(&mut sums, &it.increment, &metadata, version)).collect();
         let mut outcome = Ok(());
         if let Some(mutation) = sums.mutation(&key) {
             target.state().timestamp_gate.init_lookup_floor(target.leadership, version);
@@ -186,13 +183,12 @@ fn repeated(EarlierAttempt { version, value }: EarlierAttempt) -> IncrementResul
     Ok(Incremented { value, version })
 }
 
-/// Checks an increment, and applies it to the sums. `is_active`: the cluster's feature level has increments.
+/// Checks an increment, and applies it to the sums.
 fn add(
     sums: &mut Sums,
     increment: &Increment,
     metadata: &RangeMetadata,
     version: Timestamp,
-    is_active: bool,
 ) -> Result<i64, RequestError> {
     let Increment { target, delta, ttl_ms, identity, .. } = increment;
     let request_id = identity.request_id;
@@ -202,8 +198,7 @@ fn add(
     identity.check_version(version)?;
     // The sum is checked before the fence. Refusing a retry writes a fence for its request. If that response is lost,
     // the next retry should get the same refusal, and not `Fenced`.
-    let sum = if is_active { sums.with(*delta) } else { Err(IncrementRefusal::LevelInactive) };
-    let value = sum.map_err(RequestError::IncrementRefused)?;
+    let value = sums.with(*delta).map_err(RequestError::IncrementRefused)?;
     if is_fenced(metadata, request_id) {
         return Err(RequestError::Fenced);
     }

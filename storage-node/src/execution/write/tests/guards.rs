@@ -116,10 +116,9 @@ async fn a_write_that_waits_for_its_latch_does_not_pass_a_new_guard() {
 fn a_node_that_starts_refuses_writes_until_it_knows_its_guards() {
     let guards = WriteGuards::unknown(Arc::default());
     assert!(matches!(guards.check_key(b"k", None), Err(RequestError::NotReady(_))));
-    guards.mark_known();
+    guards.replace(Vec::new());
     assert_eq!(guards.check_key(b"k", None), Ok(()));
     guards.replace(guard(false));
-    guards.mark_known();
     assert!(is_read_only(&guards.check_key(b"k", None)));
 }
 
@@ -127,7 +126,7 @@ fn a_node_that_starts_refuses_writes_until_it_knows_its_guards() {
 fn the_guard_of_a_job_holds_while_timestamps_name_it_even_if_the_node_has_missed_it() {
     let named = Arc::new(rangedb_placement_client::GuardedJobs::default());
     let guards = WriteGuards::unknown(Arc::clone(&named));
-    guards.mark_known();
+    guards.replace(Vec::new());
     named.replace(vec![9]);
     assert!(matches!(guards.check_key(b"k", None), Err(RequestError::NotReady(_))));
     guards.replace_jobs([(9, vec![span("k", "l")])].into());

@@ -230,12 +230,3 @@ async fn a_full_key_space_refuses_new_increments_but_not_the_answer_to_a_retry()
     });
     assert_eq!(values(counter.round(&retries).await), [Ok(1), Err(RequestError::KeyspaceFull)]);
 }
-
-#[tokio::test]
-async fn nothing_is_incremented_below_feature_level_2() {
-    let counter = Counter::start();
-    counter.node.replica.is_at_first_level.store(true, Ordering::SeqCst);
-    let refused = Err(RequestError::IncrementRefused(IncrementRefusal::LevelInactive));
-    assert_eq!(counter.send(counter.request(1)).await, refused);
-    assert_eq!(counter.proposals(), 0);
-}
