@@ -29,8 +29,7 @@ pub enum Change {
         rate_limit: Option<u32>,
         /// The user must not exist yet.
         create: bool,
-        /// For a change of the caller's own password: the generation with which the caller was recognised. Feature
-        /// level 2.
+        /// For a change of the caller's own password: the generation with which the caller was recognised.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         if_generation: Option<u64>,
     },
@@ -63,7 +62,7 @@ pub enum Change {
         secret: Secret,
         now: u64,
     },
-    /// Changes the users or roles of the etcd store with this prefix. Feature level 3.
+    /// Changes the users or roles of the etcd store with this prefix.
     OfStore {
         #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
         prefix: Vec<u8>,

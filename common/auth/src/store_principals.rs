@@ -17,7 +17,7 @@ pub struct ServedStore {
     pub prefix: Vec<u8>,
     /// Precedes the keys of its clients in native keys.
     pub keys_prefix: Vec<u8>,
-    /// Without them, a store that was restored without its users below feature level 4 requires no login.
+    /// Without them, a store that a release before 0.3.0 has restored without its users requires no login.
     pub has_cluster_users: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A change log: every change of every key above a version, and from feature level 2 on those of the metadata.
+//! A change log: every change of every key above a version, and those of the metadata.
 //!
 //! Invariant: a file has all changes between the two versions in its name. Files of two writers may overlap, and a
 //! merge may replace files by a wider one at any time.

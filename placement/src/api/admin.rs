@@ -563,7 +563,7 @@ impl PlacementAdmin for Services {
         &self,
         request: Request<ChangeAuthRequest>,
     ) -> Result<Response<ChangeAuthResponse>, Status> {
-        let change = auth::checked_change(self, &request.into_inner())?;
+        let change = auth::parse_change(request.get_ref())?;
         match self.propose(Command::ChangeAuth(change)).await? {
             CommandResponse::Done { revision } => {
                 Ok(Response::new(ChangeAuthResponse { revision }))

@@ -1,41 +1,23 @@
 //! Reads a gateway's change of users, roles or API keys, and restores the users of etcd stores.
 
-use super::status::{propose_status, rejection_status};
+use super::status::propose_status;
 use super::{CALL_TIMEOUT, Services};
-use crate::state::{Command, Rejection, Response, State};
+use crate::state::{Command, Response, State};
 use rangedb_auth::{Author, Change, Secret, StoreChange, StoreUsers};
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::{ChangeAuthRequest, ImportStoreUsersRequest};
-use rangedb_types::{FeatureLevel, SupportedLevels};
+use rangedb_types::SupportedLevels;
 use tokio::time::Instant;
 use tonic::Status;
 
-const NEEDS_LEVEL: &str = "users and logins of a store need feature level 3; finish the upgrade with `admin upgrade finalise` first";
-
-/// The change to propose. From feature level 2 on the state machine checks its condition. Before, only the leader
-/// does, and misses changes that are not applied yet.
-pub(super) fn checked_change(
-    services: &Services,
-    request: &ChangeAuthRequest,
-) -> Result<Change, Status> {
-    let level = services.leader_state()?.levels().borrow().active;
-    let change: Change = serde_json::from_str(&request.change)
+/// The change to propose, with the condition that the state machine checks.
+pub(super) fn parse_change(request: &ChangeAuthRequest) -> Result<Change, Status> {
+    let mut change: Change = serde_json::from_str(&request.change)
         .map_err(|_| Status::invalid_argument("this release does not know the change"))?;
-    let mut conditional = change.clone();
-    match &mut conditional {
-        Change::PutUser { if_generation, .. } if request.if_generation.is_some() => {
-            *if_generation = request.if_generation;
-        }
-        Change::OfStore { .. } if level < FeatureLevel::THIRD => {
-            return Err(Status::failed_precondition(NEEDS_LEVEL));
-        }
-        _ => return Ok(change),
+    if let Change::PutUser { if_generation, .. } = &mut change {
+        *if_generation = request.if_generation.or(*if_generation);
     }
-    if level >= FeatureLevel::SECOND {
-        return Ok(conditional);
-    }
-    let decided = services.consensus.read(|state| state.auth().decide(&conditional, 0));
-    decided.map(|_| change).map_err(|rejection| rejection_status(&Rejection::Auth(rejection)))
+    Ok(change)
 }
 
 /// Returns what was left out, and why. A store that required a login does so again, also without its users.
@@ -43,7 +25,7 @@ pub(super) async fn import_store_users(
     services: &Services,
     request: ImportStoreUsersRequest,
 ) -> Result<Option<String>, Status> {
-    let level = services.confirmed_leader_state().await?.levels().borrow().active;
+    services.confirmed_leader_state().await?;
     let source = State::from_snapshot(&request.snapshot, SupportedLevels::THIS_RELEASE)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut users = source.auth().store(&request.prefix);
@@ -51,17 +33,13 @@ pub(super) async fn import_store_users(
         return Ok(None);
     }
     let subject = format!("the users of the etcd store `{}`", request.into.escape_ascii());
-    if level < FeatureLevel::THIRD {
-        return Ok(Some(format!("{subject} and its `auth enable`, because {NEEDS_LEVEL}")));
-    }
     let was_closed = services.consensus.read(|it| it.auth().store(&request.into).awaits_users);
     users.requires_login |= was_closed;
-    let is_closed = users.requires_login && level >= FeatureLevel::FOURTH;
     let restore = |users| replace_store_users(services, &request.into, users);
     let requires_login = users.requires_login;
-    restore(StoreUsers { requires_login, awaits_users: is_closed, ..StoreUsers::default() })
+    restore(StoreUsers { requires_login, awaits_users: requires_login, ..StoreUsers::default() })
         .await?;
-    users.awaits_users = is_closed && users.signing_key.is_none();
+    users.awaits_users = requires_login && users.signing_key.is_none();
     // Tokens of the source must not be valid here.
     users.signing_key = users.signing_key.map(|_| Secret::random(&mut SystemRandom));
     let refusal = if request.with_secrets {
@@ -69,7 +47,7 @@ pub(super) async fn import_store_users(
     } else {
         Some("they need an encrypted backup, and a restore of its metadata".to_owned())
     };
-    let risk = if is_closed {
+    let risk = if requires_login {
         ""
     } else {
         "; add them, and run `etcdctl auth enable`, as an administrator; until then, the store is open to every client if the cluster has no --certs-dir"
@@ -78,7 +56,7 @@ pub(super) async fn import_store_users(
 }
 
 /// Returns why that was refused.
-pub(super) async fn replace_store_users(
+async fn replace_store_users(
     services: &Services,
     prefix: &[u8],
     users: StoreUsers,

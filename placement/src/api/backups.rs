@@ -12,7 +12,7 @@ use rangedb_jobs::backup::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
 use rangedb_proto::v1::ListEtcdStoresResponse;
-use rangedb_types::{FeatureLevel, SupportedLevels, Timestamp};
+use rangedb_types::{SupportedLevels, Timestamp};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -113,16 +113,14 @@ impl PlacementBackups for Services {
     ) -> Result<Response<wire::FollowMetadataResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
         let wire::FollowMetadataRequest { after_revision, with_secrets } = request.into_inner();
-        let is_active = |state: &State| state.levels().active >= FeatureLevel::SECOND;
         let is_unchanged =
             |state: &State| !state.has_portable_changes(after_revision, with_secrets);
         let has_waited = self.wait_while(&leader, FOLLOW_WAIT_MAX, is_unchanged).await?;
         // Before the state is read, so that it has all changes up to this timestamp.
         let version = now(self).await?.0;
-        let (revision, changed) = self.consensus.read(|state| match is_active(state) {
-            true => (state.revision(), (!is_unchanged(state)).then(|| state.clone())),
-            false => (0, None),
-        });
+        let (revision, changed) = self
+            .consensus
+            .read(|state| (state.revision(), (!is_unchanged(state)).then(|| state.clone())));
         let snapshot = match changed {
             Some(state) => export(state, with_secrets, true).await?.into(),
             None => Default::default(),
@@ -143,12 +141,6 @@ impl PlacementBackups for Services {
         for command in self.consensus.read(|state| imports(state, &source, with_secrets)) {
             if return_keyspaces && let Command::SetKeyspace(keyspace) = &command {
                 keyspaces.push(super::keyspaces::to_wire(keyspace));
-                continue;
-            }
-            if let Command::CreateIndex(index) = &command
-                && let Some(why) = self.consensus.read(super::indexes::level_refusal)
-            {
-                skipped.push(format!("the index `{}`, because {why}", index.name));
                 continue;
             }
             let proposed = self.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await;

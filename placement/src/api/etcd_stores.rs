@@ -1,15 +1,12 @@
 //! The stores of the etcd API as gateways and administrators see them.
-//!
-//! Invariant: no command about a store is proposed below feature level 2, where a member may not know it.
 
 use super::Services;
-use super::auth::replace_store_users;
 use crate::leader::LeaderState;
 use crate::state::{Command, EtcdStore, State, StoredKey};
 use rangedb_auth::StoreUsers;
 use rangedb_proto::internal::v1::AddEtcdStoreRequest;
 use rangedb_proto::v1 as wire;
-use rangedb_types::{FeatureLevel, Span};
+use rangedb_types::Span;
 use std::time::Duration;
 use tokio::time::sleep;
 use tonic::Status;
@@ -25,8 +22,8 @@ pub(super) fn to_wire(state: &State, store: EtcdStore) -> wire::EtcdStore {
     wire::EtcdStore { prefix, retention_ms, id, requires_login, awaits_users, ..Default::default() }
 }
 
-/// As in the gateways: level 3 does not enforce a login that no credentials could pass. This does not apply to the state
-/// in a backup, which may lack the signing keys.
+/// As in the gateways: a login that no credentials could pass is enforced only in a closed store. This does not apply to
+/// the state in a backup, which may lack the signing keys.
 fn enforces_login(state: &State, prefix: &[u8]) -> bool {
     let StoreUsers { requires_login, awaits_users, signing_key, .. } = state.auth().store(prefix);
     let has_credentials = signing_key.is_some() || state.auth().signing_keys().next().is_some();
@@ -72,12 +69,6 @@ pub(super) async fn add(
     request: AddEtcdStoreRequest,
 ) -> Result<wire::EtcdStore, Status> {
     let leader = services.confirmed_leader_state().await?;
-    let active = services.consensus.read(|state| state.levels().active);
-    if active < FeatureLevel::SECOND {
-        return Err(Status::failed_precondition(format!(
-            "etcd stores need feature level 2, and the cluster's is {active}; finish the upgrade with `admin upgrade finalise` first"
-        )));
-    }
     let AddEtcdStoreRequest { prefix, retention_ms, new_id, close, open } = request;
     let (is_listed, users) = services
         .consensus
@@ -85,24 +76,11 @@ pub(super) async fn add(
     let is_closed = close && !open && !is_listed;
     let changes_login = is_closed || (open && users.requires_login);
     let stored = || StoredKey(prefix.to_vec());
-    if changes_login && active >= FeatureLevel::FOURTH {
+    if changes_login {
         services.propose(Command::SetEtcdStoreClosed { prefix: stored(), is_closed }).await?;
         sleep(ANNOUNCEMENT_TIME).await;
     }
     services.propose(Command::AddEtcdStore { prefix: stored(), retention_ms, new_id }).await?;
-    // Level 3 has only the requirement of a login, which has no effect without the cluster's credentials.
-    if changes_login && active == FeatureLevel::THIRD && users.signing_key.is_none() {
-        let users = StoreUsers { requires_login: is_closed, ..users };
-        if let Some(why) = replace_store_users(services, &prefix, users).await? {
-            return Err(Status::failed_precondition(why));
-        }
-    }
-    if is_closed && active < FeatureLevel::FOURTH {
-        tracing::warn!(
-            store = %prefix.escape_ascii(),
-            "the keys of a new etcd store may have needed a login, and closing it needs feature level 4; create its users, and run `etcdctl auth enable`"
-        );
-    }
     find(&leader, &prefix)
 }
 

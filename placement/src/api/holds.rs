@@ -13,7 +13,7 @@ use crate::state::{
 };
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
-use rangedb_types::{FeatureLevel, Timestamp, invariant};
+use rangedb_types::{Timestamp, invariant};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -45,9 +45,7 @@ pub(super) async fn reclaim_version(
     prefix: &[u8],
 ) -> Result<internal::ReclaimVersionResponse, Status> {
     let now = now(services).await?;
-    // At the first level a range has one safe point, so other keys lose their history, too.
-    let level = services.consensus.read(|state| state.levels().active);
-    let is_prefix = !prefix.is_empty() && level >= FeatureLevel::SECOND;
+    let is_prefix = !prefix.is_empty();
     let command = if is_prefix {
         Command::ReclaimPrefix { prefix: StoredKey(prefix.to_vec()), now }
     } else {

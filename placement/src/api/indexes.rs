@@ -1,29 +1,20 @@
 //! Secondary indexes as administrators see them.
 //!
-//! The state of an index is computed from the reports of the nodes. Invariant: no command about an index is proposed
-//! below feature level 2, where a member may not know it.
+//! The state of an index is computed from the reports of the nodes.
 
 use super::Services;
 use crate::leader::view::View;
 use crate::leader::{LeaderState, index_to_wire};
-use crate::state::{Command, Index, IndexDefinition, Rejection, State, StoredKey};
+use crate::state::{Command, Index, IndexDefinition, State, StoredKey};
 use rangedb_planner::Liveness;
 use rangedb_proto::v1 as wire;
 use rangedb_query::{FieldPath, QueryError};
-use rangedb_types::{FeatureLevel, MonotonicTime, NodeId, Span};
+use rangedb_types::{MonotonicTime, NodeId, Span};
 use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Of a field in an error.
 const SHOWN_CHARACTERS_MAX: usize = 100;
-
-/// Why the cluster can have no index yet; `None` if it can.
-pub(super) fn level_refusal(state: &State) -> Option<String> {
-    let active = state.levels().active;
-    (active < FeatureLevel::SECOND).then(|| format!(
-        "indexes need feature level 2, and the cluster's is {active}; finish the upgrade with `admin upgrade finalise` first"
-    ))
-}
 
 fn status(index: &Index, state: &State, view: &View, now: MonotonicTime) -> wire::IndexStatus {
     let (span, mut replicas) = (Span::of_prefix(&index.definition.prefix.0), BTreeMap::new());
@@ -81,9 +72,6 @@ pub(super) async fn create(
     request: wire::CreateIndexRequest,
 ) -> Result<wire::IndexStatus, Status> {
     let leader = services.confirmed_leader_state().await?;
-    if let Some(why) = services.consensus.read(level_refusal) {
-        return Err(Status::failed_precondition(why));
-    }
     let wire::CreateIndexRequest { name, prefix, fields } = request;
     let fields = fields.iter().map(|field| canonical_field(field)).collect::<Result<_, _>>()?;
     let definition =
@@ -99,9 +87,6 @@ pub(super) async fn create(
 
 pub(super) async fn remove(services: &Services, name: String) -> Result<(), Status> {
     services.confirmed_leader_state().await?;
-    if services.consensus.read(level_refusal).is_some() {
-        return Err(super::rejection_status(&Rejection::UnknownIndex { name }));
-    }
     services.propose(Command::DropIndex { name: name.clone() }).await?;
     tracing::info!(index = name, "an index was dropped");
     Ok(())

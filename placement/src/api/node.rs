@@ -77,14 +77,9 @@ async fn serve_session(
     // A former leader may not know the newest guards.
     services.confirmed_leader_state().await?;
     let mut guards = leader.write_guards.subscribe();
-    let active = services.consensus.read(|state| {
-        leader.write_guards.publish(state);
-        state.levels().active
-    });
-    // Before the levels, from which the node concludes that it has all guards.
-    if active >= FeatureLevel::SECOND {
-        send(outgoing, NodeCommand::WriteGuards(latest(&mut guards)))?;
-    }
+    services.consensus.read(|state| leader.write_guards.publish(state));
+    // Before the levels, from which a node of 0.4.0 concludes that it has all guards.
+    send(outgoing, NodeCommand::WriteGuards(latest(&mut guards)))?;
     config.mark_changed();
     addresses.mark_changed();
     levels.mark_changed();
@@ -98,12 +93,7 @@ async fn serve_session(
                 ));
             }
             Ok(()) = levels.changed() => {
-                let levels = latest(&mut levels);
-                // The node has had no guards to confirm so far.
-                if active < FeatureLevel::SECOND && levels.active >= FeatureLevel::SECOND {
-                    guards.mark_changed();
-                }
-                send(outgoing, NodeCommand::Levels(levels.into()))?;
+                send(outgoing, NodeCommand::Levels(latest(&mut levels).into()))?;
             }
             Ok(()) = guards.changed() => {
                 send(outgoing, NodeCommand::WriteGuards(latest(&mut guards)))?;
@@ -194,11 +184,6 @@ async fn register(
     let command = command(services, &request)?;
     super::recovery::check_not_lost(leader, NodeId(request.node_id))?;
     let tier = if request.cold { Tier::Cold } else { Tier::Hot };
-    if request.cold && services.consensus.read(|it| it.levels().active) < FeatureLevel::SECOND {
-        return Err(Status::failed_precondition(
-            "--tier cold needs feature level 2; run `rangedb-cli admin upgrade finalise` first",
-        ));
-    }
     // A node that registers again without changes needs no log entry.
     let node = match unchanged(services, &command) {
         Some(known) => known,

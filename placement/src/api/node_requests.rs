@@ -6,7 +6,7 @@ use crate::leader::view::{View, policy};
 use crate::state::{NodeRecord, NodeState, State};
 use rangedb_planner::{DrainRefusal, Liveness, can_drain};
 use rangedb_proto::v1 as wire;
-use rangedb_types::{FeatureLevel, NodeId, PlacementId, Span};
+use rangedb_types::{NodeId, PlacementId, Span};
 use tonic::Status;
 
 /// A request that passed all checks.
@@ -52,12 +52,7 @@ fn member_beside(
 }
 
 /// How a server with a member is removed, as the end of a sentence.
-fn server_removal_advice(state: &State, node: &NodeRecord, member_id: PlacementId) -> String {
-    if state.levels().active < FeatureLevel::THIRD {
-        return format!(
-            "add another member first and run `rangedb-cli admin placement remove {member_id}`, or use `admin servers remove` after `admin upgrade finalise`"
-        );
-    }
+fn server_removal_advice(node: &NodeRecord) -> String {
     format!(
         "`rangedb-cli admin servers remove {}` hands its seat to another server and removes both (with --lost if it does not run)",
         node.address
@@ -86,7 +81,7 @@ pub(super) fn drain(leader: &LeaderState, node_id: NodeId) -> Result<CheckedStat
             match member_beside(state, &members, node) {
                 Some(id) => format!(
                     "set its state to `drained`; its server stays placement member {id}: {}",
-                    server_removal_advice(state, node, id)
+                    server_removal_advice(node)
                 ),
                 None => "set its state to `drained`; then it can be removed".to_owned(),
             },
@@ -114,7 +109,7 @@ pub(super) fn remove(leader: &LeaderState, node_id: NodeId) -> Result<CheckedSta
         if let Some(id) = member_beside(state, &members, node) {
             return Err(Status::failed_precondition(format!(
                 "node {node_id} is one process with placement member {id}, which would end with it; {}",
-                server_removal_advice(state, node, id)
+                server_removal_advice(node)
             )));
         }
         let steps = vec![

@@ -1,13 +1,11 @@
 //! Links and exports as gateways see them.
-//!
-//! Invariant: no command about them is proposed below its feature level, where a member may not know it.
 
 use super::holds::now;
 use super::{Services, keyspaces};
 use crate::state::{Command, State};
 use rangedb_jobs::links::{Change, Records};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{FeatureLevel, Timestamp};
+use rangedb_types::Timestamp;
 use tonic::Status;
 
 fn json(record: &impl serde::Serialize) -> String {
@@ -30,16 +28,8 @@ pub(super) async fn change(
     request: wire::ChangeReplicationRequest,
 ) -> Result<wire::ReplicationRecords, Status> {
     services.leader_state()?;
-    let active = services.consensus.read(|state| state.levels().active);
-    if active < FeatureLevel::SECOND {
-        return Err(Status::failed_precondition(format!(
-            "replication needs feature level 2, and the cluster's is {active}; finish the upgrade with `admin upgrade finalise` first"
-        )));
-    }
-    let change =
-        serde_json::from_str(&request.change).ok().filter(|it: &Change| it.level() <= active);
-    let change = change
-        .ok_or_else(|| Status::invalid_argument("`change` is no change of a link or an export"))?;
+    let change: Change = serde_json::from_str(&request.change)
+        .map_err(|_| Status::invalid_argument("`change` is no change of a link or an export"))?;
     let now = now(services).await?;
     let change = services.consensus.read(|state| state.checked_replication_change(change, now));
     services.propose(Command::ChangeReplication { change: Box::new(change), now }).await?;
@@ -52,7 +42,7 @@ pub(super) async fn accept_outdated(services: &Services, since_ms: u64) -> Resul
     // Not a new timestamp: after a recovery the oracle waits for the nodes.
     let now = services.consensus.read(|state| {
         let is_needed = state.replication() != Records::default();
-        (is_needed && change.level() <= state.levels().active).then(|| state.timestamps_until())
+        is_needed.then(|| state.timestamps_until())
     });
     let Some(now) = now else { return Ok(()) };
     services.propose(Command::ChangeReplication { change, now }).await.map(drop)

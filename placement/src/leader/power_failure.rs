@@ -5,7 +5,7 @@ use super::state::LeaderState;
 use crate::metrics::POSSIBLE_LOSS;
 use crate::state::{PowerFailure, State};
 use rangedb_planner::recovery::Assessment;
-use rangedb_types::{FeatureLevel, NodeId};
+use rangedb_types::NodeId;
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,8 +16,7 @@ const REPORTED_FOR: Duration = Duration::from_secs(24 * 3600);
 pub(super) fn has_rejoining_replicas(leader: &LeaderState) -> bool {
     leader.with_state(|state, view, _| {
         let mut nodes = state.nodes().filter(|node| view.is_connected(node.node_id));
-        state.levels().active >= FeatureLevel::SECOND
-            && nodes.any(|node| view.stats(node.node_id).rejoining_replicas > 0)
+        nodes.any(|node| view.stats(node.node_id).rejoining_replicas > 0)
     })
 }
 

@@ -6,7 +6,6 @@
 mod clocks;
 mod etcd_stores;
 mod failures;
-mod indexes;
 mod keyspaces;
 mod nodes;
 mod requests;

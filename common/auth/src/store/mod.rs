@@ -1,4 +1,4 @@
-//! The users and roles of one etcd store. Feature level 3.
+//! The users and roles of one etcd store.
 //!
 //! Invariants: grants name keys as the store's clients do, so none reaches outside it. The records have prefixes of their
 //! own, which an older release ignores, so it cannot take them for users of the cluster.
@@ -57,7 +57,7 @@ pub struct StoreGrant {
 pub struct StoreUsers {
     pub requires_login: bool,
     /// The store is closed: it may have the keys of one that required a login, and has had no `auth enable` itself.
-    /// Invariant: then it requires a login, and has no signing key. Feature level 4.
+    /// Invariant: then it requires a login, and has no signing key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_users: bool,
     /// Signs the tokens of these users. It exists while a login is required, unless a restore has left the users out.

@@ -11,7 +11,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
-use rangedb_types::{FeatureLevel, Random as _};
+use rangedb_types::Random as _;
 use std::io;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
@@ -263,11 +263,7 @@ impl FolderCheck {
         let address = if has_begun { &self.options.address } else { &self.former_address };
         let seen = self.seen.lock().to_stored();
         let content = IncarnationFile::new(address.clone(), lineage, seen);
-        if data_dir.levels().is_active(FeatureLevel::FIFTH) {
-            writer.store(folder, &content)?;
-        } else {
-            content.store(folder)?;
-        }
+        writer.store(folder, &content)?;
         *self.lineage.lock() = content.lineage;
         Ok(())
     }

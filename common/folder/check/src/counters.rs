@@ -1,4 +1,4 @@
-//! Stores the counters of `INCARNATIONS` without replacing that file. Feature level 5. All functions block on the disk.
+//! Stores the counters of `INCARNATIONS` without replacing that file. All functions block on the disk.
 //!
 //! Replacing a file takes two syncs, and each commits the journal of the file system. Overwriting takes one, and writes one
 //! block. So the counters go to the two slots of a second file in turn.

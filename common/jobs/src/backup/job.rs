@@ -153,7 +153,7 @@ impl Task {
 
 impl Job {
     /// A rewind of all keys whose version a recovery has yet to find. It closes the keys at once, and leaves them closed if
-    /// it fails, because they may hold parts of transactions. Feature level 3.
+    /// it fails, because they may hold parts of transactions.
     pub fn awaiting_recovery(id: u64, request: u64, started: Timestamp) -> Self {
         let message = "waiting for the recovery of ranges; see `admin recover status`".to_owned();
         Self {

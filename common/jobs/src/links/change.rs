@@ -1,8 +1,8 @@
 //! Changes of links and exports, and why placement refuses one.
 
 use crate::links::link::{LinkProgress, LinkState, Source, Start};
+use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
-use rangedb_types::{FeatureLevel, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
@@ -65,13 +65,13 @@ pub enum Change {
         target_cluster_id: String,
         version: Timestamp,
     },
-    /// Raises the `sent_version` of an export, unless that is below `after`. Feature level 3.
+    /// Raises the `sent_version` of an export, unless that is below `after`.
     Send {
         id: u64,
         after: Timestamp,
         version: Timestamp,
     },
-    /// A storage node has run on an outdated data folder since this time. Feature level 3.
+    /// A storage node has run on an outdated data folder since this time.
     AcceptOutdated {
         since: Timestamp,
     },
@@ -120,16 +120,6 @@ pub enum Change {
     Remove {
         id: u64,
     },
-}
-
-impl Change {
-    /// The feature level that placement's members need to apply it.
-    pub const fn level(&self) -> FeatureLevel {
-        match self {
-            Self::Send { .. } | Self::AcceptOutdated { .. } => FeatureLevel::THIRD,
-            _ => FeatureLevel::SECOND,
-        }
-    }
 }
 
 /// Why a change has no effect.

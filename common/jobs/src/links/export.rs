@@ -30,7 +30,7 @@ pub struct Export {
     /// The greatest one with which it was frozen or thawed.
     pub switch_id: u64,
     /// Stored before the target gets changes up to it, so a target that is further has writes that this cluster has lost.
-    /// Feature level 3; zero below it.
+    /// Zero in a record from before feature level 3.
     #[serde(default, skip_serializing_if = "is_unknown")]
     pub sent_version: Timestamp,
 }

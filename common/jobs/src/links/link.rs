@@ -28,7 +28,7 @@ pub struct Link {
     pub switch_id: u64,
     pub lease: Lease,
     pub progress: LinkProgress,
-    /// The copies that have ended, oldest first. Feature level 3; empty below it.
+    /// The copies that have ended, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<CopyTime>,
 }

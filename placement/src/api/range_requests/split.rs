@@ -22,9 +22,7 @@ use rangedb_proto::v1::{
     split_range_request,
 };
 use rangedb_types::limits::SPLIT_KEYS_MAX;
-use rangedb_types::{
-    Epoch, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole,
-};
+use rangedb_types::{Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -314,7 +312,7 @@ fn plan(state: &State, view: &View, now: MonotonicTime, keys: &[Vec<u8>]) -> Rou
         };
         round.waiting_for.get_or_insert_with(|| format!("range {range_id} is being split"));
         let ids_per_part = 1 + range.replicas.len();
-        let keys = keys_of_one_entry(inside, state.levels().active, ids_left / ids_per_part);
+        let keys = &inside[..inside.len().min(ids_left / ids_per_part)];
         if !keys.is_empty() && round.splits.len() < SPLITS_MAX {
             ids_left -= keys.len() * ids_per_part;
             let (epoch, keys) = (range.epoch, keys.to_vec());
@@ -322,12 +320,6 @@ fn plan(state: &State, view: &View, now: MonotonicTime, keys: &[Vec<u8>]) -> Rou
         }
     }
     round
-}
-
-/// Below feature level 3 an entry has one key. The middle one gives two ranges that can be split at the same time.
-fn keys_of_one_entry(keys: &[Vec<u8>], level: FeatureLevel, count_max: usize) -> &[Vec<u8>] {
-    let keys = if level >= FeatureLevel::THIRD { keys } else { &keys[keys.len() / 2..][..1] };
-    &keys[..keys.len().min(count_max)]
 }
 
 /// The node that leads a stored range, or why the range must not be split now.
@@ -378,19 +370,5 @@ impl Split {
             more_parts: parts.collect(),
         };
         wire::NodeCommand { command: Some(wire::node_command::Command::SplitRange(split)) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn below_the_third_level_an_entry_gets_only_the_middle_key() {
-        let keys = [b"a", b"b", b"c"].map(|key| key.to_vec());
-        assert_eq!(keys_of_one_entry(&keys, FeatureLevel::SECOND, 9), [b"b"]);
-        assert_eq!(keys_of_one_entry(&keys[..1], FeatureLevel::FIRST, 9), [b"a"]);
-        assert_eq!(keys_of_one_entry(&keys, FeatureLevel::THIRD, 9), keys);
-        assert_eq!(keys_of_one_entry(&keys, FeatureLevel::THIRD, 2), [b"a", b"b"], "ids ran out");
     }
 }

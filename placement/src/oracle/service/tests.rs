@@ -78,7 +78,7 @@ async fn timestamps_never_go_back_over_elections() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_handover_has_failed_goes_on_and_voids_its_end() {
-    let quorum = Quorum::at_level(1..=3, FeatureLevel::FOURTH).await;
+    let quorum = Quorum::at_level(1..=3, FeatureLevel::FLOOR).await;
     let leader = quorum.leader().await;
     let (service, consensus) = (start(&quorum, leader), quorum.consensus(leader));
     let (last, _) = service.batch(1, soon()).await.unwrap();
@@ -158,13 +158,12 @@ async fn without_a_quorum_no_timestamps_are_handed_out_and_nothing_hangs() {
     compared.wait_for(|compared| *compared).await.unwrap();
     let window = quorum.consensus(leader).read(State::timestamps_until);
     assert_eq!(window, Timestamp::ZERO, "without requests no window is committed");
-    for _ in 0..2 {
-        service.batch(1, soon()).await.unwrap();
-        assert_eq!(service.batch_under_lease(1), None, "there is no lease at feature level 1");
-    }
+    service.batch(1, soon()).await.unwrap();
     for id in (1..=3).filter(|id| *id != leader) {
         quorum.stop(id).await;
     }
+    let consensus = quorum.consensus(leader);
+    until("the lease ends", || consensus.leased_term().is_none().then_some(())).await;
     let deadline = Instant::now() + Duration::from_millis(300);
     let error = service.batch(1, deadline).await.unwrap_err();
     assert!(matches!(error, TimestampError::Timeout | TimestampError::NotLeader { .. }));

@@ -2,10 +2,10 @@
 
 use super::TimestampService;
 use crate::consensus::Term;
-use crate::oracle::window::{WINDOW_LEAD_MS_MAX, WINDOW_MS, WindowExtension};
+use crate::oracle::window::WindowExtension;
 use crate::state::{Command, Response};
 use rangedb_host::poll_pause;
-use rangedb_types::{FeatureLevel, PlacementId, Timestamp};
+use rangedb_types::{PlacementId, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl TimestampService {
     /// If this member leads, has one of the `successors` elected, which goes on at the last timestamp without a wait.
     /// Returns when another member leads, or in bounded time. If none does, this one allocates timestamps again.
     pub(crate) async fn hand_over(&self, successors: BTreeSet<PlacementId>) {
-        let may_end = self.has_fourth_level() && self.consensus.leadership().borrow().is_leader;
+        let may_end = self.consensus.leadership().borrow().is_leader;
         let _handover = may_end.then(|| Handover::begin(self));
         if may_end && self.consensus.has_live_leader() {
             self.end_window().await;
@@ -61,10 +61,6 @@ impl TimestampService {
         {
             tracing::debug!(%error, "the timestamp window was not ended");
         }
-    }
-
-    fn has_fourth_level(&self) -> bool {
-        self.consensus.read(|state| state.levels().active >= FeatureLevel::FOURTH)
     }
 
     /// Extends the window, one extension at a time.
@@ -97,19 +93,11 @@ impl TimestampService {
 
     /// The extension that is due, with the term of its oracle.
     fn due_command(&self) -> Option<(Term, Command)> {
-        let has_fourth_level = self.has_fourth_level();
         let (mut current, now) = (self.current.lock(), self.clock.now());
         current.kept_until.take_if(|until| *until < now.at);
         let (term, oracle) = current.kept_until.and(current.oracle)?;
-        // A successor of an earlier level does not learn the lead, and assumes this one.
-        let lead_ms_max = if has_fourth_level { WINDOW_LEAD_MS_MAX } else { WINDOW_MS };
-        let WindowExtension { until, lead_ms } = oracle.due_extension(now, lead_ms_max)?;
-        let command = if has_fourth_level {
-            Command::ReserveTimestamps { until, lead_ms }
-        } else {
-            Command::ExtendTimestamps { until }
-        };
-        Some((term, command))
+        let WindowExtension { until, lead_ms } = oracle.due_extension(now)?;
+        Some((term, Command::ReserveTimestamps { until, lead_ms }))
     }
 
     /// Returns the end of the window if the extension was committed in `term`.

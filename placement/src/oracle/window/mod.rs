@@ -22,7 +22,7 @@ const SLOWDOWN: u64 = 2;
 /// How far a window is ahead of the oracle's time if extensions take no time: the voters' lease, and the successor's wait.
 const WINDOW_LEAD_MS_MIN: u64 = 1_200;
 /// How far a window is ahead at most, however slow extensions are.
-pub const WINDOW_LEAD_MS_MAX: u64 = 30_000;
+const WINDOW_LEAD_MS_MAX: u64 = 30_000;
 /// The lead changes in steps of this size, so that it is rarely stored anew.
 const WINDOW_LEAD_STEP_MS: u64 = 100;
 /// A window is extended when this much of its lead has passed.
@@ -121,13 +121,13 @@ impl Oracle {
         self.lead_ms = in_steps(added_ms) + WINDOW_LEAD_MS_MIN;
     }
 
-    /// The window to request, if that is due. It leads by at most `lead_ms_max`.
-    pub fn due_extension(&self, now: ClockReading, lead_ms_max: u64) -> Option<WindowExtension> {
+    /// The window to request, if that is due.
+    pub fn due_extension(&self, now: ClockReading) -> Option<WindowExtension> {
         let reached_ms = self.next.physical_ms().max(self.time_ms(now));
         let time_ms = reached_ms.saturating_sub(ms(self.wait_left(now)));
         // The state machine derives the start of the history from the first window.
         let is_first = self.stored_end.is_zero();
-        let lead_ms = if is_first { WINDOW_MS } else { self.lead_ms.min(lead_ms_max) };
+        let lead_ms = if is_first { WINDOW_MS } else { self.lead_ms.min(WINDOW_LEAD_MS_MAX) };
         let left_ms = self.window_end.physical_ms().saturating_sub(time_ms);
         (left_ms + EXTENSION_INTERVAL_MS < lead_ms).then(|| {
             let until = start_of(time_ms + 1 + lead_ms).max(self.stored_end.next());

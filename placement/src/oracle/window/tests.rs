@@ -20,7 +20,7 @@ fn after_crash(until: Timestamp, now: ClockReading) -> Oracle {
 }
 
 fn extend(oracle: &mut Oracle, now: ClockReading) -> WindowExtension {
-    let extension = oracle.due_extension(now, WINDOW_LEAD_MS_MAX).unwrap();
+    let extension = oracle.due_extension(now).unwrap();
     oracle.window_committed(extension.until, Duration::ZERO);
     extension
 }
@@ -62,7 +62,7 @@ fn after_a_crash_a_term_waits_for_the_clock_but_no_longer_than_the_lead() {
     assert_eq!(wait_ms(StoredWindow { lead_ms: None, ..window }, at(1_000)), WINDOW_MS);
     // The window of a term that still waits has the usual lead, so that elections do not add up.
     let mut new = Oracle::new_term(window, at(5_200));
-    assert_eq!(new.due_extension(at(5_200), WINDOW_MS), None);
+    assert_eq!(new.due_extension(at(5_200)), None);
     assert_eq!(extend(&mut new, at(5_800)).until, Timestamp::new(7_001, 0));
     assert_eq!(new.end(at(5_800)), None);
     assert_eq!(new.allocate(1, at(6_300)), Some(Timestamp::new(6_300, 0)));
@@ -92,13 +92,11 @@ fn timestamps_keep_arriving_although_every_extension_is_slow() {
             if let Some((_, until)) = running.take_if(|(ends_ms, _)| *ends_ms <= now_ms) {
                 oracle.window_committed(until, Duration::from_millis(took_ms));
             }
-            let due = oracle.due_extension(at(now_ms), WINDOW_LEAD_MS_MAX);
+            let due = oracle.due_extension(at(now_ms));
             running = running.or(due.map(|due| (now_ms + took_ms, due.until)));
             let allocated = oracle.allocate(1, at(now_ms));
             assert!(allocated.is_some() || now_ms < 2 * took_ms, "{took_ms} at {now_ms}");
         }
-        let old_level = oracle.due_extension(at(99_000), WINDOW_MS).unwrap();
-        assert!(old_level.lead_ms <= WINDOW_MS + 1);
     }
 }
 
@@ -241,7 +239,7 @@ proptest! {
                 Step::Elect => leaders.push(Oracle::new_term(state.stored_window(), now)),
                 Step::Extend { leader } => {
                     let at = nth(leader);
-                    if let Some(WindowExtension { until, lead_ms }) = leaders[at].due_extension(now, WINDOW_MS)
+                    if let Some(WindowExtension { until, lead_ms }) = leaders[at].due_extension(now)
                         && at == latest
                     {
                         state.apply(&Command::ReserveTimestamps { until, lead_ms });
