@@ -367,7 +367,7 @@ mod tests {
     fn an_unknown_call_has_a_hint() {
         let message = |text| Failure::of_status(&Status::unimplemented(text), Effect::Read).message;
         assert!(message("").contains("older release"));
-        assert_eq!(message("needs feature level 2"), "needs feature level 2");
+        assert_eq!(message("logins need TLS"), "logins need TLS");
     }
 
     #[test]

@@ -6,8 +6,6 @@ from pathlib import Path
 from launcher import ENVIRONMENT, Process, fetch, free_address, program, wait_until
 from regions import Region, RegionsTest
 
-# The last release without replication.
-OLD_RELEASE = "c098985"
 MIB = 1 << 20
 
 
@@ -100,39 +98,6 @@ class BadInput(RegionsTest):
         error = self.west.refusal(*create("part", *self.east.from_flags("narrow", "part/k")))
         self.assertIn("may read the prefix", error)
         self.assert_no_link(self.west, "part")
-
-    def test_a_source_of_another_release(self):
-        script = Path(__file__).parents[3] / "deploy/build-commit.sh"
-        programs = Path(subprocess.check_output([script, OLD_RELEASE], text=True).splitlines()[-1])
-        folder, address, http = self.east.folder, free_address(), free_address()
-        own = ["--data-dir", folder / "old", "--listen", address, "--http-listen", http]
-        old = Process(folder, "old", programs / "rangedb-cli", "dev", *own)
-        self.addCleanup(old.kill)
-        wait_until("the old release serves", lambda: old.check_alive() and fetch(f"http://{http}/health/ready"))
-        self.assertIn("another release", self.west.refusal(*create("old", "--from", address)))
-        self.assert_no_link(self.west, "old")
-
-        def run(*arguments):
-            command = [program("rangedb-cli"), "--endpoints", address, *arguments]
-            return subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
-
-        allow = ["admin", "replication", "allow", "old", "--prefix", "old/"]
-        self.assertIn("older release", run(*allow).stderr)
-        self.assertIn("5 seconds to 24 hours", run(*allow, "--hold", "0s").stderr)
-
-        # The new programs take writes on its folder, but store no export until the upgrade is finalised.
-        old.stop()
-        new = Process(folder, "new", program("rangedb-cli"), "dev", *own)
-        self.addCleanup(new.kill)
-        wait_until(
-            "the new release takes writes", lambda: new.check_alive() and not run("put", "old/a", "1").returncode
-        )
-        self.assertIn("feature level 2", run(*allow).stderr)
-        new.stop()
-        old.start()
-        wait_until(
-            "the old release has the key", lambda: old.check_alive() and run("get", "old/a").stdout.strip() == "1"
-        )
 
     def test_a_source_that_is_wrongly_named(self):
         east, west = self.east, self.west

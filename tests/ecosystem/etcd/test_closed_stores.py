@@ -4,7 +4,6 @@ import os
 import subprocess
 import unittest
 import unittest.mock
-from pathlib import Path
 
 from harness import STORE, Cluster, Dev, Etcd, Etcdctl, RangeDb
 from launcher import ENVIRONMENT, WAIT_SECONDS, free_address, program, wait_until
@@ -12,7 +11,6 @@ from test_certificates import AUTHORITY, CLIENT, issue
 from test_users import PREVIOUS_RELEASE, WithFolder, client, enable
 
 SECRET = "a\nsecret\n"
-THIRD_LEVEL_ARCHIVE = Path(__file__).resolve().parents[2] / "interface/released/e2105349-dev.tar.gz"
 
 
 def run_cli(system, *arguments):
@@ -138,15 +136,6 @@ class Creation(WithSecret):
         dev.servers[0].command[0] = str(program("rangedb-cli"))
         dev.restart_server(0)
         self.assert_closed(dev)
-
-    def test_level_3_forgets_a_login_with_warnings(self) -> None:
-        subprocess.run(["tar", "--no-same-owner", "-xzf", THIRD_LEVEL_ARCHIVE, "-C", self.folder, "dev"], check=True)
-        (self.folder / "dev").rename(self.folder / "data")
-        dev = self.start_with_secret(Dev(self.folder))
-        moment = self.moment(dev)
-        self.assertIn("before a rewind", run_cli(dev, "admin", "etcd", "remove", STORE).stderr)
-        dev.cli("admin", "etcd", "create", STORE)
-        self.assertIn("requires no login", dev.cli("admin", "rewind", STORE, "--to", moment)["message"])
 
 
 class Imports(WithSecret):

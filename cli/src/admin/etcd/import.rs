@@ -17,7 +17,6 @@ use rangedb_etcd::wire::event::EventType;
 use rangedb_etcd::wire::{LeaseTimeToLiveResponse, RangeRequest};
 use rangedb_etcd::{KeySpan, Keys, LeaseId};
 use rangedb_proto::v1::{CreateEtcdStoreRequest, ListKeyspacesRequest};
-use rangedb_types::FeatureLevel;
 use rangedb_types::key::next_key;
 use serde::Serialize;
 use std::collections::HashSet;
@@ -106,7 +105,7 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
         is_closed = super::create(&mut admin, request).await?.awaits_users;
     }
     let risk = if is_closed {
-        "The store requires a login meanwhile, from feature level 4 on"
+        "The store requires a login meanwhile"
     } else {
         "If the etcd port asks for the cluster's logins, those work instead. Otherwise every client can read and change all keys until `etcdctl auth enable`"
     };
@@ -140,7 +139,6 @@ async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
     let keyspaces = read(admin.client.list_keyspaces(request).await)?.keyspaces;
     let keyspaces = keyspaces.into_iter().filter_map(|status| status.keyspace);
     let mut limiting = keyspaces.filter(|it| it.bytes_max > 0 || it.ttl_default_ms > 0);
-    let level = super::active_level(admin).await?;
     let why = if let Some(store) = stores.iter().find(|store| overlaps(&store.prefix)) {
         format!(
             "the etcd store `{}` exists, and an import overwrites nothing; choose another prefix, or, if its keys are no longer needed, delete them with `admin etcd remove`",
@@ -151,9 +149,6 @@ async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
             "the prefix overlaps the key space `{}`, and an etcd store can have no byte limit or default time to live; choose another prefix",
             escape(&keyspace.prefix)
         )
-    } else if level < FeatureLevel::SECOND {
-        "etcd stores need feature level 2; finish the upgrade with `admin upgrade finalise` first"
-            .to_owned()
     } else {
         return Ok(());
     };

@@ -16,11 +16,9 @@ use rangedb_client::RangeQuery;
 use rangedb_etcd::Keys;
 use rangedb_etcd::stores::CLOSED_ADVICE;
 use rangedb_proto::v1::{
-    CreateEtcdStoreRequest, EtcdStore, GetUpgradeRequest, ListEtcdStoresRequest,
-    RemoveEtcdStoreRequest,
+    CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest,
 };
 use rangedb_service::Period;
-use rangedb_types::FeatureLevel;
 use serde::Serialize;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -101,12 +99,6 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     match command {
         Command::Create { prefix, options } => {
             let store = create(&mut admin, options.to_request(prefix.into_vec().into())).await?;
-            let may_be_exposed = !store.requires_login && !options.open;
-            if may_be_exposed && active_level(&mut admin).await? == FeatureLevel::THIRD {
-                eprintln!(
-                    "rangedb-cli: warning: below feature level 4 this store requires no login, even if its prefix or its keys are those of a store that did; create its users, and run `etcdctl auth enable`"
-                );
-            }
             output::print(admin.output, &StoreJson::new(&store), |_| {
                 table(std::slice::from_ref(&store))
             })
@@ -121,16 +113,9 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             if confirmation.is_needed(&admin.options) {
                 confirm_removal(&mut admin, &prefix).await?;
             }
-            // Stores have no logins below level 3, and placement of that release does not tell which have.
-            let forgets_login = active_level(&mut admin).await? == FeatureLevel::THIRD;
             admin.timeout = admin.timeout.max(STORE_TIMEOUT);
             let request = admin.request(RemoveEtcdStoreRequest { prefix });
             written(admin.client.remove_etcd_store(request).await)?;
-            if forgets_login {
-                eprintln!(
-                    "rangedb-cli: warning: below feature level 4, a store that is created again on this prefix requires no login; if this one did, create the users and run `etcdctl auth enable` before a rewind"
-                );
-            }
             Ok(())
         }
         Command::Import(arguments) => Box::pin(import::run(*arguments, admin)).await,
@@ -140,11 +125,6 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 async fn list(admin: &mut Admin) -> Result<Vec<EtcdStore>, Failure> {
     let request = admin.request(ListEtcdStoresRequest {});
     Ok(read(admin.client.list_etcd_stores(request).await)?.stores)
-}
-
-async fn active_level(admin: &mut Admin) -> Result<FeatureLevel, Failure> {
-    let request = admin.request(GetUpgradeRequest {});
-    Ok(FeatureLevel::from_wire(read(admin.client.get_upgrade(request).await)?.active_level))
 }
 
 /// Warns if the store is closed.

@@ -4,7 +4,7 @@ use super::{TimestampError, TimestampService};
 use crate::consensus::tests::harness::{Quorum, soon, until};
 use crate::state::State;
 use rangedb_host::SystemClock;
-use rangedb_types::{FeatureLevel, PlacementId, Timestamp};
+use rangedb_types::{PlacementId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ async fn request_batches(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timestamps_never_go_back_over_elections() {
-    let mut quorum = Quorum::upgraded(1..=3).await;
+    let mut quorum = Quorum::formed(1..=3).await;
     let mut running: BTreeMap<u64, _> = (1..=3).map(|id| (id, start(&quorum, id))).collect();
     let all = |running: &BTreeMap<u64, Arc<TimestampService>>| -> Vec<_> {
         running.values().cloned().collect()
@@ -78,7 +78,7 @@ async fn timestamps_never_go_back_over_elections() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_handover_has_failed_goes_on_and_voids_its_end() {
-    let quorum = Quorum::at_level(1..=3, FeatureLevel::FLOOR).await;
+    let quorum = Quorum::formed(1..=3).await;
     let leader = quorum.leader().await;
     let (service, consensus) = (start(&quorum, leader), quorum.consensus(leader));
     let (last, _) = service.batch(1, soon()).await.unwrap();
@@ -113,7 +113,7 @@ async fn get_lease(service: &TimestampService) -> Timestamp {
 /// A sole voter campaigns at once, so only its own wait keeps it from overtaking the lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_successor_that_is_elected_at_once_waits_for_the_lease() {
-    let quorum = Quorum::upgraded(1..=2).await;
+    let quorum = Quorum::formed(1..=2).await;
     let leader = quorum.leader().await;
     let (old, new) = (start(&quorum, leader), start(&quorum, 3 - leader));
     let mut compared = new.compared.subscribe();
@@ -137,7 +137,7 @@ async fn a_successor_that_is_elected_at_once_waits_for_the_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_ends_without_a_quorum() {
-    let mut quorum = Quorum::upgraded(1..=2).await;
+    let mut quorum = Quorum::formed(1..=2).await;
     let leader = quorum.leader().await;
     let service = start(&quorum, leader);
     get_lease(&service).await;
