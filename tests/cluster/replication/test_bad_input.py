@@ -1,9 +1,6 @@
 """Mistakes of administrators: each gets a clear error, and loses nothing."""
 
-import subprocess
-from pathlib import Path
-
-from launcher import ENVIRONMENT, Process, fetch, free_address, program, wait_until
+from launcher import free_address
 from regions import Region, RegionsTest
 
 MIB = 1 << 20
