@@ -1,11 +1,9 @@
 //! Stores of the etcd API, and the versions that they keep.
 
-use crate::support::{Quorum, admin, refused, soon};
+use crate::support::{Quorum, admin, soon};
 use rangedb_placement_client::PlacementRpc;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_proto::v1;
 use rangedb_types::Timestamp;
-use tonic::Code;
 
 fn store(prefix: &'static str, retention_ms: u64) -> wire::AddEtcdStoreRequest {
     wire::AddEtcdStoreRequest { prefix: prefix.into(), retention_ms, ..Default::default() }

@@ -1,6 +1,6 @@
 //! How stored bytes become values, and how those are encoded.
 
-use super::{matching, paged, parse, result};
+use super::{matching, result};
 use crate::encoding::{decode_exact, encode_exact};
 use crate::{Value, encode_for_index, index_encoding_len};
 

@@ -76,17 +76,6 @@ impl Quorum {
         quorum
     }
 
-    pub(crate) async fn upgraded(ids: impl IntoIterator<Item = u64> + Clone) -> Self {
-        Self::formed(ids).await
-    }
-
-    pub(crate) async fn at_level(
-        ids: impl IntoIterator<Item = u64> + Clone,
-        _level: rangedb_types::FeatureLevel,
-    ) -> Self {
-        Self::formed(ids).await
-    }
-
     pub(crate) fn path(&self, id: u64) -> PathBuf {
         self.folder.path().join(id.to_string())
     }
