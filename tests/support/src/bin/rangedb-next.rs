@@ -1,5 +1,5 @@
 //! The real programs as a release with the next feature level, for tests of upgrades. The first argument names the
-//! program. With `RANGEDB_TEST_LEVEL_MAX` they support the levels up to that one, as an earlier release does.
+//! program.
 //!
 //! SIGUSR1 simulates a faulty release, which writes with its newest level before that is active.
 
@@ -14,12 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The next release reads the formats of this one, and can write formats that this one cannot read.
 const NEXT: FeatureLevel = SupportedLevels::THIS_RELEASE.max.next();
-
-fn supported() -> SupportedLevels {
-    let given = std::env::var("RANGEDB_TEST_LEVEL_MAX");
-    let max = given.map_or(NEXT, |level| FeatureLevel(level.parse().expect("a feature level")));
-    SupportedLevels { max, ..SupportedLevels::THIS_RELEASE }
-}
+const SUPPORTED: SupportedLevels = SupportedLevels { max: NEXT, ..SupportedLevels::THIS_RELEASE };
 
 fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
@@ -46,7 +41,7 @@ async fn placement(
     settings: rangedb_placement::Settings,
 ) -> Result<rangedb_placement::Server, rangedb_placement::StartError> {
     let wall = Arc::new(SystemClock::new());
-    let started = rangedb_placement::start_at(settings, wall, supported()).await;
+    let started = rangedb_placement::start_at(settings, wall, SUPPORTED).await;
     started.inspect(|server| write_too_early_on_signal(server.levels()))
 }
 
@@ -55,12 +50,12 @@ async fn storage_node(
 ) -> Result<rangedb_storage_node::Server, rangedb_storage_node::StartError> {
     let open_log: rangedb_storage_node::OpenLog =
         Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?)));
-    let started = rangedb_storage_node::start_at(settings, supported(), open_log).await;
+    let started = rangedb_storage_node::start_at(settings, SUPPORTED, open_log).await;
     started.inspect(|server| write_too_early_on_signal(server.levels()))
 }
 
 async fn gateway(
     settings: rangedb_gateway::Settings,
 ) -> Result<rangedb_gateway::Server, rangedb_gateway::StartError> {
-    rangedb_gateway::start_at(settings, supported()).await
+    rangedb_gateway::start_at(settings, SUPPORTED).await
 }

@@ -91,7 +91,7 @@ impl RaftThread {
             applied: INITIAL_POSITION,
             largest_commit: Timestamp::ZERO,
             frozen: None,
-            level: FeatureLevel::FIRST,
+            level: FeatureLevel::default(),
             freed_bytes: 0,
         };
         range_state::create(self.shared.engine.as_ref(), &applier)?;
