@@ -99,6 +99,15 @@ fn no_test_lies_where_cargo_builds_none() {
 }
 
 #[test]
+fn no_request_path_asks_for_a_level_up_to_the_floor() {
+    use rules::old_levels::{DEFINITION, check, names};
+    let definition = Repository::open().text(DEFINITION);
+    let names = names(&source::Source::new(DEFINITION, &definition));
+    assert!(names.iter().any(|name| name == "FeatureLevel::FIRST"), "the levels were not found");
+    check_every_source(|source| check(source, &names));
+}
+
+#[test]
 fn no_retired_name_returns() {
     use rules::retired_names::{LIST, RetiredNames, check};
     let retired = RetiredNames::parse(LIST);

@@ -6,6 +6,7 @@ pub mod docs;
 pub mod hooks;
 pub mod metrics;
 pub mod module_cycles;
+pub mod old_levels;
 pub mod references;
 pub mod retired_names;
 pub mod size;
