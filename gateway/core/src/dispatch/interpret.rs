@@ -154,7 +154,7 @@ fn interpret_error(
         Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
         Some(Kind::IncrementRefused(refused)) => {
             let reason = match refused.reason() {
-                Reason::NotANumber | Reason::LevelInactive => Refusal::NotANumber,
+                Reason::NotANumber => Refusal::NotANumber,
                 Reason::Overflow => Refusal::Overflow,
             };
             Failure::IncrementRefused { reason, message }
