@@ -13,9 +13,8 @@ use rangedb_sim_world::{Machine, now, random};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// A renewal takes up to four round trips, and has a third of the time to live.
-pub const TTL_ROUND_TRIPS: u32 = 12;
-const TTL_MS_MAX: u64 = 4000;
+/// In the stress, so that over long links some renewals are in time and some are not.
+const TTL_ROUND_TRIPS: u32 = 12;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Holder<'a> {
@@ -51,15 +50,16 @@ impl Holder<'_> {
     /// Returns true if it has acquired the lock, and a write was committed.
     async fn take_turn(&self, writes: u64) -> Result<bool> {
         let value = Bytes::from(format!("{} at {:?}", Machine::current(), now()));
-        let (ttl, suspensions) = (
-            random::millis(1000..=TTL_MS_MAX) + TTL_ROUND_TRIPS * self.round_trip,
-            self.history.own_suspensions(),
-        );
-        // The release of the previous holder may have failed.
-        let patience = Duration::from_millis(TTL_MS_MAX)
-            + TTL_ROUND_TRIPS * self.round_trip
-            + pace::patient_timeout();
-        let timeout = if pace::is_stress() { random::millis(0..=8000) } else { patience };
+        let (ttl, timeout) = if pace::is_stress() {
+            (
+                random::millis(1000..=4000) + TTL_ROUND_TRIPS * self.round_trip,
+                random::millis(0..=8000),
+            )
+        } else {
+            // The release of the previous holder may have failed.
+            (pace::patient_timeout(), 2 * pace::patient_timeout())
+        };
+        let suspensions = self.history.own_suspensions();
         let options = LockOptions::new().ttl(ttl).timeout(timeout);
         let earlier = self.history.newest_token();
         let hold = async |lock: &Lock| {

@@ -8,7 +8,7 @@ mod holder;
 use crate::context::RunContext;
 use crate::distances::new_application;
 use crate::excuses::Cause;
-use crate::journal;
+use crate::{journal, pace};
 use anyhow::{Result, ensure};
 use history::{DATA_PREFIX, History, NAME, or_fail};
 use rangedb_client::LockOptions;
@@ -48,7 +48,7 @@ async fn compete(context: &'static RunContext, history: &'static History) -> Res
         sleep(Duration::from_millis(200)).await;
     }
     holder::run_calmly(context, history).await?;
-    context.eventually("renewals keep a lock", async || outlast_ttl(context).await).await
+    outlast_ttl(context).await
 }
 
 async fn interrupt(holder: Machine, history: &History) {
@@ -70,10 +70,9 @@ async fn interrupt(holder: Machine, history: &History) {
 }
 
 async fn outlast_ttl(context: &RunContext) -> Result<()> {
-    let distance = holder::TTL_ROUND_TRIPS * context.plan.distances.longest_round_trip();
-    let (client, ttl) = (context.cluster().client(), Duration::from_secs(1) + distance);
+    let (client, ttl) = (context.cluster().client(), pace::patient_timeout());
     let lock = client.lock_with(NAME, LockOptions::new().ttl(ttl)).await?;
-    sleep(2 * ttl).await;
-    ensure!(lock.is_held() && client.try_lock(NAME).await?.is_none(), "the lock is lost");
+    sleep(ttl + Duration::from_secs(1)).await;
+    ensure!(lock.is_held() && client.try_lock(NAME).await?.is_none(), "renewals keep no lock");
     Ok(lock.release().await?)
 }
