@@ -48,7 +48,7 @@ async fn one_migrated_server_ends_and_two_of_the_previous_release_go_on() -> Res
     ensure!(migrate(&folders, migrated).await?);
     start_new(&mut processes, migrated)?;
     let reason = processes.named(migrated)?.wait_for_failure().await?;
-    ensure!(reason.contains("rangedb-cli migrate"), "{reason}");
+    ensure!(reason.contains("feature level 4 is needed"), "{reason}");
     let mut database = check_old_cluster(processes, &mut folders).await?;
 
     // The previous release can still run the folder.
