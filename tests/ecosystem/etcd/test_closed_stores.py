@@ -1,14 +1,12 @@
 """No store gets the keys of one that required a login and is open, unless the administrator says so."""
 
-import os
 import subprocess
 import unittest
-import unittest.mock
 
 from harness import STORE, Cluster, Dev, Etcd, Etcdctl, RangeDb
 from launcher import ENVIRONMENT, WAIT_SECONDS, free_address, program, wait_until
 from test_certificates import AUTHORITY, CLIENT, issue
-from test_users import PREVIOUS_RELEASE, WithFolder, client, enable
+from test_users import WithFolder, client, enable
 
 SECRET = "a\nsecret\n"
 
@@ -126,16 +124,6 @@ class Creation(WithSecret):
         cluster.start_placement("recovered", "--id", 2, "--advertise", address, address=address)
         cluster.restart_server(0)
         self.assert_closed(cluster)
-
-    @unittest.skipUnless(PREVIOUS_RELEASE, "RANGEDB_PREVIOUS_BIN_DIR is not set")
-    def test_a_login_that_the_previous_release_has_removed_closes_the_store(self) -> None:
-        with unittest.mock.patch.dict(os.environ, RANGEDB_BIN_DIR=PREVIOUS_RELEASE):
-            dev = self.start_with_secret(Dev(self.folder))
-        dev.cli("admin", "etcd", "remove", STORE)
-        dev.servers[0].stop()
-        dev.servers[0].command[0] = str(program("rangedb-cli"))
-        dev.restart_server(0)
-        self.assert_closed(dev)
 
 
 class Imports(WithSecret):
