@@ -28,11 +28,7 @@ impl Engine {
 
     /// What a data folder records of it, and of its encryption.
     pub(crate) fn format(self, encryption: &EncryptionSettings) -> StorageFormat {
-        StorageFormat {
-            engine: self.to_string(),
-            is_encrypted: encryption.is_on(),
-            ..StorageFormat::default()
-        }
+        StorageFormat { engine: self.to_string(), is_encrypted: encryption.is_on() }
     }
 
     /// False for RocksDB in a program without the feature `rocksdb`.

@@ -140,15 +140,18 @@ impl Roster {
     /// True if placement has too few voters, enough servers are free, and no administrator has chosen otherwise.
     fn should_grow(&self) -> bool {
         let voters = self.staying_voters().len();
+        // Seats never move, so the choice of zones waits for all servers.
+        let is_known = |node: &NodeFacts| self.has_seat(node) || node.report.is_some();
         // A learner without an offer belongs to `admin placement add`.
         voters < VOTERS_MIN
+            && (self.has_all_reports || self.nodes.iter().all(is_known))
             && voters == self.members.len()
             && voters + self.candidates().len() >= VOTERS_MIN
             && !self.may_have_been_shrunk()
     }
 
     /// True if a member has left, and its server may still be in the cluster: `admin placement remove` has no successor.
-    /// Ids count up from 1 and are never used again, so without a gap no member has left.
+    /// Ids count up from 1, so a member that has left since feature level 3 leaves a gap.
     fn may_have_been_shrunk(&self) -> bool {
         let has_gap = self.unused_id.get() > self.members.len() as u64 + 1;
         let may_have_left = |node: &NodeFacts| {
@@ -431,6 +434,16 @@ mod tests {
         assert_eq!(grown(3, 1), ["add 2 at h:2", "add 3 at h:3", "promote 2"]);
         assert_eq!(grown(6, 1), grown(3, 1));
         assert_eq!(grown(3, 2), ["add 3 at h:3", "promote 1"]);
+    }
+
+    #[test]
+    fn a_new_leader_chooses_the_members_only_among_all_servers() {
+        let mut roster =
+            Roster { unused_id: PlacementId(2), has_all_reports: false, ..roster(4, 1) };
+        roster.nodes[3].report = None;
+        assert!(roster.steps().is_empty());
+        roster.has_all_reports = true;
+        assert!(roster.is_growing());
     }
 
     #[test]
