@@ -13,6 +13,7 @@ mod increments;
 mod interface;
 mod levels;
 mod lock_waits;
+mod omitted_fields;
 mod performance;
 mod pessimistic;
 mod reclaim;
