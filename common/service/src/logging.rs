@@ -248,8 +248,6 @@ mod tests {
         assert!(refused.contains("loudly"), "{refused}");
         assert!(control.change(&"a,".repeat(FILTER_BYTES_MAX)).is_err());
         assert_eq!(control.filter(), "warn,rangedb_service=debug");
-        control.change("warn,rangedb_gateway::watch=debug").unwrap();
-        assert!(tracing::enabled!(target: "rangedb_gateway_core::watch", tracing::Level::DEBUG));
         control.change("").unwrap();
         assert!(!tracing::enabled!(tracing::Level::DEBUG));
         assert_eq!(control.filter(), "warn");

@@ -63,7 +63,7 @@ fn a_folder_of_another_kind_is_refused() {
 #[test]
 fn a_newer_format_is_refused_even_if_the_rest_is_unreadable() {
     let path = folder();
-    let newer = r#"{"kind":"storage-node","format_version":9,"store":{"new":"shape"}}"#;
+    let newer = r#"{"kind":"storage-node","format_version":9,"levels":{"target":9,"active":9},"store":{"new":"shape"}}"#;
     std::fs::write(path.path().join(IDENTITY_FILE), newer).unwrap();
     let line = refused(DataDir::open(&path, KIND, 1));
     assert!(line.contains("format 9") && line.contains("newer release"), "{line}");
@@ -161,7 +161,8 @@ fn an_interrupted_first_start_can_be_repeated() {
 
 #[test]
 fn a_damaged_identity_is_refused() {
-    for content in ["", "{\"kind\":", r#"{"kind":"storage-node","format_version":1}"#] {
+    let partial = r#"{"kind":"storage-node","format_version":1,"levels":{"target":5,"active":5}}"#;
+    for content in ["", "{\"kind\":", partial] {
         let path = folder();
         std::fs::write(path.path().join(IDENTITY_FILE), content).unwrap();
         let line = refused(DataDir::open(&path, KIND, 1));

@@ -178,7 +178,10 @@ fn a_data_key_is_replaced_by_its_age_also_after_a_restart() {
 #[test]
 fn lost_data_keys_are_made_again_only_for_a_folder_without_data() {
     let machine = Machine::with_keys("a");
-    fs::remove_file(machine.open().unwrap().join(KEYS_FILE)).unwrap();
+    drop(machine.open().unwrap());
+    for file in [KEYS_FILE, key_check::KEY_CHECK_FILE] {
+        fs::remove_file(machine.folder().join(file)).unwrap();
+    }
     let data_dir = machine.open().unwrap();
     data_dir.private_dir("engine").unwrap();
     fs::remove_file(data_dir.join(KEYS_FILE)).unwrap();

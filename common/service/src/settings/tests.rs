@@ -230,7 +230,7 @@ fn a_file_means_the_same_however_it_is_saved_and_named() {
 #[test]
 fn a_refused_file_names_its_cause() {
     for (name, content, cause) in [
-        ("s.toml", &b"\nlisten = \"Zo\xeb\""[..], "line 2 is neither UTF-8"),
+        ("s.toml", &b"\nlisten = \"Zo\xeb\""[..], "line 2 is not text in UTF-8"),
         ("s.toml", b"```toml\nlisten = \"a\"\n```", "line 1 is a code fence"),
         ("s.toml", "listen\u{a0}= \"a\"".as_bytes(), "no-break space"),
         ("s.yaml", "listen\u{a0}: a".as_bytes(), r"listen\u{a0}"),

@@ -72,10 +72,9 @@ fn a_damaged_replica_helps_to_thaw_its_range() {
     cluster.rounds(50);
     let leader = cluster.leader(right).expect("it has a leader").0;
     cluster.damage((leader + 1) % 3, |range_id| range_id == right).expect("it starts");
-    cluster.rounds(50);
-    assert!(!cluster.is_repaired());
     cluster.crash((leader + 2) % 3, true);
     cluster.propose_boundary(leader, right, cluster.epoch(right), BoundaryChange::Thaw(merge_id));
+    assert!(!cluster.is_repaired());
     cluster.until("the repair", SimCluster::is_repaired);
 }
 

@@ -424,7 +424,7 @@ async fn a_node_persists_the_target_level_before_it_confirms_it_and_ends_if_it_i
     let mut node = Fixture::start(None).await;
     let (register, mut reports, commands) = node.accept().await;
     let supported = rangedb_types::SupportedLevels::THIS_RELEASE;
-    assert_eq!(register.levels, Some(supported.into()));
+    assert_eq!(register.levels, Some(supported.announced().into()));
     let newest = u32::from(supported.max.get());
     let levels = |target| Command::Levels(wire::ClusterLevels { target, active: 1 });
     send(&commands, levels(newest)).await;
