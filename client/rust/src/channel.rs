@@ -3,7 +3,7 @@
 //! Invariant: a request that a gateway may have accepted is not sent again, so the channel need not know which calls
 //! can be repeated.
 
-use crate::client::Shared;
+use crate::client::{RESPONSE_BYTES_MAX, Shared};
 use crate::cluster::endpoints_refusal;
 use crate::endpoints::Gateway;
 use crate::error::{causes, connect_error, is_refused, refusing_cluster};
@@ -12,6 +12,7 @@ use futures::future::{BoxFuture, poll_fn};
 use http_body_util::{BodyExt as _, Full};
 use rangedb_grpc::CONNECT_TIMEOUT;
 use rangedb_proto::error::SHORT_ERRORS_METADATA;
+use rangedb_proto::v1::admin_client::AdminClient;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::time::Instant;
@@ -48,6 +49,20 @@ impl Client {
     #[must_use]
     pub fn channel(&self) -> FailoverChannel {
         FailoverChannel { shared: self.shared() }
+    }
+
+    /// The generated client for the administration interface. It fails over as [`Self::channel`] does.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), tonic::Status> {
+    /// use rangedb_client::proto::ListNodesRequest;
+    ///
+    /// let nodes = client.admin().list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
+    /// # let _ = nodes; Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn admin(&self) -> AdminClient<FailoverChannel> {
+        AdminClient::new(self.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 }
 

@@ -4,7 +4,6 @@
 
 use crate::allowance::{ALLOWANCE_MAX, Allowance};
 use crate::attempts::{Attempts, TimeShare, deadline_after};
-use crate::channel::FailoverChannel;
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error, classify_status, refusing_cluster};
@@ -17,7 +16,6 @@ use bytes::Bytes;
 use rangedb_grpc::CONNECT_TIMEOUT;
 use rangedb_host::{SystemRandom, boxed};
 use rangedb_proto::v1::BatchGetRequest;
-use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::pin::pin;
@@ -246,20 +244,6 @@ impl Client {
     #[must_use]
     pub fn seen_version(&self) -> Version {
         self.shared.versions.newest()
-    }
-
-    /// The generated client for the administration interface. It fails over as [`Self::channel`] does.
-    ///
-    /// ```no_run
-    /// # async fn run(client: rangedb_client::Client) -> Result<(), tonic::Status> {
-    /// use rangedb_client::proto::ListNodesRequest;
-    ///
-    /// let nodes = client.admin().list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
-    /// # let _ = nodes; Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn admin(&self) -> AdminClient<FailoverChannel> {
-        AdminClient::new(self.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The generated client for the data interface of the gateway in use, without retries or failover.

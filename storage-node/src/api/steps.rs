@@ -8,8 +8,8 @@ use crate::space::gc::AbandonedBatch;
 use bytes::Bytes;
 use rangedb_mvcc::record::Origin;
 use rangedb_mvcc::txn::{
-    ConflictRule, Increment, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction,
-    Verdict, WriteOp,
+    ConflictRule, FinalOutcome, Increment, Link, PrimaryStatus, PrimaryStatusQuery,
+    SecondaryStatus, Transaction, WriteOp,
 };
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -158,16 +158,16 @@ pub(super) fn restrict_to_range(
 }
 
 fn decode_resolve(resolve: transaction_step::Resolve) -> Result<TransactionStep, RequestError> {
-    let verdict = Verdict {
+    let final_outcome = FinalOutcome {
         id: id(resolve.id)?,
         primary: (!resolve.primary.is_empty()).then(|| resolve.primary.to_vec()),
         commit_ts: optional_version(resolve.commit_version),
     };
     if resolve.keys.is_empty() {
         let span = span(&resolve.start, &resolve.end)?;
-        return Ok(TransactionStep::Resolve { verdict, span });
+        return Ok(TransactionStep::Resolve { final_outcome, span });
     }
-    Ok(TransactionStep::ResolveKeys { verdict, keys: keys(resolve.keys)? })
+    Ok(TransactionStep::ResolveKeys { final_outcome, keys: keys(resolve.keys)? })
 }
 
 fn decode_resolutions(steps: Vec<wire::TransactionStep>) -> Result<TransactionStep, RequestError> {

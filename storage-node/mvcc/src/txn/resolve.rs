@@ -64,7 +64,7 @@ pub struct IntentPage {
 
 /// The final outcome of a transaction, as one primary has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct FinalOutcome {
     pub id: TransactionId,
     /// `None` from a gateway of the previous release.
     pub primary: Option<Vec<u8>>,
@@ -72,7 +72,7 @@ pub struct Verdict {
     pub commit_ts: Option<Timestamp>,
 }
 
-impl Verdict {
+impl FinalOutcome {
     /// True if the intent shares this outcome. Others with the same start timestamp have another primary, or belong to
     /// another Commit. An id without a digest does not tell which Commit has succeeded.
     pub fn decides(&self, lock: &LockRecord) -> bool {
@@ -87,16 +87,16 @@ impl Verdict {
 pub fn resolve(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
-    verdict: &Verdict,
+    final_outcome: &FinalOutcome,
     span: &Span,
     limit: usize,
 ) -> Result<IntentPage> {
-    let commit_ts = verdict.commit_ts;
-    let mut page = scan_intents(snapshot, span, limit, |lock| verdict.decides(lock))?;
+    let commit_ts = final_outcome.commit_ts;
+    let mut page = scan_intents(snapshot, span, limit, |lock| final_outcome.decides(lock))?;
     for (key, lock) in &page.intents {
         page.mutations.extend(resolve_intent(key, lock, commit_ts));
     }
-    for intent in tombstones.intents_over(span).filter(|intent| verdict.decides(intent)) {
+    for intent in tombstones.intents_over(span).filter(|intent| final_outcome.decides(intent)) {
         page.mutations.extend(resolve_deletion(snapshot, intent, commit_ts)?);
     }
     Ok(page)
@@ -106,14 +106,14 @@ pub fn resolve(
 /// keeps a late prewrite out.
 pub fn resolve_keys(
     snapshot: &dyn Snapshot,
-    verdict: &Verdict,
+    final_outcome: &FinalOutcome,
     keys: &[impl AsRef<[u8]>],
 ) -> Result<Vec<Mutation>> {
-    let Verdict { id, commit_ts, .. } = *verdict;
+    let FinalOutcome { id, commit_ts, .. } = *final_outcome;
     let mut mutations = Vec::new();
     for key in keys.iter().map(AsRef::as_ref) {
         match key_status(snapshot, key, id)? {
-            KeyStatus::Locked(lock) if verdict.decides(&lock) => {
+            KeyStatus::Locked(lock) if final_outcome.decides(&lock) => {
                 mutations.extend(resolve_intent(key, &lock, commit_ts));
             }
             KeyStatus::Absent if commit_ts.is_none() => {

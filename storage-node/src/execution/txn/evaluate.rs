@@ -241,14 +241,14 @@ impl TransactionStep {
                     check_secondaries(snapshot, *id, keys, *rollback_if_absent)?;
                 ready(mutations, Timestamp::ZERO, StepResult::SecondaryStatuses(found))
             }
-            Self::Resolve { verdict, span } => {
-                let page = resolve(snapshot, tombstones, verdict, span, RESOLVE_PAGE)?;
+            Self::Resolve { final_outcome, span } => {
+                let page = resolve(snapshot, tombstones, final_outcome, span, RESOLVE_PAGE)?;
                 let result = StepResult::Resolved(page.resume.map(Bytes::from));
-                ready(page.mutations, verdict.commit_ts.unwrap_or_default(), result)
+                ready(page.mutations, final_outcome.commit_ts.unwrap_or_default(), result)
             }
-            Self::ResolveKeys { verdict, keys } => {
-                let mutations = resolve_keys(snapshot, verdict, keys)?;
-                ready(mutations, verdict.commit_ts.unwrap_or_default(), StepResult::Done)
+            Self::ResolveKeys { final_outcome, keys } => {
+                let mutations = resolve_keys(snapshot, final_outcome, keys)?;
+                ready(mutations, final_outcome.commit_ts.unwrap_or_default(), StepResult::Done)
             }
             Self::Acquire { transaction, writes } => {
                 let locks = writes.iter().map(|(key, write_op)| {

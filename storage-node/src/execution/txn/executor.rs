@@ -281,8 +281,8 @@ impl TransactionExecutor {
         step: TransactionStep,
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
-        if let TransactionStep::Resolve { verdict, .. } = &step
-            && verdict.commit_ts.is_some()
+        if let TransactionStep::Resolve { final_outcome, .. } = &step
+            && final_outcome.commit_ts.is_some()
         {
             // A committed transaction places no more intents. If none is left in the span, as is usual, the step can
             // answer without a latch.

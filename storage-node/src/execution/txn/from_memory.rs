@@ -81,9 +81,9 @@ impl TransactionStep {
                 let result = StepResult::Committed(*commit_ts);
                 Some(Evaluation::Ready { mutations, version: *commit_ts, result })
             }
-            Self::ResolveKeys { verdict, keys } => {
-                let version = verdict.commit_ts?;
-                let is_own = |lock: &LockRecord| verdict.decides(lock);
+            Self::ResolveKeys { final_outcome, keys } => {
+                let version = final_outcome.commit_ts?;
+                let is_own = |lock: &LockRecord| final_outcome.decides(lock);
                 let mutations = commit_intents(target, is_own, keys, version, None)?;
                 Some(Evaluation::Ready { mutations, version, result: StepResult::Done })
             }

@@ -6,7 +6,7 @@ use crate::execution::write::WriteIdentity;
 use bytes::Bytes;
 use rangedb_mvcc::Value;
 use rangedb_mvcc::txn::{
-    Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, Verdict, WriteOp,
+    FinalOutcome, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -88,11 +88,11 @@ pub enum TransactionStep {
         push_above: Option<Timestamp>,
     },
     Resolve {
-        verdict: Verdict,
+        final_outcome: FinalOutcome,
         span: Span,
     },
     ResolveKeys {
-        verdict: Verdict,
+        final_outcome: FinalOutcome,
         keys: Vec<Bytes>,
     },
     /// Places pessimistic intents and returns the present values.

@@ -12,7 +12,7 @@ use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::state::{GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{
-    PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, Verdict, WriteOp,
+    FinalOutcome, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
@@ -26,8 +26,8 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-const fn verdict(id: TransactionId, commit_ts: Option<Timestamp>) -> Verdict {
-    Verdict { id, primary: None, commit_ts }
+const fn final_outcome(id: TransactionId, commit_ts: Option<Timestamp>) -> FinalOutcome {
+    FinalOutcome { id, primary: None, commit_ts }
 }
 
 fn transaction(start_ts: Timestamp, primary: &str) -> Transaction {
@@ -116,8 +116,8 @@ async fn a_transaction_goes_from_intents_to_versions() {
     let again = node.execute(commit).await;
     assert_eq!(again, Err(RequestError::Committed { version: commit_ts }));
     let keys = vec![bytes("d")];
-    let verdict = verdict(TransactionId::new(id), Some(commit_ts));
-    node.execute(TransactionStep::ResolveKeys { verdict, keys }).await.unwrap();
+    let final_outcome = final_outcome(TransactionId::new(id), Some(commit_ts));
+    node.execute(TransactionStep::ResolveKeys { final_outcome, keys }).await.unwrap();
     for key in ["c", "d"] {
         assert_eq!(node.get(key, commit_ts).await.unwrap(), Some(bytes("1")));
     }
@@ -287,8 +287,11 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
             writes: Vec::new(),
             reads: ReadSet::default(),
         },
-        TransactionStep::Resolve { verdict: verdict(id, Some(commit_ts)), span },
-        TransactionStep::ResolveKeys { verdict: verdict(id, Some(commit_ts)), keys: keys.clone() },
+        TransactionStep::Resolve { final_outcome: final_outcome(id, Some(commit_ts)), span },
+        TransactionStep::ResolveKeys {
+            final_outcome: final_outcome(id, Some(commit_ts)),
+            keys: keys.clone(),
+        },
         TransactionStep::Commit { id, commit_ts, keys: keys.clone(), unresolved: None },
         TransactionStep::CheckSecondaries { id, keys, rollback_if_absent: false, push_above: None },
         TransactionStep::CheckStatus { query, without_intent: false },

@@ -4,8 +4,8 @@ use super::{History, Words, show, text};
 use bytes::Bytes;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::{
-    ActionError, Increment, IntentPage, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
-    SecondaryStatus, Transaction, Verdict, WriteOp, acquire, check_primary, check_reads,
+    ActionError, FinalOutcome, Increment, IntentPage, PreparedWrite, PrimaryStatus,
+    PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp, acquire, check_primary, check_reads,
     check_secondaries, commit, intents_below, mark_resolved, prepare_deletion, prepare_locks,
     prepare_write, renew, resolve, resolve_keys, roll_back, unlock,
 };
@@ -50,9 +50,9 @@ fn transaction(words: &Words<'_>) -> Transaction {
     }
 }
 
-fn verdict(words: &Words<'_>) -> Verdict {
+fn final_outcome(words: &Words<'_>) -> FinalOutcome {
     let primary = words.named.get("primary").map(|key| key.as_bytes().to_vec());
-    Verdict { id: transaction(words).id, primary, commit_ts: timestamp(words, "at") }
+    FinalOutcome { id: transaction(words).id, primary, commit_ts: timestamp(words, "at") }
 }
 
 fn timestamp(words: &Words<'_>, name: &str) -> Option<Timestamp> {
@@ -119,7 +119,7 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
             each.collect::<Result<Vec<_>, _>>()?.concat()
         }
         "mark_resolved" => mark_resolved(snapshot, txn.id, words.key(2), commit_ts(words))?,
-        "resolve_keys" => resolve_keys(snapshot, &verdict(words), keys)?,
+        "resolve_keys" => resolve_keys(snapshot, &final_outcome(words), keys)?,
         "unlock_placed" => unlock(snapshot, txn.id, words.key(2), commit_ts(words))?,
         "renew" => {
             let advance = words.number("before").map(|before| [before, txn.acquired_digest]);
@@ -132,7 +132,7 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
 
 fn run_resolve(history: &History, words: &Words<'_>) -> Result<String, ActionError> {
     let (snapshot, tombstones) = history.snapshot();
-    let page = resolve(&*snapshot, &tombstones, &verdict(words), &span(words), limit(words))?;
+    let page = resolve(&*snapshot, &tombstones, &final_outcome(words), &span(words), limit(words))?;
     history.write(&page.mutations);
     Ok(show_intents(&page))
 }

@@ -12,7 +12,9 @@ use rangedb_mvcc::history::{
     history_of_keys,
 };
 use rangedb_mvcc::key::versioned_key;
-use rangedb_mvcc::txn::{Transaction, Verdict, WriteOp, prepare_deletion, prepare_write, resolve};
+use rangedb_mvcc::txn::{
+    FinalOutcome, Transaction, WriteOp, prepare_deletion, prepare_write, resolve,
+};
 use rangedb_mvcc::{
     Mutation, ReadContext, TombstoneSet, Value, delete, delete_range, expire, put,
     tombstones_for_split,
@@ -237,8 +239,8 @@ impl Store {
     /// Commits or rolls back.
     fn end(&mut self, transaction: &Transaction, commit_ts: Option<Timestamp>) {
         let (snapshot, tombstones) = (self.engine.snapshot(), self.tombstones());
-        let verdict = Verdict { id: transaction.id, primary: None, commit_ts };
-        let page = resolve(&*snapshot, &tombstones, &verdict, &Span::all(), usize::MAX);
+        let final_outcome = FinalOutcome { id: transaction.id, primary: None, commit_ts };
+        let page = resolve(&*snapshot, &tombstones, &final_outcome, &Span::all(), usize::MAX);
         self.write(&page.expect("resolve").mutations);
     }
 }

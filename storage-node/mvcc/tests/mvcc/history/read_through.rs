@@ -1,7 +1,7 @@
 //! A read that knows the outcome of a transaction returns what it would return if the intents were resolved.
 
 use super::*;
-use rangedb_mvcc::txn::{Increment, Verdict, resolve_keys};
+use rangedb_mvcc::txn::{FinalOutcome, Increment, resolve_keys};
 use rangedb_mvcc::{Entry, ScanOptions, get, multi_get, scan};
 
 const START: Timestamp = Timestamp::new(STEPS_MAX, 0);
@@ -83,8 +83,8 @@ proptest! {
         let batch = transaction(START, keys[0]);
         store.prewrite(&batch, writes.clone().into_iter().collect());
         let snapshot = store.engine.snapshot();
-        let verdict = Verdict { id: ID, primary: None, commit_ts: Some(COMMIT) };
-        store.write(&resolve_keys(&*snapshot, &verdict, &resolved).expect("resolve"));
+        let final_outcome = FinalOutcome { id: ID, primary: None, commit_ts: Some(COMMIT) };
+        store.write(&resolve_keys(&*snapshot, &final_outcome, &resolved).expect("resolve"));
         let read_ts = Timestamp::new(STEPS_MAX + later_ms, 5);
         let read = |store: &Store, context| (store.scans(&span, context), store.gets(&keys, context));
         let unresolved = read(&store, through(read_ts));

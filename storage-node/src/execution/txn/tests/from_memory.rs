@@ -36,7 +36,7 @@ fn commit(id: Timestamp, keys: &[&str], commit_ts: Timestamp) -> TransactionStep
 
 fn resolve(id: Timestamp, keys: &[&str], commit_ts: Option<Timestamp>) -> TransactionStep {
     let (id, keys) = (TransactionId::new(id), keys.iter().map(|key| bytes(key)).collect());
-    TransactionStep::ResolveKeys { verdict: verdict(id, commit_ts), keys }
+    TransactionStep::ResolveKeys { final_outcome: final_outcome(id, commit_ts), keys }
 }
 
 fn target(node: &TestNode) -> Target {
@@ -261,7 +261,7 @@ async fn an_evaluation_from_memory_equals_that_on_a_snapshot() {
         }
         if round % 5 == 0 && ids.len() > 3 {
             let (id, span) = (TransactionId::new(ids[ids.len() - 4]), target(&node).span().clone());
-            node.execute(TransactionStep::Resolve { verdict: verdict(id, None), span })
+            node.execute(TransactionStep::Resolve { final_outcome: final_outcome(id, None), span })
                 .await
                 .unwrap();
         }
