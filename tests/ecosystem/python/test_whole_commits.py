@@ -1,4 +1,4 @@
-"""A Commit is applied whole and once, also for callers that lose or mix tokens, and behind a proxy that repeats it late."""
+"""A Commit is applied whole and once, also if its caller mixes tokens, or a proxy repeats it late."""
 
 from __future__ import annotations
 

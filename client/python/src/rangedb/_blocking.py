@@ -15,7 +15,6 @@ import grpc
 from rangedb._asyncio import cancelled_call
 from rangedb._process import Usage, stream_refusal
 from rangedb._runtime import ChannelOptions, Result, Work
-from rangedb._time import CallTimeout
 
 
 class EscapedStop(Exception):
