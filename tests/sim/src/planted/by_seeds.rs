@@ -260,7 +260,7 @@ pub(super) const BUGS: &[Bug] = &[
         description: "a resolver takes the steps that a node has skipped for executed",
         workload: Workload::Transactions,
         checkers: ALL_DATA,
-        flags: "",
+        flags: "--work=transactions --faults=delay,stall --nodes=3 --members=1 --rtt-ms=0 --load=6",
     },
     Bug {
         name: "resolver-assumes-rollback",
@@ -309,21 +309,21 @@ pub(super) const BUGS: &[Bug] = &[
         description: "a range applies the writes that follow its freeze in the log",
         workload: Workload::Keys,
         checkers: ALL_DATA,
-        flags: "",
+        flags: "--work=keys,pipelines --faults=slow-disk,delay --nodes=3 --members=1 --rtt-ms=0 --load=3",
     },
     Bug {
         name: "closed-over-write-in-flight",
         description: "a timestamp is closed although an older write is in flight",
         workload: Workload::Keys,
         checkers: ALL_DATA,
-        flags: "",
+        flags: "--work=keys --faults=delay,stall --nodes=3 --members=1 --rtt-ms=0 --load=6",
     },
     Bug {
         name: "closed-list-ignores-index",
         description: "a follower uses the floor of a list before it has applied the listed index",
         workload: Workload::Keys,
         checkers: ALL_DATA,
-        flags: "",
+        flags: "--work=keys --faults=one-way,delay,stall --nodes=3 --members=1 --rtt-ms=0 --load=3",
     },
     Bug {
         name: "copy-is-applied-again",
