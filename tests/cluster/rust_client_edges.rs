@@ -185,18 +185,23 @@ async fn a_program_may_start_before_its_database() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_lock_warns_once_and_a_conflict_names_its_key() -> Result<()> {
+async fn a_lost_lock_is_reported_once_and_a_conflict_names_its_key() -> Result<()> {
     let cluster = InProcessCluster::start(1, 1, 1).await?;
     let client = cluster.client().await?.with_timeout(LIMIT);
     let long = LockOptions::new().ttl(HOUR);
     client.lock_with("locks/kept", long.clone()).await?.release().await?;
-    let lock = client.lock_with("locks/broken", long).await?;
-    client.delete_range("locks/broken/", "locks/broken0").await?;
+    let lock = client.lock_with("locks/broken", long.clone()).await?;
+    let dropped = client.lock_with("locks/dropped", long).await?;
+    client.delete_range("locks/", "locks0").await?;
+    let released = lock.release().await;
+    ensure!(format!("{released:?}").contains("Lost"), "{released:?}");
     lock.release().await?;
-    lock.release().await?;
+    drop(lock);
+    ensure!(dropped.put("late", "").await.is_err());
+    drop(dropped);
     let warnings = LogCollector::get().unexpected_lines(Threshold::Warn, &[]);
     let losses: Vec<_> = warnings.iter().filter(|line| line.contains("a lock was lost")).collect();
-    ensure!(matches!(losses[..], [loss] if loss.contains("locks/broken")), "{warnings:?}");
+    ensure!(matches!(losses[..], [loss] if loss.contains("locks/dropped")), "{warnings:?}");
 
     let txn = client.begin(TransactionOptions::default()).await?;
     txn.range(RangeQuery::prefix("reports/")).await?;

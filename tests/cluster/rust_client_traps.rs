@@ -30,33 +30,64 @@ async fn charge(client: &Client, key: &'static str) -> Result<(), Error> {
     Box::pin(charged).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_that_conflicts_with_itself_or_with_a_lock_warns_once() -> Result<()> {
-    let cluster = InProcessCluster::start(1, 1, 1).await?;
-    let (client, options) = (&cluster.client().await?, TransactionOptions::default());
-    let runs = &Cell::new(0);
-    let nested = client.transact(options, |txn| async move {
+async fn balance(client: &Client) -> Result<i64> {
+    Ok(client.increment("balance", 0).await?)
+}
+
+fn expect_own_write<T: std::fmt::Debug>(result: &Result<T, Error>) -> Result<()> {
+    let is_refusal = |error: &Error| matches!(error, Error::Invalid { message, .. } if message.contains(OWN_WRITE));
+    ensure!(result.as_ref().is_err_and(is_refusal), "{result:?}");
+    Ok(())
+}
+
+async fn writes_through_the_client_are_refused(client: &Client) -> Result<()> {
+    for how in ["nested", "doubly nested", "increment", "span", "pipeline", "ignored"] {
+        let (runs, options) = (&Cell::new(0), TransactionOptions::default());
+        let refused = client.transact(options, |txn| async move {
+            txn.get("balance").await?;
+            txn.put("order", "");
+            charge(client, "unrelated").await?;
+            if runs.replace(runs.get() + 1) > 0 {
+                return Ok(());
+            }
+            match how {
+                "nested" => charge(client, "balance").await,
+                "doubly nested" => {
+                    Box::pin(client.transact(options, |_| charge(client, "balance"))).await
+                }
+                "increment" => client.increment("balance", -1).await.map(drop),
+                "span" => client.delete_range("b", "c").await.map(drop),
+                "pipeline" => client.pipeline().put("balance", "-1").await.map(drop),
+                _ => client.put("balance", "-1").await.map(drop).or(Ok(())),
+            }
+        });
+        expect_own_write(&Box::pin(refused).await).context(how)?;
+        ensure!(runs.get() == 1 && client.get("order").await?.is_none(), "{how}");
+        ensure!(balance(client).await? == 0, "{how} was applied");
+    }
+    Ok(())
+}
+
+async fn a_write_before_the_read_is_not_repeated(client: &Client) -> Result<()> {
+    let read_later = client.transact(TransactionOptions::default(), |txn| async move {
+        client.increment("balance", -1).await?;
         txn.get("balance").await?;
         txn.put("order", "");
-        let run = runs.replace(runs.get() + 1);
-        charge(client, "unrelated").await?;
-        ensure!(warnings(OWN_WRITE) == run.min(1));
-        if run < 2 {
-            charge(client, "balance").await?;
-        }
-        ensure!(warnings(OWN_WRITE) == 1);
-        anyhow::Ok(())
+        Ok(())
     });
-    Box::pin(nested).await?;
-    let read_later = client.transact(options, |txn| async move {
-        client.put("balance", "0").await?;
-        txn.get("balance").await
-    });
-    Box::pin(read_later).await?;
-    ensure!(warnings(OWN_WRITE) == 2);
+    expect_own_write(&Box::pin(read_later).await)?;
+    ensure!(balance(client).await? == -1 && client.get("order").await?.is_none());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_fails_if_it_conflicts_with_itself_and_warns_of_a_lock() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let (client, runs) = (&cluster.client().await?, &Cell::new(0));
+    Box::pin(writes_through_the_client_are_refused(client)).await?;
+    Box::pin(a_write_before_the_read_is_not_repeated(client)).await?;
 
     let (lock, other) = (client.lock("ledger").await?, &cluster.client().await?);
-    runs.set(0);
     let scan = lock.transact(|txn| async move {
         txn.range(RangeQuery::prefix("ledger/")).await?;
         txn.put("total", "0");
@@ -70,7 +101,7 @@ async fn a_transaction_that_conflicts_with_itself_or_with_a_lock_warns_once() ->
     Box::pin(scan).await?;
     ensure!(runs.get() >= 3);
     lock.release().await?;
-    cluster.finish(&[OWN_WRITE, RENEWAL]).await
+    cluster.finish(&[RENEWAL]).await
 }
 
 /// Forwards calls to a gateway. It loses the answers to puts, and to the reads that fetch a seen version.

@@ -1,9 +1,9 @@
 //! A founder whose data folder is lost founds no second cluster, and one that exists anyway is noticed.
 
 use anyhow::{Context as _, Result, ensure};
-use rangedb_client::proto::ListNodesRequest;
 use rangedb_client::proto::admin_client::AdminClient;
-use rangedb_client::{Client, Credentials, Error, Options};
+use rangedb_client::proto::{GetRequest, ListNodesRequest};
+use rangedb_client::{Client, Credentials, Error, Options, RangeQuery};
 use rangedb_tests::child::{self, Output};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::processes::READY_LIMIT;
@@ -36,6 +36,11 @@ fn lazy_client(endpoints: Vec<String>) -> Result<Client> {
 fn expect_refusal<T: std::fmt::Debug>(result: &Result<T, Error>) -> Result<()> {
     let is_refused = |error: &Error| error.to_string().contains(CLUSTERS);
     ensure!(result.as_ref().is_err_and(is_refused), "{result:?}");
+    Ok(())
+}
+
+fn expect_replaced(result: &impl std::fmt::Debug) -> Result<()> {
+    ensure!(format!("{result:?}").contains("has been replaced"), "{result:?}");
     Ok(())
 }
 
@@ -91,8 +96,7 @@ async fn doctor_reports_endpoints_of_two_clusters() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_refuses_two_clusters_while_both_answer_and_follows_a_replaced_one() -> Result<()>
-{
+async fn a_client_refuses_two_clusters_while_both_answer_and_stays_with_its_own() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut servers = two_clusters(folder.path()).await?;
     let both = endpoints(&servers);
@@ -110,11 +114,24 @@ async fn a_client_refuses_two_clusters_while_both_answer_and_follows_a_replaced_
 
     // The client is idle while its gateway comes to belong to a new cluster.
     servers[0].child()?.kill()?;
-    std::fs::remove_dir_all(servers[0].data_dir())?;
+    let (data_dir, volume) = (servers[0].data_dir(), folder.path().join("volume"));
+    std::fs::rename(&data_dir, &volume)?;
     start_all(&mut servers).await?;
     expect_refusal(&client.put("key", "mixed").await)?;
     servers[1].child()?.kill()?;
-    ensure!(client.get("key").await?.is_none(), "a refused write was applied");
-    client.put("key", "replaced").await?;
+    expect_replaced(&client.get("key").await)?;
+    expect_replaced(&client.increment("invoice", 1).await)?;
+    expect_replaced(&client.pipeline().put("key", "replaced").await)?;
+    expect_replaced(&client.admin().list_nodes(ListNodesRequest {}).await)?;
+    let get = GetRequest { key: "key".into(), ..GetRequest::default() };
+    ensure!(client.key_value().get(get).await.is_err(), "the generated client has followed");
+    let new = lazy_client(both)?;
+    ensure!(new.count(RangeQuery::all()).await? == 0, "a refused write was applied");
+
+    servers[0].child()?.kill()?;
+    std::fs::remove_dir_all(&data_dir)?;
+    std::fs::rename(&volume, &data_dir)?;
+    start_all(&mut servers[..1]).await?;
+    ensure!(client.get("key").await?.is_some_and(|found| found.value == "first"));
     Ok(())
 }
