@@ -7,7 +7,7 @@ use rangedb_client::proto::ListNodesRequest;
 use rangedb_client::proto::admin_client::AdminClient;
 use rangedb_client::{
     Client, Credentials, Error, GetOptions, Lock, LockError, LockOptions, Options, PutOptions,
-    WatchQuery,
+    RangeQuery, WatchQuery,
 };
 use rangedb_tests::{InProcessCluster, ports};
 use std::error::Error as _;
@@ -35,7 +35,30 @@ async fn locks_guard_writes_and_pass_from_holder_to_holder() -> Result<()> {
         )
     };
     timeout(LIMIT, Box::pin(all)).await??;
+    open_ends_of_a_deletion_are_named(&client).await?;
     cluster.finish(&["a lock was lost"]).await
+}
+
+async fn open_ends_of_a_deletion_are_named(client: &Client) -> Result<()> {
+    let count = async || client.count(RangeQuery::prefix("~")).await;
+    client.batch(["~a", "~b", "~c", "~d"].map(|key| (key.into(), Some("".into())))).await?;
+    for refused in [
+        client.delete_range("~b", "").await,
+        client.delete_range("", "~b").await,
+        client.delete_prefix("").await,
+        client.delete_from("").await,
+    ] {
+        ensure!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+    }
+    client.delete_prefix(&b"\xff"[..]).await?;
+    ensure!(count().await? == 4);
+    client.delete_prefix("~a").await?;
+    ensure!(count().await? == 3);
+    client.delete_from("~c").await?;
+    ensure!(count().await? == 1);
+    client.delete_all().await?;
+    ensure!(client.count(RangeQuery::all()).await? == 0);
+    Ok(())
 }
 
 /// Reads and writes a counter without a transaction, so only the lock keeps increments from being lost.
@@ -86,8 +109,8 @@ async fn a_transaction_outlasts_renewals(client: &Client) -> Result<()> {
         let outcome = transact_across_a_renewal(client, &lock, ttl).await;
         // A starved process rightly loses a short lock.
         if outcome.is_ok() || lock.is_held() || ttl > LIMIT / 2 {
-            lock.release().await?;
-            return outcome;
+            let released = lock.release().await;
+            return outcome.and_then(|()| Ok(released?));
         }
         ttl *= 2;
     }
@@ -115,7 +138,7 @@ async fn a_holder_notices_that_its_lease_is_gone(client: &Client) -> Result<()> 
     client.delete("gone/.lock/lease").await?;
     let second = client.lock_with("gone", LockOptions::new().ttl(HOUR)).await?;
     first.lost().await;
-    first.release().await?;
+    ensure!(matches!(first.release().await, Err(LockError::Lost { .. })));
     let lease = client.get("gone/.lock/lease").await?.context("the first holder deleted it")?;
     ensure!(lease.version == second.token(), "the first holder has renewed it");
     Ok(second.release().await?)

@@ -194,7 +194,7 @@ async fn a_lost_lock_is_reported_once_and_a_conflict_names_its_key() -> Result<(
     let dropped = client.lock_with("locks/dropped", long).await?;
     client.delete_range("locks/", "locks0").await?;
     let released = lock.release().await;
-    ensure!(format!("{released:?}").contains("Lost"), "{released:?}");
+    ensure!(matches!(released, Err(LockError::Lost { .. })), "{released:?}");
     lock.release().await?;
     drop(lock);
     ensure!(dropped.put("late", "").await.is_err());

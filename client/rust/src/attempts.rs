@@ -64,8 +64,6 @@ pub struct Attempts {
     /// The id of the write; `None` for reads.
     write: Option<WriteId>,
     maybe_applied: bool,
-    /// How often the client's cluster had been replaced when an attempt may first have been applied.
-    replacements: Option<u64>,
     /// How often the client's API key had been replaced when it was last refused.
     pub tried_key: u32,
     /// False for calls that release locks or keep them: refusing these prolongs an overload.
@@ -91,7 +89,6 @@ impl Attempts {
             target: None,
             write,
             maybe_applied: false,
-            replacements: None,
             tried_key: 0,
             needs_budget: true,
             has_used_budget: false,
@@ -215,17 +212,6 @@ impl Attempts {
         Ok(())
     }
 
-    /// Ends a write that another cluster may have applied than the one that would get its next attempt. The arguments
-    /// count the replacements of the client's cluster, at the end of the last attempt and now.
-    pub fn check_cluster(&mut self, before: u64, now: u64) -> Result<(), Error> {
-        match self.write {
-            Some(id) if self.maybe_applied && *self.replacements.get_or_insert(before) != now => {
-                Err(Error::OutcomeUnknown { id })
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// No attempt begins after this time.
     const fn end(&self) -> Instant {
         let nothing_applied = self.write.is_some() && !self.maybe_applied;
@@ -295,10 +281,7 @@ mod tests {
     #[tokio::test]
     async fn a_write_that_may_be_applied_is_unknown_when_it_meets_another_cluster() {
         let mut attempts = Attempts::new(Duration::from_secs(60), Some(WriteId::new(Version(1))));
-        attempts.check_cluster(0, 1).unwrap();
         attempts.failed(lost(), &budget()).await.unwrap();
-        attempts.check_cluster(1, 1).unwrap();
-        assert!(matches!(attempts.check_cluster(2, 2), Err(Error::OutcomeUnknown { .. })));
         let mixed = Error::Invalid { field: "endpoints".to_owned(), message: String::new() };
         let end = attempts.failed(AttemptError::Final(mixed), &budget()).await;
         assert!(matches!(end, Err(Error::OutcomeUnknown { .. })));

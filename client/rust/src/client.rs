@@ -60,6 +60,9 @@ impl Default for Options {
 }
 
 /// A client of a RangeDB cluster. Cheap to clone; clones share their connections.
+///
+/// It stays with the cluster that it reaches first. While another one answers at its endpoints, calls fail with
+/// [`Error::Invalid`] for the field `endpoints`.
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -249,7 +252,7 @@ impl Client {
     /// The generated client for the data interface of the gateway in use, without retries or failover.
     #[must_use]
     pub fn key_value(&self) -> KeyValueClient<AuthenticatedChannel> {
-        key_value(&self.shared.endpoints.current_unchecked())
+        key_value(&self.shared.endpoints.current_raw())
     }
 
     pub(crate) fn shared(&self) -> Arc<Shared> {
@@ -427,8 +430,6 @@ impl Client {
         attempts: &mut Attempts,
         attempt_error: AttemptError,
     ) -> Result<(), Error> {
-        let replacements = || self.shared.endpoints.replacements();
-        let before = replacements();
         let attempt_error = match attempt_error {
             AttemptError::NotApplied(Error::NoGateway { message, refused }) => {
                 match self.shared.endpoints.connect_error(gateway, refused, &message) {
@@ -453,7 +454,7 @@ impl Client {
                             Box::pin(self.shared.settle_cluster(gateway, found, left / 2)).await;
                         attempts.set_allowance(self.allowance());
                         match settled {
-                            Ok(()) => return attempts.check_cluster(before, replacements()),
+                            Ok(()) => return Ok(()),
                             Err(error) => AttemptError::Final(error),
                         }
                     }
@@ -463,14 +464,13 @@ impl Client {
             other => self.shared.endpoints.follow_key(other, &mut attempts.tried_key).await,
         };
         self.shared.endpoints.record_failure(gateway, &attempt_error);
-        attempts.failed(attempt_error, &self.shared.retry_budget).await?;
-        attempts.check_cluster(before, replacements())
+        attempts.failed(attempt_error, &self.shared.retry_budget).await
     }
 
     /// Creates the id for all attempts of a new write, and returns the time for them. Fails without a seen version,
     /// because `commit_status` needs it to determine the outcome.
     pub(crate) async fn new_write(&self, key: &Bytes) -> Result<(WriteId, Duration), Error> {
-        self.check_outside_keys([key]);
+        self.check_outside_keys([key])?;
         if !self.shared.versions.needs_renewal() {
             return Ok((WriteId::new(self.shared.versions.newest()), self.step_timeout()));
         }

@@ -1,10 +1,10 @@
 //! Keeps a client within one cluster.
 //!
 //! Every call names the cluster that the client expects. A gateway of another one refuses it and names its own, which is
-//! also how a new client learns it. Only then are the other gateways asked. Invariant: while gateways of two
-//! clusters answer, the client expects none, so both refuse all its calls.
+//! also how a new client learns it. Only then are the other gateways asked. Invariants: a client uses only the first
+//! cluster that it has accepted; while gateways of two clusters answer, it expects none, so both refuse all its calls.
 
-use crate::endpoints::{Endpoints, Gateway, MetCluster};
+use crate::endpoints::{Endpoints, Gateway};
 use crate::error::Error;
 use crate::survey::cluster_of;
 use futures::future::{OptionFuture, maybe_done, select};
@@ -13,7 +13,6 @@ use rangedb_proto::error::status_with_detail;
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{ErrorDetail, InvalidRequest, PlacementUnavailable, RetryAdvice};
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
@@ -34,13 +33,13 @@ impl Endpoints {
         time: Duration,
     ) -> Result<(), Error> {
         let began = Instant::now();
-        let Ok(mut met) = timeout_at(began + time, self.met_cluster.lock()).await else {
+        let Ok(mut has_asked) = timeout_at(began + time, self.has_asked.lock()).await else {
             return Ok(());
         };
         if self.expected_cluster.is(&found) {
             return Ok(());
         }
-        let wait = if met.is_none() { FIRST_WAIT } else { LATER_WAIT };
+        let wait = if *has_asked { LATER_WAIT } else { FIRST_WAIT };
         let mut other = pin!(maybe_done(self.other_cluster(gateway, &found)));
         let asked = async {
             let mut survey = pin!(maybe_done(OptionFuture::from(self.survey_if(|_| true))));
@@ -51,31 +50,23 @@ impl Endpoints {
         };
         // Without all answers in time, the gateways count as one cluster.
         let _ = timeout_at(began + time, asked).await;
+        *has_asked = true;
         let (address, id) = (&gateway.address, text(&found));
         if let Some((other_address, other_id)) = other.take_output().flatten() {
-            self.expected_cluster.forget();
-            met.get_or_insert(MetCluster::Several);
+            self.expected_cluster.suspend();
             let message = format!(
                 "the endpoints belong to different clusters: {address} to {id}, {other_address} to {}; correct them, or stop the server that does not belong",
                 text(&other_id)
             );
             return Err(Error::Invalid { field: "endpoints".to_owned(), message });
         }
-        if let Some(MetCluster::Used(former)) = &*met
-            && *former != found
-        {
-            self.replacements.fetch_add(1, Ordering::AcqRel);
-            let former = text(former);
-            tracing::warn!(
-                address,
-                former,
-                cluster_id = id,
-                "the cluster has been replaced; following the new one"
+        self.expected_cluster.accept(&found).map_err(|own| {
+            let message = format!(
+                "cluster {} has been replaced: {address} belongs to {id}; bring the former data folder back, or, to use the new cluster, restart this program or create a new client",
+                text(own)
             );
-        }
-        self.expected_cluster.set(found.clone());
-        *met = Some(MetCluster::Used(found.clone()));
-        Ok(())
+            Error::Invalid { field: "endpoints".to_owned(), message }
+        })
     }
 
     /// The address and the cluster of a gateway that does not belong to `found`.

@@ -4,12 +4,12 @@
 
 use crate::Error;
 use crate::api_key::ApiKey;
-use parking_lot::RwLock;
 use rangedb_grpc::{Security, text_file};
 use rangedb_proto::error::SHORT_ERRORS_METADATA;
 use std::ffi::OsString;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -23,27 +23,57 @@ pub(crate) const EXPECTED_CLUSTER_METADATA: &str = "rangedb-expected-cluster";
 /// The id of no cluster.
 pub(crate) const UNKNOWN_CLUSTER: &str = "unknown";
 
-/// The cluster that the calls of a client name.
-#[derive(Debug)]
-pub(crate) struct ExpectedCluster(RwLock<MetadataValue<Ascii>>);
-
-impl Default for ExpectedCluster {
-    fn default() -> Self {
-        Self(RwLock::new(MetadataValue::from_static(UNKNOWN_CLUSTER)))
-    }
+/// The cluster of a client.
+#[derive(Debug, Default)]
+pub(crate) struct ExpectedCluster {
+    own: OnceLock<MetadataValue<Ascii>>,
+    /// Set while the gateways belong to several clusters.
+    is_suspended: AtomicBool,
 }
 
 impl ExpectedCluster {
+    fn current(&self) -> Option<&MetadataValue<Ascii>> {
+        self.own.get().filter(|_| !self.is_suspended.load(Ordering::Acquire))
+    }
+
     pub(crate) fn is(&self, id: &MetadataValue<Ascii>) -> bool {
-        *self.0.read() == *id
+        self.current() == Some(id)
     }
 
-    pub(crate) fn set(&self, id: MetadataValue<Ascii>) {
-        *self.0.write() = id;
+    /// Fails with the client's cluster if that is another one.
+    pub(crate) fn accept(&self, id: &MetadataValue<Ascii>) -> Result<(), &MetadataValue<Ascii>> {
+        let own = self.own.get_or_init(|| id.clone());
+        if own != id {
+            return Err(own);
+        }
+        self.is_suspended.store(false, Ordering::Release);
+        Ok(())
     }
 
-    pub(crate) fn forget(&self) {
-        self.set(MetadataValue::from_static(UNKNOWN_CLUSTER));
+    pub(crate) fn suspend(&self) {
+        self.is_suspended.store(true, Ordering::Release);
+    }
+}
+
+/// Which cluster the calls of a connection name.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum ClusterHeader {
+    #[default]
+    Omitted,
+    /// For the calls of this crate, which learn the cluster from a refusal and are then repeated.
+    Always(Arc<ExpectedCluster>),
+    /// For generated clients, which repeat no call.
+    OnceKnown(Arc<ExpectedCluster>),
+}
+
+impl ClusterHeader {
+    fn value(&self) -> Option<MetadataValue<Ascii>> {
+        let unknown = || MetadataValue::from_static(UNKNOWN_CLUSTER);
+        match self {
+            Self::Omitted => None,
+            Self::Always(cluster) => Some(cluster.current().map_or_else(unknown, Clone::clone)),
+            Self::OnceKnown(cluster) => cluster.own.get().cloned(),
+        }
     }
 }
 
@@ -52,19 +82,21 @@ pub type AuthenticatedChannel = InterceptedService<Channel, Authorization>;
 
 /// Adds the `authorization` header to a call, and that of [`with_traceparent`](crate::with_traceparent).
 #[derive(Clone, Debug, Default)]
-pub struct Authorization(Option<Arc<ApiKey>>, Option<Arc<ExpectedCluster>>);
+pub struct Authorization(Option<Arc<ApiKey>>, ClusterHeader);
 
 impl Interceptor for Authorization {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(key) = &self.0 {
             request.metadata_mut().insert("authorization", key.header());
         }
-        if let Some(cluster) = &self.1
+        if let Some(cluster) = self.1.value()
             && !request.metadata().contains_key(EXPECTED_CLUSTER_METADATA)
         {
-            request.metadata_mut().insert(EXPECTED_CLUSTER_METADATA, cluster.0.read().clone());
+            request.metadata_mut().insert(EXPECTED_CLUSTER_METADATA, cluster);
         }
-        if self.1.is_some() && !request.metadata().contains_key(SHORT_ERRORS_METADATA) {
+        if matches!(self.1, ClusterHeader::Always(_))
+            && !request.metadata().contains_key(SHORT_ERRORS_METADATA)
+        {
             request
                 .metadata_mut()
                 .insert(SHORT_ERRORS_METADATA, MetadataValue::from_static("true"));
@@ -170,14 +202,14 @@ impl Credentials {
     /// Adds the credentials to all calls of a connection.
     #[must_use]
     pub fn authenticate(&self, channel: Channel) -> AuthenticatedChannel {
-        self.authenticate_within(channel, None)
+        self.authenticate_within(channel, ClusterHeader::Omitted)
     }
 
     /// As [`Self::authenticate`]. With a cluster, the gateways of any other one refuse the calls.
     pub(crate) fn authenticate_within(
         &self,
         channel: Channel,
-        cluster: Option<Arc<ExpectedCluster>>,
+        cluster: ClusterHeader,
     ) -> AuthenticatedChannel {
         let key = self.key.clone().filter(|_| self.security.is_enabled());
         InterceptedService::new(channel, Authorization(key, cluster))
@@ -202,7 +234,7 @@ mod tests {
     #[test]
     fn the_header_is_added_to_every_call() {
         let key = Arc::new(ApiKey::new("x", None).unwrap());
-        let sent = Authorization(Some(key), None).call(Request::new(())).unwrap();
+        let sent = Authorization(Some(key), ClusterHeader::Omitted).call(Request::new(())).unwrap();
         assert_eq!(sent.metadata().get("authorization").unwrap(), "Bearer x");
         let plain = Authorization::default().call(Request::new(())).unwrap();
         assert!(plain.metadata().is_empty());

@@ -2,7 +2,7 @@
 
 use crate::api_key::ApiKey;
 use crate::choice::Choice;
-use crate::credentials::{AuthenticatedChannel, ExpectedCluster};
+use crate::credentials::{AuthenticatedChannel, ClusterHeader, ExpectedCluster};
 use crate::error::AttemptError;
 use crate::locator::{GATEWAYS_MAX, Locator};
 use crate::{Credentials, Error};
@@ -10,9 +10,8 @@ use parking_lot::Mutex;
 use rangedb_grpc as grpc;
 use rangedb_types::Random;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use tokio::time::Instant;
-use tonic::metadata::AsciiMetadataValue;
 
 /// A gateway. The channel connects on first use and reconnects after failures.
 #[derive(Clone, Debug)]
@@ -51,21 +50,12 @@ impl Gateway {
     }
 }
 
-/// What a client has met so far.
-#[derive(Debug)]
-pub enum MetCluster {
-    /// The last one that it has used.
-    Used(AsciiMetadataValue),
-    /// It has never got past the refusal.
-    Several,
-}
-
 /// All gateways that the client was given.
 #[derive(Debug)]
 pub struct Endpoints {
     gateways: Vec<Gateway>,
-    /// The same connections, whose calls name no cluster.
-    unchecked: Vec<AuthenticatedChannel>,
+    /// The same connections, for generated clients.
+    raw: Vec<AuthenticatedChannel>,
     /// Only if it can be replaced.
     pub key: Option<Arc<ApiKey>>,
     pub choice: Arc<Mutex<Choice>>,
@@ -74,10 +64,8 @@ pub struct Endpoints {
     /// Only if the client seeks the nearest gateway.
     pub locator: Option<Arc<Mutex<Locator>>>,
     pub expected_cluster: Arc<ExpectedCluster>,
-    /// How often the client has followed to another cluster.
-    pub replacements: AtomicU64,
     /// Locked while the gateways are asked for their clusters.
-    pub met_cluster: tokio::sync::Mutex<Option<MetCluster>>,
+    pub has_asked: tokio::sync::Mutex<bool>,
 }
 
 impl Endpoints {
@@ -91,7 +79,7 @@ impl Endpoints {
         credentials: &Credentials,
         random: &mut impl Random,
     ) -> Result<Self, Error> {
-        let (expected_cluster, mut unchecked) = (Arc::<ExpectedCluster>::default(), Vec::new());
+        let (expected_cluster, mut raw) = (Arc::<ExpectedCluster>::default(), Vec::new());
         let gateways = addresses
             .into_iter()
             .map(|address| address.trim().to_owned())
@@ -102,9 +90,12 @@ impl Endpoints {
                     .map_err(|grpc::InvalidAddress(text)| Error::InvalidEndpoint(text))?;
                 let endpoint =
                     endpoint.with_security(credentials.security(), grpc::ProcessKind::Gateway);
-                let (channel, cluster) = (endpoint.connect_lazy(), Arc::clone(&expected_cluster));
-                unchecked.push(credentials.authenticate(channel.clone()));
-                let channel = credentials.authenticate_within(channel, Some(cluster));
+                let (channel, cluster) =
+                    (endpoint.connect_lazy(), || Arc::clone(&expected_cluster));
+                let once_known = ClusterHeader::OnceKnown(cluster());
+                raw.push(credentials.authenticate_within(channel.clone(), once_known));
+                let channel =
+                    credentials.authenticate_within(channel, ClusterHeader::Always(cluster()));
                 Ok(Gateway { address, channel, index, health: Arc::default() })
             })
             .collect::<Result<Vec<_>, Error>>()?;
@@ -121,11 +112,10 @@ impl Endpoints {
             seeks_nearest,
             locator,
             gateways,
-            unchecked,
+            raw,
             key: credentials.key.clone().filter(|key| key.has_file()),
             expected_cluster,
-            replacements: AtomicU64::new(0),
-            met_cluster: tokio::sync::Mutex::default(),
+            has_asked: tokio::sync::Mutex::default(),
         })
     }
 
@@ -150,14 +140,10 @@ impl Endpoints {
         self.gateway(self.choice.lock().current())
     }
 
-    /// The gateway in use, for generated clients, which could not repeat a call that is refused for its cluster.
-    pub fn current_unchecked(&self) -> Gateway {
+    /// The gateway in use, for generated clients.
+    pub fn current_raw(&self) -> Gateway {
         let gateway = self.current();
-        Gateway { channel: self.unchecked[gateway.index].clone(), ..gateway }
-    }
-
-    pub fn replacements(&self) -> u64 {
-        self.replacements.load(Ordering::Acquire)
+        Gateway { channel: self.raw[gateway.index].clone(), ..gateway }
     }
 
     /// After a refusal of the API key: true if there is one that the call may not have tried. `tried` belongs to the call,

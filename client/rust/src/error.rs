@@ -363,7 +363,10 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
         Some(Kind::WatchTooSlow(_)) => {
             AttemptError::NotApplied(Error::Overloaded { message, retry_after: Duration::ZERO })
         }
-        Some(Kind::OutcomeUnknown(_)) => AttemptError::MaybeApplied(message),
+        // The message becomes part of an error only once the call is known to have had no effect.
+        Some(Kind::OutcomeUnknown(_)) => {
+            AttemptError::MaybeApplied("the cluster did not confirm the call in time".to_owned())
+        }
         Some(
             Kind::WriteConflict(_)
             | Kind::TransactionAborted(_)

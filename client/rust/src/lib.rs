@@ -35,6 +35,7 @@ mod cluster;
 mod conditional;
 mod consistency;
 mod credentials;
+mod delete_span;
 mod endpoints;
 mod error;
 mod hold;

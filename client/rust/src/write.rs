@@ -6,8 +6,7 @@ use crate::error::classify_status;
 use crate::value::ttl_ms;
 use crate::{Client, Error, Version, WriteId, limits};
 use bytes::Bytes;
-use rangedb_proto::v1::{self, DeleteRangeRequest, DeleteRequest, PutRequest};
-use rangedb_types::Span;
+use rangedb_proto::v1::{self, DeleteRequest, PutRequest};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -204,28 +203,6 @@ impl Client {
                 async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
             });
         self.with_current_value(request.key.clone(), began, written.await).await
-    }
-
-    /// Deletes all keys from `start` (inclusive) to `end` (exclusive; unbounded if empty), atomically and at one
-    /// version.
-    ///
-    /// # Errors
-    /// See [`Error`], especially [`Error::OutcomeUnknown`].
-    pub async fn delete_range(
-        &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
-    ) -> Result<Version, Error> {
-        let (start, end) = (start.into(), end.into());
-        limits::bounds(&start, &end)?;
-        self.check_outside_writes([Span { start: start.clone(), end: end.clone() }]);
-        let request = DeleteRangeRequest { start, end, context: None };
-        self.write(&request.start, TimeShare::Steps, |mut rpc, write, repeated, time| {
-            let context = Some(write.context(repeated));
-            let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
-            async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }
-        })
-        .await
     }
 
     /// Returns the final outcome of a write: its version, or `None` if it was not applied and never will be.

@@ -6,7 +6,6 @@ mod runner;
 use anyhow::{Result, anyhow, ensure};
 use file::{Scenario, Step};
 use futures::future::join_all;
-use rangedb_client::Client;
 use rangedb_tests::InProcessCluster;
 use runner::Runner;
 use std::time::Duration;
@@ -25,20 +24,20 @@ async fn the_rust_client_passes_the_scenarios() -> Result<()> {
     scenarios.retain(|scenario| scenario.name != NEEDS_EXACT_TIME);
     let cluster = InProcessCluster::start(1, 1, 1).await?;
     let client = cluster.client().await?.with_timeout(CALL_LIMIT);
+    let writer = cluster.client().await?.with_timeout(CALL_LIMIT);
     ensure!(!scenarios.is_empty(), "there are no scenarios");
     let runs = scenarios.into_iter().enumerate().map(|(number, Scenario { name, steps })| {
-        let client = &client;
+        let runner = Runner::new(client.clone(), writer.clone(), format!("scenario-{number}/"));
         async move {
-            let ended = run_scenario(client, number, steps).await;
+            let ended = run_scenario(runner, steps).await;
             ended.err().map(|error| format!("{name}: {error:#}"))
         }
     });
     let failures: Vec<String> = join_all(runs).await.into_iter().flatten().collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    cluster.finish(&["a lock was lost", "conflicts with itself"]).await
+    cluster.finish(&[]).await
 }
 
-async fn run_scenario(client: &Client, number: usize, steps: Vec<Step>) -> Result<()> {
-    let runner = Runner::new(client.clone(), format!("scenario-{number}/"));
+async fn run_scenario(runner: Runner, steps: Vec<Step>) -> Result<()> {
     timeout(LIMIT, runner.run(&steps)).await.unwrap_or_else(|_| Err(anyhow!("it did not end")))
 }

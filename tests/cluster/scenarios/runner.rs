@@ -10,7 +10,6 @@ use rangedb_client::{
     IncrementRefusal, Isolation, Leadership, Lock, LockError, LockOptions, Operations, PutOptions,
     Query, RangeQuery, Row, TransactionOptions, TransactionScope, Version, WatchQuery,
 };
-use rangedb_types::key::prefix_end;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -34,7 +33,7 @@ impl Held {
         }
     }
 
-    async fn release(&self) -> Result<(), Error> {
+    async fn release(&self) -> Result<(), LockError> {
         match self {
             Self::Lock(lock) => lock.release().await,
             Self::Leadership(leadership) => leadership.resign().await,
@@ -44,6 +43,8 @@ impl Held {
 
 pub struct Runner {
     client: Client,
+    /// A client refuses the writes of `outside` steps in its own transactions.
+    writer: Client,
     prefix: String,
     versions: RefCell<HashMap<String, Version>>,
     watches: RefCell<HashMap<String, Changes>>,
@@ -51,9 +52,9 @@ pub struct Runner {
 }
 
 impl Runner {
-    pub fn new(client: Client, prefix: String) -> Self {
+    pub fn new(client: Client, writer: Client, prefix: String) -> Self {
         let (versions, watches, locks) = Default::default();
-        Self { client, prefix, versions, watches, locks }
+        Self { client, writer, prefix, versions, watches, locks }
     }
 
     pub async fn run(&self, steps: &[Step]) -> Result<()> {
@@ -139,7 +140,7 @@ impl Runner {
     }
 
     async fn write(&self, step: &Step) -> Result<Version> {
-        let (client, key) = (&self.client, self.key(step, &step.key));
+        let (client, key) = (&self.writer, self.key(step, &step.key));
         let condition = match &step.if_version {
             Some(name) => Some(Condition::VersionIs(self.version(name)?)),
             None => step.if_absent.then_some(Condition::Absent),
@@ -190,12 +191,14 @@ impl Runner {
     }
 
     async fn delete_range(&self, step: &Step) -> Result<Version> {
-        let start = self.key(step, step.prefix.as_ref().unwrap_or(&step.start));
-        let end = match step.prefix {
-            Some(_) => Bytes::from(prefix_end(&start)),
-            None => self.key(step, &step.end),
-        };
-        Ok(self.client.delete_range(start, end).await?)
+        Ok(match &step.prefix {
+            Some(prefix) => self.writer.delete_prefix(self.key(step, prefix)).await?,
+            None => {
+                self.writer
+                    .delete_range(self.key(step, &step.start), self.key(step, &step.end))
+                    .await?
+            }
+        })
     }
 
     async fn get(&self, step: &Step) -> Result<()> {

@@ -6,7 +6,7 @@ use super::commands::{
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::proto::{PutRequest, RequestContext};
-use rangedb_client::{Client, RangeQuery, Version, WatchQuery};
+use rangedb_client::{Client, Error, RangeQuery, Version, WatchQuery};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{admin, http, wait};
 use std::time::Duration;
@@ -81,7 +81,10 @@ async fn a_restored_cluster_refuses_the_versions_of_its_source() -> Result<()> {
     old.gateways[0].kill()?;
     new.gateways[0].start()?;
     let ended = timeout(LIMIT, moving.try_next()).await?;
-    ensure!(is_too_old(&ended), "{ended:?}");
+    ensure!(
+        matches!(&ended, Err(Error::Invalid { field, .. }) if field == "endpoints"),
+        "{ended:?}"
+    );
     wait::until("the gateway serves", LIMIT, async || Ok(target.put("e", "new").await?)).await?;
     ensure!(next_change(&mut own).await?.key == "e");
     old.finish(PEER_LOST).await?;

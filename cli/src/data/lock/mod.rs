@@ -11,7 +11,7 @@ use crate::support::options::{Options, ttl};
 use bytes::Bytes;
 use job::{Job, Outcome};
 use nix::sys::signal::Signal;
-use rangedb_client::{Client, Election, Lock, LockError, LockOptions};
+use rangedb_client::{Client, Lock, LockError, LockOptions};
 use rangedb_service::Period;
 use std::ffi::OsString;
 use std::process::Command;
@@ -51,16 +51,19 @@ pub struct LockArguments {
 pub async fn run(arguments: LockArguments, options: &Options) -> Result<(), Failure> {
     let name = arguments.encoding.bytes(arguments.name.clone())?;
     let client = client(options).await?;
-    let lock = acquire(&client, name.clone(), &arguments).await?;
+    let lock = acquire(&client, name, &arguments).await?;
     let mut outcome = run_command(&arguments.command, &lock).await;
-    if outcome.is_ok() && is_broken(&lock, &client.elect(name)).await {
-        let message = "the lock was lost, and the command may have finished without it";
-        outcome = Err(Failure::new(Exit::OutcomeUnknown, message));
-    }
-    if lock.is_held()
-        && let Err(error) = lock.release().await
-    {
-        Failure::other(format!("the lock is left to expire: {error}")).report();
+    // A lock that is lost is often lost with the connection, so its release would only delay the exit.
+    let released = if lock.is_held() { Some(lock.release().await) } else { None };
+    match released {
+        Some(Err(LockError::Database(error))) => {
+            Failure::other(format!("the lock is left to expire: {error}")).report();
+        }
+        None | Some(Err(_)) if outcome.is_ok() => {
+            let message = "the lock was lost, and the command may have finished without it";
+            outcome = Err(Failure::new(Exit::OutcomeUnknown, message));
+        }
+        _ => {}
     }
     rangedb_service::process::exit(match outcome? {
         Outcome::Exited(code) => code,
@@ -81,13 +84,6 @@ async fn acquire(client: &Client, name: Bytes, arguments: &LockArguments) -> Res
         LockError::Database(error) => Failure::from(error),
         other => Failure::not_met(other.to_string()),
     })
-}
-
-/// True if the lock is lost although its time has not passed here: its keys were deleted, or this machine was
-/// suspended. Only the next renewal would notice that. False if the cluster does not answer.
-async fn is_broken(lock: &Lock, election: &Election) -> bool {
-    let Ok(holder) = election.leader().await else { return false };
-    holder.is_none_or(|holder| holder.token != lock.token()) && lock.is_held()
 }
 
 async fn run_command(words: &[OsString], lock: &Lock) -> Result<Outcome, Failure> {

@@ -47,7 +47,7 @@ impl Leadership {
     ///
     /// # Errors
     /// As for [`Lock::release`].
-    pub async fn resign(&self) -> Result<(), Error> {
+    pub async fn resign(&self) -> Result<(), LockError> {
         self.lock.release().await
     }
 }

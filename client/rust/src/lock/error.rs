@@ -3,12 +3,12 @@
 use crate::{Error, RetryAdvice};
 use bytes::Bytes;
 
-/// Why a lock was not acquired, or a guarded write failed.
+/// Why a lock was not acquired, or a guarded write or the release failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// The lock has expired, was released, or has another holder. Nothing was written.
-    #[error("the lock {:?} is no longer held; nothing was written", String::from_utf8_lossy(.name))]
+    /// The lock has expired, was released, or has another holder. The call has written nothing.
+    #[error("the lock {:?} is no longer held; this call has written nothing", String::from_utf8_lossy(.name))]
     Lost { name: Bytes },
     /// Another holder had the lock until the timeout.
     #[error("the lock {:?} had another holder until the timeout", String::from_utf8_lossy(.name))]

@@ -23,8 +23,8 @@ const PAUSE_LONGEST: Duration = Duration::from_millis(500);
 /// A process that was paused may continue after another one has acquired the lock. So write through the lock: its writes
 /// are guarded, and the database refuses them from then on.
 ///
-/// Dropping it releases the lock in the background. If the program ends before that, the lock expires. A lock that
-/// is lost before its release logs one warning with `tracing`.
+/// Dropping it releases the lock in the background. If the program ends before that, the lock expires. Prefer
+/// [`Lock::release`], which fails if the lock was lost: a drop can only log that with `tracing`.
 #[derive(Debug)]
 #[must_use = "the lock is released when this is dropped"]
 pub struct Lock {
@@ -38,8 +38,10 @@ struct Holder {
     claim: Claim,
     token: Version,
     validity: Validity,
-    /// The lock was given up, or its loss was logged.
+    /// The lock was given up or lost.
     is_over: AtomicBool,
+    /// The lock was lost before its release, and no release has reported that yet.
+    has_unreported_loss: AtomicBool,
 }
 
 /// Gives the errors of a transaction the type of the caller.
@@ -54,15 +56,15 @@ impl<E: From<LockError>> From<Error> for CallerError<E> {
 impl Lock {
     pub(super) fn start(claim: Claim, lease: Lease) -> Self {
         let validity = Validity::until(lease.valid_until);
-        let is_over = AtomicBool::new(false);
-        let holder = Arc::new(Holder { claim, token: lease.token, validity, is_over });
+        let (is_over, has_unreported_loss) = Default::default();
+        let holder =
+            Arc::new(Holder { claim, token: lease.token, validity, is_over, has_unreported_loss });
         let renewed = Arc::clone(&holder);
         tokio::spawn(boxed(async move {
             tokio::select! {
                 () = renewed.validity.ended() => {}
                 () = renewed.renew_until_lost(lease) => renewed.validity.end(),
             }
-            renewed.give_up();
         }));
         Self { holder, is_released: AtomicBool::new(false) }
     }
@@ -184,18 +186,23 @@ impl Lock {
         done.map_err(|CallerError(error)| error)
     }
 
-    /// Releases the lock, so that a waiting caller acquires it at once. Does nothing to a later holder, so a lock may be
-    /// released twice, or after it was lost.
+    /// Releases the lock, so that a waiting caller acquires it at once. Does nothing to a later holder, and a lock may be
+    /// released twice.
     ///
     /// # Errors
-    /// See [`Error`]. The lock is no longer renewed in any case, and expires.
-    pub async fn release(&self) -> Result<(), Error> {
+    /// [`LockError::Lost`], once, if the lock was lost before: the work that it protects may have overlapped with another
+    /// holder's. See [`Error`]. The lock is no longer renewed in any case, and expires.
+    pub async fn release(&self) -> Result<(), LockError> {
         let was_held = self.holder.give_up();
+        let mut released = Ok(());
         if !self.is_released.load(Ordering::Relaxed) {
-            self.holder.release(was_held).await?;
-            self.is_released.store(true, Ordering::Relaxed);
+            released = self.holder.release(was_held).await;
+            self.is_released.fetch_or(released.is_ok(), Ordering::Relaxed);
         }
-        Ok(())
+        if self.holder.take_loss() {
+            return Err(self.lost_error());
+        }
+        Ok(released?)
     }
 
     /// Runs a closure that commits a guarded transaction; after conflicts again, until the client's timeout.
@@ -237,6 +244,7 @@ impl Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         let was_held = self.holder.give_up();
+        self.holder.log_loss();
         if !*self.is_released.get_mut()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -245,20 +253,21 @@ impl Drop for Lock {
                 if let Err(error) = holder.release(was_held).await {
                     tracing::debug!(%error, "a lock that was dropped is left to expire");
                 }
+                holder.log_loss();
             }));
         }
     }
 }
 
 impl Holder {
-    /// Ends the validity, and logs a loss if it had ended before. Returns whether the lock was held until now.
+    /// Ends the validity, and records a loss if it had ended before. Returns whether the lock was held until now.
     fn give_up(&self) -> bool {
         // In this order, because a concurrent call ends the validity only after it has set `is_over`.
         let is_valid = self.validity.is_valid();
         let is_first = !self.is_over.swap(true, Ordering::SeqCst);
         self.validity.end();
         if is_first && !is_valid {
-            self.log_loss();
+            self.has_unreported_loss.store(true, Ordering::SeqCst);
         }
         is_first && is_valid
     }
@@ -266,14 +275,20 @@ impl Holder {
     /// Deletes the keys. Only this call notices a lock that was broken after its last renewal.
     async fn release(&self, was_held: bool) -> Result<(), Error> {
         if !self.claim.release(self.token).await? && was_held {
-            self.log_loss();
+            self.has_unreported_loss.store(true, Ordering::SeqCst);
         }
         Ok(())
     }
 
+    fn take_loss(&self) -> bool {
+        self.has_unreported_loss.swap(false, Ordering::SeqCst)
+    }
+
     fn log_loss(&self) {
-        let name = excerpt(&self.claim.keys.name);
-        tracing::warn!(name, "a lock was lost before its release");
+        if self.take_loss() {
+            let name = excerpt(&self.claim.keys.name);
+            tracing::warn!(name, "a lock was lost before it was dropped");
+        }
     }
 
     /// Returns when the lease is gone. After other failures it tries again; the end of the validity limits that.

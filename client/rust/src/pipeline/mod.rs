@@ -240,11 +240,9 @@ impl Pipeline {
                 Finished::Refused(status) => classify_status(status),
             };
             let shared = self.handle.client.shared();
-            let before = shared.endpoints.replacements();
             let attempt_error =
                 Box::pin(shared.endpoints.follow_key(attempt_error, &mut attempts.tried_key)).await;
             Box::pin(attempts.failed(attempt_error, retry_budget)).await?;
-            attempts.check_cluster(before, shared.endpoints.replacements())?;
         }
     }
 }

@@ -118,7 +118,7 @@ impl Client {
         classify: impl Fn(Status) -> AttemptError + Copy,
         (id, key): (Version, Bytes),
     ) -> Result<Version, Error> {
-        self.check_outside_keys(commit.written_keys());
+        self.check_outside_keys(commit.written_keys())?;
         let is_first = AtomicBool::new(commit.is_first);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
         let attempts = attempts.with_target(Some(Target::Commit(key.clone())));

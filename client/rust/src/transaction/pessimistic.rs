@@ -313,7 +313,7 @@ impl PessimisticTransaction {
 
     async fn write(&self, key: Bytes, value: Option<Bytes>, ttl_ms: u64) -> Result<(), Error> {
         limits::entry(&key, value.as_deref().unwrap_or_default())?;
-        self.client.check_outside_keys([&key]);
+        self.client.check_outside_keys([&key])?;
         let write_op =
             value.clone().map_or(WriteOp::Delete(transaction_write::Delete {}), WriteOp::Put);
         let write = TransactionWrite { key: key.clone(), write_op: Some(write_op), ttl_ms };

@@ -4,7 +4,7 @@ use super::begin::{Isolation, TransactionOptions};
 use super::lost_attempts::LostAttempts;
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
-use super::self_conflicts::{ClosureRun, warn_of_lease};
+use super::self_conflicts::{ClosureRun, Verdict, warn_of_lease};
 use crate::attempts::deadline_after;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
@@ -54,8 +54,8 @@ impl Client {
     /// default a minute). Side effects of `run` may therefore happen more than once. After several conflicts, other writers
     /// of its keys wait for a run, for a few seconds at most.
     ///
-    /// Calls of the client inside `run` are no part of the transaction. One that writes a key of the transaction makes
-    /// every run conflict, and logs a warning with `tracing`.
+    /// Calls of the client inside `run` are no part of the transaction. One that would write a key of the transaction
+    /// fails with [`Error::Invalid`], and so does the transaction, without a further run.
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
@@ -145,11 +145,11 @@ impl Client {
         loop {
             let (timeout, key_before) = (schedule.time_left(), self.key_replacements());
             let txn = attempts.begin(&client, TransactionOptions { timeout, ..options }).await?;
-            let closure = ClosureRun::new(txn.share(), has_warned);
+            let closure = ClosureRun::new(txn.share());
             let done = closure.observe(run(txn.share())).await;
-            has_warned = closure.finish();
-            let lease = txn.lease_read();
+            let (verdict, lease) = (closure.finish(), txn.lease_read());
             let (is_lost, result) = match done {
+                done if matches!(verdict, Verdict::Failed(_)) => (true, done),
                 Ok(value) => match txn.commit_within(limit).await {
                     Ok(_) => (false, Ok(value)),
                     Err(error) => (self.has_lost(&error, key_before), Err(error.into())),
@@ -158,11 +158,16 @@ impl Client {
                     (txn.has_conflict() || self.key_replacements() != key_before, Err(error))
                 }
             };
+            attempts.release(self).await;
+            if let (true, Verdict::Failed(error) | Verdict::Unrepeatable(error)) =
+                (is_lost, verdict)
+            {
+                return Err(error.into());
+            }
             if let Some(key) = lease.filter(|_| is_lost && !has_warned) {
                 warn_of_lease(&key);
                 has_warned = true;
             }
-            attempts.release(self).await;
             if !is_lost || !schedule.next(attempts.take_turn()).await {
                 return result;
             }

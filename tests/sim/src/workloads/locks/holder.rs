@@ -134,13 +134,13 @@ impl Holder<'_> {
             // The caller drops the lock, which releases it in the background.
             0 => {}
             1 => {
-                let release = async {
+                let released = async {
                     sleep(random::millis(0..=5)).await;
-                    answer(lock.release().await)
+                    release(lock).await
                 };
-                tokio::try_join!(self.write(lock, writes), release)?;
+                tokio::try_join!(self.write(lock, writes), released)?;
             }
-            _ => drop(answer(lock.release().await)?),
+            _ => release(lock).await?,
         }
         Ok(has_written)
     }
@@ -168,6 +168,18 @@ impl Holder<'_> {
         self.history.set_applied(value, is_applied)?;
         Ok(is_applied)
     }
+}
+
+/// A lock whose time has passed is reported as lost.
+async fn release(lock: &Lock) -> Result<()> {
+    let was_held = lock.is_held();
+    match lock.release().await {
+        Err(LockError::Lost { .. }) => return Ok(()),
+        Err(LockError::Database(error)) => _ = answer::<()>(Err(error))?,
+        other => other?,
+    }
+    ensure!(was_held, "the release of {} has not reported its loss", lock.token());
+    Ok(())
 }
 
 /// `transact` returns no version, so only the audit learns it.
