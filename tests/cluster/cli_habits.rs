@@ -138,6 +138,14 @@ async fn a_moment_is_a_time_with_its_zone_or_a_time_ago() -> Result<()> {
     let after = client.delete("clock").await?;
     let held = Version(hold["version"].as_str().context("no version")?.parse()?);
     ensure!(before.since(held) <= age && after.since(held) >= age, "{before} {held} {after}");
+
+    cli.prints("admin holds create --ttl 1s").await?;
+    wait::until("the expired hold is not listed", LIMIT, async || {
+        let listed = cli.json("admin holds list").await?;
+        ensure!(listed.as_array().is_some_and(|it| it.len() == 1), "{listed}");
+        Ok(())
+    })
+    .await?;
     cluster.finish(&[]).await
 }
 

@@ -346,7 +346,11 @@ impl PlacementAdmin for Services {
         _request: Request<wire::ListHoldsRequest>,
     ) -> Result<Response<wire::ListHoldsResponse>, Status> {
         self.confirmed_leader_state().await?;
-        let holds = self.consensus.read(|state| state.holds().map(holds::to_wire).collect());
+        let holds = self.consensus.read(|state| {
+            // An expired hold stays stored until the next one is granted.
+            let now = crate::leader::recent_time(state);
+            state.holds().filter(|hold| hold.expires > now).map(holds::to_wire).collect()
+        });
         Ok(Response::new(wire::ListHoldsResponse { holds }))
     }
 

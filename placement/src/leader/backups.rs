@@ -8,7 +8,7 @@ use rangedb_types::Timestamp;
 use std::time::Duration;
 
 /// The oracle's time when it last extended its window.
-pub(super) fn recent_time(state: &State) -> Timestamp {
+pub(crate) fn recent_time(state: &State) -> Timestamp {
     let lead_ms = state.stored_window().lead_ms.unwrap_or(WINDOW_MS);
     Timestamp::new(state.timestamps_until().physical_ms().saturating_sub(lead_ms), 0)
 }

@@ -26,7 +26,7 @@ mod upgrade;
 pub mod view;
 mod write_guards;
 
-pub(crate) use backups::backup_warnings;
+pub(crate) use backups::{backup_warnings, recent_time};
 pub use gateways::Gateway;
 pub(crate) use power_failure::power_failures;
 pub(crate) use replication::replication_warnings;
