@@ -93,6 +93,16 @@ groups:
           summary: 'Placement has no leader, so writes fail'
           runbook: 'Start a majority of the placement members, or of their servers, with their old data folders.'
 
+      - alert: RangeDBPlacementTooFewMembers
+        expr: |
+          max by (cluster) (rangedb_placement_voters and on (cluster, instance) rangedb_placement_is_leader == 1) < 3
+          < sum by (cluster) (rangedb_placement_nodes and on (cluster, instance) rangedb_placement_is_leader == 1)
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: 'Placement has only {{ $value }} of three members, so one lost disk can stop the cluster'
+          runbook: 'Add a third server or member; `rangedb-cli admin doctor` names the step.'
+
       - alert: RangeDBNodeDown
         expr: |
           max by (cluster) (

@@ -15,6 +15,8 @@ rangedb_types::metrics! {
         "1 for a day after ranges were recovered from a power failure that may have lost writes.";
     pub(crate) static LEADER_TERMS: IntCounter("rangedb_placement_leader_terms_total"),
         "Leadership terms that this member began.";
+    pub(crate) static VOTERS: IntGauge("rangedb_placement_voters"),
+        "Members of placement that vote.";
     pub(crate) static NODES: IntGaugeVec("rangedb_placement_nodes", &["state"])
         for ["up", "suspect", "down"],
         "Registered storage nodes, by liveness.";
@@ -129,6 +131,7 @@ mod tests {
             "rangedb_placement_timestamp_seconds",
             "rangedb_placement_timestamp_requests_total",
             "rangedb_placement_timestamps_total",
+            "rangedb_placement_voters",
         ] {
             assert!(names.contains(&name), "{name} is missing: {names:?}");
         }

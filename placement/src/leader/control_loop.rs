@@ -441,6 +441,7 @@ impl Planning {
         let without_leader = view.ranges.iter().filter(|range| range.leader.is_none()).count();
         metrics::RANGES_WITHOUT_LEADER.set(number(without_leader));
         metrics::OPERATORS.set(number(operators));
+        metrics::VOTERS.set(number(self.leader.consensus.voters().len()));
         metrics::RANGES_UNDER_REPLICATED.set(number(explanation.under_replicated()));
         metrics::RANGES_MISPLACED.set(number(explanation.misplaced().ranges));
         metrics::RANGES_MISPLACED_BLOCKED.set(number(explanation.misplaced().blocked));

@@ -49,6 +49,8 @@ const EXHAUSTED: &[&str] = &[
     "ProcessRestarting",
 ];
 const DATA: &[&str] = &["DamageDetected", "BackupOverdue", "ReplicationBehind"];
+/// Not a part of [`ALL`], whose cluster has one member for three nodes.
+const FEW: &[&str] = &["PlacementTooFewMembers"];
 const ALL: &[&[&str]] = &[SLOW, LOST, EXHAUSTED, DATA, storage_states::ALERTS];
 
 #[test]
@@ -66,7 +68,7 @@ fn every_alert_has_a_fault_and_a_runbook_entry() {
         names.push(name.trim_start_matches(PREFIX));
     }
     assert_eq!(entries.len(), names.len(), "docs/operate/alerts.md has an entry without a rule");
-    let mut injected = ALL.concat();
+    let mut injected = [ALL.concat(), FEW.to_vec()].concat();
     injected.sort_unstable();
     names.sort_unstable();
     assert_eq!(names, injected, "every alert needs a test that injects its fault");
@@ -148,6 +150,18 @@ async fn lost_processes_raise_their_alerts() -> Result<()> {
 
     drill.finish(LOST).await?;
     cluster.finish(&[UNDER_FAULTS, &["a replica stopped applying its log"]].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_nodes_than_members_raise_an_alert() -> Result<()> {
+    let mut cluster = ProcessCluster::start(topology(1, false)).await?;
+    let mut drill = Drill::start(&cluster).await?;
+    drill.expect_quiet(FEW).await?;
+    cluster.add_node()?.start()?;
+    drill.expect_firing("PlacementTooFewMembers", None).await?;
+    drill.finish(FEW).await?;
+    cluster.wait_until_ready().await?;
+    cluster.finish(UNDER_FAULTS).await
 }
 
 /// The nodes of the next release write commands that the third node does not know.
