@@ -46,6 +46,7 @@ pub struct NodeJson {
     replicas: u64,
     leaders: u64,
     used_bytes: u64,
+    /// 0 until the node has reported its disk to the present leader of placement.
     capacity_bytes: u64,
     region: String,
     rack: String,
@@ -138,6 +139,7 @@ pub fn text(nodes: &[NodeJson]) -> String {
         "TIER", "ENGINE",
     ];
     let row = |node: &NodeJson| {
+        let if_reported = |text: String| if node.capacity_bytes > 0 { text } else { "-".into() };
         vec![
             node.node_id.to_string(),
             node.address.clone(),
@@ -145,9 +147,9 @@ pub fn text(nodes: &[NodeJson]) -> String {
             node.state.clone(),
             node.replicas.to_string(),
             node.leaders.to_string(),
-            indicatif::BinaryBytes(node.used_bytes).to_string(),
-            indicatif::BinaryBytes(node.capacity_bytes).to_string(),
-            node.disk.clone(),
+            if_reported(indicatif::BinaryBytes(node.used_bytes).to_string()),
+            if_reported(indicatif::BinaryBytes(node.capacity_bytes).to_string()),
+            if_reported(node.disk.clone()),
             node.tier.clone(),
             match (node.engine.as_str(), node.encrypted) {
                 ("", _) => "-".to_owned(),

@@ -47,7 +47,7 @@ struct NodeJson {
     state: String,
     leaders: u64,
     replicas: u64,
-    used_bytes: u64,
+    used_bytes: Option<u64>,
 }
 
 /// The requests of one kind at all gateways.
@@ -128,7 +128,7 @@ impl Stats {
                     state: node.state.clone(),
                     leaders: node.leaders,
                     replicas: node.replicas,
-                    used_bytes: node.used_bytes,
+                    used_bytes: (node.capacity_bytes > 0).then_some(node.used_bytes),
                 }));
             }
             Err(why) => stats.warnings.push(format!("ranges and leaders are not known: {why}")),
@@ -162,7 +162,7 @@ impl Stats {
                     node.state.clone(),
                     leaders,
                     replicas,
-                    HumanBytes(node.used_bytes).to_string(),
+                    node.used_bytes.map_or("not known".into(), |it| HumanBytes(it).to_string()),
                 ]
             });
             parts.push(output::table(&["node", "state", "leaders", "replicas", "disk used"], rows));

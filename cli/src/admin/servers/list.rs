@@ -38,6 +38,7 @@ impl ServerJson {
         let node_ids: Vec<_> = server.of_kind(ServerKind::Node).map(|node| node.id).collect();
         let nodes: Vec<_> = node_ids.iter().filter_map(|id| cluster?.node(*id)).collect();
         let sum = |of: fn(&NodeStatus) -> u64| nodes.iter().map(|it| of(it)).reduce(|a, b| a + b);
+        let has_reported_disks = nodes.iter().all(|node| node.capacity_bytes > 0);
         let member = server
             .member()
             .and_then(|part| cluster?.status.placement.iter().find(|member| member.id == part.id));
@@ -56,7 +57,7 @@ impl ServerJson {
             zone: nodes.first().map(|node| node.zone.clone()),
             replicas: sum(|node| node.replicas),
             leaders: sum(|node| node.leaders),
-            used_bytes: sum(|node| node.used_bytes),
+            used_bytes: sum(|node| node.used_bytes).filter(|_| has_reported_disks),
             software_version: reported_version
                 .or_else(|| Some(nodes.first()?.software_version.clone())),
             node_ids,
