@@ -33,7 +33,9 @@ interface Cluster {
   gateways: number;
   ranges: number;
   under_replicated: number;
-  size_bytes: number;
+  /** Of the measured ranges; null if there is none. */
+  size_bytes: number | null;
+  measured_ranges: number;
   moves: { range_id: number; description: string; reason: string }[];
   move_count: number;
   blocked: string[];
@@ -47,15 +49,20 @@ interface StorageNode {
   problem: string;
   replicas: number;
   leaders: number;
-  used_bytes: number;
-  capacity_bytes: number;
-  disk: string;
+  /** Null until the node has reported it to the present leader of placement. */
+  disk: Disk | null;
   tier: string;
   /** Empty until the node has reported it. */
   engine: string;
   /** 0 if the node syncs every write. */
   sync_interval_ms: number;
   rejoining_replicas: number;
+}
+
+interface Disk {
+  used_bytes: number;
+  capacity_bytes: number;
+  state: string;
 }
 
 interface Process {
@@ -80,6 +87,8 @@ interface Figures {
   busy: number | null;
   reads: Durations;
   writes: Durations;
+  /** Reads, writes and all others. */
+  requests: number;
   failures: number;
 }
 
@@ -107,7 +116,9 @@ interface RangeGroup {
   start_base64: string;
   end_base64: string;
   condition: "healthy" | "moving" | "replica_lags" | "replica_lost" | "no_leader" | "no_majority";
+  /** Of the measured ranges. */
   size_bytes: number;
+  measured_ranges: number;
   reads: number;
   writes: number;
   /** By node: replicas and leaders. */

@@ -3,15 +3,16 @@
 use rangedb_diagnosis::{
     ClusterFacts, ServerKind, Survey, SurveyedProcess, SurveyedServer, diagnose,
 };
-use rangedb_proto::v1::{NodeStatus, RangeStatus};
+use rangedb_proto::v1::NodeStatus;
 use rangedb_service::inspection::{ProcessReport, RequestCounts};
 use serde_json::{Value, json};
 
 /// Running and blocked changes that are listed.
 const LISTED_CHANGES_MAX: usize = 100;
-/// Kinds of requests, at gateways and at storage nodes. Others, such as watches, last as long as their clients like.
-const READS: [&str; 4] = ["get", "batch_get", "range", "scan"];
-const WRITES: [&str; 8] = [
+/// Kinds of requests, at gateways and at storage nodes. All others are counted without their durations, because some,
+/// such as watches and locks, last as long as their clients like.
+const READS: [&str; 7] = ["get", "batch_get", "range", "scan", "query", "history", "etcd_range"];
+const WRITES: [&str; 11] = [
     "put",
     "delete",
     "delete_range",
@@ -20,6 +21,9 @@ const WRITES: [&str; 8] = [
     "conditional",
     "commit",
     "transaction_step",
+    "etcd_put",
+    "etcd_delete_range",
+    "etcd_txn",
 ];
 /// Results at a gateway for which the cluster is responsible, and not the request.
 const FAILURES: [&str; 6] =
@@ -46,7 +50,7 @@ fn server_json(server: &SurveyedServer, survey: &Survey) -> Value {
 
 fn cluster_json(cluster: &ClusterFacts) -> Value {
     let status = &cluster.status;
-    let sum = |of: fn(&RangeStatus) -> u64| cluster.ranges.iter().map(of).sum::<u64>();
+    let sizes = || cluster.ranges.iter().filter_map(|range| range.size_bytes);
     let members = status.placement.iter().map(|it| json!({ "id": it.id, "role": it.role }));
     let moves = status.operators.iter().take(LISTED_CHANGES_MAX).map(
         |it| json!({ "range_id": it.range_id, "description": it.description, "reason": it.reason }),
@@ -59,7 +63,8 @@ fn cluster_json(cluster: &ClusterFacts) -> Value {
         "gateways": cluster.upgrade.processes.iter().filter(|it| it.kind == "gateway").count(),
         "ranges": cluster.ranges.len(),
         "under_replicated": status.under_replicated,
-        "size_bytes": sum(|range| range.size_bytes.unwrap_or_default()),
+        "size_bytes": sizes().reduce(|sum, size| sum + size),
+        "measured_ranges": sizes().count(),
         "moves": moves.collect::<Value>(),
         "move_count": status.operators.len(),
         "blocked": blocked.collect::<Value>(),
@@ -68,6 +73,10 @@ fn cluster_json(cluster: &ClusterFacts) -> Value {
 }
 
 fn node_json(node: &NodeStatus) -> Value {
+    // A new leader of placement has no heartbeat of a node that is down.
+    let disk = (node.capacity_bytes > 0).then(|| {
+        json!({ "used_bytes": node.used_bytes, "capacity_bytes": node.capacity_bytes, "state": node.disk })
+    });
     json!({
         "id": node.node_id,
         "locality": [node.region, node.zone, node.rack],
@@ -75,9 +84,7 @@ fn node_json(node: &NodeStatus) -> Value {
         "problem": node.problem,
         "replicas": node.replicas,
         "leaders": node.leaders,
-        "used_bytes": node.used_bytes,
-        "capacity_bytes": node.capacity_bytes,
-        "disk": node.disk,
+        "disk": disk,
         "tier": node.tier,
         "engine": node.engine,
         "sync_interval_ms": node.sync_interval_ms,
@@ -114,6 +121,7 @@ fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
         "busy": report.load.as_ref().map(|load| f64::from(load.used_permille) / 1e3),
         "reads": of_kinds(&READS),
         "writes": of_kinds(&WRITES),
+        "requests": served().map(|it| it.count).sum::<u64>(),
         "failures": failures.map(|(_, count)| *count).sum::<u64>(),
     })
 }
@@ -150,6 +158,7 @@ mod tests {
             figures_json(ServerKind::Gateway, &ProcessReport { requests, ..Default::default() });
         assert_eq!(figures["reads"], json!({ "count": 5, "buckets": [[0.5, 2], [1.0, 5]] }));
         assert_eq!(figures["writes"], json!({ "count": 0, "buckets": [] }));
+        assert_eq!(figures["requests"], 9);
         assert_eq!(figures["failures"], 3);
     }
 }

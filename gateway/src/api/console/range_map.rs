@@ -41,6 +41,8 @@ struct RangeGroup {
     end_base64: String,
     condition: RangeCondition,
     size_bytes: u64,
+    /// The ranges whose size is known.
+    measured_ranges: u64,
     reads: u64,
     writes: u64,
     /// By node: its replicas, and how many of them lead.
@@ -113,6 +115,7 @@ impl RangeGroup {
         };
         for range in ranges {
             group.size_bytes += range.size_bytes.unwrap_or_default();
+            group.measured_ranges += u64::from(range.size_bytes.is_some());
             group.reads += range.reads_per_second;
             group.writes += range.writes_per_second;
             for replica in &range.replicas {

@@ -1,11 +1,11 @@
-// Writes and deletes keys. Invariants: every write names the version that it replaces; a draft is kept until it is
-// saved or cancelled; saving changes no byte that was not edited.
+// Writes and deletes keys. Invariants: every write names the version that it replaces, and that version was shown; a
+// draft is kept until it is saved or cancelled; saving changes no byte that was not edited.
 
 import { explain, Problem, request } from "./api.js";
 import { decode, encode, hexText, keyText, parseHex, parseKey } from "./bytes.js";
 import { choose, chosen, fill, find, notify } from "./dom.js";
 import { size, versionMoment } from "./format.js";
-import { keyPath } from "./value.js";
+import { facts, keyPath, readEntry, showValue } from "./value.js";
 
 /** @typedef {import("./value.js").Entry} Entry */
 
@@ -13,41 +13,66 @@ const EDITED_BYTES_MAX = 256 << 10;
 /** A text area would change these characters, or hide them. */
 const NOT_AS_TEXT = /(?![\t\n])[\p{Cc}\p{Bidi_Control}\ufeff]/u;
 const TTL_MS_MIN = 1000;
+/** As a time to live: the expiry of the version that is replaced. */
+const KEEP = "keep";
 
 const dialog = find("editor", HTMLDialogElement);
 const [keyInput, ttlInput] = ["editor-key", "editor-ttl"].map((id) => find(id, HTMLInputElement));
 const valueInput = find("editor-value", HTMLTextAreaElement);
-const [saveButton, overwriteButton] = ["editor-save", "editor-overwrite"].map((id) => find(id, HTMLButtonElement));
+const buttons = ["save", "overwrite", "anyway", "cancel"].map((id) => find(`editor-${id}`, HTMLButtonElement));
+const [saveButton, overwriteButton, anywayButton, cancelButton] = buttons;
 const [encoding, problem] = [find("editor-encoding"), find("editor-problem")];
 
 export class Editor {
   /** Null for a new key. @type {Entry | null} */
   #original = null;
-  /** The version that a refused write has met; undefined if the key did not exist. @type {string | undefined} */
-  #newerVersion;
-  /** The draft before it was edited. */
-  #opened = "";
-  /** The last write, if its outcome is unknown. Sent again with its id, it returns its first result. */
-  #unsettled = { draft: "", id: "" };
-  #onWritten;
+  /** The version that a write replaces: the original, or the one shown after a conflict. @type {Entry | null} */
+  #replaced = null;
+  /** While true, only the button that replaces the other version saves. */
+  #isConflict = false;
+  /** The fields before they were edited; null once the draft is saved or cancelled. @type {string | null} */
+  #opened = null;
+  /** The last write, if its outcome is unknown. Sent again unchanged, it returns its first result. */
+  #unsettled = { draft: "", id: "", ttl: "" };
+  /** The key that has to be read again when the dialog closes. @type {string | null} */
+  #outdatedKey = null;
+  #onChanged;
 
-  /** @param {(key: string) => Promise<void>} onWritten Also called when a delete has failed. */
-  constructor(onWritten) {
-    this.#onWritten = onWritten;
+  /** @param {(key: string) => Promise<void>} onChanged Called when a key may differ from what the page shows. */
+  constructor(onChanged) {
+    this.#onChanged = onChanged;
     find("editor-form").addEventListener("submit", (event) => {
       event.preventDefault();
-      this.#save(this.#original?.version);
+      this.#saveUnlessBroken();
     });
     dialog.addEventListener("keydown", (event) => {
       if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) saveButton.click();
     });
-    // Escape does not discard a draft; Cancel does.
-    dialog.addEventListener("cancel", (event) => valueInput.value === this.#opened || event.preventDefault());
-    overwriteButton.addEventListener("click", () => this.#save(this.#newerVersion));
-    keyInput.addEventListener("input", () => showRefusal("", false));
+    overwriteButton.addEventListener("click", () => this.#saveUnlessBroken());
+    anywayButton.addEventListener("click", () => this.#save());
+    keyInput.addEventListener("input", () => {
+      [this.#replaced, this.#isConflict] = [null, false];
+      this.#show("");
+    });
+    valueInput.addEventListener("input", () => anywayButton.hidden || this.#show(""));
     encoding.addEventListener("change", convertDraft);
-    find("editor-cancel").addEventListener("click", () => dialog.close());
+    cancelButton.addEventListener("click", () => this.#close());
     find("confirm-cancel").addEventListener("click", () => find("confirm", HTMLDialogElement).close());
+    this.#guardDraft();
+  }
+
+  /** Only Cancel discards a draft without a question. */
+  #guardDraft() {
+    const hasDraft = () => this.#opened !== null && (fields() !== this.#opened || cancelButton.disabled);
+    dialog.addEventListener("cancel", (event) => hasDraft() && event.preventDefault());
+    // Browsers close a dialog at the second Escape, whatever the page says.
+    dialog.addEventListener("close", () => {
+      if (dialog.open) return;
+      if (!hasDraft()) return this.#close();
+      dialog.showModal();
+      valueInput.focus();
+    });
+    addEventListener("beforeunload", (event) => hasDraft() && event.preventDefault());
   }
 
   /** @param {string} prefix */
@@ -73,7 +98,7 @@ export class Editor {
       question.close();
       const deleting = request(keyPath(key), { method: "DELETE", headers: { "If-Match": `"${version}"` } });
       const [result] = await Promise.allSettled([deleting]);
-      await this.#onWritten(key);
+      await this.#onChanged(key);
       if (result.status === "rejected") notify(find("entry-problem"), failure("deleted", result.reason));
     };
     question.showModal();
@@ -81,45 +106,117 @@ export class Editor {
 
   /** @param {Entry | null} original @param {string} key @param {Uint8Array} value */
   #open(original, key, value) {
-    this.#original = original;
+    [this.#original, this.#replaced, this.#isConflict] = [original, original, false];
     const text = editableText(value);
     fill(find("editor-title"), original ? `Edit the version of ${versionMoment(original.version)}` : "New key");
     Object.assign(keyInput, { value: keyText(key), readOnly: original !== null });
     choose(encoding, text === null ? "hex" : "text");
-    this.#opened = text ?? hexText(value);
-    valueInput.value = this.#opened;
-    ttlInput.value = original?.expiresAt ? "keep" : "";
-    showRefusal("", false);
+    valueInput.value = text ?? hexText(value);
+    ttlInput.value = unchangedTtl(original);
+    this.#opened = fields();
+    this.#show("");
     dialog.showModal();
   }
 
-  /** @param {string | undefined} version Undefined: the key must not exist. */
-  async #save(version) {
-    saveButton.disabled = overwriteButton.disabled = true;
-    const draft = JSON.stringify([version, keyInput.value, chosen(encoding), valueInput.value, ttlInput.value]);
-    const id =
-      draft === this.#unsettled.draft ? this.#unsettled.id : crypto.getRandomValues(new Uint32Array(4)).join("-");
-    this.#unsettled = { draft: "", id: "" };
+  #close() {
+    if (this.#outdatedKey !== null) this.#onChanged(this.#outdatedKey);
+    this.#opened = this.#outdatedKey = null;
+    this.#unsettled = { draft: "", id: "", ttl: "" };
+    dialog.close();
+  }
+
+  /** Asks before a value that is JSON, or a new one that begins like JSON, is saved as something else. */
+  #saveUnlessBroken() {
+    const stored = [this.#original, this.#replaced].filter((entry) => entry !== null);
+    const isMeantAsJson = stored.length
+      ? stored.some((entry) => !jsonError(() => entry.value))
+      : /^\s*[{[]/.test(valueInput.value);
+    const error = isMeantAsJson && jsonError(draftBytes);
+    if (error) this.#show(`Not saved: this is not valid JSON. ${error}`, true);
+    else this.#save();
+  }
+
+  async #save() {
+    const version = this.#replaced?.version;
+    const key = this.#original?.key ?? parseKey(keyInput.value);
+    const draft = JSON.stringify([version, chosen(encoding), fields()]);
+    for (const button of buttons) button.disabled = true;
+    let message = "";
     try {
-      const key = this.#original?.key ?? parseKey(keyInput.value);
-      const body = chosen(encoding) === "hex" ? parseHex(valueInput.value) : encode(valueInput.value);
-      const [given, expiresAt] = [ttlInput.value.trim(), this.#original?.expiresAt];
-      const ttl = given === "keep" && expiresAt ? `${Math.max(TTL_MS_MIN, expiresAt - Date.now())}ms` : given;
+      if (draft !== this.#unsettled.draft) {
+        this.#unsettled = { draft, id: crypto.getRandomValues(new Uint32Array(4)).join("-"), ttl: this.#ttl() };
+      }
+      const { id, ttl } = this.#unsettled;
       /** @type {Record<string, string>} */
       const headers = version ? { "If-Match": `"${version}"` } : { "If-None-Match": "*" };
       headers["Idempotency-Key"] = id;
-      await request(keyPath(key) + (ttl && `&ttl=${encodeURIComponent(ttl)}`), { method: "PUT", headers, body });
-      dialog.close();
-      this.#onWritten(key);
+      const path = keyPath(key) + (ttl && `&ttl=${encodeURIComponent(ttl)}`);
+      await request(path, { method: "PUT", headers, body: draftBytes() });
+      this.#outdatedKey = key;
+      this.#close();
     } catch (error) {
-      if (error instanceof Problem && error.isOutcomeUnknown) this.#unsettled = { draft, id };
+      const isUnknown = error instanceof Problem && error.isOutcomeUnknown;
       const isConflict = error instanceof Problem && error.status === 412;
-      if (isConflict) this.#newerVersion = error.currentVersion;
-      fill(overwriteButton, this.#newerVersion ? "Replace that version" : "Create it again");
-      showRefusal(failure("saved", error), isConflict);
-    } finally {
-      saveButton.disabled = overwriteButton.disabled = false;
+      if (!isUnknown) this.#unsettled.draft = "";
+      if (isUnknown || isConflict) this.#outdatedKey = key;
+      message = isConflict ? await this.#readOtherVersion(key) : failure("saved", error);
     }
+    this.#show(message);
+  }
+
+  /** The time to live to send; empty for none. */
+  #ttl() {
+    const given = ttlInput.value.trim();
+    if (given !== KEEP) return given;
+    if (!this.#replaced) throw new Error("Not saved: there is no expiry to keep. Give a time to live, or empty the field.");
+    const { expiresAt } = this.#replaced;
+    return expiresAt === null ? "" : `${Math.max(TTL_MS_MIN, expiresAt - Date.now())}ms`;
+  }
+
+  /** Makes the stored version the one to replace, and returns the message about it. @param {string} key */
+  async #readOtherVersion(key) {
+    try {
+      const other = await readEntry(key);
+      const isTtlEdited = !this.#original || ttlInput.value.trim() !== unchangedTtl(this.#replaced ?? this.#original);
+      if (other && !isTtlEdited) ttlInput.value = unchangedTtl(other);
+      [this.#replaced, this.#isConflict] = [other, true];
+      return other ? "Not saved: the key has another version." : "Not saved: the key no longer exists.";
+    } catch (error) {
+      return `Not saved: the key has changed, and its value was not read: ${explain(error)}`;
+    }
+  }
+
+  /** Shows a message, and offers the one way to save that applies. @param {string} message */
+  #show(message, isBrokenJson = false) {
+    const other = this.#isConflict ? this.#replaced : null;
+    notify(problem, message);
+    find("other").hidden = !other;
+    if (other) {
+      fill(find("other-facts"), `Stored: ${facts(other)}`, other.expiresAt === null && " · does not expire");
+      showValue(find("other-value"), other.value, decode(other.value) === null ? "hex" : "text");
+    }
+    fill(overwriteButton, other ? "Replace that version" : "Create it again");
+    for (const button of buttons) button.disabled = false;
+    overwriteButton.hidden = !this.#isConflict || isBrokenJson;
+    anywayButton.hidden = !isBrokenJson;
+    saveButton.disabled = this.#isConflict || isBrokenJson;
+  }
+}
+
+const fields = () => JSON.stringify([keyInput.value, valueInput.value, ttlInput.value]);
+
+const draftBytes = () => (chosen(encoding) === "hex" ? parseHex(valueInput.value) : encode(valueInput.value));
+
+/** @param {Entry | null} entry */
+const unchangedTtl = (entry) => (entry?.expiresAt ? KEEP : "");
+
+/** Why the bytes are no JSON; empty if they are. @param {() => Uint8Array} bytes */
+function jsonError(bytes) {
+  try {
+    JSON.parse(decode(bytes()) ?? "");
+    return "";
+  } catch (error) {
+    return explain(error);
   }
 }
 
@@ -140,13 +237,6 @@ function convertDraft() {
     choose(encoding, "hex");
     notify(problem, explain(error));
   }
-}
-
-/** @param {string} message @param {boolean} isConflict */
-function showRefusal(message, isConflict) {
-  notify(problem, message);
-  overwriteButton.hidden = !isConflict;
-  saveButton.hidden = isConflict;
 }
 
 /** @param {string} done @param {unknown} error */

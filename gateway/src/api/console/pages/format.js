@@ -21,6 +21,12 @@ export const size = ifKnown((bytes) => {
   return `${ROUNDED.format(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
 });
 
+/** The size of ranges, of which some may not be measured yet. @param {Cluster | RangeGroup} of @param {number} ranges */
+export function sizeOfRanges({ size_bytes, measured_ranges }, ranges) {
+  if (measured_ranges === 0) return UNKNOWN;
+  return `${measured_ranges < ranges ? "≥ " : ""}${size(size_bytes)}`;
+}
+
 export const latency = ifKnown((seconds) => {
   if (seconds === 0) return "0";
   if (seconds < 0.001) return `${Math.round(seconds * 1e6)} µs`;

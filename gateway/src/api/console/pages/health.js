@@ -1,7 +1,7 @@
 // Whether everything is available: the findings of `admin doctor`, and the main figures.
 
 import { badge, fill, find, make, sentence } from "./dom.js";
-import { count, counted, latency, rate, size } from "./format.js";
+import { count, counted, latency, rate, sizeOfRanges } from "./format.js";
 import { percentile } from "./rates.js";
 
 const TONES = { critical: "bad", warning: "warn", note: "info" };
@@ -34,7 +34,7 @@ export function showHealth({ overview, node }) {
   const figures = [
     ["Nodes", `${up}/${all}`],
     ["Ranges", count(cluster?.ranges)],
-    ["Data", size(cluster?.size_bytes)],
+    ["Data", cluster ? sizeOfRanges(cluster, cluster.ranges) : count(null)],
     ["Reads/s", rate(node.reads)],
     ["Writes/s", rate(node.writes)],
     ["p99", latency(percentile([...node.readDurations, ...node.writeDurations], 0.99))],
@@ -43,8 +43,13 @@ export function showHealth({ overview, node }) {
   fill(find("findings"), ...findings.map(findingRow));
 }
 
-/** The last verdict must not stay on the page when it cannot be confirmed. */
-export const showUnknownHealth = () => showVerdict("idle", "Unknown", "The state of the cluster is not known");
+/** The last verdict must not stay on the page when it cannot be confirmed. @param {boolean} isServerSilent */
+export function showUnknownHealth(isServerSilent) {
+  const unknown = "The state of the cluster is not known";
+  if (isServerSilent) showVerdict("bad", "Disconnected", "The server of this console does not respond");
+  else showVerdict("idle", "Unknown", unknown);
+  fill(find("summary"), isServerSilent && `${unknown}. Open the console of another server.`);
+}
 
 /** @param {string} tone @param {string} word @param {string} headline */
 function showVerdict(tone, word, headline) {

@@ -94,11 +94,12 @@ export class KeyBrowser {
   #listen() {
     prefixInput.addEventListener("input", () => {
       clearTimeout(this.#typing);
-      this.#typing = setTimeout(() => this.#search("replaceState"), PAUSE_MS);
+      this.#value.close();
+      this.#typing = setTimeout(() => this.#searchAnew("replaceState"), PAUSE_MS);
     });
     find("search").addEventListener("submit", (event) => {
       event.preventDefault();
-      this.#search("replaceState");
+      this.#searchAnew("replaceState");
     });
     find("separator").addEventListener("change", () => this.#search("replaceState"));
     followInput.addEventListener("change", () => {
@@ -125,12 +126,17 @@ export class KeyBrowser {
     return this.#turnTo([this.#level.prefix]);
   }
 
+  /** Edit and Delete must not act on a key that was chosen before. @param {"pushState" | "replaceState"} step */
+  #searchAnew(step) {
+    this.#value.close();
+    return this.#search(step);
+  }
+
   /** @param {string} prefix */
   async #enter(prefix) {
     const before = this.#level.prefix;
     prefixInput.value = keyText(prefix);
-    this.#value.close();
-    await this.#search("pushState");
+    await this.#searchAnew("pushState");
     if (document.activeElement !== prefixInput) (findItem(list, btoa(before)) ?? list.querySelector("button"))?.focus();
   }
 

@@ -162,7 +162,7 @@ function switchTheme() {
 function handleShortcut(event) {
   const fields = "#prefix, #sql, #query-parameters";
   const target = event.target instanceof Element ? event.target : null;
-  const isTyping = target?.matches(`${fields}, dialog *, dialog`);
+  const isTyping = target?.matches(fields) || document.querySelector("dialog[open]");
   if (event.key === "Escape" && target?.matches(fields)) {
     event.preventDefault();
     target.closest("section")?.focus();
@@ -179,6 +179,13 @@ function handleShortcut(event) {
   event.preventDefault();
 }
 
+/** The second click of a double click must not answer the question that the first one raised. @param {MouseEvent} event */
+function ignoreRepeatedClick(event) {
+  if (event.detail < 2 || !(event.target instanceof Element) || !event.target.closest("dialog button")) return;
+  event.preventDefault();
+  event.stopPropagation();
+}
+
 document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
 session.addEventListener("expired", () => login.open || login.showModal());
 // Nothing works without a login, so Escape does not dismiss the dialog.
@@ -189,4 +196,5 @@ find("theme").addEventListener("click", switchTheme);
 find("show-help").addEventListener("click", () => help.showModal());
 find("close-help").addEventListener("click", () => help.close());
 addEventListener("keydown", handleShortcut);
+addEventListener("click", ignoreRepeatedClick, { capture: true });
 connect();

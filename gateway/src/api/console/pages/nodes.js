@@ -30,6 +30,7 @@ export function nodePanel(history) {
     /** @param {string} name @param {string} color @param {(sample: Sample) => number | undefined} value */
     const line = (name, color, value) => ({ name, color, values: history.map((it) => value(it) ?? Number.NaN) });
     requests.show(times, [
+      line("all", "series-2", (it) => it[source].requests),
       line("reads", "series-0", (it) => it[source].reads),
       line("writes", "series-1", (it) => it[source].writes),
       ...(source === "gateway" ? [line("failed", "bad", (it) => it.gateway.failures)] : []),
@@ -50,7 +51,7 @@ export function nodePanel(history) {
     );
     disks.show(
       times,
-      perNode((it, node) => statusOf(it.overview, node)?.used_bytes),
+      perNode((it, node) => statusOf(it.overview, node)?.disk?.used_bytes),
     );
 
     const order = ["node", "placement", "gateway"];
@@ -106,7 +107,7 @@ function processRow({ overview, servers }, { main: process, parts }) {
   const numbers = [
     count(node?.replicas),
     count(node?.leaders),
-    rate(served && served.reads + served.writes),
+    rate(served?.requests),
     latency(served && percentile([...served.readDurations, ...served.writeDurations], 0.99)),
     percent(activity?.cpu),
     percent(figures?.busy),
@@ -118,7 +119,7 @@ function processRow({ overview, servers }, { main: process, parts }) {
     "tr",
     make("td", make("b", name), make("span.muted.place", place.join(" · "))),
     make("td", stateBadge(overview, process)),
-    make("td", node && diskGauge(node)),
+    make("td", node && (node.disk ? diskGauge(node.disk) : make("span.muted", "not known"))),
     ...numbers.map((text) => make("td.number", text)),
   );
   row.dataset.process = serverName(process);
@@ -148,9 +149,9 @@ function stateBadge(overview, process) {
   return badge(TONES[state] ?? "warn", state);
 }
 
-/** @param {StorageNode} node */
-function diskGauge({ used_bytes, capacity_bytes, disk }) {
-  const tone = disk === "normal" ? "info" : ["low", "tight"].includes(disk) ? "warn" : "bad";
-  const text = `${size(used_bytes)} of ${size(capacity_bytes)}${disk === "normal" ? "" : `, ${disk}`}`;
+/** @param {Disk} disk */
+function diskGauge({ used_bytes, capacity_bytes, state }) {
+  const tone = state === "normal" ? "info" : ["low", "tight"].includes(state) ? "warn" : "bad";
+  const text = `${size(used_bytes)} of ${size(capacity_bytes)}${state === "normal" ? "" : `, ${state}`}`;
   return make("span.gauge", meter(used_bytes / capacity_bytes, tone), text);
 }

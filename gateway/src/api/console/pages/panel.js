@@ -1,11 +1,16 @@
-// Keeps a part of the page up to date, independently of the others, and says when it is not.
+// Keeps a part of the page up to date, independently of the others, and says when it is not. Invariant: a section
+// that is stale shows no state (panels.css).
 
-import { explain } from "./api.js";
+import { explain, Problem } from "./api.js";
 import { find, notify } from "./dom.js";
 import { moment } from "./format.js";
 
 /** What was loaded longer ago than this counts as stale, even while a request is still open. */
 const STALE_AFTER_MS = 7000;
+/** After a pause, the old document stays this long, so that a prompt answer replaces it without a flicker. */
+const RESUME_MS = 500;
+/** No answer, or that of a proxy which has none. */
+const SILENT_STATUSES = [0, 502];
 
 /**
  * @template T
@@ -14,7 +19,7 @@ const STALE_AFTER_MS = 7000;
  * @property {number} pauseMs Between an answer and the next request.
  * @property {() => Promise<T>} load
  * @property {(loaded: T) => void} show
- * @property {() => void} [onStale]
+ * @property {(isServerSilent: boolean) => void} [onStale]
  * @property {() => boolean} [isWanted]
  */
 
@@ -26,16 +31,18 @@ const STALE_AFTER_MS = 7000;
  */
 export function poll({ sections, pauseMs, load, show, onStale, isWanted = () => true }) {
   let [loadedAt, round, nextRound, overdue] = [0, 0, 0, 0];
+  let isStale = false;
 
   /** @param {string} why Empty if the document is fresh. */
-  function markStale(why) {
+  function markStale(why, isServerSilent = false) {
+    isStale = Boolean(why);
     const message = why && `${loadedAt ? `Stale since ${moment(loadedAt)}` : "Not loaded"}: ${why}`;
     for (const section of sections.map((id) => find(id))) {
-      section.classList.toggle("is-stale", Boolean(why));
+      section.classList.toggle("is-stale", isStale);
       const label = section.querySelector(".stale");
       if (label instanceof HTMLElement) notify(label, message);
     }
-    if (why) onStale?.();
+    if (isStale) onStale?.(isServerSilent);
   }
 
   async function refresh() {
@@ -43,12 +50,16 @@ export function poll({ sections, pauseMs, load, show, onStale, isWanted = () => 
     clearTimeout(nextRound);
     clearTimeout(overdue);
     if (!document.hidden && isWanted()) {
-      overdue = setTimeout(markStale, STALE_AFTER_MS - pauseMs, "the answer is late");
+      const freshMs = Math.max(RESUME_MS, STALE_AFTER_MS - (loadedAt && Date.now() - loadedAt));
+      if (!isStale) overdue = setTimeout(markStale, freshMs, "the answer is late");
       const [result] = await Promise.allSettled([load()]);
       if (own !== round) return;
       clearTimeout(overdue);
       nextRound = setTimeout(refresh, pauseMs);
-      if (result.status === "rejected") return markStale(explain(result.reason));
+      if (result.status === "rejected") {
+        const { reason } = result;
+        return markStale(explain(reason), reason instanceof Problem && SILENT_STATUSES.includes(reason.status));
+      }
       loadedAt = Date.now();
       markStale("");
       show(result.value);

@@ -4,7 +4,7 @@ import { getJson } from "./api.js";
 import { keyText } from "./bytes.js";
 import { HISTORY_MS, redrawOnChange } from "./canvas.js";
 import { badge, fill, find, item, make, onItem, swatch } from "./dom.js";
-import { count, counted, rate, size } from "./format.js";
+import { count, counted, rate, sizeOfRanges } from "./format.js";
 import { poll } from "./panel.js";
 import { CONDITIONS, drawMap, GUTTER, loadSample } from "./range-map.js";
 
@@ -155,7 +155,7 @@ function details(group, lost) {
     "dl.facts",
     ...[make("dt", "From"), bound(group.start_base64, "the first key")],
     ...[make("dt", "Before"), bound(group.end_base64, "the end")],
-    ...[make("dt", "Size"), make("dd", size(group.size_bytes))],
+    ...[make("dt", "Size"), make("dd", sizeOfRanges(group, group.count))],
     ...[make("dt", "Load"), make("dd", `${rate(group.reads)} reads/s, ${rate(group.writes)} writes/s`)],
     ...[make("dt", "Replicas"), make("dd.chips", ...nodes.slice(0, NAMED_NODES_MAX), more)],
   );

@@ -3,8 +3,9 @@
 /**
  * What happened between two overviews. A figure that is not known is NaN.
  * @typedef {object} Activity
- * @property {number} reads A second, as `writes` and `failures`.
+ * @property {number} reads A second, as `writes`, `requests` and `failures`.
  * @property {number} writes
+ * @property {number} requests Reads, writes and all others.
  * @property {number} failures
  * @property {number} cpu In cores.
  * @property {Durations[]} readDurations
@@ -66,6 +67,7 @@ function difference(before, now) {
   return {
     reads: reads.count / seconds,
     writes: writes.count / seconds,
+    requests: (now.requests - before.requests) / seconds,
     failures: (now.failures - before.failures) / seconds,
     cpu: ((now.cpu_seconds ?? Number.NaN) - (before.cpu_seconds ?? Number.NaN)) / seconds,
     readDurations: [reads],
@@ -75,11 +77,12 @@ function difference(before, now) {
 
 /** @param {Activity[]} all @returns {Activity} */
 function total(all) {
-  /** @param {"reads" | "writes" | "failures" | "cpu"} figure */
+  /** @param {"reads" | "writes" | "requests" | "failures" | "cpu"} figure */
   const sum = (figure) => (all.length ? all.reduce((sum, one) => sum + one[figure], 0) : Number.NaN);
   return {
     reads: sum("reads"),
     writes: sum("writes"),
+    requests: sum("requests"),
     failures: sum("failures"),
     cpu: sum("cpu"),
     readDurations: all.flatMap((one) => one.readDurations),

@@ -3,7 +3,7 @@
 import { explain, Problem, request } from "./api.js";
 import { base64url, decode, hexText, keyText } from "./bytes.js";
 import { choose, chosen, fill, find, make, notify } from "./dom.js";
-import { duration, size, versionMoment } from "./format.js";
+import { moment, size, versionMoment } from "./format.js";
 
 /** @typedef {{key: string, value: Uint8Array<ArrayBuffer>, version: string, expiresAt: number | null}} Entry */
 
@@ -16,6 +16,31 @@ const JSON_TOKEN = /"(?:[^"\\]|\\.)*"(?:\s*:)?|\{\s*\}|\[\s*\]|[{}[\],]|[^\s{}[\
 
 /** @param {string} key */
 export const keyPath = (key) => `keys/${base64url(key)}?encoding=base64url`;
+
+/** Null if the key does not exist. @param {string} key @param {AbortSignal} [signal] @returns {Promise<Entry | null>} */
+export async function readEntry(key, signal) {
+  try {
+    const response = await request(keyPath(key), { signal });
+    const [tag, expiresIn] = ["ETag", "Expires-In-Ms"].map((name) => response.headers.get(name));
+    const expiresAt = expiresIn ? Date.now() + Number(expiresIn) : null;
+    const [value, version] = [new Uint8Array(await response.arrayBuffer()), tag?.replace(/\D/g, "") ?? "0"];
+    return { key, value, version, expiresAt };
+  } catch (error) {
+    if (error instanceof Problem && error.status === 404) return null;
+    throw error;
+  }
+}
+
+/** @param {HTMLElement} output @param {Uint8Array} value @param {string | undefined} view `text`, `json` or `hex`. */
+export function showValue(output, value, view) {
+  const text = view === "hex" ? "" : (decode(value) ?? "");
+  output.classList.toggle("dump", view === "hex");
+  if (view === "hex") fill(output, hexDump(value.subarray(0, HEX_BYTES_MAX)));
+  else fill(output, view === "json" ? formatJson(text) : text.slice(0, TEXT_CHARACTERS_MAX));
+  if (view === "hex" ? value.length > HEX_BYTES_MAX : text.length > TEXT_CHARACTERS_MAX) {
+    output.append(make("span.rest", "Only the start is shown. Download has the whole value."));
+  }
+}
 
 export class ValueView {
   /** @type {string | null} */
@@ -42,14 +67,10 @@ export class ValueView {
       this.#show(null, "");
     }
     try {
-      const response = await request(keyPath(key), { signal });
-      const [tag, expiresIn] = ["ETag", "Expires-In-Ms"].map((name) => response.headers.get(name));
-      const [value, version] = [new Uint8Array(await response.arrayBuffer()), tag?.replace(/\D/g, "") ?? "0"];
-      const expiresAt = expiresIn ? Date.now() + Number(expiresIn) : null;
-      if (!signal.aborted) this.#show({ key, value, version, expiresAt }, "");
+      const entry = await readEntry(key, signal);
+      if (!signal.aborted) this.#show(entry, entry ? "" : "This key does not exist.");
     } catch (error) {
-      const isAbsent = error instanceof Problem && error.status === 404;
-      if (!signal.aborted) this.#show(null, isAbsent ? "This key does not exist." : `Not read: ${explain(error)}`);
+      if (!signal.aborted) this.#show(null, `Not read: ${explain(error)}`);
     }
   }
 
@@ -82,17 +103,10 @@ export class ValueView {
   }
 
   #showValue() {
-    const [output, view] = [find("value"), chosen(find("view"))];
+    const output = find("value");
     output.hidden = !this.entry;
-    if (!this.entry) return fill(output);
-    const { value } = this.entry;
-    const text = view === "hex" ? "" : (decode(value) ?? "");
-    output.classList.toggle("dump", view === "hex");
-    if (view === "hex") fill(output, hexDump(value.subarray(0, HEX_BYTES_MAX)));
-    else fill(output, view === "json" ? formatJson(text) : text.slice(0, TEXT_CHARACTERS_MAX));
-    if (view === "hex" ? value.length > HEX_BYTES_MAX : text.length > TEXT_CHARACTERS_MAX) {
-      output.append(make("span.rest", "Only the start is shown. Download has the whole value."));
-    }
+    if (this.entry) showValue(output, this.entry.value, chosen(find("view")));
+    else fill(output);
   }
 
   #download() {
@@ -107,8 +121,8 @@ export class ValueView {
 }
 
 /** @param {Entry} entry */
-function facts({ value, version, expiresAt }) {
-  const expiry = expiresAt === null ? "" : ` · expires in ${duration(expiresAt - Date.now())}`;
+export function facts({ value, version, expiresAt }) {
+  const expiry = expiresAt === null ? "" : ` · expires ${moment(expiresAt)}`;
   return `${size(value.length)} · written ${versionMoment(version)} · version ${version}${expiry}`;
 }
 
