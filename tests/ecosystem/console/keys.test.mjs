@@ -95,7 +95,7 @@ test("an edit replaces only the version that was shown", async (t) => {
   assert.deepEqual([`${await get("edit/a")}`, await page.inputValue("#editor-value")], ["theirs", "mine"]);
   await page.click("#editor-overwrite");
   await shows(page, "#value", "mine");
-  await shows(page, "#entry-facts", "expires in");
+  assert.doesNotMatch(await page.textContent("#entry-facts"), /expires/);
 
   await put("edit/a", "newer");
   await page.click("#delete");

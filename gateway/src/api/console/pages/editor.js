@@ -168,7 +168,8 @@ export class Editor {
   #ttl() {
     const given = ttlInput.value.trim();
     if (given !== KEEP) return given;
-    if (!this.#replaced) throw new Error("Not saved: there is no expiry to keep. Give a time to live, or empty the field.");
+    if (!this.#replaced)
+      throw new Error("Not saved: there is no expiry to keep. Give a time to live, or empty the field.");
     const { expiresAt } = this.#replaced;
     return expiresAt === null ? "" : `${Math.max(TTL_MS_MIN, expiresAt - Date.now())}ms`;
   }

@@ -172,7 +172,7 @@ function show({ columns, rows, statistics, notices = [] }, seconds) {
 /** Puts the cursor at the position of an error. @param {string} message @param {number} shift Of the first line. */
 function showProblem(message, shift) {
   const found = POSITION.exec(message);
-  if (!found) return notify(find("query-problem"), `Not run: ${message}`);
+  if (!found) return notify(find("query-problem"), `No result: ${message}`);
   const line = Number(found[1]);
   const column = Math.max(1, Number(found[2]) - (line === 1 ? shift : 0));
   notify(find("query-problem"), `Line ${line}, column ${column}: ${message.slice(found[0].length)}`);
