@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use rangedb_proto::internal::v1::NodeQueryResult;
-use rangedb_query::{Cells, FieldTypes, Value, notice_of_invalid_json};
+use rangedb_query::{Cells, FieldTypes, Value};
 use std::collections::BTreeMap;
 
 pub const EXPLAIN_COLUMNS: [&str; 5] = ["plan", "index", "reason", "ranges", "candidates"];
@@ -15,8 +15,6 @@ pub struct QueryReport {
     pub ranges: u64,
     pub bytes_received: u64,
     pub field_types: FieldTypes,
-    /// The notice for the first value with invalid JSON that a page has reported.
-    pub invalid_json: Option<String>,
     /// The ranges and the candidates, by the name of the index.
     pub indexes: BTreeMap<String, (u64, u64)>,
     /// The ranges that were read in the order of the query, by the name of the index. `indexes` has these names, too.
@@ -35,9 +33,6 @@ impl QueryReport {
         self.rows_examined += page.rows_examined;
         self.has_worked |= page.rows_examined > 0 || page.resume.is_some();
         self.field_types.add_page(&page.field_types);
-        if self.invalid_json.is_none() && !page.invalid_json_key.is_empty() {
-            self.invalid_json = Some(notice_of_invalid_json(&page.invalid_json_key));
-        }
         self.ranges += range;
         self.bytes_received += Self::size(page);
         if page.index.is_empty() {

@@ -116,7 +116,8 @@ pub(super) fn query_page(page: QueryPage) -> Answer {
     Answer::Query(Box::new(wire::NodeQueryResult {
         partial: page.partial.into(),
         field_types: page.field_types.into(),
-        invalid_json_key: page.invalid_json_key.into(),
+        ordered_types: page.ordered_types.into(),
+        row_error: page.row_error.unwrap_or_default(),
         resume: page.resume.map(Into::into),
         rows_examined: page.examined,
         index,

@@ -230,8 +230,6 @@ impl OpenQuery {
     }
 
     async fn add_extras(&mut self, last: &mut ExecuteResponse) {
-        // This notice is about a row, so later pages get it too.
-        last.notices.extend(self.reader.report().invalid_json.clone());
         if let Some(sample) = &self.sample {
             last.notices.extend(sample.notices());
             return;

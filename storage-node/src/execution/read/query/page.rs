@@ -63,8 +63,10 @@ pub struct QueryPage {
     pub partial: Vec<u8>,
     /// The encoded types of the fields in this page: see [`Collector::field_types`].
     pub field_types: Vec<u8>,
-    /// See [`Collector::invalid_json_key`].
-    pub invalid_json_key: Vec<u8>,
+    /// The encoded types of the values by which its rows are sorted or grouped.
+    pub ordered_types: Vec<u8>,
+    /// Why the query has no result if it needs the row at `resume`.
+    pub row_error: Option<String>,
     /// The key at which the next page begins; `None` at the end of the span.
     pub resume: Option<Vec<u8>>,
     pub examined: u64,
@@ -125,7 +127,8 @@ pub(super) fn execute(
     metrics::QUERY_ROWS.with_label_values(&[by]).inc_by(rows.examined);
     let mut page = QueryPage {
         field_types: rows.collector.field_types(),
-        invalid_json_key: rows.collector.invalid_json_key().to_vec(),
+        ordered_types: Vec::new(),
+        row_error: None,
         partial: rows.collector.finish(),
         resume: resume.filter(|key| span.contains(key)),
         examined: rows.examined,
