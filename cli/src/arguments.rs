@@ -188,7 +188,7 @@ mod tests {
             "x auth user delete alice",
             "x auth user revoke alice",
             "x auth user list",
-            "x auth role create orders --grant write:/orders/ --grant read:",
+            "x auth role create orders --grant write:/orders/ --grant read-all",
             "x auth role set orders --grant read:/orders/",
             "x auth role delete orders",
             "x auth role list",

@@ -8,8 +8,6 @@ rangedb_types::metrics! {
         "Refusals and logins that were not written to the audit log, because it is slow or fails.";
     pub static AUDIT_FAILING: IntGauge("rangedb_gateway_audit_failing"),
         "1 while the audit log cannot be written; changes of the cluster are refused.";
-    pub static COMMITS_WITHOUT_READS: IntCounter("rangedb_gateway_commits_without_reads_total"),
-        "Commit calls that were checked as snapshot: Begin named no level, and they had no reads.";
     pub static RANGE_PAGES: IntCounter("rangedb_gateway_range_pages_total"),
         "Pages of range reads sent.";
     pub static PIPELINE_STREAMS: IntGauge("rangedb_gateway_pipeline_streams"),
@@ -62,7 +60,6 @@ mod tests {
             "rangedb_gateway_audit_dropped_total",
             "rangedb_gateway_audit_failing",
             "rangedb_gateway_bulk_wait_seconds_total",
-            "rangedb_gateway_commits_without_reads_total",
             "rangedb_gateway_forwarded_calls_total",
             "rangedb_gateway_node_messages_total",
             "rangedb_gateway_node_queue_bytes",

@@ -130,7 +130,15 @@ impl Gateway {
         ];
         for (start, key, end) in [("c", "d", "e"), ("l", "m", "n")] {
             let (start, end, context) = (start.into(), end.into(), self.context().await?);
-            writes.push((key, Write::DeleteRange(v1::DeleteRangeRequest { start, end, context })));
+            writes.push((
+                key,
+                Write::DeleteRange(v1::DeleteRangeRequest {
+                    start,
+                    end,
+                    context,
+                    ..Default::default()
+                }),
+            ));
         }
         let add = || WriteOp::Increment(Increment { delta: 1, check: false });
         let reads =
@@ -237,7 +245,11 @@ async fn a_copy_gets_its_result_where_a_new_write_is_refused() -> Result<()> {
     let unused = commit("unused", TIMEOUT_MS).await?;
     let keyspace =
         Some(v1::Keyspace { prefix: "full/".into(), bytes_max: 1 << 20, ..Default::default() });
-    gateway.client.admin().set_keyspace(v1::SetKeyspaceRequest { keyspace }).await?;
+    gateway
+        .client
+        .admin()
+        .set_keyspace(v1::SetKeyspaceRequest { keyspace, replace: false })
+        .await?;
     wait::let_run(Duration::from_millis(TIMEOUT_MS + 500)).await;
     wait::until("the key space is full", LIMIT, async || {
         let key = format!("full/{}", rand::random::<u64>());
@@ -287,12 +299,19 @@ async fn a_copy_of_a_deletion_beyond_the_kept_versions_is_unknown() -> Result<()
     let (gateway, client) = (&gateways[0], &gateways[0].client);
     try_join_all(["l", "m"].map(|key| client.put(key, "earlier"))).await?;
     let context = gateway.context().await?;
-    let deletion =
-        Write::DeleteRange(v1::DeleteRangeRequest { start: "l".into(), end: "n".into(), context });
+    let deletion = Write::DeleteRange(v1::DeleteRangeRequest {
+        start: "l".into(),
+        end: "n".into(),
+        context,
+        ..Default::default()
+    });
     // The first copy is left out, because a reclaim would keep its tombstone.
     let later = try_join_all(["l", "m"].map(|key| client.put(key, "later"))).await?;
     for prefix in ["l", "m"] {
-        client.admin().reclaim(v1::ReclaimRequest { prefix: prefix.into() }).await?;
+        client
+            .admin()
+            .reclaim(v1::ReclaimRequest { prefix: prefix.into(), all_keys: false })
+            .await?;
     }
     let failure = gateway.send(&deletion).await.err().context("the copy has succeeded")?;
     let status = failure.downcast::<tonic::Status>()?;

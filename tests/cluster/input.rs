@@ -83,9 +83,10 @@ async fn bad_ranges(client: &Client) -> Result<()> {
     ] {
         refused(what, rpc.range(request).await, Code::InvalidArgument)?;
     }
-    let delete = DeleteRangeRequest { start: "b".into(), end: "a".into(), context: None };
+    let delete = DeleteRangeRequest { start: "b".into(), end: "a".into(), ..Default::default() };
     refused("start after end", rpc.delete_range(delete).await, Code::InvalidArgument)?;
-    let system = DeleteRangeRequest { start: "_/a".into(), end: "_/b".into(), context: None };
+    let system =
+        DeleteRangeRequest { start: "_/a".into(), end: "_/b".into(), ..Default::default() };
     refused("system keys", rpc.delete_range(system).await, Code::PermissionDenied)?;
     Ok(())
 }

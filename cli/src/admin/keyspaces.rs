@@ -131,7 +131,8 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
                 if confirmation.is_needed(&admin.options) {
                     confirm_eviction(&keyspace, &mut admin).await?;
                 }
-                let request = admin.request(SetKeyspaceRequest { keyspace: Some(keyspace) });
+                let request =
+                    admin.request(SetKeyspaceRequest { keyspace: Some(keyspace), replace: true });
                 stored = written(admin.client.set_keyspace(request).await)?;
             }
             if let Some(tier) = tier {

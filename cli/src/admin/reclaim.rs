@@ -82,7 +82,10 @@ pub async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> 
         );
         confirm::ask(&admin.options, &question).await?;
     }
-    let message = ReclaimRequest { prefix: arguments.prefix.into_bytes().into() };
+    let message = ReclaimRequest {
+        all_keys: arguments.prefix.is_empty(),
+        prefix: arguments.prefix.into_bytes().into(),
+    };
     let request = connect::request(message, admin.options.timeout.unwrap_or(LIMIT));
     let response =
         read(progress::during("removing old versions", admin.client.reclaim(request)).await)?;

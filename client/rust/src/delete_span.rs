@@ -53,7 +53,8 @@ impl Client {
     async fn delete_span(&self, start: Bytes, end: Bytes) -> Result<Version, Error> {
         limits::bounds(&start, &end)?;
         self.check_outside_writes([Span { start: start.clone(), end: end.clone() }])?;
-        let request = DeleteRangeRequest { start, end, ..DeleteRangeRequest::default() };
+        let (from_first_key, to_last_key) = (start.is_empty(), end.is_empty());
+        let request = DeleteRangeRequest { start, end, context: None, from_first_key, to_last_key };
         self.write(&request.start, TimeShare::Steps, |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);

@@ -72,7 +72,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An action on all keys with a prefix. As text: `write:/orders/`.
+/// An action on all keys with a prefix. It is parsed from `write:/orders/`, or for all keys from `write-all`: an
+/// empty prefix in a text is usually a variable that was not set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     pub action: Action,
@@ -97,7 +98,7 @@ impl fmt::Display for Grant {
 /// The text or the prefix cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is not a grant; write ACTION:PREFIX with the action read, write or admin, for example write:/orders/"
+    "`{0}` is not a grant; write ACTION:PREFIX with the action read, write or admin, for example write:/orders/, or ACTION-all for all keys"
 )]
 pub struct InvalidGrant(pub String);
 
@@ -105,7 +106,10 @@ impl FromStr for Grant {
     type Err = InvalidGrant;
 
     fn from_str(text: &str) -> Result<Self, InvalidGrant> {
-        let parts = text.split_once(':');
+        let parts = match text.split_once(':') {
+            Some(parts) => Some(parts).filter(|(_, prefix)| !prefix.is_empty()),
+            None => text.strip_suffix("-all").map(|action| (action, "")),
+        };
         let grant = parts.and_then(|(action, prefix)| {
             Some(Self { action: action.parse().ok()?, prefix: prefix.as_bytes().to_vec() })
         });
@@ -175,7 +179,8 @@ mod tests {
         assert_eq!(grant.to_string().parse(), Ok(grant.clone()));
         let json = serde_json::to_string(&grant).unwrap();
         assert_eq!(serde_json::from_str::<Grant>(&json).unwrap(), grant);
-        for text in ["", "write", "own:/a", "write/a"] {
+        assert_eq!("read-all".parse(), Ok(Grant { action: Action::Read, prefix: Vec::new() }));
+        for text in ["", "write", "write:", "own:/a", "write/a", "own-all"] {
             assert!(text.parse::<Grant>().is_err(), "{text}");
         }
     }

@@ -1,8 +1,9 @@
-//! Tells the data path which prefixes jobs, links and etcd stores close to callers.
+//! Tells the data path which prefixes jobs, links and etcd stores close to callers, and which were taken over from
+//! another cluster.
 
 use crate::runner::{Listing, LocalCluster};
-use rangedb_gateway_core::cluster::CopyTime;
-use rangedb_jobs::backup::Job;
+use rangedb_gateway_core::cluster::{CopyTime, Takeover};
+use rangedb_jobs::backup::{Job, Task};
 use rangedb_jobs::links::{Link, LinkState};
 use rangedb_types::Span;
 use std::time::Duration;
@@ -13,10 +14,34 @@ pub const CLOSING_TIME: Duration = Duration::from_secs(1);
 pub async fn publish(cluster: LocalCluster) {
     let closed = &cluster.dispatcher.cluster.closed;
     let replace = |Listing { jobs, links, stores, .. }| {
+        let own_id = cluster.dispatcher.routes.cluster_id().map(|id| id.to_string());
+        let restores = jobs.iter().filter_map(|job| restored(job, own_id.as_deref()?));
+        let takeovers = links.iter().filter_map(promoted).chain(restores).collect();
+        cluster.dispatcher.cluster.history_start.replace_takeovers(takeovers);
         closed.replace_copies(links.iter().flat_map(copies).collect());
         closed.replace(closed_prefixes(&jobs, &links), stores);
     };
     cluster.follow_listings(replace).await;
+}
+
+fn promoted(link: &Link) -> Option<Takeover> {
+    let LinkState::Promoted { local_version: at } = link.state else { return None };
+    Some(Takeover {
+        span: Span::of_prefix(&link.prefix),
+        received: link.progress.source_version,
+        at,
+    })
+}
+
+/// The keys that a job has restored from another cluster under their own names.
+fn restored(job: &Job, own_id: &str) -> Option<Takeover> {
+    let Task::Restore(restore) = &job.task else { return None };
+    let is_taken_over = restore.location.cluster != own_id && restore.into == restore.prefix;
+    (is_taken_over && job.progress.has_written).then(|| Takeover {
+        span: Span::of_prefix(&restore.into),
+        received: restore.to,
+        at: job.started,
+    })
 }
 
 fn copies(link: &Link) -> impl Iterator<Item = (Span, CopyTime)> {

@@ -32,7 +32,7 @@ pub async fn read_options(
         return transaction_read_options(dispatcher, tokens, caller, context, deadline).await;
     }
     let at_version = Timestamp(context.at_version);
-    dispatcher.cluster.history_start.check(at_version)?;
+    dispatcher.cluster.history_start.check_read(at_version)?;
     let (version, policy) = match context.consistency.and_then(|it| it.level) {
         None | Some(Level::Linearizable(_)) => (at_version, ReadPolicy::Leader),
         Some(Level::Stale(stale)) => {

@@ -12,7 +12,7 @@ use rangedb_proto::internal::v1::{
 use rangedb_proto::v1::condition::Predicate;
 use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::{self, RequestContext};
-use rangedb_types::key::SYSTEM_PREFIX;
+use rangedb_types::key::{SYSTEM_PREFIX, prefix_end};
 use rangedb_types::limits::{
     BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, TTL_MS_MAX, check_key,
     check_value,
@@ -182,6 +182,38 @@ pub fn span(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     }
     if start.starts_with(SYSTEM_PREFIX) {
         return Err(limit_failure("start", &LimitError::SystemKey));
+    }
+    Ok(())
+}
+
+/// Checks that a deletion has an empty bound only where it says so, because that is usually a field that was forgotten.
+pub fn deleted_bounds(request: &v1::DeleteRangeRequest) -> Result<(), Failure> {
+    let v1::DeleteRangeRequest { start, end, from_first_key, to_last_key, .. } = request;
+    if start.is_empty() != *from_first_key {
+        let message = "give either a `start` that is not empty, or `from_first_key`";
+        return Err(Failure::invalid("start", message));
+    }
+    // The keys of a prefix that has only bytes 0xff have no upper bound.
+    let is_prefix = !start.is_empty() && prefix_end(start)[..] == end[..];
+    if end.is_empty() != *to_last_key && (*to_last_key || !is_prefix) {
+        let message =
+            "give either an `end` that is not empty, or `to_last_key`; Delete deletes one key";
+        return Err(Failure::invalid("end", message));
+    }
+    Ok(())
+}
+
+/// Checks that new rules have every rule of the old ones. A field that is 0 may mean "none" as well as "unchanged".
+pub fn keeps_rules(old: &v1::Keyspace, new: &v1::Keyspace) -> Result<(), Failure> {
+    let rules = |it: &v1::Keyspace| [it.bytes_max > 0, it.eviction != 0, it.ttl_default_ms > 0];
+    let fields = ["keyspace.bytes_max", "keyspace.eviction", "keyspace.ttl_default_ms"];
+    for ((field, had), has) in fields.into_iter().zip(rules(old)).zip(rules(new)) {
+        if had && !has {
+            let message = format!(
+                "the request lacks `{field}`, which the key space has; repeat the rule, or set `replace` to remove it"
+            );
+            return Err(Failure::invalid(field, message));
+        }
     }
     Ok(())
 }

@@ -204,7 +204,12 @@ async fn a_repeated_deletion_of_a_read_only_span_has_a_known_outcome() {
         retry: true,
         ..Default::default()
     };
-    let request = DeleteRangeRequest { start: "k".into(), end: "l".into(), context: Some(context) };
+    let request = DeleteRangeRequest {
+        start: "k".into(),
+        end: "l".into(),
+        context: Some(context),
+        ..Default::default()
+    };
     let status = client.key_value().delete_range(request).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
     server.shutdown().await.unwrap();

@@ -80,7 +80,7 @@ async fn bad_requests_get_canonical_codes_and_fields() {
         Code::InvalidArgument,
         "limit",
     ));
-    let request = DeleteRangeRequest { start: "b".into(), end: "b".into(), context: None };
+    let request = DeleteRangeRequest { start: "b".into(), end: "b".into(), ..Default::default() };
     refused.push((rpc.delete_range(request).await.unwrap_err(), Code::InvalidArgument, "start"));
     let request = BatchGetRequest { keys: vec!["k".into(); 10_001], context: None };
     refused.push((rpc.batch_get(request).await.unwrap_err(), Code::InvalidArgument, "keys"));

@@ -1,9 +1,9 @@
 //! Checks that precede a write: the condition of a conditional write, and the search for the first attempt of a
 //! retried one.
 
-use crate::key::{encode_key, encode_version, split_version};
-use crate::record::WriteRecord;
-use crate::{MvccError, ReadContext, Result, TombstoneSet, Value, get};
+use crate::key::{encode_key, encode_version, split_version, versioned_key};
+use crate::record::{WriteKind, WriteRecord, decode_value};
+use crate::{MvccError, ReadContext, Result, TombstoneSet, Value, expiry, get};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{RequestId, Span, Timestamp, reaches};
 use std::cmp::Reverse;
@@ -95,6 +95,41 @@ pub fn find_request(
         found.is_none()
     })?;
     Ok(found)
+}
+
+/// What all attempts of a request write. A part that is `None` is not compared.
+#[derive(Clone, Copy, Debug)]
+pub enum ExpectedWrite<'a> {
+    Put { value: Option<&'a [u8]>, ttl_ms: Option<u64> },
+    Delete,
+}
+
+/// True if the record of `key` at `version` was certainly written by another request than the expected one.
+pub fn is_other_write(
+    snapshot: &dyn Snapshot,
+    key: &[u8],
+    version: Timestamp,
+    expected: ExpectedWrite<'_>,
+) -> Result<bool> {
+    let Some(record) = snapshot.get(Family::Write, &versioned_key(key, version))? else {
+        return Ok(false);
+    };
+    let record = WriteRecord::decode(&record)?;
+    let (value, ttl_ms) = match (record.kind, expected) {
+        (WriteKind::Put, ExpectedWrite::Put { value, ttl_ms }) => (value, ttl_ms),
+        (WriteKind::Put, ExpectedWrite::Delete)
+        | (WriteKind::Delete, ExpectedWrite::Put { .. }) => return Ok(true),
+        _ => return Ok(false),
+    };
+    if ttl_ms.is_some_and(|ttl_ms| record.expiry != expiry(version, ttl_ms)) {
+        return Ok(true);
+    }
+    let Some(value) = value else { return Ok(false) };
+    if let Some(short) = record.short_value {
+        return Ok(short != value);
+    }
+    let long = snapshot.get(Family::Data, &versioned_key(key, record.start_ts))?;
+    Ok(long.map(decode_value).transpose()?.is_some_and(|long| long[..] != *value))
 }
 
 /// Visits the records of `key` above the timestamp `above`, the newest first, as long as `visit` returns true.

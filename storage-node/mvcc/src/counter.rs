@@ -6,8 +6,9 @@
 
 use crate::condition::visit_records;
 use crate::key::versioned_key;
+use crate::read::get_committed;
 use crate::record::{Receipt, WriteKind, WriteRecord, encode_receipts};
-use crate::{Mutation, Result};
+use crate::{Mutation, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{RequestId, Timestamp};
 
@@ -71,6 +72,32 @@ pub struct EarlierAttempt {
     pub version: Timestamp,
     /// `None` if the write left no number, so it was no increment.
     pub value: Option<i64>,
+    /// The sum of the preceding increment of the same version; `None` for the first.
+    preceding: Option<i64>,
+}
+
+impl EarlierAttempt {
+    /// The sum of the attempt, unless it was certainly no increment by `delta`. The number before a version at or below
+    /// `safe_point` is not known.
+    pub fn sum_of(
+        &self,
+        snapshot: &dyn Snapshot,
+        tombstones: &TombstoneSet,
+        (key, delta): (&[u8], i64),
+        safe_point: Timestamp,
+    ) -> Result<Option<i64>> {
+        let before = match self.preceding {
+            Some(sum) => Some(sum),
+            None if self.version <= safe_point => return Ok(self.value),
+            None => {
+                let stored =
+                    get_committed(snapshot, tombstones, key, Timestamp(self.version.0 - 1))?;
+                let live = stored.filter(|it| it.expiry.is_none_or(|expiry| expiry > self.version));
+                live.map_or(Some(0), |value| parse(&value.bytes))
+            }
+        };
+        Ok(self.value.filter(|sum| add(before, delta) == Ok(*sum)))
+    }
 }
 
 /// Searches the versions of `key` for several requests in one pass, each above its own timestamp. The results are in
@@ -87,15 +114,17 @@ pub fn find_requests(
     let mut missing = requests.len();
     visit_records(snapshot, key, oldest, |version, record| {
         let earlier = record.decode_receipts().map(|it| (it.request_id, Some(it.value)));
+        let mut preceding = None;
         for (request_id, value) in earlier.chain([(record.request_id, None)]) {
             let first = sorted.partition_point(|(id, _)| *id < request_id.0);
             for &(_, at) in sorted[first..].iter().take_while(|(id, _)| *id == request_id.0) {
                 if found[at].is_none() && version > requests[at].1 {
                     let value = value.or_else(|| parse(record.short_value?));
-                    found[at] = Some(EarlierAttempt { version, value });
+                    found[at] = Some(EarlierAttempt { version, value, preceding });
                     missing -= 1;
                 }
             }
+            preceding = value;
         }
         missing > 0
     })?;

@@ -32,8 +32,8 @@ mod write;
 
 pub use checksum::{RangeChecksum, checksum};
 pub use condition::{
-    Condition, ConditionError, DeleteRangeProgress, check_condition, current_value,
-    find_delete_range, find_request,
+    Condition, ConditionError, DeleteRangeProgress, ExpectedWrite, check_condition, current_value,
+    find_delete_range, find_request, is_other_write,
 };
 pub use dead_runs::{DEAD_RUN_KEYS_MIN, DeadRunPool, DeadRuns, EntryRunMemory, EntryRuns};
 pub use error::MvccError;

@@ -113,6 +113,9 @@ impl DataOperation {
         keyspaces: &KeyspaceTable,
         range: LedRange,
     ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
+        if let Self::Write { operation: WriteOperation::Put { ttl_ms, .. }, identity, .. } = self {
+            identity.policy.has_own_ttl = *ttl_ms > 0;
+        }
         keyspaces.admit(range, self.write_identity().is_some(), |data| match self {
             Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
                 match value {

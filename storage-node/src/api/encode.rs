@@ -216,9 +216,14 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
         RequestError::StorageFull => Kind::StorageFull(node_error::StorageFull {}),
         RequestError::NoTimestamp(_) => Kind::NoTimestamp(node_error::NoTimestamp {}),
         RequestError::Invalid(_) => Kind::Invalid(node_error::Invalid::default()),
-        RequestError::TooOld { oldest } => {
-            Kind::Invalid(node_error::Invalid { too_old: true, oldest_version: oldest.0 })
+        RequestError::RequestIdReused => {
+            Kind::Invalid(node_error::Invalid { request_id_reused: true, ..Default::default() })
         }
+        RequestError::TooOld { oldest } => Kind::Invalid(node_error::Invalid {
+            too_old: true,
+            oldest_version: oldest.0,
+            request_id_reused: false,
+        }),
         RequestError::KeyspaceFull => Kind::KeyspaceFull(node_error::KeyspaceFull {}),
         RequestError::ReadOnly(_) => Kind::ReadOnly(node_error::ReadOnly { temporary: false }),
         RequestError::Closed { .. } => Kind::ReadOnly(node_error::ReadOnly { temporary: true }),

@@ -54,6 +54,10 @@ pub enum RequestError {
     NoTimestamp(String),
     #[error("{0}")]
     Invalid(String),
+    /// Nothing was done: another write of the key was applied under this request id.
+    #[error("the request id or idempotency key belongs to another write; use a new one")]
+    #[strum(serialize = "invalid")]
+    RequestIdReused,
     #[error(
         "the read version is older than the versions that are kept (gc_retention); read at a newer one"
     )]

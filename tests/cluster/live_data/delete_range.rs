@@ -40,7 +40,7 @@ fn key(number: usize) -> String {
 
 fn delete_all() -> DeleteRangeRequest {
     let (start, end) = (PREFIX.into(), "span0".into());
-    DeleteRangeRequest { start, end, context: None }
+    DeleteRangeRequest { start, end, ..Default::default() }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,7 +24,10 @@ const TTL_MS: u64 = 600_000;
 
 /// Sets the rules of a key space.
 pub async fn set(client: &Client, keyspace: Keyspace) -> Result<()> {
-    client.admin().set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace) }).await?;
+    client
+        .admin()
+        .set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace), replace: true })
+        .await?;
     Ok(())
 }
 

@@ -11,7 +11,7 @@ const RETENTION: &str = "10s";
 const PASSES_TIME: Duration = Duration::from_secs(7);
 
 async fn reclaim(client: &Client, prefix: &'static str) -> Result<ReclaimResponse> {
-    let request = ReclaimRequest { prefix: prefix.into() };
+    let request = ReclaimRequest { prefix: prefix.into(), all_keys: prefix.is_empty() };
     Ok(client.admin().reclaim(request).await?.into_inner())
 }
 

@@ -80,7 +80,10 @@ async fn write_markers(cluster: &ProcessCluster, markers: &[String; 5]) -> Resul
     admin::split_at(&client, split.as_bytes()).await?;
     let keyspace =
         Keyspace { prefix: prefix.clone().into(), ttl_default_ms: 3_600_000, ..Default::default() };
-    client.admin().set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace) }).await?;
+    client
+        .admin()
+        .set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace), replace: false })
+        .await?;
     try_join_all((0..VALUES).map(|at| client.put(format!("{key}{at}"), value_with(value)))).await?;
     let folder = &cluster.nodes[0].data_dir;
     wait::until("the node has stored the rules", LIMIT, async || {

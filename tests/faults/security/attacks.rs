@@ -99,7 +99,7 @@ pub async fn spans(cluster: &ProcessCluster) -> Result<()> {
                 RangeRequest { start: start.clone(), end: end.clone(), ..RangeRequest::default() };
             let reverse = RangeRequest { reverse: true, limit: 1, ..range.clone() };
             let delete =
-                DeleteRangeRequest { start: start.clone(), end: end.clone(), context: None };
+                DeleteRangeRequest { start: start.clone(), end: end.clone(), ..Default::default() };
             let deleted = caller.key_value().delete_range(caller.request(delete)).await.map(drop);
             let watch =
                 WatchRequest { start: start.clone(), end: end.clone(), ..WatchRequest::default() };

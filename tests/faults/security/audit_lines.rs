@@ -147,8 +147,11 @@ async fn refusals_name_the_right_key_and_are_audited_under_their_calls() -> Resu
     let cluster = cluster.start_all().await?;
     let admin = cluster.caller(0).await?;
     admin.create_role("own", &[("read", b"own/")]).await?;
-    let allow =
-        AllowReplicationRequest { name: "link".to_owned(), prefix: "payroll/".into(), hold_ms: 0 };
+    let allow = AllowReplicationRequest {
+        name: "link".to_owned(),
+        prefix: "payroll/".into(),
+        ..Default::default()
+    };
     wait::until("the export exists", LIMIT, async || {
         Ok(call(&admin, "Replication/AllowReplication", &allow).await?)
     })

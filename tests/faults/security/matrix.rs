@@ -270,7 +270,11 @@ fn key_value_messages() -> Vec<Case> {
         named("KeyValue/Watch", Read, &watch),
         named("Queries/Query", Read, &query),
         named("Queries/Execute", Read, &execute),
-        named("KeyValue/DeleteRange", Write, &DeleteRangeRequest { start, end, context }),
+        named(
+            "KeyValue/DeleteRange",
+            Write,
+            &DeleteRangeRequest { start, end, context, ..Default::default() },
+        ),
         named("KeyValue/Batch", Write, &BatchRequest { writes: writes() }),
         named("KeyValue/Conditional", Read, &condition),
         named("KeyValue/Conditional", Read, &read),

@@ -291,6 +291,7 @@ impl Caller {
         let grant = |(action, prefix): &(&str, &'static [u8])| Grant {
             action: (*action).to_owned(),
             prefix: Bytes::from_static(prefix),
+            all_keys: prefix.is_empty(),
         };
         let grants = grants.iter().map(grant).collect();
         let message = PutRoleRequest { name: name.to_owned(), grants, create: true };

@@ -141,7 +141,8 @@ pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(),
     if arguments.confirmation.is_needed(options) {
         confirm_rewind(&backups, &prefix, to).await?;
     }
-    let message = RewindRequest { prefix: prefix.into(), version: to.0 };
+    let message =
+        RewindRequest { all_keys: prefix.is_empty(), prefix: prefix.into(), version: to.0 };
     let job = written(during(STARTING, backups.rpc.rewind(request(options, message))).await)?;
     backups.follow(job, arguments.waiting.waits()).await
 }

@@ -72,8 +72,10 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
             return Box::pin(switch::run(&arguments, this.rpc, options)).await;
         }
         Command::Allow { name, prefix, hold } => {
-            let (prefix, hold_ms) = (prefix.into_vec().into(), hold.map_or(0, milliseconds));
-            let request = request(options, AllowReplicationRequest { name, prefix, hold_ms });
+            let (all_keys, hold_ms) = (prefix.is_empty(), hold.map_or(0, milliseconds));
+            let prefix = prefix.into_vec().into();
+            let request =
+                request(options, AllowReplicationRequest { name, prefix, hold_ms, all_keys });
             let export = written(this.rpc.allow_replication(request).await)?;
             return output::print(options.output, &ExportJson::new(export), ExportJson::text);
         }

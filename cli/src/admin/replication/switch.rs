@@ -190,8 +190,9 @@ impl Switch<'_> {
     /// From now on this cluster keeps the versions that the reverse link will need.
     async fn allow_reverse_link(&mut self, link: &ReplicationLink) -> Result<(), Failure> {
         let (name, prefix, hold_ms) = (self.name.clone(), link.prefix.clone(), self.hold_ms);
-        call!(self, standby, allow_replication, AllowReplicationRequest { name, prefix, hold_ms })
-            .map(drop)
+        let request =
+            AllowReplicationRequest { all_keys: prefix.is_empty(), name, prefix, hold_ms };
+        call!(self, standby, allow_replication, request).map(drop)
     }
 
     /// Does all that can fail or take long while the source still takes writes.

@@ -19,7 +19,7 @@ mod topology;
 pub use closed::{ClosedPrefixes, CopyTime};
 pub use feature_levels::FeatureLevelSync;
 pub use feed::{FeedEnd, PlacementFeed, StreamFeed};
-pub use history_start::HistoryStart;
+pub use history_start::{HistoryStart, Takeover};
 
 use crate::backoff::Backoff;
 use crate::nodes::Nodes;

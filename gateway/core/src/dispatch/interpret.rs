@@ -4,7 +4,7 @@
 
 use super::execution::{Retry, RetryReason};
 use super::operation::{Operation, ReadPolicy, detached};
-use crate::errors::Failure;
+use crate::errors::{Failure, REUSED_ID_FIELD};
 use crate::nodes::RequestOutcome;
 use crate::routing::{Route, Routes};
 use bytes::Bytes;
@@ -140,8 +140,11 @@ fn interpret_error(
         Some(Kind::Invalid(Invalid { too_old: true, .. })) if is_transactional(operation) => {
             Failure::Expired
         }
-        Some(Kind::Invalid(Invalid { too_old: true, oldest_version })) => {
+        Some(Kind::Invalid(Invalid { too_old: true, oldest_version, .. })) => {
             Failure::VersionTooOld { oldest: Timestamp(oldest_version) }
+        }
+        Some(Kind::Invalid(Invalid { request_id_reused: true, .. })) => {
+            Failure::Invalid { field: REUSED_ID_FIELD, message }
         }
         Some(Kind::Invalid(_))
             if message.starts_with(FUTURE_VERSION)

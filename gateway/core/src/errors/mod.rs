@@ -10,6 +10,9 @@ use rangedb_service::calls::CallMemoryExhausted;
 use rangedb_types::{RangeId, Timestamp, TransactionId};
 use std::time::Duration;
 
+/// The field of the `Invalid` for a write whose request id another write of its key has used.
+pub const REUSED_ID_FIELD: &str = "request_id";
+
 /// The final failure of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
@@ -109,7 +112,7 @@ pub enum Failure {
     #[error("{message}")]
     TooLarge { message: String },
     #[error(
-        "this version is older than those that are kept, the oldest of which is {oldest} (gc_retention, a reclaim, a replaced cluster, the copy of a link; for watches also a recovery); read the keys at a newer one"
+        "this version is older than those that are kept, the oldest of which is {oldest} (gc_retention, a reclaim, a replaced cluster, the copy of a link; for watches also a recovery or a promotion); read the keys at a newer one"
     )]
     VersionTooOld { oldest: Timestamp },
     /// The client of a watch reads more slowly than keys change.
@@ -133,6 +136,17 @@ pub enum Failure {
 impl Failure {
     pub fn invalid(field: &'static str, message: impl Into<String>) -> Self {
         Self::Invalid { field, message: message.into() }
+    }
+
+    /// For a call that deletes, rewinds, reclaims, grants or offers keys. An empty prefix is usually a variable that was
+    /// not set, so all keys must be asked for by name.
+    pub fn check_prefix(field: &'static str, prefix: &[u8], all_keys: bool) -> Result<(), Self> {
+        let message = match (prefix.is_empty(), all_keys) {
+            (true, false) => "the prefix is empty; for all keys, set `all_keys`",
+            (false, true) => "give either a prefix or `all_keys`",
+            _ => return Ok(()),
+        };
+        Err(Self::invalid(field, message))
     }
 
     pub fn relayed(error: PipelineError, is_queued: bool) -> Self {

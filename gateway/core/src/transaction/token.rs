@@ -35,8 +35,6 @@ pub struct Token {
     /// The start timestamp; an optimistic transaction reads at it.
     pub id: Timestamp,
     pub isolation: Isolation,
-    /// Begin named no isolation level: the transaction is serializable only if its Commit contains reads.
-    pub default_isolation: bool,
     pub timeout: Duration,
     /// The identity that may use the token; empty if the gateway requires none.
     pub owner: String,
@@ -171,7 +169,6 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
             Isolation::Snapshot => 2,
             Isolation::Serializable => 3,
         },
-        default_isolation: token.default_isolation,
         timeout_ms: u64::try_from(token.timeout.as_millis()).unwrap_or(u64::MAX),
         pessimistic: token.pessimistic.is_some(),
         primary: state.primary,
@@ -214,7 +211,6 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
             3 => Isolation::Serializable,
             _ => return None,
         },
-        default_isolation: message.default_isolation,
         timeout: Duration::from_millis(message.timeout_ms),
         owner: message.owner,
         reservation: (message.reservation != 0).then(|| SpanReservation {
@@ -235,7 +231,6 @@ mod tests {
         let token = Token {
             id: Timestamp(12_345),
             isolation: Isolation::Serializable,
-            default_isolation: true,
             timeout: Duration::from_secs(60),
             owner: format!("user:{}", "u".repeat(64)),
             pessimistic: None,

@@ -30,7 +30,8 @@ impl Replication {
         &self,
         request: AllowReplicationRequest,
     ) -> Result<ReplicationExport, LinkError> {
-        let AllowReplicationRequest { name, prefix, hold_ms } = request;
+        let AllowReplicationRequest { name, prefix, hold_ms, all_keys } = request;
+        Failure::check_prefix("prefix", &prefix, all_keys)?;
         check_name(&name)?;
         let (prefix, hold_time) = (prefix.to_vec(), Duration::from_millis(hold_ms));
         let stored = self.change(&Change::Allow { name: name.clone(), prefix, hold_time }).await?;

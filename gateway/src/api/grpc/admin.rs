@@ -4,6 +4,7 @@
 //! Invariant: a call that changes something is executed at most once; if its answer is lost, the caller receives an
 //! unknown outcome.
 
+use crate::api::validation;
 use crate::auth::{Authorized, OpenCall, Protected, caller_of};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_etcd::stores::Stores;
@@ -83,7 +84,19 @@ impl AdminService {
         F: Fn(AdminRpc, M) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let request = Authorized::check(request)?;
+        self.forward_change(Authorized::check(request)?, attempt).await
+    }
+
+    async fn forward_change<M, T, F, A>(
+        &self,
+        request: Authorized<M>,
+        attempt: F,
+    ) -> Result<Response<T>, Status>
+    where
+        M: Clone + Debug + Protected,
+        F: Fn(AdminRpc, M) -> A,
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
         let deadline = self.deadline(request.metadata())?;
         let (caller, message) = request.into_parts();
         caller.record_change(M::NAME, &format!("{message:?}")).await?;
@@ -152,7 +165,6 @@ impl Admin for AdminService {
         change hold_version(HoldVersionRequest) -> VersionHold;
         change release_version(ReleaseVersionRequest) -> ReleaseVersionResponse;
         read list_holds(ListHoldsRequest) -> ListHoldsResponse;
-        change set_keyspace(SetKeyspaceRequest) -> KeyspaceStatus;
         change set_keyspace_tier(SetKeyspaceTierRequest) -> KeyspaceStatus;
         read list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse;
         change remove_keyspace(RemoveKeyspaceRequest) -> RemoveKeyspaceResponse;
@@ -171,6 +183,25 @@ impl Admin for AdminService {
         change finalise_upgrade(FinaliseUpgradeRequest) -> UpgradeStatus;
     }
 
+    async fn set_keyspace(
+        &self,
+        request: Request<SetKeyspaceRequest>,
+    ) -> Result<Response<KeyspaceStatus>, Status> {
+        let request = Authorized::check(request)?;
+        if let SetKeyspaceRequest { keyspace: Some(new), replace: false } = request.get_ref() {
+            let list = |mut rpc: AdminRpc| async move {
+                rpc.list_keyspaces(ListKeyspacesRequest {}).await
+            };
+            let listed =
+                self.placement.call_admin(list, self.deadline(request.metadata())?).await?;
+            let mut stored = listed.keyspaces.into_iter().filter_map(|status| status.keyspace);
+            if let Some(old) = stored.find(|old| old.prefix == new.prefix) {
+                validation::keeps_rules(&old, new)?;
+            }
+        }
+        self.forward_change(request, |mut rpc, it| async move { rpc.set_keyspace(it).await }).await
+    }
+
     async fn verify_range(
         &self,
         request: Request<VerifyRangeRequest>,
@@ -187,7 +218,8 @@ impl Admin for AdminService {
     ) -> Result<Response<ReclaimResponse>, Status> {
         let request = Authorized::check(request)?;
         let deadline = deadline::for_steps(request.metadata(), self.request_timeout)?;
-        let (caller, ReclaimRequest { prefix }) = request.into_parts();
+        let (caller, ReclaimRequest { prefix, all_keys }) = request.into_parts();
+        Failure::check_prefix("prefix", &prefix, all_keys)?;
         caller.record_change("Reclaim", &prefix.escape_ascii().to_string()).await?;
         let reclaimed = reclaim(&self.placement, &self.dispatcher, &prefix, deadline).await;
         Ok(Response::new(reclaimed?))

@@ -60,11 +60,13 @@ fn to_grant(grant: v1::Grant) -> Result<Grant, Failure> {
     let action = action.map_err(|error: rangedb_auth::InvalidAction| {
         Failure::invalid("grants.action", error.to_string())
     })?;
+    Failure::check_prefix("grants.prefix", &grant.prefix, grant.all_keys)?;
     Ok(Grant { action, prefix: grant.prefix.to_vec() })
 }
 
 fn from_grant(grant: &Grant) -> v1::Grant {
-    v1::Grant { action: grant.action.name().to_owned(), prefix: grant.prefix.clone().into() }
+    let (action, all_keys) = (grant.action.name().to_owned(), grant.prefix.is_empty());
+    v1::Grant { action, prefix: grant.prefix.clone().into(), all_keys }
 }
 
 fn wire_user(name: &str, user: &UserRecord) -> v1::User {

@@ -79,7 +79,9 @@ impl Backups for BackupsService {
     }
 
     async fn rewind(&self, request: Request<RewindRequest>) -> JobResult {
-        respond(self.0.rewind(audited(request).await?).await)
+        let request = audited(request).await?;
+        Failure::check_prefix("prefix", &request.prefix, request.all_keys)?;
+        respond(self.0.rewind(request).await)
     }
 
     async fn cancel_backup_job(&self, request: Request<CancelBackupJobRequest>) -> JobResult {

@@ -8,7 +8,7 @@ use super::request_memory::RequestMemory;
 use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
 };
-use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, flag_of};
+use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, UnprovenStart, flag_of};
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::{outside_copies, read_options, scan_outside_copies};
 use crate::api::transaction_buffers::WriteBuffer;
@@ -266,9 +266,17 @@ impl KeyValueService {
         let (caller, request) = request.into_parts();
         let open = OpenCall::new(caller, request.clone());
         validation::span(&request.start, &request.end)?;
+        let span = Span { start: request.start.to_vec(), end: request.end.to_vec() };
+        let after = Timestamp(request.after_version);
+        let unproven = cluster_id.is_none().then(|| UnprovenStart {
+            dispatcher: Arc::clone(&self.dispatcher),
+            span: span.clone(),
+            after,
+        });
+        unproven.iter().try_for_each(|start| start.check(false))?;
         let options = WatchOptions {
-            span: Span { start: request.start.to_vec(), end: request.end.to_vec() },
-            after: Timestamp(request.after_version),
+            span,
+            after,
             cluster_id,
             previous_values: request.previous_values,
             kinds: request.kinds().collect(),
@@ -276,7 +284,7 @@ impl KeyValueService {
         };
         let begins_by = deadline.min(Instant::now() + self.limits.request_timeout);
         let watcher = Watcher::start(&self.watches, options, begins_by).await?;
-        Ok(OpenWatch { watcher, open, ends_at, requires_placement })
+        Ok(OpenWatch { watcher, open, ends_at, requires_placement, unproven })
     }
 }
 
@@ -382,8 +390,10 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.unary(Method::DeleteRange, request, |request, deadline| {
-            self.handle_delete_range(request, deadline)
+        self.unary(Method::DeleteRange, request, |request, deadline| async move {
+            // Not checked for a forwarded call, because a gateway of 0.4.0 drops the flags.
+            validation::deleted_bounds(request.get_ref())?;
+            self.handle_delete_range(request, deadline).await
         })
         .await
     }

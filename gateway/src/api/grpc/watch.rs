@@ -4,12 +4,15 @@ use super::call_timer::CallTimer;
 use crate::auth::OpenCall;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use prost::Message as _;
+use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::watch::Watcher;
 use rangedb_proto::v1::{WatchRequest, WatchResponse};
 use rangedb_service::calls::{
     CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
 };
+use rangedb_types::{Span, Timestamp};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -39,6 +42,20 @@ pub(super) struct OpenWatch {
     /// The deadline of the call, if it has one.
     pub ends_at: Option<Instant>,
     pub requires_placement: bool,
+    pub unproven: Option<UnprovenStart>,
+}
+
+/// The start of a watch whose client has not said which cluster its version is from.
+pub(super) struct UnprovenStart {
+    pub dispatcher: Arc<Dispatcher>,
+    pub span: Span,
+    pub after: Timestamp,
+}
+
+impl UnprovenStart {
+    pub(super) fn check(&self, is_running: bool) -> Result<(), Failure> {
+        self.dispatcher.cluster.history_start.check_takeovers(&self.span, self.after, is_running)
+    }
 }
 
 /// The end of a watch.
@@ -92,7 +109,7 @@ impl OpenWatch {
         memory: &CallMemory,
         stop: &CancellationToken,
     ) -> Result<(WatchResponse, CallReservation), End> {
-        let Self { watcher, open, ends_at, requires_placement } = self;
+        let Self { watcher, open, ends_at, requires_placement, unproven } = self;
         let waits_since = Instant::now();
         // Not cancelled by the other branches: it would lose changes.
         let mut next = std::pin::pin!(watcher.next());
@@ -136,6 +153,8 @@ impl OpenWatch {
         }
         // A watch that always has a response ready never waits for the timer above.
         open.check_again().map_err(End::Failed)?;
+        // Applications may move to a standby before it is promoted.
+        unproven.iter().try_for_each(|start| start.check(true)).map_err(End::Failed)?;
         Ok((response, reservation))
     }
 }

@@ -75,7 +75,7 @@ struct UserJson {
 #[serde(deny_unknown_fields)]
 #[schema(as = PutRole)]
 pub struct PutRoleJson {
-    /// As `write:/orders/`: read, write or admin, and a prefix of keys.
+    /// As `write:/orders/`: read, write or admin, and a prefix of keys. `read-all` and its like are for all keys.
     grants: Vec<String>,
 }
 
@@ -146,7 +146,8 @@ pub fn refine(schemas: &mut Value) {
     ] {
         schemas[schema]["properties"][member][keyword] = json!(limit);
     }
-    schemas["PutRole"]["properties"]["grants"]["items"]["pattern"] = json!("^(read|write|admin):");
+    schemas["PutRole"]["properties"]["grants"]["items"]["pattern"] =
+        json!(r"^(read|write|admin)(:[\s\S]|-all$)");
 }
 
 impl From<v1::User> for UserJson {
@@ -295,8 +296,8 @@ pub async fn put_role(
         let grant: Grant = text.parse().map_err(|InvalidGrant(text)| {
             Failure::invalid("grants", InvalidGrant(excerpt(text.as_bytes())).to_string())
         })?;
-        let (action, prefix) = (grant.action.name().to_owned(), grant.prefix.into());
-        Ok::<_, Problem>(v1::Grant { action, prefix })
+        let (action, all_keys) = (grant.action.name().to_owned(), grant.prefix.is_empty());
+        Ok::<_, Problem>(v1::Grant { action, prefix: grant.prefix.into(), all_keys })
     };
     let grants = wanted.grants.into_iter().map(grant).collect::<Result<_, _>>()?;
     let message = v1::PutRoleRequest { name, grants, create: false };

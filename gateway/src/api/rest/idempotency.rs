@@ -3,9 +3,8 @@
 //! A key stands for a request id.
 //!
 //! Browsers and proxies repeat requests by themselves, so a client cannot say whether one is its first attempt, and
-//! every attempt is sent as a retry. Its seen version is that of the header `Seen-Version`, or else [`LIFETIME`] old:
-//! the first attempt of any retry within that time is newer, and is found. Where versions are kept for a shorter time,
-//! so is a key without that header.
+//! every attempt is sent as a retry. Its seen version is that of the header `Seen-Version`. Without that header,
+//! storage nodes search all versions that are kept.
 
 use super::call::Call;
 use axum::http::HeaderName;
@@ -15,9 +14,9 @@ use rangedb_proto::v1::RequestContext;
 use rangedb_types::{RequestId, Timestamp};
 use std::time::Duration;
 
-/// How long after its first attempt a write can be repeated under its key. Storage nodes search all versions of this
-/// time for the earlier attempt. They refuse seen versions that are more than ten minutes old.
-const LIFETIME: Duration = Duration::from_secs(60);
+/// The age of the seen version without the header. Nodes of 0.4.0 search only the versions above it, and all nodes refuse
+/// one that is more than ten minutes old.
+const SEEN_AGE: Duration = Duration::from_secs(60);
 const HEADER: &str = "idempotency-key";
 const FIELD: &str = "Idempotency-Key";
 /// Where a UUID has its hyphens.
@@ -47,8 +46,8 @@ fn id_of(key: &str) -> RequestId {
 
 /// The context of a write with this id. `now` is a timestamp that the gateway has already received.
 pub fn context(id: RequestId, now: Timestamp) -> RequestContext {
-    let lifetime = u64::try_from(LIFETIME.as_millis()).unwrap_or(u64::MAX);
-    let seen = Timestamp::new(now.physical_ms().saturating_sub(lifetime), 0);
+    let age = u64::try_from(SEEN_AGE.as_millis()).unwrap_or(u64::MAX);
+    let seen = Timestamp::new(now.physical_ms().saturating_sub(age), 0);
     RequestContext {
         request_id: Bytes::copy_from_slice(&id.to_bytes()),
         seen_version: seen.0.max(1),

@@ -160,7 +160,7 @@ pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
         return Err(Failure::invalid("start", message).into());
     }
     let context = rest.write_context(&call).await?;
-    let message = DeleteRangeRequest { start, end, context };
+    let message = DeleteRangeRequest { start, end, context, ..Default::default() };
     let deleted = rest.key_value.delete_range(call.request(message)).await?.into_inner();
     Ok(Json(VersionJson::new(deleted.version)).into_response())
 }

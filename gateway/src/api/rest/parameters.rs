@@ -57,7 +57,7 @@ parameters! {
     IfMatchAny: Header "If-Match", matching("^[ -~]*$"), "412 unless the key has one of these ETags";
     IfNoneMatch: Header "If-None-Match", matching("^[ -~]*$"), "304 if the key has one of these ETags";
     IdempotencyKey: Header "Idempotency-Key", matching("^\"?[!#-~][ -~]*$"),
-        "A random UUID. The request can be repeated with it for one minute and is applied once";
+        "A random UUID. The request can be repeated with it while old versions are kept, by default ten minutes, and is applied once. Another write of the key with it gets 422";
     SeenVersion: Header "Seen-Version", matching("^[1-9][0-9]{0,18}$"),
         "With `Idempotency-Key`: a recent version from before the first attempt. A late repetition is then 504, never a new write";
 

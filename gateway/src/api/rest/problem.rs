@@ -6,7 +6,7 @@
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::errors::{Failure, REUSED_ID_FIELD};
 use rangedb_json::VersionNumber;
 use rangedb_proto::error::{QUEUED_METADATA, detail_of, retry_advice};
 use rangedb_proto::v1::error_detail::Kind;
@@ -203,6 +203,9 @@ const fn retry_of(advice: RetryAdvice) -> Retry {
 /// The HTTP status and the code of a typed error.
 fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
     match kind {
+        Kind::InvalidRequest(invalid) if invalid.field == REUSED_ID_FIELD => {
+            (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused")
+        }
         Kind::InvalidRequest(_) => (StatusCode::BAD_REQUEST, "invalid_request"),
         Kind::SystemKeyRefused(_) => (StatusCode::FORBIDDEN, "system_key_refused"),
         Kind::NotAuthenticated(_) => (StatusCode::UNAUTHORIZED, "not_authenticated"),

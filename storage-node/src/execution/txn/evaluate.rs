@@ -192,7 +192,8 @@ impl TransactionStep {
                 if view.metadata.fences.get(identity.request_id).is_some() {
                     return Err(RequestError::Fenced);
                 }
-                let (span, request) = (span.clone(), (identity.request_id, identity.seen_version));
+                let (span, request) =
+                    (span.clone(), (identity.request_id, identity.search_floor()));
                 let deletion = prepare_deletion(snapshot, tombstones, transaction, span, request)?;
                 // An earlier attempt may have deleted the span, and its tombstone may be collected. The error is not
                 // `OutcomeUnknown`, because the gateway would retry that, and then report a failed prewrite.

@@ -85,15 +85,22 @@ pub struct WritePolicy {
     pub fills_cache: bool,
     /// Of a chained put, or of a deletion that ends a chain: the version of revision 0 of its etcd store.
     pub chain_base: Option<Timestamp>,
+    /// The time to live is the caller's, so it is the same in all attempts. The default of a key space may change.
+    pub has_own_ttl: bool,
 }
 
 impl WritePolicy {
-    pub const DEFAULT: Self =
-        Self { aligns_version: false, checks_span: false, fills_cache: false, chain_base: None };
+    pub const DEFAULT: Self = Self {
+        aligns_version: false,
+        checks_span: false,
+        fills_cache: false,
+        chain_base: None,
+        has_own_ttl: false,
+    };
     /// The meaning of `WriteCondition.aligned`. The etcd API needs all three: it turns versions into revisions, a late
     /// write must not outlive the removal of its store, and it creates keys without a preceding get.
     pub const ALIGNED: Self =
-        Self { aligns_version: true, checks_span: true, fills_cache: true, chain_base: None };
+        Self { aligns_version: true, checks_span: true, fills_cache: true, ..Self::DEFAULT };
 }
 
 /// Identifies the logical write to which an attempt belongs.
@@ -105,8 +112,8 @@ pub struct WriteIdentity {
     /// True if the caller knows of an earlier attempt that may have been applied. False proves nothing, because a proxy
     /// repeats requests unchanged.
     pub retry: bool,
-    /// If true, only the versions that are still kept are searched for an earlier attempt: the write goes ahead even if
-    /// garbage collection may have removed one.
+    /// If true, all versions that are still kept are searched for an earlier attempt, also those below `seen_version`.
+    /// The write goes ahead even if garbage collection may have removed one.
     pub search_kept_only: bool,
     pub policy: WritePolicy,
 }
@@ -116,6 +123,11 @@ impl WriteIdentity {
     pub const fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
         let policy = WritePolicy::DEFAULT;
         Self { request_id, seen_version, retry: false, search_kept_only: false, policy }
+    }
+
+    /// An earlier attempt is searched for above this version.
+    pub const fn search_floor(&self) -> Timestamp {
+        if self.search_kept_only { Timestamp::ZERO } else { self.seen_version }
     }
 
     /// True if an earlier attempt must be searched for. False is final only under the latch of the write.

@@ -12,8 +12,8 @@ use rangedb_engine::Snapshot;
 use rangedb_host::fault_point;
 use rangedb_mvcc::txn::{intents_below, load_intent};
 use rangedb_mvcc::{
-    ConditionError, DeleteRangeProgress, TombstoneSet, check_condition, current_value, fence,
-    find_delete_range, find_request,
+    ConditionError, DeleteRangeProgress, ExpectedWrite, TombstoneSet, check_condition,
+    current_value, fence, find_delete_range, find_request, is_other_write,
 };
 use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::{RequestId, Span, Timestamp};
@@ -382,27 +382,35 @@ fn check_value(
     Ok(expires.map_or(WriteDecision::Propose, WriteDecision::ProposeBefore))
 }
 
-/// Finds what an earlier attempt has written.
+/// Finds what an earlier attempt has written. Fails if another write has used its id.
 fn find_earlier(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
     operation: &WriteOperation,
     identity: &WriteIdentity,
 ) -> Result<Option<WriteDecision>, RequestError> {
-    let WriteIdentity { request_id, seen_version, .. } = *identity;
-    Ok(match operation {
-        WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
-            find_request(snapshot, key, request_id, seen_version)?
-                .map(WriteDecision::AlreadyApplied)
+    let (request_id, above, policy) =
+        (identity.request_id, identity.search_floor(), identity.policy);
+    let (key, expected) = match operation {
+        WriteOperation::Put { key, value, ttl_ms, .. } => {
+            let ttl_ms = policy.has_own_ttl.then_some(*ttl_ms);
+            (key, ExpectedWrite::Put { value: value.as_deref(), ttl_ms })
         }
+        WriteOperation::Delete { key, .. } => (key, ExpectedWrite::Delete),
         WriteOperation::DeleteRange { span } => {
-            let found = find_delete_range(tombstones, span, request_id, seen_version);
-            found.map(|DeleteRangeProgress { version, resume }| match resume {
+            let found = find_delete_range(tombstones, span, request_id, above);
+            return Ok(found.map(|DeleteRangeProgress { version, resume }| match resume {
                 Some(start) => WriteDecision::ProposeRest(Span { start, end: span.end.clone() }),
                 None => WriteDecision::AlreadyApplied(version),
-            })
+            }));
         }
-    })
+    };
+    let Some(version) = find_request(snapshot, key, request_id, above)? else { return Ok(None) };
+    // A chained put stores another value than it has received.
+    if policy.chain_base.is_none() && is_other_write(snapshot, key, version, expected)? {
+        return Err(RequestError::RequestIdReused);
+    }
+    Ok(Some(WriteDecision::AlreadyApplied(version)))
 }
 
 /// Fails with `KeyLocked` if a key of the write has an intent. Intents of every kind block a write outside of
@@ -452,12 +460,12 @@ fn evaluate_status(
     identity: WriteIdentity,
     now: Timestamp,
 ) -> Result<CommitStatus, RequestError> {
-    let WriteIdentity { request_id, seen_version, .. } = identity;
+    let (request_id, above) = (identity.request_id, identity.search_floor());
     let RangeSnapshot { snapshot, metadata, .. } = view;
-    let mut found = find_request(&**snapshot, key, request_id, seen_version)?;
+    let mut found = find_request(&**snapshot, key, request_id, above)?;
     if found.is_none() {
         let deleted =
-            find_delete_range(&metadata.tombstones, &Span::of_key(key), request_id, seen_version);
+            find_delete_range(&metadata.tombstones, &Span::of_key(key), request_id, above);
         found = deleted.map(|deleted| deleted.version);
     }
     if let Some(version) = found {

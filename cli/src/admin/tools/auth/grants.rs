@@ -21,7 +21,10 @@ pub struct GrantJson {
 impl GrantJson {
     pub fn new(grant: &v1::Grant) -> Self {
         let (prefix, prefix_base64) = text_or_base64(&grant.prefix);
-        let text = format!("{}:{}", grant.action, escape(&grant.prefix));
+        let text = match &grant.prefix[..] {
+            [] => format!("{}-all", grant.action),
+            prefix => format!("{}:{}", grant.action, escape(prefix)),
+        };
         Self { action: grant.action.clone(), prefix, prefix_base64, text }
     }
 
@@ -38,7 +41,8 @@ pub fn joined(grants: &[GrantJson]) -> String {
 
 /// The message for a grant of the arguments.
 pub fn to_wire(grant: Grant) -> v1::Grant {
-    v1::Grant { action: grant.action.to_string(), prefix: Bytes::from(grant.prefix) }
+    let (action, all_keys) = (grant.action.to_string(), grant.prefix.is_empty());
+    v1::Grant { action, prefix: Bytes::from(grant.prefix), all_keys }
 }
 
 #[cfg(test)]
@@ -47,11 +51,11 @@ mod tests {
 
     #[test]
     fn grants_have_the_same_text_in_arguments_and_output() {
-        for text in ["write:/orders/", "read:", "admin:é"] {
+        for text in ["write:/orders/", "read-all", "admin:é"] {
             let grant = GrantJson::new(&to_wire(text.parse().unwrap()));
             assert_eq!(grant.text(), text);
         }
-        let binary = GrantJson::new(&v1::Grant { action: "read".into(), prefix: "\u{1}".into() });
+        let binary = GrantJson::new(&to_wire("read:\u{1}".parse().unwrap()));
         assert_eq!(
             serde_json::to_string(&binary).unwrap(),
             r#"{"action":"read","prefix":"\u0001"}"#

@@ -31,7 +31,7 @@ pub enum Command {
 #[derive(Debug, clap::Args)]
 pub struct Grants {
     /// Action on all keys with a prefix, for example write:/orders/; can be repeated. The actions are read, write
-    /// (includes read) and admin (includes both)
+    /// (includes read) and admin (includes both); read-all, write-all and admin-all apply to all keys
     #[arg(long = "grant", value_name = "ACTION:PREFIX", required = true)]
     grants: Vec<Grant>,
 }

@@ -403,7 +403,6 @@ impl Client {
         let token = Token {
             id,
             isolation,
-            default_isolation: false,
             timeout: Duration::from_secs(60),
             owner: String::new(),
             reservation: None,

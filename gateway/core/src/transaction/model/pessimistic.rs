@@ -62,7 +62,6 @@ impl Client {
         Some(Token {
             id: self.begin(deadline).await?,
             isolation: how.isolation(),
-            default_isolation: false,
             timeout: Duration::from_secs(60),
             owner: String::new(),
             reservation: None,

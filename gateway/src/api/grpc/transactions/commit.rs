@@ -8,7 +8,6 @@ use crate::api::grpc::request_memory::RequestMemory;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
 use crate::auth::{Caller, caller_of};
-use crate::metrics;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use rangedb_gateway_core::errors::Failure;
@@ -211,7 +210,7 @@ impl TransactionsService {
         result
     }
 
-    /// The reads that a Commit checks. Without any, a serializable transaction is checked like one at `snapshot`.
+    /// The reads that a Commit checks.
     fn reads_to_check(
         &self,
         token: &Token,
@@ -219,13 +218,9 @@ impl TransactionsService {
     ) -> Result<Option<ReadSet>, Failure> {
         match (token.isolation, reads) {
             (Isolation::Serializable, Some(seen)) => Ok(Some(seen.reads)),
-            (Isolation::Serializable, None) if token.default_isolation => {
-                metrics::COMMITS_WITHOUT_READS.inc();
-                Ok(None)
-            }
             (Isolation::Serializable, None) => {
                 let message = "the Commit of a serializable transaction must contain its reads: send `reads`, \
-                             even if empty, or use a weaker isolation level";
+                             even if empty, or give Begin a weaker isolation level";
                 Err(Failure::invalid("reads", message))
             }
             (Isolation::Snapshot | Isolation::ReadCommitted, _) => Ok(None),

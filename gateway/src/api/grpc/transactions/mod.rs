@@ -114,7 +114,6 @@ impl TransactionsService {
         let token = Token {
             id,
             isolation,
-            default_isolation: known == v1::Isolation::Unspecified,
             timeout,
             owner: caller.owner(),
             pessimistic,

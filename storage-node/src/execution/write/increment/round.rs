@@ -13,7 +13,7 @@ use bytes::Bytes;
 use rangedb_mvcc::counter::{EarlierAttempt, find_requests};
 use rangedb_mvcc::record::Receipt;
 use rangedb_mvcc::{ReadContext, Value};
-use rangedb_types::{RequestId, Timestamp};
+use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -42,8 +42,8 @@ pub(super) struct Round<'a> {
 
 /// What a round reads from the engine under its latch.
 struct Stored {
-    /// For each request that was looked up, the earlier attempt that was applied, if any.
-    earlier: Vec<Option<EarlierAttempt>>,
+    /// For each request that was looked up, its answer if its id was applied before.
+    earlier: Vec<Option<IncrementResult>>,
     /// The latest value, also if it has expired.
     value: Result<Option<Value>, RequestError>,
     metadata: Arc<RangeMetadata>,
@@ -100,11 +100,10 @@ impl<'a> Round<'a> {
 
     /// Reads the key, answers repeated attempts, and fetches the timestamp. `None` if no member is left.
     async fn prepare(&mut self, deadline: Instant) -> Result<Option<Prepared>, RequestError> {
-        let needs_lookup = |it: WriteIdentity| {
-            it.needs_lookup(self.latched.target()).then_some((it.request_id, it.seen_version))
+        let needs_lookup = |it: &Increment| {
+            it.identity.needs_lookup(self.latched.target()).then_some((it.identity, it.delta))
         };
-        let lookups: Vec<_> =
-            self.members.iter().map(|it| needs_lookup(it.increment.identity)).collect();
+        let lookups: Vec<_> = self.members.iter().map(|it| needs_lookup(&it.increment)).collect();
         let requests: Vec<_> = lookups.iter().flatten().copied().collect();
         let key = self.key.clone();
         let read = move |view: &RangeSnapshot| read_stored(view, &key, &requests);
@@ -115,7 +114,7 @@ impl<'a> Round<'a> {
             let (mut lookups, mut earlier) = (lookups.into_iter(), earlier.into_iter());
             self.answer_some(|increment| {
                 match lookups.next().flatten().and_then(|_| earlier.next())? {
-                    Some(found) => Some(repeated(found)),
+                    Some(answer) => Some(answer.inspect(|_| metrics::ALREADY_APPLIED.inc())),
                     None => increment.identity.check_searched(safe_point).err().map(Err),
                 }
             });
@@ -159,28 +158,26 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Reads the latest value of the key, and searches for earlier attempts of `requests`. Blocks on the engine.
+/// Reads the latest value of the key, and searches for earlier attempts of `requests`, which have their deltas. Blocks
+/// on the engine.
 fn read_stored(
     view: &RangeSnapshot,
     key: &Bytes,
-    requests: &[(RequestId, Timestamp)],
+    requests: &[(WriteIdentity, i64)],
 ) -> Result<Stored, RequestError> {
     let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
     let value = check_intent(snapshot, tombstones, key).and_then(|()| {
         rangedb_mvcc::get(snapshot, tombstones, key, ReadContext::LATEST).map_err(Into::into)
     });
-    let earlier = find_requests(snapshot, key, requests)?;
-    Ok(Stored { earlier, value, metadata: Arc::clone(&view.metadata) })
-}
-
-/// The answer to an attempt whose request was applied before.
-fn repeated(EarlierAttempt { version, value }: EarlierAttempt) -> IncrementResult {
-    let Some(value) = value else {
-        let message = "the request id or idempotency key belongs to another write; use a new one";
-        return Err(RequestError::Invalid(message.to_owned()));
+    let ids: Vec<_> = requests.iter().map(|(it, _)| (it.request_id, it.search_floor())).collect();
+    let repeated = |found: EarlierAttempt, delta: i64| -> IncrementResult {
+        let safe_point = Scope::Key(key.clone()).safe_point(&view.metadata.safe_points);
+        let sum = found.sum_of(snapshot, tombstones, (&key[..], delta), safe_point)?;
+        Ok(Incremented { value: sum.ok_or(RequestError::RequestIdReused)?, version: found.version })
     };
-    metrics::ALREADY_APPLIED.inc();
-    Ok(Incremented { value, version })
+    let found = find_requests(snapshot, key, &ids)?.into_iter().zip(requests);
+    let earlier = found.map(|(found, (_, delta))| found.map(|it| repeated(it, *delta))).collect();
+    Ok(Stored { earlier, value, metadata: Arc::clone(&view.metadata) })
 }
 
 /// Checks an increment, and applies it to the sums.

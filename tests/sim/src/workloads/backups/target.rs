@@ -85,7 +85,11 @@ impl<'a> RestoreTarget<'a> {
         };
         let first = Conditional::new().version_is(self.key(HEAD), head.version);
         let Some(mistake) = self.make_mistake(first).await else { return Ok(false) };
-        let request = RewindRequest { prefix: self.prefix.clone().into(), version: mistake.0 - 1 };
+        let request = RewindRequest {
+            prefix: self.prefix.clone().into(),
+            version: mistake.0 - 1,
+            all_keys: self.prefix.is_empty(),
+        };
         let rewind = async {
             let Ok(job) = call(self.jobs.rpc().rewind(request)).await else { return Ok(false) };
             let (found, expected) = (self.result_of(&job).await?, state_of(&self.prefix, &before));

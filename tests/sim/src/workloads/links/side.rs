@@ -73,8 +73,11 @@ impl Side {
     }
 
     pub async fn allow(&self) -> Result<()> {
-        let request =
-            AllowReplicationRequest { name: NAME.into(), prefix: PREFIX.into(), hold_ms: 0 };
+        let request = AllowReplicationRequest {
+            name: NAME.into(),
+            prefix: PREFIX.into(),
+            ..Default::default()
+        };
         let allow = async || call(self.rpc().allow_replication(request.clone())).await;
         self.context.eventually("the export is created", allow).await.map(drop)
     }
