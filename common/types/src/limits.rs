@@ -26,6 +26,8 @@ pub const BATCH_GET_KEYS_MAX: usize = 10_000;
 pub const SPLIT_KEYS_MAX: usize = 512;
 /// The longest time to live: ten years.
 pub const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
+/// In place of the time to live of a put: the key does not expire, whatever the default of its key space.
+pub const TTL_MS_NEVER: u64 = u64::MAX;
 /// Retries of a write are rejected after this time, because servers can no longer tell whether the first attempt was
 /// applied.
 pub const REQUEST_ID_LIFETIME_MS: u64 = 10 * 60 * 1000;

@@ -147,7 +147,10 @@ fn checked_write(write: v1::TransactionWrite) -> Result<Write, Failure> {
             return Err(Failure::invalid("writes.write_op", message));
         }
     };
-    let ttl_ms = validation::ttl_ms("writes.ttl_ms", write.ttl_ms)?;
+    let ttl_ms = match (&write_op, write.ttl_ms) {
+        (WriteOp::Put(_), never @ rangedb_types::limits::TTL_MS_NEVER) => never,
+        (_, ttl_ms) => validation::ttl_ms("writes.ttl_ms", ttl_ms)?,
+    };
     if ttl_ms > 0 && !matches!(write_op, WriteOp::Put(_) | WriteOp::Increment { .. }) {
         return Err(Failure::invalid(
             "writes.ttl_ms",

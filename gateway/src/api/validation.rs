@@ -14,8 +14,8 @@ use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::{self, RequestContext};
 use rangedb_types::key::{SYSTEM_PREFIX, prefix_end};
 use rangedb_types::limits::{
-    BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, TTL_MS_MAX, check_key,
-    check_value,
+    BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, TTL_MS_MAX,
+    TTL_MS_NEVER, check_key, check_value,
 };
 use rangedb_types::{KeyError, Random, Timestamp, is_before_end};
 
@@ -128,14 +128,15 @@ pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
 /// Checks a put, which then only lacks its identity; `key_field` names its key in the error.
 pub fn put(key_field: &'static str, request: &v1::PutRequest) -> Result<NodePut, Failure> {
     key(key_field, &request.key)?;
-    let (ttl_ms, keep_value) = (ttl_ms("ttl_ms", request.ttl_ms)?, request.keep_value);
+    let (is_permanent, keep_value) = (request.ttl_ms == TTL_MS_NEVER, request.keep_value);
+    let ttl_ms = if is_permanent { 0 } else { ttl_ms("ttl_ms", request.ttl_ms)? };
     if keep_value && !request.value.is_empty() {
         return Err(Failure::invalid("value", "the present value is kept: leave the value out"));
     }
     value(&request.value)?;
     let (key, value) = (request.key.clone(), request.value.clone());
     let condition = condition(request.condition)?;
-    Ok(NodePut { key, value, keep_value, ttl_ms, condition, identity: None })
+    Ok(NodePut { key, value, keep_value, ttl_ms, is_permanent, condition, identity: None })
 }
 
 /// As [`put`], for a delete.

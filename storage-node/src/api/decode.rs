@@ -212,6 +212,11 @@ pub(super) fn decode(
     })
 }
 
+/// [`DataOperation::apply_keyspaces`] turns the result into the time to live that is stored.
+pub(super) const fn put_ttl_ms(ttl_ms: u64, is_permanent: bool) -> u64 {
+    if is_permanent { rangedb_types::limits::TTL_MS_NEVER } else { ttl_ms }
+}
+
 fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError> {
     Ok(match operation {
         Operation::Get(get) => decode_get(get)?,
@@ -220,7 +225,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
             operation: WriteOperation::Put {
                 key: key(put.key)?,
                 value: (!put.keep_value).then_some(put.value),
-                ttl_ms: put.ttl_ms,
+                ttl_ms: put_ttl_ms(put.ttl_ms, put.is_permanent),
                 condition: condition(put.condition),
             },
         },

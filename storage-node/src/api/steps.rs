@@ -249,7 +249,10 @@ fn writes(writes: Vec<transaction_step::Write>) -> Result<Vec<(Bytes, WriteOp)>,
             write::WriteOp::Delete(_) if !origin.version.is_zero() => {
                 WriteOp::Replicated { value: None, origin: Origin { expiry: None, ..origin } }
             }
-            write::WriteOp::Put(value) => WriteOp::Put { value, ttl_ms: write.ttl_ms },
+            write::WriteOp::Put(value) => WriteOp::Put {
+                value,
+                ttl_ms: super::decode::put_ttl_ms(write.ttl_ms, write.is_permanent),
+            },
             write::WriteOp::Delete(_) => WriteOp::Delete,
             write::WriteOp::Check(_) => WriteOp::Check,
             write::WriteOp::Increment(transaction_step::Increment { delta, check }) => {

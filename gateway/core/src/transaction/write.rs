@@ -5,6 +5,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, write};
 use rangedb_types::Span;
 use rangedb_types::key::next_key;
+use rangedb_types::limits::TTL_MS_NEVER;
 
 /// What a transaction does to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,8 +26,8 @@ pub enum WriteOp {
 pub struct Write {
     pub key: Bytes,
     pub write_op: WriteOp,
-    /// How long after the commit the value expires; zero: never. Applies to a put, and to an increment that creates the
-    /// key.
+    /// How long after the commit the value expires; zero: as its key space says. Applies to a put, and to an increment
+    /// that creates the key. A put may have [`TTL_MS_NEVER`].
     pub ttl_ms: u64,
 }
 
@@ -61,11 +62,12 @@ impl Write {
                 write::WriteOp::Increment(transaction_step::Increment { delta, check })
             }
         };
-        let (key, ttl_ms) = (self.key.clone(), self.ttl_ms);
+        let is_permanent = self.ttl_ms == TTL_MS_NEVER;
         transaction_step::Write {
-            key,
+            key: self.key.clone(),
             write_op: Some(write_op),
-            ttl_ms,
+            ttl_ms: if is_permanent { 0 } else { self.ttl_ms },
+            is_permanent,
             origin_version: 0,
             expiry_version: 0,
         }

@@ -81,7 +81,7 @@ async fn write_differences(
 }
 
 /// Writes keys again until a comparison finds no difference, and returns their number. Under a write guard, only a late
-/// batch of a former holder of the lease or the default time to live of a key space causes one.
+/// batch of a former holder of the lease causes one.
 async fn compare_until_equal(run: &Run, spans: &[Span], to: Timestamp) -> Result<u64, JobError> {
     let mut changed = 0;
     for _ in 0..COMPARISONS_MAX {

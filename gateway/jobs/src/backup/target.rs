@@ -20,6 +20,7 @@ use rangedb_gateway_core::transaction::{
 };
 use rangedb_jobs::backup::{JobState, Task};
 use rangedb_types::bandwidth::transfer_time;
+use rangedb_types::limits::TTL_MS_NEVER;
 use rangedb_types::{Span, Timestamp, is_before_end};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -145,7 +146,10 @@ fn to_write(entry: Entry, moment: Timestamp) -> Write {
     if entry.kind() != EntryKind::Put || has_expired {
         return Write { key: entry.key, write_op: WriteOp::Delete, ttl_ms: 0 };
     }
-    let ttl_ms = ttl_ms(entry.expiry_version, || moment);
+    let ttl_ms = match entry.expiry_version {
+        0 => TTL_MS_NEVER,
+        expiry => ttl_ms(expiry, || moment),
+    };
     Write { key: entry.key, write_op: WriteOp::Put(entry.value), ttl_ms }
 }
 

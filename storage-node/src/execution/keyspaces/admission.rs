@@ -2,6 +2,7 @@
 
 use super::{Keyspace, KeyspaceReservation, KeyspaceTable, LedRange};
 use crate::execution::RequestError;
+use rangedb_types::limits::TTL_MS_NEVER;
 use std::sync::Arc;
 
 /// Collects the puts of one request.
@@ -13,7 +14,8 @@ pub struct NewData<'a> {
 }
 
 impl NewData<'_> {
-    /// Counts a put against the limit of its key space. A put without a time to live gets the key space's default.
+    /// Counts a put against the limit of its key space. A put without a time to live gets the key space's default, and
+    /// [`TTL_MS_NEVER`] becomes none.
     pub fn put(&mut self, key: &[u8], value: &[u8], ttl_ms: &mut u64) {
         let Some(keyspace) = self.find(key, ttl_ms).filter(|it| it.rule.bytes_max > 0) else {
             return;
@@ -31,11 +33,13 @@ impl NewData<'_> {
     }
 
     fn find(&self, key: &[u8], ttl_ms: &mut u64) -> Option<Arc<Keyspace>> {
-        let keyspace = self.table.find(key)?;
-        if *ttl_ms == 0 {
-            *ttl_ms = keyspace.rule.ttl_default_ms;
-        }
-        Some(keyspace)
+        let keyspace = self.table.find(key);
+        *ttl_ms = match *ttl_ms {
+            0 => keyspace.as_ref().map_or(0, |it| it.rule.ttl_default_ms),
+            TTL_MS_NEVER => 0,
+            given => given,
+        };
+        keyspace
     }
 }
 
@@ -75,9 +79,6 @@ impl KeyspaceTable {
         has_request_id: bool,
         collect: impl FnOnce(&mut NewData<'_>),
     ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
-        if self.is_empty() {
-            return Ok(None);
-        }
         let mut data = NewData { table: self, added: Vec::new(), renewed: None };
         collect(&mut data);
         let NewData { added, renewed, .. } = data;
