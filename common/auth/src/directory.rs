@@ -92,6 +92,14 @@ impl Directory {
         self.signing_keys.iter().map(|(id, key)| (id.as_str(), key))
     }
 
+    /// True if administrators have created users, roles or API keys, in the cluster or in an etcd store.
+    pub fn has_users(&self) -> bool {
+        !self.users.is_empty()
+            || !self.roles.is_empty()
+            || self.api_keys.values().any(|key| key.first_admin.is_none())
+            || self.stores.values().any(|it| !it.users.is_empty() || !it.roles.is_empty())
+    }
+
     /// All roles with their grants, the built-in ones first.
     pub fn roles(&self) -> Vec<(&str, Vec<Grant>)> {
         let built_in =

@@ -1,6 +1,6 @@
 //! The files of one cluster in a store. They are read and written as checked records.
 
-use crate::envelope::{self, CONTENT_BYTES_MAX, EncryptionKey};
+use crate::envelope::{self, CONTENT_BYTES_MAX, EncryptionKey, random_bytes};
 use crate::error::{Error, Result};
 use crate::layout;
 use crate::records::Record;
@@ -90,6 +90,34 @@ impl Archive {
                 self.url()
             )
         }))
+    }
+
+    /// Writes a file with a random name, which other gateways find only if they see the same folder. Returns its name in
+    /// the store; `None` if that is no folder, or is full.
+    pub async fn write_probe(&self) -> Result<Option<String>> {
+        if !self.store.is_folder() {
+            return Ok(None);
+        }
+        let file = self.path(&format!("PROBE-{:032x}", u128::from_be_bytes(random_bytes())));
+        match self.store.write(&file, Vec::new(), PutMode::Overwrite).await {
+            Err(Error::Full { .. }) => Ok(None),
+            written => written.map(|()| Some(file)),
+        }
+    }
+
+    pub async fn delete_probe(&self, file: String) -> Result<()> {
+        self.store.delete(vec![file]).await
+    }
+
+    /// True if the backup has its manifest.
+    pub async fn has_backup(&self, version: Timestamp) -> Result<bool> {
+        self.exists(&layout::manifest(version)).await
+    }
+
+    /// True if the location is a folder that lacks the manifest of a backup. It needs no key, and blocks.
+    pub fn folder_lacks_backup(url: &str, cluster: &str, version: Timestamp) -> bool {
+        let manifest = format!("{url}/{cluster}/{}", layout::manifest(version));
+        url.starts_with('/') && matches!(std::fs::exists(manifest), Ok(false))
     }
 
     pub fn url(&self) -> &str {

@@ -6,8 +6,9 @@ use crate::error::{Error, Result};
 use crate::layout;
 use crate::log::ChangeLog;
 use crate::records::{Checkpoint, Manifest};
+use object_store::PutMode;
 use rangedb_types::Timestamp;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of incremental backups on one full backup. The next one keeps a file of each in memory.
 pub const INCREMENTALS_MAX: usize = 32;
@@ -20,6 +21,8 @@ pub struct Catalog {
     pub backups: BTreeMap<Timestamp, Result<Manifest>>,
     /// By the version above which they begin.
     pub logs: BTreeMap<Timestamp, Result<Checkpoint>>,
+    /// By the start of a log: it does not continue the backups below this version, because their changes were deleted.
+    trimmed: BTreeMap<Timestamp, Timestamp>,
 }
 
 impl Catalog {
@@ -33,11 +36,18 @@ impl Catalog {
                 manifest => (version, manifest),
             }));
         }
+        let mut trimmed = BTreeMap::new();
         for start in archive.numbers(layout::LOGS).await?.into_iter().map(Timestamp) {
             let read = read_in(archive, layout::log(start), layout::checkpoint(start)).await?;
             logs.extend(read.map(|checkpoint| (start, checkpoint)));
+            match archive.read(&layout::trimmed(start)).await {
+                Ok(version) => trimmed.extend([(start, Timestamp(version))]),
+                Err(error) if error.is_retryable() => return Err(error),
+                // Without it, the deleted changes are reported as missing.
+                Err(_) => {}
+            }
         }
-        Ok(Self { archive: archive.clone(), backups, logs })
+        Ok(Self { archive: archive.clone(), backups, logs, trimmed })
     }
 
     /// Leaves out backups that have no manifest because they are being written.
@@ -71,15 +81,24 @@ impl Catalog {
         Ok(chain)
     }
 
+    /// The oldest version from which the log that began at `start` continues backups.
+    pub(crate) fn first_version(&self, start: Timestamp) -> Timestamp {
+        self.trimmed.get(&start).copied().unwrap_or(start)
+    }
+
+    fn log_of(&self, backup: Timestamp) -> Option<(&Timestamp, &Result<Checkpoint>)> {
+        let last = self.logs.range(..=backup).next_back();
+        last.filter(|(start, _)| self.first_version(**start) <= backup)
+    }
+
     /// The change log that continues a backup: the last one that began before it.
     pub fn log_after(&self, backup: Timestamp) -> Option<ChangeLog> {
-        let (start, _) = self.logs.range(..=backup).next_back()?;
-        Some(ChangeLog::new(&self.archive, *start))
+        self.log_of(backup).map(|(start, _)| ChangeLog::new(&self.archive, *start))
     }
 
     /// The newest moment that can be restored from a backup.
     pub fn restorable_until(&self, backup: Timestamp) -> Result<Timestamp> {
-        match self.logs.range(..=backup).next_back() {
+        match self.log_of(backup) {
             Some((_, checkpoint)) => Ok(backup.max(Timestamp(checkpoint.clone()?.until))),
             None => Ok(backup),
         }
@@ -120,19 +139,27 @@ impl Catalog {
         }
     }
 
-    /// The backups that no moment from `oldest` on needs, newest first.
+    fn is_manual(&self, version: Timestamp) -> bool {
+        matches!(self.backups.get(&version), Some(Ok(manifest)) if manifest.is_manual)
+    }
+
+    /// The scheduled backup with which the restores of the moments from `oldest` on begin at the earliest.
+    pub fn first_needed(&self, oldest: Timestamp) -> Option<Timestamp> {
+        self.usable().into_iter().rfind(|version| *version <= oldest && !self.is_manual(*version))
+    }
+
+    /// The scheduled backups that no moment from `oldest` on needs, and no manual backup builds on, newest first.
     pub fn obsolete(&self, oldest: Timestamp) -> Vec<Timestamp> {
-        let usable = self.usable();
-        let Some(first) = usable.iter().rposition(|version| *version <= oldest) else {
-            return Vec::new();
-        };
-        let chains = usable[first..].iter().flat_map(|version| self.chain(*version));
-        let needed = chains.flatten().map(|manifest| Timestamp(manifest.version)).min();
-        self.backups
-            .range(..needed.unwrap_or_default())
-            .rev()
-            .map(|(version, _)| *version)
-            .collect()
+        let first = self.first_needed(oldest).unwrap_or_default();
+        let (mut parents, mut obsolete) = (BTreeSet::new(), Vec::new());
+        for (version, manifest) in self.backups.iter().rev() {
+            if *version >= first || self.is_manual(*version) || parents.contains(&version.0) {
+                parents.extend(manifest.as_ref().map(|it| it.parent));
+            } else {
+                obsolete.push(*version);
+            }
+        }
+        obsolete
     }
 
     /// Deletes a backup, and the changes that are older than all remaining backups. Fails with `Refused` if the backup
@@ -153,10 +180,21 @@ impl Catalog {
         self.archive.delete(vec![layout::manifest(version)]).await?;
         self.archive.delete_folder(&layout::backup(version)).await?;
         let oldest = self.backups.keys().next().copied().unwrap_or(Timestamp::MAX);
+        self.trim_logs(oldest).await
+    }
+
+    /// Deletes the changes up to the backup `oldest`. Of older backups, only their own versions can be restored afterwards.
+    pub async fn trim_logs(&mut self, oldest: Timestamp) -> Result<()> {
         let starts: Vec<_> = self.logs.range(..=oldest).map(|(start, _)| *start).collect();
         for start in &starts {
+            let stays = Some(start) == starts.last() && !self.backups.is_empty();
+            let continued = self.first_version(*start)..oldest;
+            if stays && self.backups.keys().any(|version| continued.contains(version)) {
+                self.archive.write(&layout::trimmed(*start), oldest.0, PutMode::Overwrite).await?;
+                self.trimmed.insert(*start, oldest);
+            }
             ChangeLog::new(&self.archive, *start).delete_until(oldest).await?;
-            if Some(start) != starts.last() || self.backups.is_empty() {
+            if !stays {
                 self.archive.delete_folder(&layout::log(*start)).await?;
                 self.logs.remove(start);
             }

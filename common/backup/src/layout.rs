@@ -53,6 +53,11 @@ pub(crate) fn log(start: Timestamp) -> String {
     format!("{LOGS}/{start}")
 }
 
+/// Exists if backups are kept whose changes were deleted from the log.
+pub(crate) fn trimmed(start: Timestamp) -> String {
+    format!("{}/TRIMMED", log(start))
+}
+
 pub(crate) fn checkpoint(start: Timestamp) -> String {
     format!("{}/CHECKPOINT", log(start))
 }

@@ -56,6 +56,7 @@ pub(crate) trait Record: Message + 'static {
 }
 
 impl Record for () {}
+impl Record for u64 {}
 impl Record for Vec<u8> {}
 impl Record for Entries {}
 impl Record for Index {}
@@ -129,6 +130,9 @@ pub struct Manifest {
     /// Of the data files.
     #[prost(uint64, tag = "6")]
     pub stored_bytes: u64,
+    /// An administrator has made it, so no schedule deletes it.
+    #[prost(bool, tag = "7")]
+    pub is_manual: bool,
 }
 
 impl Manifest {

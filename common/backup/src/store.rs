@@ -29,6 +29,8 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(200);
 pub struct Store {
     url: String,
     objects: Arc<dyn ObjectStore>,
+    /// It is a folder of this machine's file system.
+    is_folder: bool,
 }
 
 fn invalid(why: impl Display) -> Error {
@@ -69,7 +71,7 @@ fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
 impl Store {
     /// A store of any other kind. `url` names it in messages.
     pub fn of_objects(url: &str, objects: Arc<dyn ObjectStore>) -> Self {
-        Self { url: url.to_owned(), objects }
+        Self { url: url.to_owned(), objects, is_folder: false }
     }
 
     /// Opens `/FOLDER`, `file:///FOLDER` or `s3://BUCKET/PATH`. S3 is configured by the `AWS_` variables of this process.
@@ -83,9 +85,10 @@ impl Store {
         }
         let Some(rest) = url.strip_prefix("s3://").map(|it| it.trim_end_matches('/')) else {
             let url = folder_of(url)?;
-            let files = rangedb_host::supplied_store(url.as_ref()).unwrap_or_else(local_files);
+            let supplied = rangedb_host::supplied_store(url.as_ref());
+            let (is_folder, files) = (supplied.is_none(), supplied.unwrap_or_else(local_files));
             let objects = Arc::new(PrefixStore::new(files, Path::parse(&url).map_err(invalid)?));
-            return Ok(Self { url, objects });
+            return Ok(Self { url, objects, is_folder });
         };
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
         let has_name = bucket.contains(char::is_alphanumeric) && s3::consists_of(bucket, ".-_");
@@ -96,7 +99,7 @@ impl Store {
         }
         let (url, path) = (format!("s3://{rest}"), Path::parse(path).map_err(invalid)?);
         match s3::client(bucket, std::env::vars_os()) {
-            Ok(client) => Ok(Self { url, objects: Arc::new(PrefixStore::new(client, path)) }),
+            Ok(client) => Ok(Self::of_objects(&url, Arc::new(PrefixStore::new(client, path)))),
             Err(why) => Err(Error::Unavailable { file: url, why }),
         }
     }
@@ -141,6 +144,11 @@ impl Store {
 
     /// Writes a file atomically and durably. With `PutMode::Create`, a file that exists stays as it is.
     pub(crate) async fn write(&self, name: &str, bytes: Vec<u8>, mode: PutMode) -> Result<()> {
+        if self.is_folder {
+            let publish: folder::Publish =
+                if mode == PutMode::Create { folder::create } else { folder::replace };
+            return self.write_in_folder(name, bytes, publish).await;
+        }
         let (path, bytes, creates) =
             (Path::from(name), Bytes::from(bytes), mode == PutMode::Create);
         // Some servers ignore `If-None-Match`. With them, only writers that meet replace each other's file.
@@ -156,10 +164,6 @@ impl Store {
                 Err(conflict @ AlreadyExists { .. }) => conflict,
                 Err(error) if is_full(&error) => {
                     return Err(Error::Full { file: self.shown(name), why: error.to_string() });
-                }
-                // File systems without hard links report that by many different errors.
-                Err(error) if creates && !self.is_s3() => {
-                    return self.create_without_link(name, bytes, &error).await;
                 }
                 Err(error) => return Err(self.error(name, error)),
             };
@@ -194,7 +198,11 @@ impl Store {
         self.url.starts_with("s3://")
     }
 
-    pub(crate) async fn exists(&self, name: &str) -> Result<bool> {
+    pub(crate) const fn is_folder(&self) -> bool {
+        self.is_folder
+    }
+
+    pub async fn exists(&self, name: &str) -> Result<bool> {
         match self.timed(name, self.objects.head(&Path::from(name))).await? {
             Ok(_) => Ok(true),
             Err(NotFound { .. }) => Ok(false),
@@ -202,17 +210,22 @@ impl Store {
         }
     }
 
-    /// `first` is the error of the attempt with a hard link, which has made the folders.
-    async fn create_without_link(
+    async fn write_in_folder(
         &self,
         name: &str,
-        bytes: Bytes,
-        first: &object_store::Error,
+        bytes: Vec<u8>,
+        publish: folder::Publish,
     ) -> Result<()> {
         let path = PathBuf::from(self.shown(name));
-        let created = rangedb_host::blocking(move || folder::create(&path, &bytes));
-        let created = self.timed(name, created).await?;
-        created.map_err(|error| self.error(name, format!("{first}; without a hard link: {error}")))
+        let cluster_folder = PathBuf::from(self.shown(name.split('/').next().unwrap_or(name)));
+        let write =
+            move || folder::write(&path, &bytes, folder::mode_below(&cluster_folder), publish);
+        match self.timed(name, rangedb_host::blocking(write)).await? {
+            Err(error) if is_full(&error) => {
+                Err(Error::Full { file: self.shown(name), why: error.to_string() })
+            }
+            written => written.map_err(|error| self.error(name, error)),
+        }
     }
 
     /// The names of the folders in a folder, without their path.

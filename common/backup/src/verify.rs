@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::layout::MetadataFile;
 use crate::log::{ChangeLog, LogFile};
 use crate::reader::{data_files, read_data, read_metadata};
-use crate::records::{Entry, Manifest};
+use crate::records::{Entry, Manifest, MetadataChange};
 use futures::StreamExt as _;
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
@@ -61,7 +61,8 @@ impl<'a> Verifier<'a> {
             for hour in log.hours().await? {
                 self.check_hour(&log, hour).await?;
             }
-            let first = catalog.backups.range(start..).next().map(|(version, _)| *version);
+            let first =
+                catalog.backups.range(catalog.first_version(*start)..).next().map(|it| *it.0);
             if let (Some(checkpoint), Some(first)) = (self.record(checkpoint.clone())?, first) {
                 self.record(log.files(first, Timestamp(checkpoint.until)).await)?;
             }
@@ -84,17 +85,20 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    /// Reads the changes above `after` up to `until`, as far as the first problem.
+    /// Reads the changes above `after` up to `until`, as far as the first problem. `inspect_metadata` gets those of the
+    /// metadata.
     pub async fn check_log(
         &mut self,
         log: &ChangeLog,
         after: Timestamp,
         until: Timestamp,
+        mut inspect_metadata: impl FnMut(Vec<MetadataChange>),
     ) -> Result<()> {
         let Some(mut reader) = self.record(log.reader(after, until).await)? else { return Ok(()) };
         while let Some((_, mut changes)) = self.record(reader.next_file().await)?.flatten() {
             changes.entries.retain(|entry| LogFile { after, until }.contains(entry));
             (self.inspect)(&changes.entries);
+            inspect_metadata(changes.metadata);
         }
         Ok(())
     }

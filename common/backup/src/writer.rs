@@ -39,6 +39,11 @@ impl BackupWriter {
         Ok(Self { archive: archive.clone(), version, plan })
     }
 
+    /// Sets [`Manifest::is_manual`].
+    pub const fn set_manual(&mut self, is_manual: bool) {
+        self.plan.is_manual = is_manual;
+    }
+
     /// True if the backup of `version` has neither its manifest nor the complete metadata, which follows its data. So this
     /// is false for a backup that has only lost its manifest, and for one whose writer is about to store it.
     pub async fn lacks_data(archive: &Archive, version: Timestamp) -> Result<bool> {

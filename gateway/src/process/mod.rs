@@ -213,8 +213,11 @@ async fn start_server(
     let auth = open_auth(&settings, &cluster, &timestamps, &background)?;
     background
         .spawn(|_| readiness::watch(serving, Arc::clone(&auth), health.clone(), reporter, left));
-    let jobs =
-        LocalCluster { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
+    let jobs = LocalCluster {
+        placement: Arc::clone(&placement),
+        dispatcher: Arc::clone(&dispatcher),
+        folder_turn: Arc::default(),
+    };
 
     let request_timeout = settings.request_timeout.get();
     let forwarder = Forwarder::new(Arc::clone(&dispatcher));

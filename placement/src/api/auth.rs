@@ -45,7 +45,7 @@ pub(super) async fn import_store_users(
     let refusal = if request.with_secrets {
         restore(users).await?
     } else {
-        Some("they need an encrypted backup, and a restore of its metadata".to_owned())
+        Some("they need an encrypted backup".to_owned())
     };
     let risk = if requires_login {
         ""

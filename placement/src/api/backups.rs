@@ -1,11 +1,13 @@
 //! The `PlacementBackups` service: what gateways need to execute backup jobs.
 
+use super::feed::while_leading;
 use super::holds::now;
 use super::status::timestamp_status;
-use super::{CALL_TIMEOUT, ResponseStream, Services, etcd_stores, replication, unexpected};
+use super::{
+    CALL_TIMEOUT, ResponseStream, Services, etcd_stores, metadata_import, replication, unexpected,
+};
 use crate::state::{
-    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, LINKS, Response as CommandResponse,
-    State, settings,
+    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, LINKS, Response as CommandResponse, State,
 };
 use rangedb_host::{blocking, until_next_calls};
 use rangedb_jobs::backup::Change;
@@ -49,7 +51,12 @@ impl PlacementBackups for Services {
             encrypted_job_ids: (state.backup_jobs().into_iter().map(|job| job.id))
                 .filter(|id| state.backup_key(*id).is_some_and(|key| !key.0.is_empty()))
                 .collect(),
+            has_users: state.auth().has_users(),
+            ..wire::ListJobsResponse::default()
         });
+        listed.folder_probes = leader.folder_probes.open();
+        // Only requests need the number, so the polls of all gateways do not count them.
+        listed.probed_gateways = if after == 0 { leader.probed_gateways() as u64 } else { 0 };
         // Read later, so that they are at least as new as the revision and the jobs.
         listed.etcd_stores = etcd_stores::list(&leader);
         Ok(Response::new(listed))
@@ -132,24 +139,26 @@ impl PlacementBackups for Services {
         &self,
         request: Request<wire::ImportMetadataRequest>,
     ) -> Result<Response<wire::ImportMetadataResponse>, Status> {
-        self.confirmed_leader_state().await?;
-        let wire::ImportMetadataRequest { snapshot, with_secrets, return_keyspaces } =
-            request.into_inner();
-        let source = State::from_snapshot(&snapshot, SupportedLevels::THIS_RELEASE)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (mut skipped, mut keyspaces) = (Vec::new(), Vec::new());
-        for command in self.consensus.read(|state| imports(state, &source, with_secrets)) {
-            if return_keyspaces && let Command::SetKeyspace(keyspace) = &command {
-                keyspaces.push(super::keyspaces::to_wire(keyspace));
-                continue;
-            }
-            let proposed = self.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await;
-            match proposed.map_err(|error| super::propose_status(&self.consensus, &error))? {
-                CommandResponse::Rejected(rejection) => skipped.push(rejection.to_string()),
-                _ => tracing::debug!("imported an entry of the metadata"),
-            }
-        }
-        Ok(Response::new(wire::ImportMetadataResponse { skipped, keyspaces }))
+        metadata_import::import(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn probe_folder(
+        &self,
+        request: Request<wire::FolderProbe>,
+    ) -> Result<Response<wire::ProbeFolderResponse>, Status> {
+        let leader = self.confirmed_leader_state().await?;
+        let problems = while_leading(&leader, leader.probe_folder(request.into_inner())).await?;
+        let problems =
+            problems.ok_or_else(|| Status::unavailable("too many backups are starting"))?;
+        Ok(Response::new(wire::ProbeFolderResponse { problems }))
+    }
+
+    async fn answer_folder_probe(
+        &self,
+        request: Request<wire::FolderProbeAnswer>,
+    ) -> Result<Response<wire::AnswerFolderProbeResponse>, Status> {
+        self.leader_state()?.folder_probes.answer(request.into_inner());
+        Ok(Response::new(wire::AnswerFolderProbeResponse {}))
     }
 
     async fn import_store_users(
@@ -158,7 +167,7 @@ impl PlacementBackups for Services {
     ) -> Result<Response<wire::ImportMetadataResponse>, Status> {
         let skipped =
             Vec::from_iter(super::auth::import_store_users(self, request.into_inner()).await?);
-        Ok(Response::new(wire::ImportMetadataResponse { skipped, keyspaces: Vec::new() }))
+        Ok(Response::new(wire::ImportMetadataResponse { skipped, ..Default::default() }))
     }
 
     async fn check_write_guards(
@@ -203,36 +212,4 @@ impl PlacementBackups for Services {
 async fn export(state: State, with_secrets: bool, portable: bool) -> Result<Vec<u8>, Status> {
     let snapshot = blocking(move || state.export(with_secrets, portable)).catch_panic();
     snapshot.await.map_err(|error| Status::internal(error.to_string()))
-}
-
-/// The commands that add what `source` has and `state` lacks.
-fn imports(state: &State, source: &State, with_secrets: bool) -> Vec<Command> {
-    let is_default = |name: &str| state.setting(name).is_some_and(|own| own.version == 0);
-    let mut changed: Vec<_> =
-        source.settings().filter(|it| it.version > 0 && is_default(&it.name)).collect();
-    // The regions of the source say nothing about this cluster.
-    changed.retain(|it| it.name != settings::LEADER_REGION);
-    // The merge size must stay below the split size after every single command.
-    let split_size = |state: &State| state.bytes_setting(settings::RANGE_SPLIT_SIZE);
-    let grows = split_size(source) > split_size(state);
-    changed.sort_by_key(|it| (it.name == settings::RANGE_SPLIT_SIZE) != grows);
-    let changed = changed.into_iter().map(|it| Command::SetConfig {
-        name: it.name,
-        value: it.value,
-        expected_version: 0,
-    });
-    // An earlier attempt may have set the tier, and not the other rules.
-    let is_new = |it: &&Keyspace| state.keyspace(&it.prefix.0).is_none_or(Keyspace::has_only_tier);
-    let keyspaces = source.keyspaces().filter(is_new).filter(|it| !it.has_only_tier());
-    let pinned = source.keyspaces().filter(|it| it.tier.is_some());
-    let tiers = pinned.filter(|it| state.keyspace(&it.prefix.0).is_none());
-    let auth = state.auth().imports(source.auth()).into_iter().map(Command::ChangeAuth);
-    changed
-        .chain(keyspaces.cloned().map(Command::SetKeyspace))
-        .chain(
-            tiers.map(|it| Command::SetKeyspaceTier { prefix: it.prefix.clone(), tier: it.tier }),
-        )
-        .chain(source.indexes().map(|index| Command::CreateIndex(index.definition.clone())))
-        .chain(auth.filter(|_| with_secrets))
-        .collect()
 }

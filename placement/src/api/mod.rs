@@ -19,6 +19,7 @@ mod leader_region;
 mod levels;
 mod lookup;
 mod meta_watch;
+mod metadata_import;
 mod namespace;
 mod node;
 mod node_requests;

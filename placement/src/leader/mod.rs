@@ -9,6 +9,7 @@ mod backups;
 mod callers;
 mod control_loop;
 mod drains;
+mod folder_probes;
 mod gateways;
 mod operator;
 mod plan_scope;

@@ -1,5 +1,6 @@
 //! The state of one leadership term, shared by the control loop and the services.
 
+use super::folder_probes::FolderProbes;
 use super::gateways::{Gateway, Gateways};
 use super::recovery_progress::RecoveryProgress;
 use super::seats::SeatProgress;
@@ -63,6 +64,7 @@ pub struct LeaderState {
     /// The rules of key spaces that nodes receive, each with its shares.
     keyspaces: watch::Sender<KeyspaceShares>,
     pub(crate) write_guards: PublishedGuards,
+    pub(crate) folder_probes: FolderProbes,
     ended: CancellationToken,
 }
 
@@ -103,6 +105,7 @@ impl LeaderState {
             levels: watch::channel(levels).0,
             keyspaces: watch::channel(KeyspaceShares::default()).0,
             write_guards,
+            folder_probes: FolderProbes::default(),
             ended,
         }
     }

@@ -69,6 +69,9 @@ impl State {
         {
             changes.extend([put(NEXT_ID, &(id + 1)), put(key_of(id), key)]);
         }
+        if matches!(change, JobChange::RecordFailure { .. }) && id == next_id {
+            changes.push(put(NEXT_ID, &(id + 1)));
+        }
         if !job.is_running() {
             changes.push((key_of(id), None));
         }

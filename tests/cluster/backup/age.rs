@@ -1,7 +1,7 @@
 //! Schedules that run for long: their disk fills, and their change log gets many files.
 
 use super::broken::files;
-use super::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, version};
+use super::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest};
 use super::state::{compare, fill};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::small_disk::SmallDisk;
@@ -20,7 +20,7 @@ fn files_with(url: &str, part: &str) -> BTreeSet<PathBuf> {
 }
 
 async fn create(admin: &Administrator, url: &str) -> Result<u64> {
-    Ok(version(&admin.run(&format!("backup create {url} --wait")).await?["version"])?.0)
+    Ok(admin.scheduled_backup(url).await?.0)
 }
 
 async fn wait_for_error(admin: &Administrator, job: &Value, says: &str) -> Result<()> {

@@ -53,7 +53,7 @@ async fn a_missing_or_damaged_file_is_named_by_verify_and_by_restore() -> Result
         std::fs::write(&file, intact)?;
     }
 
-    let slow = admin.run(&format!("backup create {url} --bandwidth 100B")).await?;
+    let slow = admin.run(&format!("backup create {url} --bandwidth 100B --no-wait")).await?;
     admin.wait_for_job(&slow, |job| job["done_bytes"] != 0).await?;
     admin.run(&commands[0]).await.context("a backup that is being written is no problem")?;
     admin.run(&format!("backup cancel {}", slow["job_id"])).await?;
@@ -111,7 +111,7 @@ async fn another_gateway_continues_a_job_and_the_first_one_overwrites_nothing() 
         |job: Value| endpoints.iter().position(|it| job["gateway"] == **it).context("no gateway");
     let admin = Administrator::of(&endpoints);
     fill(&cluster.client().await?, 2_000).await?;
-    let backup = admin.run(&format!("backup create {url} --bandwidth 1536KiB")).await?;
+    let backup = admin.run(&format!("backup create {url} --bandwidth 1536KiB --no-wait")).await?;
     let killed = executor(admin.wait_for_job(&backup, |job| job["done_bytes"] != 0).await?)?;
     cluster.gateways[killed].kill()?;
     ensure!(executor(admin.wait_for_success(&backup).await?)? != killed);

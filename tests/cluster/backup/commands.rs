@@ -64,8 +64,12 @@ impl Administrator {
     }
 
     async fn output(&self, command: &str) -> Result<Output> {
-        let words =
-            ["admin"].into_iter().chain(command.split(' ')).map(|word| word.replace("''", ""));
+        self.cli(&format!("admin {command}")).await
+    }
+
+    /// Runs any command of the CLI.
+    pub async fn cli(&self, command: &str) -> Result<Output> {
+        let words = command.split(' ').map(|word| word.replace("''", ""));
         let arguments: Vec<_> = self.options.iter().cloned().chain(words).collect();
         child::run("rangedb-cli", &arguments, limit()).await
     }
@@ -109,6 +113,14 @@ impl Administrator {
 
     pub async fn wait_for_success(&self, job: &Value) -> Result<Value> {
         self.wait_for_job(job, |job| job["state"] == "succeeded").await
+    }
+
+    /// Lets a schedule make one backup, which `--keep` may delete, and returns its version.
+    pub async fn scheduled_backup(&self, url: &str) -> Result<Version> {
+        let schedule = self.run(&format!("backup schedule {url}")).await?;
+        let job = self.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+        self.run(&format!("backup cancel {}", job["job_id"])).await?;
+        version(&job["version"])
     }
 
     pub async fn wait_until_restorable(&self, moment: Version) -> Result<()> {

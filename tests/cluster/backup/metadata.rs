@@ -38,7 +38,7 @@ async fn versions_go_on_above_those_of_a_source_whose_clock_was_ahead() -> Resul
     let admin = Administrator::of(&target.endpoints());
     admin.run(&format!("backup create {url} --wait")).await?;
     admin.fails(&format!("backup list {url}"), 0, "backups of cluster").await?;
-    admin.fails(&format!("backup restore {url} --into own/"), 0, "also has backups of").await?;
+    admin.run(&format!("backup restore {url} --into own/")).await?;
     target.placement[0].kill()?;
     target.placement[0].start()?;
     target.wait_until_ready().await?;
@@ -59,16 +59,20 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
     admin.run("config set range_split_size 4MiB").await?;
     admin.run("keyspaces set sessions/ --ttl-default 1h").await?;
     admin.run("indexes create by-user --prefix sessions/ --field user.id").await?;
+    source.client().await?.put("orders/1", "paid").await?;
     let url = folder_of(&source);
     let encrypted = format!("{url}/encrypted {}", key_option(&source, "5")?);
+    for command in ["create", "schedule"] {
+        admin.fails(&format!("backup {command} {url}/plain"), 1, "lack the users").await?;
+    }
+    admin.run(&format!("backup create {url}/plain --unencrypted")).await?;
+    admin.run(&format!("backup create {encrypted}")).await?;
     for (place, has_secrets) in [(&format!("{url}/plain"), false), (&encrypted, true)] {
-        admin.run(&format!("backup create {place} --wait")).await?;
         admin.run(&format!("backup metadata {place} {url}/file")).await?;
         let text = String::from_utf8_lossy(&std::fs::read(format!("{url}/file"))?).into_owned();
         ensure!(text.contains("_/partitions/") && !text.contains("backup"), "{text}");
         ensure!(["_/auth/", "secrets"].iter().all(|it| text.contains(it) == has_secrets), "{text}");
     }
-    admin.fails(&format!("backup create {url}/plain --wait"), 0, "contain no users").await?;
     admin.run(&format!("backup schedule {encrypted}")).await?;
     let listed = admin.run("meta list _/").await?.to_string();
     ensure!(
@@ -83,7 +87,13 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
     );
 
     let (target, admin) = start_secured(1).await?;
-    admin.run(&format!("backup restore {encrypted} --metadata")).await?;
+    // Another role of the same name would cost its users.
+    target.caller(0).await?.create_role("orders", &[("read", b"other/")]).await?;
+    admin.fails(&format!("backup restore {encrypted}"), 1, "the role `orders`").await?;
+    ensure!(target.client().await?.count(RangeQuery::prefix("orders/")).await? == 0);
+    ensure!(admin.cli("auth role delete orders").await?.code == Some(0));
+    let job = admin.run(&format!("backup restore {encrypted}")).await?;
+    ensure!(job["message"].to_string().contains("added the user `ann`"), "{job}");
     ensure!(admin.run("config get range_split_size").await?["value"] == "4MiB");
     ensure!(admin.run("keyspaces list").await?[0]["prefix"] == "sessions/");
     ensure!(admin.run("indexes list").await?[0]["fields"][0] == "user.id");
@@ -92,7 +102,7 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
         Ok(caller.login("ann", PASSWORD, 0).await?)
     })
     .await?;
-    target.finish(&[]).await?;
+    target.finish(JOB_ERRORS).await?;
     source.finish(&[]).await
 }
 
@@ -120,7 +130,7 @@ async fn a_restore_has_the_metadata_of_its_moment() -> Result<()> {
     let job = admin.run(&format!("backup restore {place} --to {} --metadata", moment.0)).await?;
     let keyspaces = admin.run("keyspaces list").await?;
     ensure!(keyspaces[0]["prefix"] == "before/" && keyspaces[1].is_null(), "{keyspaces}");
-    ensure!(job["message"] == format!("restored version {}", moment.0), "{job}");
+    ensure!(!job["message"].to_string().contains("the metadata is that of"), "{job}");
     ensure!(admin.run("config get range_merge_size").await?["value"] == "1MiB");
     ensure!(compare((&client, "bulk/", moment), (&target.client().await?, "bulk/")).await? == 400);
     let caller = target.caller(0).await?;
@@ -137,20 +147,31 @@ async fn a_restore_has_the_metadata_of_its_moment() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_rule_evicts_no_keys_that_it_did_not_apply_to() -> Result<()> {
+async fn a_restore_of_a_prefix_adds_only_its_own_rules_under_the_new_prefix() -> Result<()> {
     let cluster = ProcessCluster::start(smallest()).await?;
     let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
     let url = folder_of(&cluster);
-    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru").await?;
+    admin.run("keyspaces set invoices/ --ttl-default 1h").await?;
+    admin.run("keyspaces set shop/carts/ --ttl-default 1h").await?;
+    admin.run("indexes create by-user --prefix shop/orders/ --field user").await?;
+    admin.run("indexes create by-day --prefix reports/ --field day").await?;
+    client.put("shop/orders/1", r#"{"user": "ann"}"#).await?;
     admin.run(&format!("backup create {url} --wait")).await?;
-    admin.run("keyspaces remove bulk/").await?;
-    admin.run("keyspaces set other/ --ttl-default 1h").await?;
-    fill(&client, 400).await?;
-    let job = admin.run(&format!("backup restore {url} --into copy/ --metadata")).await?;
-    ensure!(job["message"].to_string().contains("`bulk/` would evict keys"), "{job}");
-    let keyspaces = admin.run("keyspaces list").await?;
-    ensure!(keyspaces[0]["prefix"] == "other/", "{keyspaces}");
-    ensure!(client.count(RangeQuery::prefix("bulk/")).await? == 400);
+    admin.run("keyspaces remove invoices/").await?;
+    admin.run("indexes drop by-day --yes").await?;
+
+    let restore = format!("backup restore {url} --prefix shop/ --into old-shop/ --metadata");
+    let message = admin.run(&restore).await?["message"].to_string();
+    for (kind, expected) in [
+        ("keyspaces", ["old-shop/carts/", "shop/carts/"]),
+        ("indexes", ["old-shop/orders/", "shop/orders/"]),
+    ] {
+        let listed = admin.run(&format!("{kind} list")).await?;
+        let listed = listed.as_array().into_iter().flatten();
+        let mut prefixes: Vec<_> = listed.filter_map(|it| it["prefix"].as_str()).collect();
+        prefixes.sort_unstable();
+        ensure!(prefixes == expected && message.contains(expected[0]), "{prefixes:?}: {message}");
+    }
     cluster.finish(&[]).await
 }
 
@@ -174,10 +195,9 @@ async fn a_change_of_the_metadata_outlasts_the_gateway_that_has_seen_it() -> Res
 
     let target = ProcessCluster::start(smallest()).await?;
     let admin = Administrator::of(&target.endpoints());
-    let job = admin.run(&format!("backup restore {url} --metadata")).await?;
+    admin.run(&format!("backup restore {url}")).await?;
     let keyspaces = admin.run("keyspaces list").await?;
     ensure!(keyspaces[0]["prefix"] == "other/", "{keyspaces}");
-    ensure!(!job["message"].to_string().contains("not restored"), "{job}");
     ensure!(compare((&client, "bulk/", moment), (&target.client().await?, "bulk/")).await? == 400);
     target.finish(&[]).await?;
     source.finish(&[UNDER_FAULTS, JOB_ERRORS].concat()).await
@@ -214,8 +234,7 @@ async fn metadata_keeps_its_time_when_the_schedule_changes_hands_in_an_outage() 
     for (into, to, count) in [("a/", moment.0, 1), ("b/", unchanged.0, 2)] {
         let restore = format!("backup restore {place} --into {into} --to {to} --metadata");
         let message = admin.run(&restore).await?["message"].to_string();
-        let keyspaces = admin.run("keyspaces list").await?;
-        ensure!(keyspaces.as_array().map(Vec::len) == Some(count), "{keyspaces}");
+        ensure!(message.matches("added the key space").count() == count, "{message}");
         ensure!(!message.contains("the metadata is that of"), "{message}");
     }
     target.finish(&[]).await?;

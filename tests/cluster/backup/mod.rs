@@ -3,6 +3,8 @@
 mod age;
 mod broken;
 mod commands;
+mod destinations;
+mod exact;
 mod guards;
 mod long_values;
 mod metadata;

@@ -17,7 +17,7 @@ async fn a_recovery_ends_watches_and_jobs_and_begins_a_new_change_log() -> Resul
     let (client, url) = (cluster.client().await?.with_timeout(limit()), folder_of(&cluster));
     fill(&client, 200).await?;
     admin.run(&format!("backup schedule {url}/log --log")).await?;
-    let slow = admin.run(&format!("backup create {url}/slow --bandwidth 100B")).await?;
+    let slow = admin.run(&format!("backup create {url}/slow --bandwidth 100B --no-wait")).await?;
     let before = client.put("bulk/last", "before").await?;
     let mut running = client.watch(WatchQuery::prefix("bulk/").after(before)).await?;
     admin.wait_until_restorable(before).await?;

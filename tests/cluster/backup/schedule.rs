@@ -74,6 +74,46 @@ async fn a_schedule_reports_a_lost_store_catches_up_and_deletes_old_backups() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_keeps_what_is_not_given_and_deletes_only_its_own_backups() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let url = folder_of(&cluster);
+    let first = client.put("data/a", "1").await?;
+    admin.run(&format!("backup schedule {url} --log")).await?;
+    admin.wait_until_restorable(first).await?;
+    let scheduled = admin.run(&format!("backup list {url}")).await?[0]["version"].clone();
+    let manual = admin.run(&format!("backup create {url} --wait")).await?["version"].clone();
+    admin.run(&format!("backup schedule {url} --keep 1s")).await?;
+    admin.fails(&format!("backup schedule {url}/second"), 1, "--replace").await?;
+    // Only the change log reaches this write before the next full backup, which is due in a day.
+    admin.wait_until_restorable(client.put("data/a", "2").await?).await?;
+
+    let schedule = admin.run(&format!("backup schedule {url} --full 1s")).await?;
+    wait::until("only the scheduled backup and its changes are deleted", limit(), async || {
+        let listed = admin.run(&format!("backup list {url}")).await?;
+        ensure!(listed[0]["version"] != scheduled, "{listed}");
+        ensure!(
+            listed[0]["version"] == manual && listed[0]["restorable_until_version"] == manual,
+            "{listed}"
+        );
+        Ok(())
+    })
+    .await?;
+    admin.run(&format!("backup verify {url}")).await?;
+    let manual = version(&manual)?;
+    admin.run(&format!("backup restore {url} --to {} --into copy/", manual.0)).await?;
+    ensure!(compare((&client, "", manual), (&client, "copy/")).await? == 1);
+
+    let replace = format!("backup schedule {url}/second --replace --no-log --keep-all");
+    let second = admin.run(&replace).await?;
+    let second = admin.wait_for_job(&second, |job| job["version"].is_string()).await?;
+    let jobs = admin.run("backup status").await?["jobs"].to_string();
+    ensure!(second["log_until_version"].is_null(), "{second}");
+    ensure!(jobs.matches("\"running\"").count() == 1, "{schedule} goes on: {jobs}");
+    cluster.finish(JOB_ERRORS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_checkpoint_is_written_again_and_a_lost_log_begins_again() -> Result<()> {
     let cluster = ProcessCluster::start(smallest()).await?;
     let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));

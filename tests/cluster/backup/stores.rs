@@ -119,7 +119,7 @@ async fn a_server_that_ignores_conditions_is_named_and_keeps_its_files() -> Resu
     let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
     let moment = client.put("data/a", "1").await?;
     let place = format!("{} {}", s3::URL, key_option(&cluster, "5")?);
-    let started = admin.run(&format!("backup create {place}")).await?;
+    let started = admin.run(&format!("backup create {place} --no-wait")).await?;
     for job in [&started, &admin.wait_for_success(&started).await?] {
         ensure!(job["message"].to_string().contains("ignores `If-None-Match`"), "{job}");
     }

@@ -4,8 +4,9 @@ use crate::support::confirm::Confirmation;
 use crate::support::exit::Failure;
 use crate::support::moment::Moment;
 use crate::support::options::timeout;
+use crate::support::output::milliseconds;
 use crate::support::user_file;
-use rangedb_proto::v1::BackupLocation;
+use rangedb_proto::v1::{BackupLocation, ScheduleBackupsRequest};
 use rangedb_service::Bytes;
 use rangedb_service::grpc::text_file;
 use std::ffi::OsString;
@@ -13,10 +14,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const KEY_DIGITS: usize = 64;
+const BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Start a backup of all keys at the present version
+    /// Back up all keys at the present version
     Create {
         #[command(flatten)]
         place: Destination,
@@ -26,27 +28,13 @@ pub enum Command {
         /// Keys and values to read a second; 0B: no limit
         #[arg(long, value_name = "SIZE", default_value = "64MiB")]
         bandwidth: Bytes,
-        /// Wait until the backup is complete
-        #[arg(long)]
-        wait: bool,
-    },
-    /// Make backups regularly; replaces an earlier schedule, and ends with `cancel`
-    Schedule {
         #[command(flatten)]
-        place: Destination,
-        /// Time between two full backups
-        #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "24h")]
-        full: Duration,
-        /// Also store every change, so that any moment can be restored
-        #[arg(long)]
-        log: bool,
-        /// Delete all backups there that only older moments need [default: delete nothing]
-        #[arg(long, value_name = "TIME", value_parser = timeout)]
-        keep: Option<Duration>,
-        /// Keys and values that a full backup reads a second; 0B: no limit
-        #[arg(long, value_name = "SIZE", default_value = "64MiB")]
-        bandwidth: Bytes,
+        plain: Plain,
+        #[command(flatten)]
+        waiting: Waiting,
     },
+    /// Make backups regularly, or change the schedule, which keeps what is not given; it ends with `cancel`
+    Schedule(ScheduleArguments),
     /// Show the last restorable moment and the jobs; exit code 1 if something needs attention
     Status,
     /// List the backups at a location, and the moments that can be restored
@@ -65,7 +53,7 @@ pub enum Command {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// End a job or the schedule, and open the keys that it has closed
+    /// End a job or the schedule, and open the keys that it has closed; or dismiss a failed backup
     Cancel {
         #[arg(value_name = "JOB")]
         job: u64,
@@ -90,6 +78,42 @@ pub struct Destination {
 }
 
 #[derive(Debug, clap::Args)]
+pub struct Plain {
+    /// Accept backups with plain values and without users, although the cluster is encrypted or has users
+    #[arg(long, conflicts_with = "key_file")]
+    pub unencrypted: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ScheduleArguments {
+    #[command(flatten)]
+    place: Destination,
+    /// Time between two full backups [default: as it is, or 24h]
+    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    full: Option<Duration>,
+    /// Also store every change, so that any moment can be restored
+    #[arg(long)]
+    log: bool,
+    /// End the change log
+    #[arg(long, conflicts_with = "log")]
+    no_log: bool,
+    /// Delete the scheduled backups there that only older moments need [default: as it is, or delete nothing]
+    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    keep: Option<Duration>,
+    /// Delete nothing
+    #[arg(long, conflicts_with = "keep")]
+    keep_all: bool,
+    /// Keys and values that a full backup reads a second; 0B: no limit [default: as it is, or 64MiB]
+    #[arg(long, value_name = "SIZE")]
+    bandwidth: Option<Bytes>,
+    /// End the schedule at another location
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    plain: Plain,
+}
+
+#[derive(Debug, clap::Args)]
 pub struct Source {
     #[command(flatten)]
     place: Destination,
@@ -111,9 +135,15 @@ pub struct RestoreArguments {
     /// Replace the prefix by this one
     #[arg(long, value_name = "PREFIX")]
     pub into: Option<OsString>,
-    /// Also add the settings and key spaces that this cluster lacks, and from an encrypted backup roles, users and API keys
+    /// Also add the key spaces and indexes that lie in the prefix; a restore of the whole cluster adds all metadata anyway
     #[arg(long)]
     pub metadata: bool,
+    /// Add no settings, key spaces, indexes, roles, users or API keys
+    #[arg(long, conflicts_with = "metadata")]
+    pub keys_only: bool,
+    /// Accept a moment at which a restore, a rewind or a link had replaced only a part of these keys
+    #[arg(long)]
+    pub accept_unfinished: bool,
     /// Keys and values to write a second [default: no limit]
     #[arg(long, value_name = "SIZE")]
     pub bandwidth: Option<Bytes>,
@@ -164,6 +194,23 @@ impl Destination {
         })?;
         let key = self.key_file.as_deref().map(read_key).transpose()?.unwrap_or_default();
         Ok(BackupLocation { url, encryption_key: key.into(), cluster_id: String::new() })
+    }
+}
+
+impl ScheduleArguments {
+    pub fn into_request(self) -> Result<ScheduleBackupsRequest, Failure> {
+        Ok(ScheduleBackupsRequest {
+            location: Some(self.place.location()?),
+            full_interval_ms: self.full.map_or(0, |time| milliseconds(time).max(1)),
+            log: self.log,
+            no_log: self.no_log,
+            keep_ms: self.keep.map_or(0, |time| milliseconds(time).max(1)),
+            keep_all: self.keep_all,
+            bytes_per_second: self.bandwidth.map_or(BYTES_PER_SECOND_DEFAULT, |it| it.get()),
+            keep_bandwidth: self.bandwidth.is_none(),
+            unencrypted: self.plain.unencrypted,
+            replace: self.replace,
+        })
     }
 }
 

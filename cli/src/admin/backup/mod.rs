@@ -12,10 +12,9 @@ use crate::support::exit::{Exit, Failure};
 use crate::support::files::Access;
 use crate::support::moment::{time_of, version_of};
 use crate::support::options::Options;
-use crate::support::output::milliseconds;
 use crate::support::progress::{Progress, during};
 use crate::support::{confirm, connect, files, output};
-use arguments::{Destination, RestoreArguments};
+use arguments::RestoreArguments;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, MetadataFile, Store, read_metadata};
 use rangedb_client::{Client, FailoverChannel, Version};
 use rangedb_proto::v1::backup_job::State;
@@ -23,7 +22,7 @@ use rangedb_proto::v1::backups_client::BackupsClient;
 use rangedb_proto::v1::{
     BackupJob, BackupLocation, BackupStatus, CancelBackupJobRequest, CreateBackupRequest,
     DeleteBackupRequest, GetBackupStatusRequest, ListBackupsRequest, RestoreRequest, RewindRequest,
-    ScheduleBackupsRequest, VerifyBackupsRequest,
+    VerifyBackupsRequest,
 };
 use report::{BackupJson, BackupStatusJson, JobJson};
 use rewind_plan::RewindPlan;
@@ -70,20 +69,17 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
     let mut backups = Backups::new(options)?;
     let rpc = &mut backups.rpc;
     let (started, waits) = match command {
-        Command::Create { place, incremental, bandwidth, wait } => {
-            let (location, bytes_per_second) =
-                (Some(destination(place, options)?), bandwidth.get());
-            let message = CreateBackupRequest { location, incremental, bytes_per_second };
-            (during(STARTING, rpc.create_backup(request(options, message))).await, wait)
-        }
-        Command::Schedule { place, full, log, keep, bandwidth } => {
-            let message = ScheduleBackupsRequest {
-                location: Some(destination(place, options)?),
-                full_interval_ms: milliseconds(full),
-                log,
-                keep_ms: keep.map_or(0, milliseconds),
+        Command::Create { place, incremental, bandwidth, plain, waiting } => {
+            let message = CreateBackupRequest {
+                location: Some(place.location()?),
+                incremental,
                 bytes_per_second: bandwidth.get(),
+                unencrypted: plain.unencrypted,
             };
+            (during(STARTING, rpc.create_backup(request(options, message))).await, waiting.waits())
+        }
+        Command::Schedule(arguments) => {
+            let message = arguments.into_request()?;
             (during(STARTING, rpc.schedule_backups(request(options, message))).await, false)
         }
         Command::Verify(source) => {
@@ -93,12 +89,7 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Restore(arguments) => {
             let waits = arguments.waiting.waits();
             let message = restore_request(arguments, &backups.database).await?;
-            let job = written(during(STARTING, rpc.restore(request(options, message))).await)?;
-            // Only this response has the gateway's warning. Without a wait, it is printed with the job.
-            if waits && !job.message.is_empty() {
-                eprintln!("rangedb-cli: {}", job.message);
-            }
-            return backups.follow(job, waits).await;
+            (during(STARTING, rpc.restore(request(options, message))).await, waits)
         }
         Command::Cancel { job } => {
             let message = CancelBackupJobRequest { job_id: job };
@@ -119,15 +110,6 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Metadata { .. } => unreachable!("it needs no gateway, and has run above"),
     };
     backups.follow(written(started)?, waits).await
-}
-
-/// The location of new backups. Warns if they would lack users, which a cluster with TLS may have.
-fn destination(place: Destination, options: &Options) -> Result<BackupLocation, Failure> {
-    let location = place.location()?;
-    if location.encryption_key.is_empty() && options.certs_dir.is_some() {
-        eprintln!("rangedb-cli: warning: without --key-file, backups contain no users or API keys");
-    }
-    Ok(location)
 }
 
 pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(), Failure> {
@@ -170,6 +152,8 @@ async fn restore_request(
         prefix: arguments.prefix.unwrap_or_default().into_vec().into(),
         into: arguments.into.map(|prefix| prefix.into_vec().into()),
         metadata: arguments.metadata,
+        keys_only: arguments.keys_only,
+        accept_unfinished: arguments.accept_unfinished,
         bytes_per_second: arguments.bandwidth.unwrap_or_default().get(),
     })
 }
@@ -215,7 +199,7 @@ impl<'a> Backups<'a> {
             if job.state() != State::Succeeded {
                 let closed = job.closed_prefix.as_ref().map(|_| {
                     format!(
-                        "\nits keys are incomplete, and stay closed until `admin backup cancel {}`",
+                        "\nits result is incomplete, so its keys stay closed until `admin backup cancel {}`",
                         job.job_id
                     )
                 });

@@ -23,6 +23,8 @@ pub struct JobJson {
     state: String,
     url: String,
     version: Option<String>,
+    log_until_version: Option<String>,
+    log_until_time: Option<String>,
     message: String,
     error: String,
     done_bytes: u64,
@@ -39,6 +41,8 @@ impl JobJson {
             kind: job.kind,
             url: job.url,
             version: version_text(job.version),
+            log_until_version: version_text(job.log_until_version),
+            log_until_time: time(job.log_until_version),
             message: job.message,
             error: job.error,
             done_bytes: job.done_bytes,
@@ -53,12 +57,16 @@ impl JobJson {
         let (done, total) = (HumanBytes(self.done_bytes), HumanBytes(self.total_bytes));
         match self.state.as_str() {
             "failed" => error.clone(),
+            "cancelled" if self.kind == "backup" && !error.is_empty() => error.clone(),
             "cancelled" => "what it has written stays".to_owned(),
             "running" if !error.is_empty() => format!("trying again after: {error}"),
             "running" if message.is_empty() => "starting".to_owned(),
             "running" if total.0 > done.0 => format!("{message}, {done} of about {total}"),
             "running" if done.0 > 0 => format!("{message}, {done}"),
-            _ => message.clone(),
+            _ => match &self.log_until_time {
+                Some(time) => format!("change log until {time}; {message}"),
+                None => message.clone(),
+            },
         }
     }
 
@@ -96,7 +104,7 @@ impl BackupStatusJson {
                         humantime::format_duration(std::time::Duration::from_secs(age_ms / 1_000));
                     format!("last restorable moment: {time}, {age} ago (version {version})")
                 }
-                _ => "no backup is complete; `admin backup create` or `schedule` makes one"
+                _ => "no backup can be restored; `admin backup create` or `schedule` makes one"
                     .to_owned(),
             };
         if !self.jobs.is_empty() {

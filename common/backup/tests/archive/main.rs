@@ -185,6 +185,30 @@ async fn deleting_keeps_all_that_the_remaining_moments_need() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_manual_backup_keeps_its_parent_but_not_the_change_log() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    for (version, parent) in [(10, 0), (20, 10), (30, 0), (40, 0), (44, 0)] {
+        back_up(&archive, version, parent, &state(&[(1, version)])).await?;
+    }
+    let log = write_log(&archive, &[(5, 15), (15, 35), (35, 50)]).await?;
+    let mut catalog = Catalog::read(&archive).await?;
+    for manifest in catalog.backups.values_mut().flatten() {
+        manifest.is_manual = [20, 44].contains(&manifest.version);
+    }
+    assert_eq!(catalog.first_needed(Timestamp(45)), Some(Timestamp(40)));
+    assert_eq!(catalog.obsolete(Timestamp(45)), [Timestamp(30)]);
+    catalog.delete(Timestamp(30)).await?;
+    catalog.trim_logs(Timestamp(40)).await?;
+    verify(&archive).await?;
+    assert!(log.files(Timestamp(20), Timestamp(60)).await.is_err());
+    let catalog = Catalog::read(&archive).await?;
+    assert_eq!(catalog.restorable_until(Timestamp(20))?, Timestamp(20));
+    assert_eq!(catalog.restorable_until(Timestamp(40))?, Timestamp(60));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_moment_needs_only_the_list_of_its_own_hours() -> Result<()> {
     let folder = tempfile::tempdir().unwrap();
     let archive = archive(folder.path()).await?;

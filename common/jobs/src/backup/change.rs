@@ -47,6 +47,18 @@ pub enum Change {
     Cancel {
         id: u64,
     },
+    /// Records a job that could not start. Feature level 6.
+    RecordFailure {
+        request: u64,
+        task: Task,
+        error: String,
+    },
+    /// Corrects the record of a job that is not active. Feature level 6.
+    Amend {
+        id: u64,
+        state: JobState,
+        progress: Progress,
+    },
 }
 
 /// Why a change has no effect.
@@ -91,6 +103,17 @@ pub fn decide(
             let job = Job { id, request, task, bytes_per_second, started, state, lease, progress };
             return start(jobs, job);
         }
+        Change::RecordFailure { request, task, error } => {
+            let (state, lease, bytes_per_second) = (JobState::Failed, Lease::default(), 0);
+            let (id, started, progress) = (next_id, now, Progress { error, ..Progress::default() });
+            let job = Job { id, request, task, bytes_per_second, started, state, lease, progress };
+            return start(jobs, job);
+        }
+        Change::Amend { id, state, progress } => {
+            let job = find(id)?;
+            let amended = Job { state, progress, ..job.clone() };
+            if job.is_active() || amended.is_active() { job } else { amended }
+        }
         Change::Claim { id, holder, gateway } => {
             let mut job = find(id)?;
             job.lease.acquire(holder, &gateway, now);
@@ -128,7 +151,7 @@ fn start(jobs: &[Job], mut job: Job) -> Result<Decision, Rejection> {
         return Ok(Decision { job: known.clone(), removed: Vec::new() });
     }
     let (active, ended): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| job.is_active());
-    if active.len() >= ACTIVE_JOBS_MAX {
+    if job.is_running() && active.len() >= ACTIVE_JOBS_MAX {
         return Err(Rejection::TooMany);
     }
     // The job with the last restorable moment stays, so that the status can name this moment.
@@ -148,7 +171,7 @@ fn start(jobs: &[Job], mut job: Job) -> Result<Decision, Rejection> {
             }
         }
     }
-    if matches!(job.task, Task::Backup { .. }) {
+    if job.is_running() && matches!(job.task, Task::Backup { .. }) {
         job.progress.backing_up = job.started;
     }
     Ok(Decision { job, removed })
@@ -184,7 +207,8 @@ mod tests {
     fn schedule(request: u64, url: &str) -> Change {
         let location = Location { url: url.to_owned(), cluster: String::new() };
         let full_interval = Duration::from_secs(1_000);
-        begin(request, Task::Schedule(Schedule { location, full_interval, log: true, keep: None }))
+        let (log, keep, unencrypted) = (true, None, false);
+        begin(request, Task::Schedule(Schedule { location, full_interval, log, keep, unencrypted }))
     }
 
     fn claim(holder: u64) -> Change {

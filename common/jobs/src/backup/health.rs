@@ -45,6 +45,8 @@ pub fn warnings(jobs: &[Job], now: Timestamp) -> Vec<String> {
     }
     for job in jobs {
         let (id, kind, error) = (job.id, job.task.kind(), &job.progress.error);
+        let findings = job.progress.findings().filter(|_| job.is_running());
+        warnings.extend(findings.map(|finding| format!("job {id} ({kind}): {finding}")));
         if job.is_running() && !error.is_empty() {
             warnings.push(format!("job {id} ({kind}) is trying again after an error: {error}"));
         } else if is_last_failure(job, jobs) {
@@ -60,7 +62,8 @@ pub fn warnings(jobs: &[Job], now: Timestamp) -> Vec<String> {
     warnings
 }
 
-/// True for a backup or a verification that has failed, until a later one at the same location has succeeded.
+/// True for a backup or a verification that has failed, until a later one at the same location has succeeded or it is
+/// cancelled.
 fn is_last_failure(job: &Job, jobs: &[Job]) -> bool {
     let is_same = |other: &Job| {
         other.task.kind() == job.task.kind() && other.task.location() == job.task.location()

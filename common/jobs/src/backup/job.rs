@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// The end of a lease that keeps every gateway from claiming its job.
 const NEVER: Timestamp = Timestamp(u64::MAX);
+/// Findings are lines of a job's message, which every feature level stores.
+const FINDING_PREFIX: &str = "needs attention: ";
 
 /// A job as placement stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +69,9 @@ pub struct Schedule {
     pub log: bool,
     /// How far back moments stay restorable; `None`: nothing is deleted.
     pub keep: Option<Duration>,
+    /// An administrator has accepted that the backups have no key. Feature level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unencrypted: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +84,13 @@ pub struct Restore {
     /// Replaces `prefix` in every key.
     pub into: Vec<u8>,
     pub metadata: bool,
+}
+
+impl Restore {
+    /// True if it restores all keys under their own names.
+    pub const fn is_whole(&self) -> bool {
+        self.prefix.is_empty() && self.into.is_empty()
+    }
 }
 
 /// What another gateway needs to continue a job, and what administrators see of it.
@@ -102,6 +114,20 @@ pub struct Progress {
     pub restored_files: u64,
     /// The version up to which a restore has applied the change log.
     pub replayed_until: Timestamp,
+}
+
+impl Progress {
+    /// What the message says needs an administrator, although the job advances.
+    pub fn findings(&self) -> impl Iterator<Item = &str> {
+        self.message.lines().filter_map(|line| line.strip_prefix(FINDING_PREFIX))
+    }
+
+    /// Replaces the findings in the message.
+    pub fn set_findings(&mut self, findings: &[String]) {
+        let others = self.message.lines().filter(|line| !line.starts_with(FINDING_PREFIX));
+        let findings = findings.iter().map(|finding| format!("{FINDING_PREFIX}{finding}"));
+        self.message = others.map(str::to_owned).chain(findings).collect::<Vec<_>>().join("\n");
+    }
 }
 
 /// How far a change log is stored. Invariant: `start <= files_until <= until`.
@@ -210,6 +236,11 @@ impl Job {
     /// The prefix that applications cannot use.
     pub fn closed_prefix(&self) -> Option<&[u8]> {
         self.task.target().filter(|_| self.progress.closed)
+    }
+
+    /// True while all keys are those of an unfinished restore or rewind.
+    pub fn replaces_all_keys(&self) -> bool {
+        self.progress.has_written && self.closed_prefix().is_some_and(<[u8]>::is_empty)
     }
 
     /// The oldest version that the job still reads.

@@ -7,7 +7,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{
     Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,
 };
-use rangedb_jobs::backup::{JobState, Location};
+use rangedb_jobs::backup::{JobState, Location, Task};
 use rangedb_types::{Span, Timestamp, planted};
 
 /// Ranges share a part until it has this size. An interrupted backup repeats the parts that were not finished.
@@ -28,7 +28,8 @@ pub(super) async fn back_up(
         if parent.is_zero() { Vec::new() } else { Catalog::read(&archive).await?.chain(parent)? };
     let ranges = run.jobs.range_sizes().await?;
     run.begin_phase("writing a backup", ranges.iter().map(|(_, bytes)| bytes).sum());
-    let writer = BackupWriter::begin(&archive, version, parent, part_bounds(ranges)).await?;
+    let mut writer = BackupWriter::begin(&archive, version, parent, part_bounds(ranges)).await?;
+    writer.set_manual(matches!(run.job.task, Task::Backup { .. }));
     // An incremental backup keeps a file of each earlier one in memory for every part.
     let concurrent = if chain.is_empty() { CONCURRENT_PARTS_MAX } else { 1 };
     let backup = Backup { run, archive: &archive, writer: &writer, chain, version };

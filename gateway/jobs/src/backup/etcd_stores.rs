@@ -137,6 +137,36 @@ pub(super) async fn check_restore_target(jobs: &Jobs, into: &[u8]) -> Result<(),
     }
 }
 
+/// Refuses a restore that would leave the records of a store of the metadata `snapshot` as plain keys: a whole store that
+/// cannot be added, or a part of one that requires a login.
+pub(super) async fn check_restored(
+    jobs: &Jobs,
+    task: &Restore,
+    snapshot: Bytes,
+) -> Result<(), JobError> {
+    let mut limiting = jobs.keyspaces().await?;
+    limiting.retain(|(it, _)| it.bytes_max > 0 || it.ttl_default_ms > 0);
+    for store in jobs.read_etcd_stores(snapshot).await? {
+        let name = store.prefix.escape_ascii();
+        if let Some(rest) = store.prefix.strip_prefix(&task.prefix[..]) {
+            let target = Span::of_prefix(&[&task.into[..], rest].concat());
+            if let Some((keyspace, _)) =
+                limiting.iter().find(|it| Span::of_prefix(&it.0.prefix).overlaps(&target))
+            {
+                return Err(JobError::Refused(format!(
+                    "the etcd store `{name}` would overlap the key space `{}`, and can have no byte limit or default time to live; restore under another prefix",
+                    keyspace.prefix.escape_ascii()
+                )));
+            }
+        } else if store.requires_login && task.prefix.starts_with(&store.prefix) {
+            return Err(JobError::Refused(format!(
+                "the prefix is a part of the etcd store `{name}`, whose login would not protect the copy; restore the whole store"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// The stores that a rewind of a prefix includes. Refuses a part of one, because keys and leases refer to each other.
 pub(super) async fn rewound(jobs: &Jobs, prefix: &[u8]) -> Result<Vec<Keys>, JobError> {
     let stores = overlapping(jobs, &Span::of_prefix(prefix)).await?;
@@ -187,19 +217,7 @@ pub(super) async fn finish_rewind(
     keys: &Keys,
     to: Timestamp,
 ) -> Result<Option<String>, JobError> {
-    let jobs = &run.jobs;
-    let then = metadata::read(&jobs.dispatcher, keys, to, deadline()).await?;
-    let now = metadata::read(&jobs.dispatcher, keys, jobs.now().await?, deadline()).await?;
-    let is_replaced = then.zip(now).is_some_and(|(then, now)| then.revisions != now.revisions);
-    let store = restart_history(run, keys, (to, to)).await?;
-    // A removal by a release before 0.3.0 has left no trace of a login.
-    let warning = (is_replaced && !store.requires_login).then(|| {
-        format!(
-            "the etcd store `{}` was created again after that moment, and requires no login; if it did, create its users, and run `etcdctl auth enable`",
-            store.prefix.escape_ascii()
-        )
-    });
-    Ok(closed_notice(&store).or(warning))
+    Ok(closed_notice(&restart_history(run, keys, (to, to)).await?))
 }
 
 fn closed_notice(store: &EtcdStore) -> Option<String> {
@@ -240,8 +258,10 @@ pub(super) async fn add_restored(
         };
         match registry::add(&jobs.placement, &entry, deadline()).await {
             Err(Failure::ChangeRefused { message, .. }) => {
-                lines
-                    .push(format!("the etcd store `{name}` was restored as plain keys: {message}"));
+                let why = format!(
+                    "all keys are written, but the etcd store `{name}` cannot be added: {message}"
+                );
+                return Err(JobError::Refused(why));
             }
             added => {
                 added?;

@@ -1,16 +1,17 @@
-//! Adds the settings, key spaces, roles, users and API keys of a restored moment.
+//! Adds the metadata of a restored moment: all of it, or the key spaces and indexes of a prefix.
 //!
-//! Invariant: a restored rule evicts no keys that it would have kept in the source.
+//! Invariants: a restored rule evicts no keys that it would have kept in the source; the job fails if an entry cannot be
+//! added.
 
-use super::registry::capacity_bytes;
 use super::run::Run;
 use crate::runner::{JobError, scan};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Archive, Catalog, MetadataChange, MetadataFile, read_metadata};
 use rangedb_jobs::backup::Restore;
+use rangedb_proto::internal::v1::ImportMetadataRequest;
 use rangedb_proto::v1::{Eviction, Keyspace};
-use rangedb_types::Span;
+use rangedb_types::{FeatureLevel, Span};
 
 /// Key spaces that are set at the same time. Each waits for the storage nodes.
 const CONCURRENT_KEYSPACES_MAX: usize = 16;
@@ -85,7 +86,41 @@ pub(super) async fn snapshot(
     })
 }
 
-/// Returns what the administrator must know, as sentences.
+fn import_request(task: &Restore, archive: &Archive, snapshot: Bytes) -> ImportMetadataRequest {
+    ImportMetadataRequest {
+        snapshot,
+        // Write access to the store is enough to forge a backup that is not encrypted.
+        with_secrets: archive.is_encrypted(),
+        return_keyspaces: true,
+        prefix: task.prefix.clone().into(),
+        into: task.into.clone().into(),
+        dry_run: false,
+    }
+}
+
+/// Refuses metadata that conflicts with that of this cluster.
+pub(super) async fn check(
+    run: &Run,
+    task: &Restore,
+    archive: &Archive,
+    snapshot: Bytes,
+) -> Result<(), JobError> {
+    if !run.jobs.is_active(FeatureLevel::SIXTH) {
+        return Ok(());
+    }
+    let request =
+        ImportMetadataRequest { dry_run: true, ..import_request(task, archive, snapshot) };
+    let skipped = run.jobs.import_metadata(request).await?.skipped;
+    if skipped.is_empty() {
+        return Ok(());
+    }
+    Err(JobError::Refused(format!(
+        "nothing was restored, because this cluster refuses metadata of the backup; remove what conflicts with it, or restore with --keys-only:\n{}",
+        skipped.join("\n")
+    )))
+}
+
+/// Returns what was added and kept, as lines.
 pub(super) async fn restore(
     run: &Run,
     task: &Restore,
@@ -94,16 +129,24 @@ pub(super) async fn restore(
 ) -> Result<Vec<String>, JobError> {
     let difference = difference(task, catalog, logged.as_ref());
     let snapshot = snapshot(task, archive, logged.as_ref()).await?;
-    // Write access to the store is enough to forge a backup that is not encrypted.
-    let imported = run.jobs.import_metadata(snapshot, archive.is_encrypted()).await?;
-    let is_unchanged = difference.is_none() && task.prefix == task.into;
-    let added = stream::iter(imported.keyspaces).map(|keyspace| {
-        let had_these_keys = is_unchanged && keyspace.prefix.starts_with(&task.prefix);
-        add_keyspace(run, keyspace, had_these_keys)
-    });
+    let imported = run.jobs.import_metadata(import_request(task, archive, snapshot)).await?;
+    let (had_these_keys, mut lines) = (difference.is_none(), Vec::from_iter(difference));
+    if task.is_whole() && !archive.is_encrypted() {
+        lines.push("the backup has no key, so it has no users, roles or API keys".to_owned());
+    }
+    let name = |it: &Keyspace| format!("added the key space `{}`", it.prefix.escape_ascii());
+    lines.extend(imported.keyspaces.iter().map(name).chain(imported.report));
+    let added = stream::iter(imported.keyspaces).map(|it| add_keyspace(run, it, had_these_keys));
     let refused: Vec<_> = added.buffered(CONCURRENT_KEYSPACES_MAX).boxed().try_collect().await?;
-    let skipped = imported.skipped.into_iter().chain(refused.into_iter().flatten());
-    Ok(difference.into_iter().chain(skipped.map(|why| format!("not restored: {why}"))).collect())
+    let skipped: Vec<_> =
+        imported.skipped.into_iter().chain(refused.into_iter().flatten()).collect();
+    if !skipped.is_empty() {
+        let skipped = skipped.join("\n");
+        return Err(JobError::Refused(format!(
+            "all keys are written, but this metadata is missing:\n{skipped}"
+        )));
+    }
+    Ok(lines)
 }
 
 /// Returns why it was left out. `had_these_keys`: its rules applied to the same keys in the source.
@@ -112,20 +155,19 @@ async fn add_keyspace(
     keyspace: Keyspace,
     had_these_keys: bool,
 ) -> Result<Option<String>, JobError> {
-    if keyspace.eviction() != Eviction::None {
+    let name = format!("the key space `{}`", keyspace.prefix.escape_ascii());
+    if keyspace.eviction() != Eviction::None && !had_these_keys {
         // A cache in use stays within a tenth of its limit.
-        let in_use = keyspace.bytes_max.saturating_add(keyspace.bytes_max / 10);
-        let bytes_max = if had_these_keys { in_use } else { capacity_bytes(&keyspace) };
+        let bytes_max = keyspace.bytes_max.saturating_add(keyspace.bytes_max / 10);
         let (span, now) = (Span::of_prefix(&keyspace.prefix), run.jobs.now().await?);
         if scan::size_bytes(&run.jobs, &span, now, bytes_max).await? > bytes_max {
             return Ok(Some(format!(
-                "the key space `{}` would evict keys, because they exceed its limit of {} bytes; `admin keyspaces set` sets it",
-                keyspace.prefix.escape_ascii(),
+                "{name} would evict keys, because they exceed its limit of {} bytes; `admin keyspaces set` sets it",
                 keyspace.bytes_max
             )));
         }
     }
     let Err(error) = run.jobs.set_keyspace(keyspace).await else { return Ok(None) };
-    let refusal = error.refusal().map(|status| status.message().to_owned());
+    let refusal = error.refusal().map(|status| format!("{name}: {}", status.message()));
     refusal.map(Some).ok_or_else(|| error.into())
 }

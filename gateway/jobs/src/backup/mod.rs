@@ -4,14 +4,17 @@
 //! cannot overwrite what its successor has written.
 
 mod create;
+mod destination;
 mod etcd_stores;
 mod log_history;
 mod metadata_log;
 mod metadata_restore;
 mod read_back;
+mod records;
 mod registry;
 mod requests;
 mod restore;
+mod restore_checks;
 mod retention;
 mod rewind;
 mod run;

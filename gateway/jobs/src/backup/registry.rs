@@ -102,14 +102,10 @@ impl Jobs {
         Ok(followed.await?)
     }
 
-    /// Adds all but the key spaces, which it returns.
     pub(super) async fn import_metadata(
         &self,
-        snapshot: bytes::Bytes,
-        with_secrets: bool,
+        request: wire::ImportMetadataRequest,
     ) -> Result<wire::ImportMetadataResponse, JobError> {
-        let request =
-            wire::ImportMetadataRequest { with_secrets, snapshot, return_keyspaces: true };
         let imported = self.call(request, |rpc, it| async move {
             rpc.max_decoding_message_size(usize::MAX).import_metadata(it).await
         });

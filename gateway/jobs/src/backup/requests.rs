@@ -1,24 +1,25 @@
 //! The requests of administrators. They are checked before a job is stored.
 
-use super::etcd_stores;
 use super::registry::{Jobs, location_of};
 use super::restore::{check_empty, is_empty};
+use super::{destination, etcd_stores};
 use crate::runner::JobError;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, INCREMENTALS_MAX, Store};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
-use rangedb_jobs::backup::{Change, Job, Restore, Schedule, StoredEncryptionKey, Task};
+use rangedb_jobs::backup::{Change, Job, JobState, Restore, Schedule, StoredEncryptionKey, Task};
 use rangedb_proto::v1::{
     BackupLocation, CreateBackupRequest, DeleteBackupRequest, ListBackupsResponse, RestoreRequest,
     RewindRequest, ScheduleBackupsRequest, StoredBackup,
 };
 use rangedb_types::limits::check_key;
-use rangedb_types::{Random as _, Timestamp};
+use rangedb_types::{FeatureLevel, Random as _, Timestamp};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 const FULL_INTERVALS: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(366 * 86_400);
+const FULL_INTERVAL_DEFAULT: Duration = Duration::from_secs(86_400);
 /// The oracle cannot go back, so it does not follow a backup further into the future than this.
 const TIMESTAMP_RAISE_MAX: Duration = Duration::from_secs(366 * 86_400);
 
@@ -29,7 +30,42 @@ fn check_prefix(field: &'static str, prefix: &[u8]) -> Result<(), Failure> {
     }
 }
 
+fn refuse_for(fault: Option<String>) -> Result<(), JobError> {
+    fault.map_or(Ok(()), |why| Err(JobError::Refused(why)))
+}
+
+fn check_schedule(request: &ScheduleBackupsRequest) -> Result<(), Failure> {
+    let full_interval = Duration::from_millis(request.full_interval_ms);
+    if !full_interval.is_zero() && !FULL_INTERVALS.contains(&full_interval) {
+        let message = "the time between full backups must be from a second to a year";
+        return Err(Failure::invalid("full_interval_ms", message));
+    }
+    if request.log && request.no_log {
+        return Err(Failure::invalid("no_log", "give either `log` or `no_log`"));
+    }
+    if request.keep_ms > 0 && request.keep_all {
+        return Err(Failure::invalid("keep_all", "give either `keep_ms` or `keep_all`"));
+    }
+    Ok(())
+}
+
 impl Jobs {
+    /// Opens the archive for a backup or a new schedule, unless it lacks a key or is a folder of only some gateways.
+    async fn checked_archive(
+        &self,
+        location: &BackupLocation,
+        unencrypted: bool,
+    ) -> Result<Archive, JobError> {
+        // A malformed location is reported first.
+        Store::open(&location.url)?;
+        if location.encryption_key.is_empty() && !unencrypted {
+            refuse_for(destination::missing_key(self).await?)?;
+        }
+        let archive = self.own_archive(location).await?;
+        refuse_for(destination::unshared_folder(self, &archive).await?)?;
+        Ok(archive)
+    }
+
     async fn own_archive(&self, location: &BackupLocation) -> Result<Archive, JobError> {
         let (store, key) =
             (Store::open(&location.url)?, EncryptionKey::from_bytes(&location.encryption_key)?);
@@ -75,8 +111,28 @@ impl Jobs {
     }
 
     pub async fn create(&self, request: CreateBackupRequest) -> Result<Job, JobError> {
-        let location = request.location.unwrap_or_default();
-        let archive = self.own_archive(&location).await?;
+        let location = request.location.clone().unwrap_or_default();
+        let started = self.start_backup(&location, &request).await;
+        if let Err(error) = &started {
+            self.record_failure(&location.url, error).await;
+        }
+        started
+    }
+
+    async fn start_backup(
+        &self,
+        location: &BackupLocation,
+        request: &CreateBackupRequest,
+    ) -> Result<Job, JobError> {
+        let archive = self.checked_archive(location, request.unencrypted).await?;
+        if let Some(Job { id, task, .. }) =
+            self.all().await?.into_iter().find(Job::replaces_all_keys)
+        {
+            return Err(JobError::Refused(format!(
+                "job {id} ({}) has written only a part of the keys; back up when it has succeeded, or after `admin backup cancel {id}`",
+                task.kind()
+            )));
+        }
         let mut parent = Timestamp::ZERO;
         if request.incremental {
             let refused = |why| JobError::Refused(format!("{why}; make a full backup first"));
@@ -95,13 +151,24 @@ impl Jobs {
     }
 
     pub async fn schedule(&self, request: ScheduleBackupsRequest) -> Result<Job, JobError> {
-        let full_interval = Duration::from_millis(request.full_interval_ms);
-        if !FULL_INTERVALS.contains(&full_interval) {
-            let message = "the time between full backups must be from a second to a year";
-            return Err(Failure::invalid("full_interval_ms", message).into());
-        }
+        check_schedule(&request)?;
         let given = request.location.unwrap_or_default();
-        let archive = self.own_archive(&given).await?;
+        let url = Store::open(&given.url)?.url().to_owned();
+        let present =
+            self.all().await?.into_iter().filter(Job::is_running).find_map(|job| match job.task {
+                Task::Schedule(schedule) => Some((schedule, job.bytes_per_second)),
+                _ => None,
+            });
+        let (present, present_bandwidth) = present.unzip();
+        let archive = match present.as_ref().map(|it| &it.location.url) {
+            Some(same) if *same == url => self.own_archive(&given).await?,
+            Some(other) if !request.replace => {
+                return Err(JobError::Refused(format!(
+                    "a cluster has one schedule, and this one backs up to {other}; give --replace to end that, or make single backups with `admin backup create`"
+                )));
+            }
+            _ => self.checked_archive(&given, request.unencrypted).await?,
+        };
         // A new schedule continues the old one, unless the files of that one are gone.
         let (earlier, usable) =
             (self.using(&archive).await?, Catalog::read(&archive).await?.usable());
@@ -111,10 +178,23 @@ impl Jobs {
                 self.cancel(job.id).await?;
             }
         }
-        let keep = (request.keep_ms > 0).then(|| Duration::from_millis(request.keep_ms));
-        let (location, log) = (location_of(&archive), request.log);
-        let task = Task::Schedule(Schedule { location, full_interval, log, keep });
-        self.start_writing(task, &archive, request.bytes_per_second, &given.encryption_key).await
+        let (present, time) =
+            (present.as_ref(), |ms: u64| (ms > 0).then(|| Duration::from_millis(ms)));
+        let full_interval = time(request.full_interval_ms).or(present.map(|it| it.full_interval));
+        let was_accepted = present.is_some_and(|it| it.unencrypted && it.location.url == url);
+        let task = Task::Schedule(Schedule {
+            location: location_of(&archive),
+            full_interval: full_interval.unwrap_or(FULL_INTERVAL_DEFAULT),
+            log: request.log || (!request.no_log && present.is_some_and(|it| it.log)),
+            keep: time(request.keep_ms)
+                .or(present.and_then(|it| it.keep))
+                .filter(|_| !request.keep_all),
+            unencrypted: (request.unencrypted || was_accepted)
+                && self.is_active(FeatureLevel::SIXTH),
+        });
+        let bandwidth = present_bandwidth.filter(|_| request.keep_bandwidth);
+        let bandwidth = bandwidth.unwrap_or(request.bytes_per_second);
+        self.start_writing(task, &archive, bandwidth, &given.encryption_key).await
     }
 
     pub async fn verify(&self, location: BackupLocation) -> Result<Job, JobError> {
@@ -122,14 +202,40 @@ impl Jobs {
         self.start(task, 0, &location.encryption_key).await
     }
 
-    /// The message of the returned job is empty, or warns that the backups of another cluster may have been meant.
     pub async fn restore(&self, request: RestoreRequest) -> Result<Job, JobError> {
-        let RestoreRequest { location, version, prefix, into, metadata, bytes_per_second } =
-            request;
+        let RestoreRequest {
+            location,
+            version,
+            prefix,
+            into,
+            metadata,
+            bytes_per_second,
+            keys_only,
+        } = request;
         let (given, into) = (location.unwrap_or_default(), into.unwrap_or_else(|| prefix.clone()));
         check_prefix("prefix", &prefix)?;
         check_prefix("into", &into)?;
+        let is_whole = prefix.is_empty() && into.is_empty();
+        if metadata && keys_only {
+            return Err(
+                Failure::invalid("keys_only", "give either `metadata` or `keys_only`").into()
+            );
+        }
+        if metadata && !is_whole && !self.is_active(FeatureLevel::SIXTH) {
+            let why = "--metadata for a prefix needs feature level 6; run `admin upgrade finalise` first, or restore only the keys";
+            return Err(JobError::Refused(why.to_owned()));
+        }
+        let metadata = metadata || (is_whole && !keys_only);
         let archive = self.find_archive(&given).await?;
+        // A cluster that was installed again has its own backups beside those that are wanted.
+        if is_whole && given.cluster_id.is_empty() && !archive.other_clusters().is_empty() {
+            return Err(JobError::Refused(format!(
+                "{} has backups of {} and of this cluster, {}; choose one with --cluster",
+                archive.url(),
+                archive.other_clusters().join(", "),
+                archive.cluster()
+            )));
+        }
         let catalog = self.catalog(&archive).await?;
         let (backup, to) = catalog.choose((version > 0).then_some(Timestamp(version)))?;
         if let Ok(end) = catalog.restorable_until(backup)
@@ -152,15 +258,7 @@ impl Jobs {
         }
         let (location, prefix, into) = (location_of(&archive), prefix.into(), into.into());
         let task = Task::Restore(Restore { location, backup, to, prefix, into, metadata });
-        let mut job = self.start(task, bytes_per_second, &given.encryption_key).await?;
-        let others = archive.other_clusters().join(", ");
-        if given.cluster_id.is_empty() && !others.is_empty() {
-            job.progress.message = format!(
-                "warning: restoring this cluster's own backup, but {} also has backups of {others}; --cluster chooses those",
-                archive.url()
-            );
-        }
-        Ok(job)
+        self.start(task, bytes_per_second, &given.encryption_key).await
     }
 
     pub async fn rewind(&self, request: RewindRequest) -> Result<Job, JobError> {
@@ -173,8 +271,17 @@ impl Jobs {
         self.start(Task::Rewind { prefix: request.prefix.into(), to }, 0, &[]).await
     }
 
+    /// A backup or verification that has failed becomes cancelled, which ends the warning about it.
     pub async fn cancel(&self, id: u64) -> Result<Job, JobError> {
-        self.administer(&Change::Cancel { id }).await
+        let job = self.administer(&Change::Cancel { id }).await?;
+        if job.state != JobState::Failed
+            || job.task.target().is_some()
+            || !self.is_active(FeatureLevel::SIXTH)
+        {
+            return Ok(job);
+        }
+        self.administer(&Change::Amend { id, state: JobState::Cancelled, progress: job.progress })
+            .await
     }
 
     pub async fn list(&self, location: BackupLocation) -> Result<ListBackupsResponse, JobError> {
@@ -217,6 +324,7 @@ impl Jobs {
                 task.kind()
             )));
         }
-        Ok(catalog.delete(version).await?)
+        catalog.delete(version).await?;
+        self.record_deletions(&archive, &catalog).await
     }
 }

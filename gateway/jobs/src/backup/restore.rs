@@ -4,6 +4,7 @@
 //! stored progress on leads to the same keys.
 
 use super::registry::Jobs;
+use super::restore_checks::{Survey, no_keys};
 use super::run::Run;
 use super::spread::{self, Slice};
 use super::target::{self, WhenFull};
@@ -19,7 +20,6 @@ use rangedb_backup::{
 };
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::backup::Restore;
-use rangedb_types::limits::check_key;
 use rangedb_types::{Span, Timestamp};
 
 /// Files that are read or written at the same time: consecutive ones, and those of all slices together.
@@ -62,20 +62,14 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     }
     restorer.write_backups().await?;
     let logged = restorer.replay_log().await?;
-    let mut lines = vec![format!("restored version {}", task.to)];
     if is_empty(&run.jobs, &task.into).await? {
-        lines.push(
-            "NO KEYS were restored: the backup has none with this prefix at that moment".into(),
-        );
+        // The target holds nothing, so it opens again.
+        run.update(|progress| progress.has_written = false);
+        return Err(no_keys(task));
     }
-    let into = Span::of_prefix(&task.into);
-    if run.jobs.caches().await?.iter().any(|cache| cache.overlaps(&into)) {
-        lines.push(
-            "the target has key spaces that evict; they may have removed restored keys".into(),
-        );
-    }
+    let mut lines = vec![format!("restored version {}", task.to)];
     let snapshot = metadata_restore::snapshot(task, &restorer.archive, logged.as_ref()).await?;
-    let with_secrets = task.metadata && restorer.archive.is_encrypted();
+    let with_secrets = restorer.archive.is_encrypted();
     lines.extend(etcd_stores::add_restored(run, task, snapshot, with_secrets).await?);
     if task.metadata {
         let source = (&restorer.archive, &catalog);
@@ -112,27 +106,26 @@ impl Restorer<'_> {
 
     async fn check_files(&self) -> Result<(), JobError> {
         self.run.begin_phase("checking files", self.chain.iter().map(|it| it.size_bytes).sum());
-        let invalid = Mutex::new(None);
+        let survey = Mutex::new(Survey::new(self.run, self.task).await?);
         let inspect = |entries: &[Entry]| {
             let is_written =
                 |it: &&Entry| it.kind() != EntryKind::DeleteRange && self.source.contains(&it.key);
-            let mut written = entries.iter().filter(is_written);
+            let (written, mut survey) = (entries.iter().filter(is_written), survey.lock());
             self.run.add_done(written.clone().map(Entry::size_bytes).sum());
-            if let Some(error) = written.find_map(|it| check_key(&self.target_key(&it.key)).err()) {
-                *invalid.lock() = Some(error);
-            }
+            written.for_each(|entry| survey.add(&self.target_key(&entry.key), entry));
         };
         let mut verifier = Verifier::new(&self.archive, &inspect);
         for backup in &self.chain {
             verifier.check_backup(backup, &self.source).await?;
         }
+        let (task, mut logged) = (self.task, metadata_restore::LoggedMetadata::default());
         if let Some(log) = &self.log {
-            verifier.check_log(log, self.task.backup, self.task.to).await?;
+            verifier.check_log(log, task.backup, task.to, |it| logged.add(task, it)).await?;
         }
         verifier.finish()?;
-        let refusal =
-            |error| JobError::Refused(format!("--into would make a key invalid: {error}"));
-        invalid.into_inner().map(refusal).map_or(Ok(()), Err)
+        let logged = logged.last_change(task, &self.archive).await?;
+        let snapshot = metadata_restore::snapshot(task, &self.archive, logged.as_ref()).await?;
+        survey.into_inner().check(self.run, task, &self.archive, snapshot).await
     }
 
     async fn write(&self, mut entries: Vec<Entry>) -> Result<(), JobError> {

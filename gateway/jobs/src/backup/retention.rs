@@ -1,7 +1,7 @@
 //! What a schedule deletes: old backups after each new one, and what it can spare when its location is full.
 //!
-//! Invariants: nothing is deleted that a job of this cluster uses; a complete backup is deleted only if `--keep` does not
-//! need it, and only after a new one was written or the remaining ones were verified.
+//! Invariants: nothing is deleted that a job of this cluster uses; a complete backup is deleted only if it is a scheduled
+//! one that `--keep` does not need, and only after a new one was written or the remaining ones were verified.
 
 use super::run::{Activity, Run};
 use crate::runner::JobError;
@@ -29,8 +29,7 @@ pub(super) async fn delete_obsolete(
     let Some(keep) = schedule.keep else { return Ok(()) };
     let archive = run.archive(&schedule.location).await?;
     let catalog = Catalog::read(&archive).await?;
-    let obsolete = catalog.obsolete(before(now, keep));
-    delete_unused(run, &archive, catalog, obsolete).await
+    delete_unused(run, &archive, catalog, before(now, keep)).await
 }
 
 /// Handles the error `full` of an attempt that began at `began`. If no space can be made, it shows why, and pauses.
@@ -81,10 +80,11 @@ async fn verify_and_delete_obsolete(
     let refused = |why: &str| JobError::Refused(why.to_owned());
     let keep = schedule.keep.ok_or_else(|| refused("the schedule has no --keep"))?;
     let catalog = Catalog::read(archive).await?;
-    let obsolete = catalog.obsolete(before(run.jobs.now().await?, keep));
+    let oldest = before(run.jobs.now().await?, keep);
+    let obsolete = catalog.obsolete(oldest);
     let jobs = run.jobs.using(archive).await?;
     if obsolete.is_empty() {
-        return Err(refused("--keep needs them"));
+        return Err(refused("--keep needs them, or they were made by hand"));
     }
     if obsolete.iter().all(|version| is_used(&jobs, *version)) {
         return Err(refused("a job uses them"));
@@ -101,23 +101,29 @@ async fn verify_and_delete_obsolete(
     if present.usable() != catalog.usable() {
         return Err(refused("the backups changed while they were verified"));
     }
-    delete_unused(run, archive, present, obsolete).await
+    delete_unused(run, archive, present, oldest).await
 }
 
-/// Leaves the backups that a job uses to the next call.
+/// Deletes what no moment from `oldest` on needs. Leaves the backups that a job uses to the next call.
 async fn delete_unused(
     run: &Run,
     archive: &Archive,
     mut catalog: Catalog,
-    versions: Vec<Timestamp>,
+    oldest: Timestamp,
 ) -> Result<(), JobError> {
-    for version in versions {
+    let obsolete = catalog.obsolete(oldest);
+    for &version in &obsolete {
         // Fails if the schedule was replaced, possibly by one that keeps more.
         run.report(JobState::Running).await?;
         if !is_used(&run.jobs.using(archive).await?, version) {
             catalog.delete(version).await?;
             tracing::info!(%version, "deleted an old backup");
         }
+    }
+    // Backups that were made by hand stay, and must not keep the change log since then.
+    let are_deleted = !obsolete.is_empty() && catalog.obsolete(oldest).is_empty();
+    if let Some(first) = catalog.first_needed(oldest).filter(|_| are_deleted) {
+        catalog.trim_logs(first).await?;
     }
     Ok(())
 }

@@ -48,6 +48,8 @@ struct RunState {
     store_outages: [Option<(Instant, Instant)>; 3],
     /// The error of the last holder, until this one makes progress. A job with an error does not renew its hold.
     inherited_error: String,
+    /// What needs an administrator, although the job advances.
+    findings: Vec<String>,
     /// False after a failure to open the archive, for example in a folder that is not mounted.
     has_archive: bool,
     /// The number of the last report. A report contains all updates of the earlier ones.
@@ -66,6 +68,7 @@ impl Run {
             streaks: [ErrorStreak::begin(); 3],
             store_outages: Default::default(),
             inherited_error: job.progress.error.clone(),
+            findings: job.progress.findings().map(str::to_owned).collect(),
             has_archive: true,
             sequence: job.lease.sequence,
             lease_expires: job.lease.expires,
@@ -99,6 +102,10 @@ impl Run {
             message.clone_into(&mut progress.message);
             (progress.done_bytes, progress.total_bytes) = (0, total_bytes);
         });
+    }
+
+    pub(super) fn set_findings(&self, findings: Vec<String>) {
+        self.state.lock().findings = findings;
     }
 
     pub(super) fn add_done(&self, bytes: u64) {
@@ -174,7 +181,9 @@ impl Run {
             let mut own = self.state.lock();
             own.sequence += 1;
             let error = own.errors.iter().flatten().next().unwrap_or(&own.inherited_error).clone();
-            (own.sequence, Progress { error, ..own.progress.clone() })
+            let mut progress = Progress { error, ..own.progress.clone() };
+            progress.set_findings(&own.findings);
+            (own.sequence, progress)
         };
         for text in [&mut progress.message, &mut progress.error] {
             text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));

@@ -4,6 +4,7 @@
 //! before placement learns of it.
 
 use super::create::back_up;
+use super::destination::review;
 use super::etcd_stores::{Numberings, ahead_of_log};
 use super::log_history::has_lost_changes;
 use super::metadata_log::MetadataLog;
@@ -86,6 +87,7 @@ pub(super) async fn follow(
     });
     tokio::select! {
         never = backups => never,
+        never = review(run, schedule) => match never {},
         never = log, if schedule.log => never,
         never = merge_log(run, schedule), if schedule.log => match never {},
         never = metadata.report_errors(run), if schedule.log => match never {},
@@ -124,6 +126,10 @@ async fn back_up_if_due(run: &Run, schedule: &Schedule) -> Result<(), JobError> 
             if !schedule.log {
                 run.set_error(Activity::Main, None);
             }
+            return Ok(());
+        }
+        // A backup would have a part of the keys, and `--keep` would delete whole ones for it.
+        if run.jobs.all().await?.iter().any(|job| job.is_running() && job.replaces_all_keys()) {
             return Ok(());
         }
         version = run.jobs.now().await?;

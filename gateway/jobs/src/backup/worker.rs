@@ -3,7 +3,7 @@
 use super::metadata_log::MetadataLog;
 use super::registry::Jobs;
 use super::run::{Activity, Run};
-use super::{create, restore, rewind, schedule};
+use super::{create, destination, restore, rewind, schedule};
 use crate::runner::{JobError, Leased, Runner, while_leased};
 use futures::FutureExt as _;
 use rangedb_backup::{Entry, Verifier};
@@ -32,7 +32,15 @@ impl Leased for Job {
 
 pub(crate) async fn execute_jobs(jobs: Jobs, address: String, tasks: TaskTracker) {
     let (mut runner, mut followers) = (Runner::new(tasks.clone()), HashMap::new());
+    let mut answers = HashMap::new();
     jobs.follow_listings(|listed| {
+        answers.retain(|file: &String, _| listed.folder_probes.iter().any(|it| it.file == *file));
+        for probe in listed.folder_probes {
+            answers.entry(probe.file.clone()).or_insert_with(|| {
+                let answer = destination::answer_probe(jobs.clone(), probe, address.clone());
+                AbortOnDropHandle::new(tasks.spawn(boxed(answer)))
+            });
+        }
         let mut all = listed.jobs;
         all.retain(Job::is_running);
         // By location, because a schedule that replaces another one continues its log.

@@ -7,9 +7,9 @@ use rangedb_jobs::backup::Job;
 use rangedb_jobs::links::Link;
 use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
-use rangedb_proto::internal::v1::{ListJobsRequest, ListJobsResponse};
+use rangedb_proto::internal::v1::{FolderProbe, ListJobsRequest, ListJobsResponse};
 use rangedb_proto::v1::{EtcdStore, ListRangesRequest};
-use rangedb_types::Timestamp;
+use rangedb_types::{FeatureLevel, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,6 +28,8 @@ pub fn deadline() -> Instant {
 pub struct LocalCluster {
     pub placement: Arc<PlacementClient>,
     pub dispatcher: Arc<Dispatcher>,
+    /// Held by the thread that looks into a folder for the status, so that a folder that hangs blocks only one.
+    pub folder_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Placement's records at one revision.
@@ -37,6 +39,9 @@ pub struct Listing {
     pub encrypted_job_ids: Vec<u64>,
     pub stores: Vec<EtcdStore>,
     pub links: Vec<Link>,
+    pub folder_probes: Vec<FolderProbe>,
+    pub probed_gateways: u64,
+    pub has_users: bool,
 }
 
 impl Listing {
@@ -47,6 +52,9 @@ impl Listing {
         Ok(Self {
             jobs,
             encrypted_job_ids: listed.encrypted_job_ids.clone(),
+            folder_probes: listed.folder_probes.clone(),
+            probed_gateways: listed.probed_gateways,
+            has_users: listed.has_users,
             stores: listed.etcd_stores.clone(),
             links: listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?,
         })
@@ -69,6 +77,10 @@ impl LocalCluster {
     {
         let attempt = |channel| method(PlacementBackupsClient::new(channel), message.clone());
         self.placement.call_channel(attempt, deadline()).await
+    }
+
+    pub(crate) fn is_active(&self, level: FeatureLevel) -> bool {
+        self.dispatcher.levels.is_active(level)
     }
 
     /// A new timestamp.

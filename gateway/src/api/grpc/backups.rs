@@ -4,7 +4,7 @@ use crate::auth::{Authorized, Protected};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_jobs::JobError;
 use rangedb_gateway_jobs::backup::Jobs;
-use rangedb_jobs::backup::{Job, JobState, Task, last_restorable, warnings};
+use rangedb_jobs::backup::{Job, JobState, Task, warnings};
 use rangedb_proto::internal::gateway::backups_server::Backups;
 use rangedb_proto::v1::backup_job::State;
 use rangedb_proto::v1::{
@@ -36,13 +36,19 @@ fn to_wire(job: Job) -> BackupJob {
         JobState::Cancelled => State::Cancelled,
     };
     let version = match &job.task {
+        // One that could not start has no version.
+        Task::Backup { .. } if job.progress.backing_up.is_zero() && job.lease.sequence == 0 => {
+            Timestamp::ZERO
+        }
         Task::Backup { .. } => job.started,
-        Task::Schedule(_) => job.restorable(),
+        Task::Schedule(_) => job.progress.last_backup,
         Task::Verify { .. } => Timestamp::ZERO,
         Task::Restore(restore) => restore.to,
         Task::Rewind { to, .. } => *to,
     };
+    let log_until = Some(job.restorable()).filter(|until| *until > job.progress.last_backup);
     BackupJob {
+        log_until_version: log_until.unwrap_or_default().0,
         job_id: job.id,
         kind: job.task.kind().to_owned(),
         state: state.into(),
@@ -94,7 +100,7 @@ impl Backups for BackupsService {
     ) -> Result<Response<BackupStatus>, Status> {
         Authorized::check(request)?;
         let (jobs, now) = (self.0.all().await?, self.0.now().await?);
-        let restorable = last_restorable(&jobs);
+        let restorable = self.0.last_restorable(&jobs).await;
         let age = restorable.map(|version| now.since(version)).unwrap_or_default();
         Ok(Response::new(BackupStatus {
             restorable_version: restorable.unwrap_or_default().0,

@@ -112,7 +112,9 @@ impl Jobs {
                     let request = CancelBackupJobRequest { job_id: job.job_id };
                     call(self.rpc().cancel_backup_job(request)).await?;
                 } else {
-                    ensure!(job.state() == State::Succeeded, "{job:?}");
+                    // The caller of a backup that could not start got the error, and has repeated it.
+                    let has_not_started = job.kind == "backup" && job.version == 0;
+                    ensure!(job.state() == State::Succeeded || has_not_started, "{job:?}");
                 }
             }
             Ok(())

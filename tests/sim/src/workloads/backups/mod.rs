@@ -13,7 +13,7 @@ use jobs::Jobs;
 use rangedb_client::proto::{
     CreateBackupRequest, RestoreRequest, ScheduleBackupsRequest, StoredBackup, VerifyBackupsRequest,
 };
-use rangedb_client::{Client, Version};
+use rangedb_client::{Client, RangeQuery, Version};
 use rangedb_sim_world::random;
 use std::time::Duration;
 use target::RestoreTarget;
@@ -64,6 +64,12 @@ impl Backups {
         for client in &self.jobs.intruders {
             self.chain.write(self.context.cluster(), client).await?;
         }
+        // A restore of no key fails, and no write deletes the head of the chain.
+        while !matches!(self.jobs.client.count(RangeQuery::prefix(PREFIX)).await, Ok(1..)) {
+            ensure!(!self.context.is_overdue(), "the chain has no key");
+            self.chain.write(self.context.cluster(), &self.jobs.client).await?;
+            think().await;
+        }
         let has_log = random::one_in(2);
         if has_log {
             self.schedule().await?
@@ -108,7 +114,7 @@ impl Backups {
         let request = CreateBackupRequest {
             location: self.jobs.location(),
             incremental,
-            bytes_per_second: 0,
+            ..CreateBackupRequest::default()
         };
         let start = async || call(self.jobs.rpc().create_backup(request.clone())).await;
         let written = self.chain.history().versions().max().unwrap_or_default();
@@ -182,7 +188,7 @@ impl Backups {
                 prefix: PREFIX.into(),
                 into: Some(target.prefix.clone().into()),
                 bytes_per_second: *random::pick(&[0, 100]),
-                metadata: false,
+                ..RestoreRequest::default()
             };
             Ok((call(self.jobs.rpc().restore(request)).await?, target))
         };

@@ -1,0 +1,74 @@
+//! Finds out whether all gateways see the same folder for backups.
+//!
+//! Gateways cannot call each other, so one writes a file, and the others learn its name from their listing of jobs.
+
+use super::LeaderState;
+use rangedb_proto::internal::v1::{FolderProbe, FolderProbeAnswer};
+use rangedb_types::FeatureLevel;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const PROBES_MAX: usize = 64;
+const PROBLEMS_NAMED_MAX: usize = 10;
+/// Gateways get a listing once a second. One that has not answered by this time is taken to be down.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The probes that wait for answers, by the name of their file.
+#[derive(Default)]
+pub(crate) struct FolderProbes(watch::Sender<BTreeMap<String, OpenProbe>>);
+
+struct OpenProbe {
+    probe: FolderProbe,
+    /// The problem of each sender.
+    answers: BTreeMap<u64, String>,
+}
+
+/// Removes a probe when its call ends.
+struct Registration<'a>(&'a FolderProbes, String);
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|probes| drop(probes.remove(&self.1)));
+    }
+}
+
+impl FolderProbes {
+    pub(crate) fn open(&self) -> Vec<FolderProbe> {
+        self.0.borrow().values().map(|open| open.probe.clone()).collect()
+    }
+
+    pub(crate) fn answer(&self, FolderProbeAnswer { file, sender, problem }: FolderProbeAnswer) {
+        self.0.send_modify(|probes| {
+            if let Some(open) = probes.get_mut(&file) {
+                open.answers.insert(sender, problem);
+            }
+        });
+    }
+}
+
+impl LeaderState {
+    /// The number of connected gateways whose release answers probes.
+    pub(crate) fn probed_gateways(&self) -> usize {
+        let gateways = self.gateways.lock();
+        gateways.all().filter(|it| it.release.supported.max >= FeatureLevel::SIXTH).count()
+    }
+
+    /// The problems of the gateways that do not find the file. `None` if too many probes are open.
+    pub(crate) async fn probe_folder(&self, probe: FolderProbe) -> Option<Vec<String>> {
+        let (probes, file) = (&self.folder_probes.0, probe.file.clone());
+        if probes.borrow().len() >= PROBES_MAX {
+            return None;
+        }
+        let open = OpenProbe { probe, answers: BTreeMap::new() };
+        probes.send_modify(|probes| drop(probes.insert(file.clone(), open)));
+        let _registration = Registration(&self.folder_probes, file.clone());
+        let (expected, mut changes) = (self.probed_gateways(), probes.subscribe());
+        let answered =
+            changes.wait_for(|it| it.get(&file).is_none_or(|it| it.answers.len() >= expected));
+        drop(tokio::time::timeout(ANSWER_TIMEOUT, answered).await);
+        let probes = probes.borrow();
+        let problems = probes.get(&file)?.answers.values().filter(|problem| !problem.is_empty());
+        Some(problems.take(PROBLEMS_NAMED_MAX).cloned().collect())
+    }
+}
