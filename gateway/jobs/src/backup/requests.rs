@@ -211,6 +211,7 @@ impl Jobs {
             metadata,
             bytes_per_second,
             keys_only,
+            ..
         } = request;
         let (given, into) = (location.unwrap_or_default(), into.unwrap_or_else(|| prefix.clone()));
         check_prefix("prefix", &prefix)?;
