@@ -1,7 +1,17 @@
 // Batches and their conditions. A batch is a transaction, because the route `/batch` cannot be repeated safely after a
 // lost answer.
 
-import { checkOptions, compare, type Data, toKey, toTtlMs, toValue, toVersion, type Version } from "./data.js";
+import {
+  checkOptions,
+  compare,
+  type Data,
+  refuseUnset,
+  toKey,
+  toTtlMs,
+  toValue,
+  toVersion,
+  type Version,
+} from "./data.js";
 import type { Entry } from "./entry.js";
 import { ConditionFailedError, InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
@@ -9,7 +19,6 @@ import { toDelta } from "./increments.js";
 import { toKeys } from "./reads.js";
 import type { Work } from "./transact.js";
 import type { TransactionScope } from "./transaction.js";
-import { isUnset, warnOnce } from "./warnings.js";
 
 /** Keys with their new values, as an object, a `Map` or a list of pairs. `null` deletes a key. */
 export type Writes = Readonly<Record<string, Data | null>> | Iterable<readonly [Data, Data | null]>;
@@ -33,7 +42,7 @@ export type Condition = { key: Data; version: Version } | { key: Data; value: Da
 export interface BatchOptions extends CallOptions {
   /** All keys that are put or created expire after this time. */
   ttlMs?: number | undefined;
-  /** All of them must hold at the commit. Otherwise the batch throws `ConditionFailedError`. */
+  /** All of them must hold at the commit. Otherwise the batch throws `ConditionFailedError`. `undefined` is refused. */
   conditions?: readonly Condition[] | undefined;
 }
 
@@ -119,9 +128,7 @@ function writeAll(transaction: TransactionScope, pairs: Pair[], ttlMs: number | 
 /** The transaction of a batch, which returns its version. With conditions it must be serializable. */
 export function batchWork(writes: BatchWrites, options: BatchOptions): Work<void, bigint> {
   checkOptions(options, ["ttlMs", "conditions", ...CALL_OPTIONS]);
-  if (isUnset(options, "conditions")) {
-    warnOnce("with conditions: undefined the batch has no condition; if that is meant, pass conditions: []");
-  }
+  refuseUnset(options, "conditions", "for a batch without conditions, omit it or pass []");
   const [pairs, checks, ttlMs] = [pairsOf(writes, 1), checksOf(options.conditions ?? []), toTtlMs(options.ttlMs)];
   const run = async (transaction: TransactionScope): Promise<void> => {
     const failure = await firstFailure(transaction, checks);

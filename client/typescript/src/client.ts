@@ -24,6 +24,7 @@ import {
 } from "./data.js";
 import { type Election, electionOf } from "./election.js";
 import type { Entry } from "./entry.js";
+import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, Gateways } from "./gateways.js";
 import { toDelta } from "./increments.js";
 import { lockKeysOf } from "./lease.js";
@@ -79,7 +80,10 @@ function ttlOf(ttlMs: number | undefined): string | undefined {
   return ttlMs === undefined ? undefined : `${toMs(ttlMs, "ttlMs")}ms`;
 }
 
-/** A client of a RangeDB cluster. One is enough for a whole program; it connects on first use. */
+/**
+ * A client of a RangeDB cluster. One is enough for a whole program; it connects on first use. It stays with the cluster that
+ * it reaches first: while another one answers at its endpoints, calls throw `InvalidArgumentError`.
+ */
 export class Client implements AsyncDisposable {
   readonly #gateways: Gateways;
   readonly #writer: Writer;
@@ -186,6 +190,9 @@ export class Client implements AsyncDisposable {
     checkOptions(options, [...BOUNDS, ...CALL_OPTIONS]);
     const span = toSpan(options);
     const bounds = (options as Bounds).prefix === undefined ? { ...span } : { prefix: span.start };
+    if (Object.values(bounds).some((bound) => bound.length === 0)) {
+      throw new InvalidArgumentError("give a prefix, or a start and an end; none of them may be empty", "prefix");
+    }
     return this.#writer.write(span, { method: "DELETE", path: pathOf("/keys", undefined, bounds) }, options);
   }
 
@@ -226,7 +233,8 @@ export class Client implements AsyncDisposable {
 
   /**
    * Runs a function in a transaction, commits, and returns the result of the function. After a conflict it runs again, so
-   * its side effects may happen more than once. If it throws, nothing is written.
+   * its side effects may happen more than once. If it throws, nothing is written. If it writes a key of the transaction
+   * through this client, that write and `transact` throw `InvalidArgumentError`.
    */
   async transact<Result>(
     run: (transaction: TransactionScope) => Result | Promise<Result>,

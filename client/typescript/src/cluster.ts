@@ -1,13 +1,13 @@
 // Keeps a client within one cluster. Every request names the cluster that the client expects. A gateway of another one
 // refuses it and names its own, which is also how a new client learns it. Only then are the other gateways asked.
-// Invariant: while gateways of two clusters answer, the client expects none, so both refuse all its requests.
+// Invariants: a client uses only the first cluster that it has accepted; while gateways of two clusters answer, it expects
+// none, so both refuse all its requests.
 
 import type { Allowance, Choice, Probes } from "./distance.js";
 import { InvalidArgumentError, UnavailableError } from "./errors.js";
 import { FailedAnswer } from "./failure.js";
 import type { Settings } from "./settings.js";
 import { now, within } from "./waiting.js";
-import { warn } from "./warnings.js";
 
 const EXPECTED_HEADER = "Rangedb-Expected-Cluster";
 const ID_HEADER = "Rangedb-Cluster-Id";
@@ -22,14 +22,6 @@ const LATER_WAIT_MS = 2000;
 
 type Init = RequestInit & { headers: Record<string, string> };
 
-/** Where a write goes. */
-export interface Destination {
-  /** The cluster of its last attempt, if that is known. */
-  cluster?: string | undefined;
-  /** An attempt may have been applied, so no other cluster may get the write or tell its outcome. */
-  isFixed?: boolean;
-}
-
 /** The cluster of a gateway that has refused a request for another one. */
 function refusingCluster(response: Response): string | null {
   return response.status === 503 ? response.headers.get(ID_HEADER) : null;
@@ -40,7 +32,7 @@ export class Cluster implements Probes {
   readonly #choice: Choice;
   readonly #allowance: Allowance;
   #expected = UNKNOWN;
-  /** The last cluster that the client has used. */
+  /** The cluster that the client has accepted. */
   #used: string | undefined;
   #waitMs = FIRST_WAIT_MS;
   /** The comparison of the gateways that is in progress. Its result describes a conflict. */
@@ -53,12 +45,10 @@ export class Cluster implements Probes {
   }
 
   /**
-   * Sends a request that only the expected cluster accepts. Throws a `FailedAnswer` if two clusters answer, or if the
+   * Sends a request that only the expected cluster accepts. Throws a `FailedAnswer` if another one answers, or if the
    * client has meanwhile chosen another gateway.
    */
-  async fetch(gateway: string, path: string, init: Init, timeoutMs: number, to: Destination = {}): Promise<Response> {
-    if (to.isFixed && to.cluster) return this.#fetchFrom(to.cluster, gateway, path, init);
-    to.cluster = this.#used;
+  async fetch(gateway: string, path: string, init: Init, timeoutMs: number): Promise<Response> {
     const [began, chosen] = [now(), this.#choice.current];
     const response = await this.#send(gateway + path, init, this.#expected);
     const found = refusingCluster(response);
@@ -76,7 +66,6 @@ export class Cluster implements Probes {
     if (chosen !== this.#choice.current) {
       throw new FailedAnswer({ error: new UnavailableError("unavailable", `${gateway} has only named its cluster`) });
     }
-    to.cluster = this.#used;
     return this.#send(gateway + path, init, this.#expected);
   }
 
@@ -97,15 +86,6 @@ export class Cluster implements Probes {
     return response.status !== 503;
   }
 
-  async #fetchFrom(cluster: string, gateway: string, path: string, init: Init): Promise<Response> {
-    const response = await this.#send(gateway + path, init, cluster);
-    const found = refusingCluster(response);
-    if (!found) return response;
-    await response.text();
-    const message = `it was sent to cluster ${cluster}, but ${gateway} belongs to ${found}`;
-    throw new FailedAnswer({ error: new UnavailableError("unavailable", message), final: true });
-  }
-
   async #send(url: string, init: Init, expected: string): Promise<Response> {
     const [send, began] = [this.#settings.fetch ?? fetch, now()];
     const response = await send(url, { ...init, headers: { ...init.headers, [EXPECTED_HEADER]: expected } });
@@ -124,15 +104,18 @@ export class Cluster implements Probes {
     const asked = this.#settings.urls.filter((url) => url !== gateway).map((url) => ask(url).catch(() => []));
     const others = (await Promise.all(asked)).flat();
     await surveyed;
-    this.#expected = others.length > 0 ? UNKNOWN : found;
     if (others.length > 0) {
+      this.#expected = UNKNOWN;
       const advice = "correct them, or stop the server that does not belong";
       return `the endpoints belong to different clusters: ${gateway} to ${found}, ${others.join(", ")}; ${advice}`;
     }
-    if (this.#used !== undefined && this.#used !== found) {
-      warn(`cluster ${this.#used} has been replaced: ${gateway} belongs to ${found}, which this client now uses`);
+    this.#used ??= found;
+    if (this.#used !== found) {
+      const advice =
+        "bring the former data folder back, or, to use the new cluster, restart this program or create a new client";
+      return `cluster ${this.#used} has been replaced: ${gateway} belongs to ${found}; ${advice}`;
     }
-    this.#used = found;
+    this.#expected = found;
     return undefined;
   }
 }

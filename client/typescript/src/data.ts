@@ -2,7 +2,6 @@
 // Invariant: text and bytes are converted without loss, or not at all.
 
 import { InvalidArgumentError } from "./errors.js";
-import { isUnset, warnOnce } from "./warnings.js";
 
 /** A key or a value. Text is encoded as UTF-8. */
 export type Data = string | Uint8Array;
@@ -117,13 +116,26 @@ export function toSpan({ prefix, start, end }: Bounds): Span {
   return { start: first, end: first.slice(0, length).map((byte, at) => (at === length - 1 ? byte + 1 : byte)) };
 }
 
-/** Like `toSpan`, for calls to which a missing prefix gives all keys. */
-export function toSpanToRead(bounds: Bounds): Span {
-  const span = toSpan(bounds);
-  if (isUnset(bounds, "prefix") && span.start.length + span.end.length === 0) {
-    warnOnce('prefix: undefined selects all keys; if that is meant, omit the prefix or pass prefix: ""');
+/** Refuses an option that is present without a value, as when it comes from a variable that is not set. */
+export function refuseUnset<Options extends object>(
+  options: Options,
+  name: keyof Options & string,
+  remedy: string,
+): void {
+  if (name in options && (options[name] === undefined || options[name] === null)) {
+    throw new InvalidArgumentError(`the option ${name} is ${options[name]}; ${remedy}`, name);
   }
-  return span;
+}
+
+/** Like `toSpan`, for calls to which a missing bound gives more keys. Those of the form that is not used may be unset. */
+export function toSpanToRead(bounds: Bounds): Span {
+  if (bounds.prefix === undefined) {
+    if (bounds.start === undefined && bounds.end === undefined)
+      refuseUnset(bounds, "prefix", 'for all keys, omit it or pass ""');
+    refuseUnset(bounds, "start", 'to begin at the first key, omit it or pass ""');
+    refuseUnset(bounds, "end", 'to read up to the last key, omit it or pass ""');
+  }
+  return toSpan(bounds);
 }
 
 export function contains({ start, end }: Span, key: Uint8Array): boolean {

@@ -2,7 +2,7 @@
 // Invariant: if an attempt of a write may have been applied, the call ends with an answer or with the result of its
 // `ifUnknown`.
 
-import { Cluster, type Destination } from "./cluster.js";
+import { Cluster } from "./cluster.js";
 import { toMs } from "./data.js";
 import { Allowance, Choice } from "./distance.js";
 import { NotAuthenticatedError, OverloadedError, RangeDBError, UnavailableError } from "./errors.js";
@@ -39,8 +39,6 @@ export interface Call<Result> {
   ifAbsent?: () => Result;
   /** For writes: determines the result if the call fails after an attempt that may have been applied. */
   ifUnknown?: (cause: unknown) => Promise<Result>;
-  /** For writes: shared by all calls that send the write or ask for its outcome. */
-  destination?: Destination;
   /** An earlier call has sent this write. */
   isRepeated?: boolean;
   /** The answer has no end, so the gateway gets no time limit. */
@@ -153,7 +151,6 @@ export class Gateways {
         if ("result" in outcome) return outcome.result;
         const { error } = outcome;
         maybeApplied ||= outcome.maybeApplied ?? false;
-        if (maybeApplied && call.destination) call.destination.isFixed = true;
         this.#checkRunning(limit);
         if (error instanceof NotAuthenticatedError && mayRenew) {
           mayRenew = false;
@@ -229,7 +226,7 @@ export class Gateways {
     try {
       // A redirect could turn a write into a GET that succeeds.
       const init = { ...request, signal: controller.signal, redirect: "manual", cache: "no-store" } as const;
-      response = await this.#cluster.fetch(gateway, call.path, init, timeoutMs, call.destination);
+      response = await this.#cluster.fetch(gateway, call.path, init, timeoutMs);
       if (response.status === 200) return { result: await call.read(response, gateway) };
       const failure = await failureOfResponse(response, gateway);
       const isAbsent = response.status === 404 && failure.error.code === "condition_failed";

@@ -4,7 +4,6 @@
 import { LockLostError } from "./errors.js";
 import { CLOCK_MARGIN, type Grant, type Lease } from "./lease.js";
 import { type Limit, now, onAbort, pause } from "./waiting.js";
-import { warn } from "./warnings.js";
 
 /** The lease is renewed after this share of its time. It is also the time limit of one renewal. */
 const RENEWAL_SHARE = 1 / 3;
@@ -16,11 +15,12 @@ export class Holding {
   readonly lease: Lease;
   readonly #ending = new AbortController();
   #grant: Grant;
+  #isLost = false;
 
   constructor(lease: Lease, grant: Grant) {
     this.lease = lease;
     this.#grant = grant;
-    const stopListening = onAbort([lease.gateways.closed], () => this.end("its client is closed"));
+    const stopListening = onAbort([lease.gateways.closed], () => this.#end("its client is closed"));
     void this.#keepRenewing().finally(stopListening);
   }
 
@@ -34,23 +34,28 @@ export class Holding {
   }
 
   lose(reason: string): void {
-    if (!this.signal.aborted) this.#warnOfLoss(reason);
-    this.end(reason);
+    this.#isLost ||= !this.signal.aborted;
+    this.#end(reason);
   }
 
-  /** Deletes the keys; the caller then calls `end`. Only this call notices a lock that was broken after its last renewal. */
+  /** Deletes the keys. Only this call notices a lock that was broken after its last renewal. */
   async release(limit: Limit): Promise<void> {
     const wasHeld = this.held;
-    if (!(await this.lease.release(limit)) && wasHeld) this.#warnOfLoss("it has another holder, or was deleted");
+    const releasing = this.lease.release(limit);
+    this.#end("it was released");
+    const wasOwn = await releasing.catch((error) => {
+      if (!this.#isLost) throw error;
+    });
+    if (this.#isLost) throw this.signal.reason;
+    if (wasHeld && !wasOwn) throw this.#lostError("it had another holder before its release, or was deleted");
   }
 
-  #warnOfLoss(reason: string): void {
-    warn(`the lock ${this.lease.keys.label} was lost before its release: ${reason}`);
+  #end(reason: string): void {
+    if (!this.signal.aborted) this.#ending.abort(this.#lostError(reason));
   }
 
-  end(reason: string): void {
-    if (this.signal.aborted) return;
-    this.#ending.abort(new LockLostError("lock_lost", `the lock ${this.lease.keys.label} is not held: ${reason}`));
+  #lostError(reason: string): LockLostError {
+    return new LockLostError("lock_lost", `the lock ${this.lease.keys.label} is not held: ${reason}`);
   }
 
   async #keepRenewing(): Promise<void> {

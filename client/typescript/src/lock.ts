@@ -14,7 +14,7 @@ import { warn } from "./warnings.js";
 
 /**
  * A lock, which is renewed in the background until it is released or lost. Its writes are guarded: they throw
- * `LockLostError`, and write nothing, once it is no longer held. A loss also causes a warning. The object stands for one
+ * `LockLostError`, and write nothing, once it is no longer held. So does its release. The object stands for one
  * acquisition: `await using` throws if the lock is no longer held, or was already used for a block.
  */
 export interface Lock extends AsyncDisposable {
@@ -32,7 +32,10 @@ export interface Lock extends AsyncDisposable {
     run: (transaction: TransactionScope) => Result | Promise<Result>,
     options?: CallOptions,
   ): Promise<Result>;
-  /** Lets the next holder in. If this fails, the lock expires. Further calls do nothing. */
+  /**
+   * Lets the next holder in. If this fails, the lock expires. Further calls do nothing. Throws `LockLostError` if the lock
+   * was lost before: the work that it protects may have overlapped with another holder's.
+   */
   release(options?: CallOptions): Promise<void>;
   /** As a callback, it ignores its argument. */
   release(ignored?: CallbackArgument): Promise<void>;
@@ -101,7 +104,6 @@ export class HeldLock implements Leadership {
     const options = optionsUnlessForeign(argument);
     if (this.#released) return this.#released.catch(() => {});
     this.#released = this.#holding.release(this.#holding.lease.gateways.limit(options));
-    this.#holding.end("it was released");
     return this.#released;
   }
 

@@ -2,13 +2,12 @@
 // Invariants: a parameter never becomes a part of the text; no integer is rounded in either direction.
 
 import { checkOptions, pathOf, toBase64, toBytes, toText } from "./data.js";
-import { InvalidArgumentError } from "./errors.js";
+import { InvalidArgumentError, RangeDBError } from "./errors.js";
 import { FailedAnswer, failureOfException, failureOfProblem, type Problem } from "./failure.js";
 import type { Call, Gateways } from "./gateways.js";
 import { LineStream } from "./lines.js";
 import { momentOf, READ_OPTIONS, type ReadOptions } from "./reads.js";
 import { onAbort, pause } from "./waiting.js";
-import { isUnset, warnOnce } from "./warnings.js";
 
 /** A JSON value. Integers beyond ±2^53 are `bigint`s. A key or value that is not UTF-8 is `{ base64: "…" }`. */
 export type Cell = null | boolean | number | bigint | string | Cell[] | { [member: string]: Cell };
@@ -19,8 +18,8 @@ export type QueryParameter = Cell | Uint8Array | readonly QueryParameter[];
 export interface QueryOptions extends ReadOptions {
   /** Scans every range, also if an index fits. The result is the same. */
   noIndex?: boolean | undefined;
-  /** Asks for one page of `LIMIT` rows: `""` for the first page, and then the `cursor` of the previous result. */
-  cursor?: string | undefined;
+  /** Asks for one page of `LIMIT` rows: `undefined` or `""` for the first page, and then the `cursor` of the previous result. */
+  cursor?: string | null | undefined;
   /** Continues the cursor in the latest data, so that it never expires. Rows may then be missed or repeated. */
   latest?: boolean | undefined;
 }
@@ -47,7 +46,7 @@ export interface QuerySummary extends Omit<QueryResult, "rows"> {
 
 /**
  * The rows of a query, fetched as they are consumed. If the gateway fails, the iteration throws after the rows so far.
- * Leaving a loop over it closes it.
+ * Leaving a loop over it closes it, and a second loop throws.
  */
 export interface QueryRows<Row = Record<string, Cell>> extends AsyncIterable<Row>, AsyncDisposable {
   /** It has `columns` and `version` from the beginning on, and the rest after the last row. */
@@ -106,7 +105,7 @@ function rowsOf<Row>(
 ): QueryRows<Row> {
   const signals = [options.signal, gateways.closed];
   const stopListening = onAbort(signals, () => reader.lines.close());
-  let isClosed = false;
+  let [isClosed, isOver] = [false, false];
   const close = (): void => {
     isClosed = true;
     stopListening();
@@ -132,11 +131,16 @@ function rowsOf<Row>(
       if (!final) gateways.leave(gateway);
       throw error;
     } finally {
+      isOver = true;
       close();
     }
   }
   const [rows, dispose] = [iterate(), async () => close()];
-  return { summary: reader.summary, close, [Symbol.asyncIterator]: () => rows, [Symbol.asyncDispose]: dispose };
+  const begin = (): AsyncGenerator<Row> => {
+    if (isOver) throw new RangeDBError("closed", "the rows were already read; call queryStream again for each loop");
+    return rows;
+  };
+  return { summary: reader.summary, close, [Symbol.asyncIterator]: begin, [Symbol.asyncDispose]: dispose };
 }
 
 /** A query that finds no rows is silent, too, so another request checks the gateway. False once `signal` is aborted. */
@@ -156,12 +160,9 @@ function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omi
   checkOptions(options, ["noIndex", "cursor", "latest", ...READ_OPTIONS]);
   if (typeof sql !== "string") throw new InvalidArgumentError("the query must be a string", "sql");
   if (!Array.isArray(parameters)) throw new InvalidArgumentError("the parameters must be an array", "parameters");
-  const { cursor } = options;
+  const cursor = "cursor" in options ? (options.cursor ?? "") : undefined;
   if (cursor !== undefined && typeof cursor !== "string") {
-    throw new InvalidArgumentError('the cursor must be "" or that of the previous page', "cursor");
-  }
-  if (isUnset(options, "cursor")) {
-    warnOnce('with cursor: undefined the result has no next page; pass cursor: "" for the first page, or omit it');
+    throw new InvalidArgumentError('the cursor must be undefined, "" or that of the previous page', "cursor");
   }
   const page = cursor === undefined ? "" : `,"cursor":${JSON.stringify(cursor)}`;
   const latest = cursor && options.latest ? ',"latest":true' : "";

@@ -3,8 +3,7 @@
 
 import { type Begun, begin, release } from "./begin.js";
 import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
-import type { Destination } from "./cluster.js";
-import { checkLoss, checkOutsideWrites, observe } from "./conflicts.js";
+import { admitWrites, SelfConflicts } from "./conflicts.js";
 import { type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { queuedConflicts } from "./failure.js";
@@ -127,6 +126,7 @@ export async function transact<Returned, Result>(
   const options = { ...plan.options, deadline: given.timeoutMs === undefined ? undefined : deadline };
   let transaction: TransactionRun | undefined;
   const spans = (): Span[] => transaction?.spans(isolation === "serializable") ?? [];
+  const conflicts = new SelfConflicts(gateways, isolation === "serializable");
   for (let losses = 0; ; losses++) {
     let begun: Begun | undefined;
     const { bearer } = gateways;
@@ -134,14 +134,14 @@ export async function transact<Returned, Result>(
       begun = await begin(gateways, settings, { losses, spans }, options);
       const { token, id } = begun;
       transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
-      const returned = await runOnce(gateways, work, transaction, isolation);
+      const returned = await runOnce(conflicts, work, transaction, isolation);
       const content = transaction.toCommit(isolation === "serializable");
       const result = (version: bigint): Result => work.result(returned, version);
       if (!content) return await release(gateways, begun).then(() => result(BigInt(id)));
       return await commit(gateways, token, content, result, options);
     } catch (error) {
       await release(gateways, begun);
-      if (error instanceof ConflictError && isolation === "serializable") checkLoss(transaction);
+      if (error instanceof ConflictError) conflicts.checkLoss(transaction);
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
       // A transaction belongs to the credentials with which it began.
       const isOrphan = error instanceof InvalidArgumentError && error.field === "token" && bearer !== gateways.bearer;
@@ -153,7 +153,7 @@ export async function transact<Returned, Result>(
 }
 
 async function runOnce<Returned, Result>(
-  gateways: Gateways,
+  conflicts: SelfConflicts,
   work: Work<Returned, Result>,
   transaction: TransactionRun,
   isolation: Isolation,
@@ -166,29 +166,29 @@ async function runOnce<Returned, Result>(
     }
   };
   if (!work.isForeign || isolation === "read_committed") return run();
-  return observe(gateways, (write) => transaction.conflictsWith(write, isolation === "serializable"), run);
+  return conflicts.observe(transaction, run);
 }
 
 /** All attempts have the same token and writes, so the commit is applied once. */
-function commit<Result>(
+async function commit<Result>(
   gateways: Gateways,
   token: string,
   { writes, reads, primary }: Commit,
   result: (version: bigint) => Result,
   options: StepOptions,
 ): Promise<Result> {
-  checkOutsideWrites(gateways, () => writes.filter(({ op }) => op !== "check").map((write) => write.key_base64));
+  const written = (): string[] => writes.filter(({ op }) => op !== "check").map((write) => write.key_base64);
+  await admitWrites(gateways, written, gateways.limit(options));
   // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
   const json = JSON.stringify({ token, writes, reads });
   const body = writes.some(({ by }) => by) ? withExactDeltas(json) : json;
   const read = async (response: Response): Promise<Result> => result(await readVersion(response));
-  const destination: Destination = {};
 
   const send = (steps: StepOptions, isRepeated: boolean): Promise<Result> => {
     const ifUnknown = async (cause: unknown): Promise<Result> => {
       // The gateway reports a conflict only after it has rolled the transaction back.
       if (cause instanceof ConflictError) throw cause;
-      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, destination, steps);
+      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, steps);
       if (outcome === "committed") return send(steps, true);
       if (outcome === "unknown") throw new OutcomeUnknownError(cause, async (again) => send(again, true));
       if (!(cause instanceof RangeDBError && cause.retryable)) throw cause;
@@ -200,7 +200,7 @@ function commit<Result>(
       signal,
     };
     const path = "/transactions/commit";
-    return gateways.call({ method: "POST", path, body, read, isRepeated, ifUnknown, destination }, limit);
+    return gateways.call({ method: "POST", path, body, read, isRepeated, ifUnknown }, limit);
   };
   return send(options, false);
 }
@@ -210,14 +210,13 @@ async function rollBack(
   gateways: Gateways,
   token: string,
   primary: string,
-  destination: Destination,
   options: StepOptions,
 ): Promise<"rolled_back" | "committed" | "unknown"> {
   const body = JSON.stringify({ token, key_base64: primary });
   const read = (response: Response): Promise<unknown> => response.json();
   try {
     const path = "/transactions/rollback";
-    await gateways.call({ method: "POST", path, body, read, destination }, gateways.limit(options));
+    await gateways.call({ method: "POST", path, body, read }, gateways.limit(options));
     return "rolled_back";
   } catch (error) {
     return error instanceof RangeDBError && error.code === "transaction_committed" ? "committed" : "unknown";

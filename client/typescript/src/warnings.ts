@@ -1,4 +1,4 @@
-// Warnings about calls that are probably mistakes, and about locks that were lost.
+// Warnings about what leaves results right, but costs time or holds a lock too long.
 
 interface Process {
   emitWarning?: (message: string, type: string) => void;
@@ -18,9 +18,4 @@ export function warnOnce(message: string): void {
   if (shown.has(message)) return;
   shown.add(message);
   warn(message);
-}
-
-/** Whether an option is present without a value, as when it comes from a variable that is not set. */
-export function isUnset<Options extends object>(options: Options, name: keyof Options): boolean {
-  return name in options && (options[name] === undefined || options[name] === null);
 }

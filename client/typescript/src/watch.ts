@@ -9,6 +9,7 @@ import {
   checkOptions,
   type Data,
   pathOf,
+  refuseUnset,
   type Span,
   toKey,
   toMs,
@@ -22,7 +23,6 @@ import { EventStream, type ServerEvent } from "./events.js";
 import { failureOfProblem } from "./failure.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
 import { between, onAbort, pause, TIMER_MS_MAX } from "./waiting.js";
-import { isUnset, warnOnce } from "./warnings.js";
 
 export interface WatchOptions extends Bounds, CallOptions {
   /** Only this key, instead of bounds. */
@@ -73,8 +73,7 @@ const PAUSE_MS_MAX = 200;
 function spanOf(options: WatchOptions): Span {
   const hasBounds = [options.prefix, options.start, options.end].some((bound) => bound !== undefined);
   if (options.key === undefined) {
-    if (isUnset(options, "key") && !hasBounds)
-      warnOnce("key: undefined selects all keys; if that is meant, omit the key");
+    if (!hasBounds) refuseUnset(options, "key", "for all keys, omit it");
     return toSpanToRead(options);
   }
   if (hasBounds) throw new InvalidArgumentError("use either key, or bounds", "key");
@@ -95,6 +94,7 @@ export class ResumingWatch implements Watch {
   #version: bigint;
   /** The wait that a `poll` has begun, and the version before it. The next call takes its result. */
   #pending: Pending | undefined;
+  #wasLeft = false;
 
   private constructor(gateways: Gateways, options: WatchOptions) {
     checkOptions(options, ["key", ...BOUNDS, "after", "previous", "keysOnly", "kinds", ...CALL_OPTIONS]);
@@ -142,11 +142,14 @@ export class ResumingWatch implements Watch {
   }
 
   return(): Promise<IteratorResult<Change>> {
+    this.#wasLeft = true;
     this.close();
     return this.#changes.return(undefined);
   }
 
   [Symbol.asyncIterator](): this {
+    if (this.#wasLeft)
+      throw new RangeDBError("closed", "leaving a loop has closed the watch; call watch again, or use poll");
     return this;
   }
 

@@ -1,8 +1,7 @@
 // Writes outside of transactions, which servers recognise if they are repeated (docs/internals/life-of-a-write.md).
 // Invariant: all attempts of a write have the same id, and the same version from before the first.
 
-import type { Destination } from "./cluster.js";
-import { checkOutsideWrites } from "./conflicts.js";
+import { admitWrites, type Written } from "./conflicts.js";
 import { type Data, randomId, type Span, toBase64, toKey, toVersion, type Version } from "./data.js";
 import {
   ConditionFailedError,
@@ -47,14 +46,12 @@ export class Writer {
   }
 
   async write(keys: Data | Span, write: Write, options: CallOptions): Promise<bigint> {
-    checkOutsideWrites(this.#gateways, () => [
-      typeof keys === "object" && "start" in keys ? keys : toBase64(toKey(keys)),
-    ]);
     const limit = this.#gateways.limit(options);
+    const written = (): Written[] => [typeof keys === "object" && "start" in keys ? keys : toBase64(toKey(keys))];
+    await admitWrites(this.#gateways, written, limit);
     options.signal?.throwIfAborted();
     if (now() - this.#seen.at > SEEN_AGE_MS_MAX) await within(this.#renewSeen(limit), limit, "a gateway");
     const id = await randomId();
-    const destination: Destination = {};
     let seen: bigint | undefined;
     const headers = (): Record<string, string> => {
       // Chosen as late as possible, because the write may have waited for its turn.
@@ -68,7 +65,7 @@ export class Writer {
         this.#record(BigInt(String(answer.version)), began);
         return BigInt(answer[write.result ?? "version"]);
       };
-      return this.#gateways.call({ ...write, headers, read, isRepeated, ifUnknown, destination }, until);
+      return this.#gateways.call({ ...write, headers, read, isRepeated, ifUnknown }, until);
     };
     const ifUnknown = async (cause: unknown): Promise<never> => {
       if (FINAL_REFUSALS.some((refusal) => cause instanceof refusal)) throw cause;

@@ -47,5 +47,12 @@ def client(database):
 
 
 @pytest.fixture
+def rival(database):
+    """For concurrent writes in the function of a transaction of `client`, which refuses them."""
+    with Client(database.address) as rival:
+        yield rival
+
+
+@pytest.fixture
 def prefix():
     return f"{uuid.uuid4()}/"

@@ -2,7 +2,7 @@
 
     python holder.py Client|AsyncClient ADDRESS NAME KEY
 
-It prints its token. After SIGCONT it prints the outcome of that transaction, and of a later write.
+It prints its token. After SIGCONT it prints the outcome of that transaction, of a later write, and of the block.
 """
 
 import asyncio
@@ -48,10 +48,13 @@ async def hold_in_event_loop(ttl, lines):
 # A slow machine may lose the lock before the pause.
 for seconds in (2, 4, 8, 16):
     output = []
-    if kind == "Client":
-        hold(seconds, output)
-    else:
-        asyncio.run(hold_in_event_loop(seconds, output))
+    try:
+        if kind == "Client":
+            hold(seconds, output)
+        else:
+            asyncio.run(hold_in_event_loop(seconds, output))
+    except rangedb.LockLost:
+        output.append("lost")
     if pauses:
         print(*output)
         break

@@ -5,6 +5,8 @@ no coroutine here suspends.
 """
 
 import asyncio
+import contextlib
+import contextvars
 import inspect
 import json
 import uuid
@@ -83,7 +85,9 @@ class Scenario:
             for watch in self.watches.values():
                 await result_of(watch.close())
             for lock in self.locks.values():
-                await result_of(lock.release())
+                # The steps have failed, or were repeated, if that matters.
+                with contextlib.suppress(rangedb.LockLost):
+                    await result_of(lock.release())
 
 
 class Steps:
@@ -148,7 +152,9 @@ class Steps:
 
 class TransactionSteps(Steps):
     async def do_outside(self, steps):
-        await ClientSteps(self.scenario, self.scenario.client).run(steps)
+        # In the context of the function, the client would refuse the writes.
+        work, context = ClientSteps(self.scenario, self.scenario.client).run(steps), contextvars.Context()
+        await result_of(context.run(asyncio.create_task if self.scenario.is_async else run_blocking, work))
 
     async def do_fail(self):
         raise ApplicationError

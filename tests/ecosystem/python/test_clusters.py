@@ -1,14 +1,13 @@
-"""A client refuses endpoints of two clusters while both answer, and follows a cluster that has been replaced."""
+"""A client refuses endpoints of two clusters while both answer, and stays with its cluster if that is replaced."""
 
 import asyncio
 import pickle
-import shutil
 
 import pytest
 from databases import STOP_SECONDS
 from launcher import Launcher
 from lossy import LossyGateway
-from rangedb import AsyncClient, Client, InvalidArgument, OutcomeUnknown, RangeDBError, RangeDBWarning
+from rangedb import AsyncClient, Client, InvalidArgument, OutcomeUnknown, RangeDBError
 
 CLUSTERS = "different clusters"
 TIMEOUT = 20
@@ -44,16 +43,25 @@ def test_endpoints_of_two_clusters_are_refused_while_both_answer(database, other
     assert client.get(key) == b"one"
 
 
-def test_a_client_warns_and_follows_when_its_cluster_is_replaced(other, tmp_path):
-    with Client(other.address, timeout=TIMEOUT) as db:
-        db.put("key", "old")
+def test_a_client_stays_with_its_cluster(other, tmp_path):
+    def restart(folder, aside):
         other.kill()
-        shutil.rmtree(tmp_path / "data")
+        (tmp_path / "data").rename(tmp_path / aside)
+        if folder:
+            (tmp_path / folder).rename(tmp_path / "data")
         other.start()
         other.wait_for_url(f"http://{other.http}/health/ready")
-        with pytest.warns(RangeDBWarning, match="has been replaced"):
-            assert db.get("key") is None
-        db.put("key", "new")
+
+    with Client(other.address, timeout=TIMEOUT) as db, db.watch("quiet") as changes:
+        db.put("invoice", "41")
+        restart(None, aside="volume")
+        for call in (lambda: db.increment("invoice"), lambda: db.get("invoice"), lambda: changes.poll(TIMEOUT)):
+            with pytest.raises(InvalidArgument, match="has been replaced"):
+                call()
+        with Client(other.address, timeout=TIMEOUT) as new:
+            assert new.count() == 0
+        restart("volume", aside="empty")
+        assert db.increment("invoice") == 42
 
 
 WRITES = {
@@ -69,15 +77,9 @@ def check_stays_unknown(own, other, key, method, change):
     with LossyGateway(own, passes_metadata=True) as first, LossyGateway(own, passes_metadata=True) as second:
         endpoints = [first.address, second.address] if change == "mixed" else [first.address]
         with Client(endpoints, timeout=TIMEOUT) as db:
-
-            def move(gateway):
-                gateway.lead_to(other)
-                if change == "followed":
-                    db.get(key)
-
             first.responses_lost = second.responses_lost = {method: 1}
-            first.after_loss = lambda: move(second if change == "mixed" else first)
-            second.after_loss = lambda: move(first)
+            first.after_loss = lambda: (second if change == "mixed" else first).lead_to(other)
+            second.after_loss = lambda: first.lead_to(other)
             with pytest.raises(OutcomeUnknown) as raised:
                 WRITES[method](db, key)
             with pytest.raises(RangeDBError) as refused:
@@ -86,10 +88,9 @@ def check_stays_unknown(own, other, key, method, change):
     return raised.value
 
 
-@pytest.mark.filterwarnings("ignore:.*has been replaced")
 def test_a_write_that_may_have_been_applied_stays_in_its_cluster(database, other, client, prefix):
     with Client(other.address, timeout=TIMEOUT) as second:
-        for change in ("replaced", "followed", "mixed"):
+        for change in ("replaced", "mixed"):
             for method in WRITES:
                 key = f"{prefix}{change}/{method}"
                 version = second.put(key, "1")

@@ -103,6 +103,18 @@ def test_a_loss_after_the_last_renewal_is_not_reported_as_success(start, client,
         assert code == 6 and "lost" in errors and next_holder.put(prefix, "still held")
 
 
+def test_a_pause_while_a_child_of_the_command_still_runs_is_not_reported_as_success(start, client, prefix):
+    child = '(trap "kill -STOP $PPID; echo paused" TERM; echo started; while :; do sleep 1; done)'
+    process = start(f"{child} & read line", ttl=5)
+    assert process.stdout.readline() == "started\n"
+    print(file=process.stdin, flush=True)
+    assert process.stdout.readline() == "paused\n"
+    with client.lock(prefix, ttl=HOUR, timeout=LIMIT):
+        process.send_signal(signal.SIGCONT)
+        code, _, errors = finish(process)
+    assert code == 6 and "lost" in errors
+
+
 def test_an_unanswered_acquisition_is_not_reported_as_a_lost_lock(start, lossy):
     lossy.responses_lost.update(Conditional=1_000_000)
     # On a slow machine the time may pass before the request is sent.

@@ -31,7 +31,7 @@ def test_a_holder_that_is_paused_beyond_its_time_cannot_write(database, client, 
                 # The key is still unwritten, so only the guard can refuse the commit.
                 holder.send_signal(signal.SIGCONT)
                 token, *outcomes = holder.communicate(timeout=LIMIT)[0].split()
-                assert (outcomes, holder.returncode) == (["refused", "refused"], 0)
+                assert (outcomes, holder.returncode) == (["refused", "refused", "lost"], 0)
                 assert client.get(name) is None
                 assert int(token) < lock.token < lock.put(name, "next holder"), "the late release removed nothing"
 
@@ -72,10 +72,9 @@ def test_lost_answers_do_not_cost_the_lock(lossy, client, prefix):
 
 def test_a_lock_that_cannot_be_renewed_is_reported_as_lost(lossy, client, prefix):
     lossy.requests_lost["Put"] = FOREVER
-    with Client(lossy.address) as through, through.lock(prefix, ttl=1) as lock:
+    with pytest.raises(LockLost) as lost, Client(lossy.address) as through, through.lock(prefix, ttl=1) as lock:
         assert lock.wait_lost(LIMIT) and not lock.held
-        with pytest.raises(LockLost) as lost:
-            lock.put(prefix, "v")
+        lock.put(prefix, "v")
     assert (lost.value.name, lost.value.retryable) == (prefix.encode(), False)
     assert client.get(prefix) is None
 

@@ -44,12 +44,12 @@ def test_a_guarded_batch_names_the_condition_that_failed(client, prefix):
     assert (failed.index, failed.value, failed.version) == (1, b"1", version)
 
 
-def test_a_transaction_runs_again_if_a_checked_key_has_changed(client, prefix):
+def test_a_transaction_runs_again_if_a_checked_key_has_changed(client, rival, prefix):
     a, b, runs = prefix + "a", prefix + "b", []
 
     def run(transaction):
         if not runs:
-            client.put(a, "changed")
+            rival.put(a, "changed")
         runs.append(transaction)
         transaction.put(b, str(len(runs)))
         transaction.check(a)

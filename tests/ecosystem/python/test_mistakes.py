@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import rangedb
 from launcher import wait_until
-from rangedb import AsyncClient, Client, Conflict, LockLost, RangeDBError
+from rangedb import AsyncClient, Client, Condition, Conflict, InvalidArgument, LockLost, RangeDBError
 
 LIMIT = 60
 HOUR = 3600
@@ -62,9 +63,16 @@ def test_asynchronous_locks_and_holds_refuse_a_second_block(database, prefix):
     asyncio.run(main())
 
 
-def test_a_block_that_has_lost_its_lock_warns(lossy, client, prefix):
-    with warns("was lost"), client.lock(prefix, ttl=HOUR):
+def test_a_block_that_has_lost_its_lock_raises(lossy, client, prefix):
+    with pytest.raises(LockLost), client.lock(prefix, ttl=HOUR):
         client.delete_range(prefix=prefix)
+    with pytest.raises(KeyError), client.lock(prefix, ttl=HOUR):
+        client.delete_range(prefix=prefix)
+        raise KeyError("the error of the block says more")
+    with client.elect(prefix).campaign("me", ttl=HOUR) as leadership:
+        client.delete_range(prefix=prefix)
+        with pytest.raises(LockLost):
+            leadership.resign()
     with pytest.raises(LockLost), client.lock(prefix, ttl=HOUR) as lock:
         client.delete_range(prefix=prefix)
         lock.put(prefix, "the error suffices")
@@ -73,8 +81,68 @@ def test_a_block_that_has_lost_its_lock_warns(lossy, client, prefix):
             # The repeated release finds no keys.
             lossy.responses_lost["Conditional"] = 1
         lossy.requests_lost["Put"] = 1 << 30
-        with warns("was lost"), through.lock(prefix, ttl=1) as lock:
+        with pytest.raises(LockLost), through.lock(prefix, ttl=1) as lock:
             lock.wait_lost(LIMIT)
+
+
+def test_a_block_that_stalls_its_event_loop_beyond_the_time_to_live_raises(database, client, prefix):
+    async def main():
+        async with AsyncClient(database.address) as db, db.lock(prefix, ttl=2):
+            client.lock(prefix, ttl=HOUR, timeout=LIMIT).release()
+            overlaps.append(True)
+
+    overlaps = []
+    with pytest.raises(LockLost):
+        asyncio.run(main())
+    assert overlaps
+
+
+def test_a_conditional_is_true_if_it_has_succeeded(database, client, prefix):
+    def take(db, name):
+        return db.conditional([Condition(prefix, exists=False)], {prefix: name})
+
+    async def main():
+        async with AsyncClient(database.address) as db:
+            return await take(db, "eve")
+
+    assert take(client, "ann")
+    assert not take(client, "bob") and not asyncio.run(main())
+
+
+def test_a_range_or_a_stream_of_rows_is_true_if_it_has_items(database, client, prefix):
+    sql = f'SELECT _key FROM "{prefix}"'
+    assert not client.range(prefix=prefix) and not client.query_stream(sql)
+    client.put(prefix, "{}")
+    for items in (client.range(prefix=prefix), client.query_stream(sql)):
+        assert items and len(list(items)) == 1 and items
+
+    async def main():
+        async with AsyncClient(database.address) as db:
+            assert await db.range(prefix=prefix) and not await db.range(prefix=prefix + "x")
+            for unread in (db.range(prefix=prefix), (await db.begin()).range(prefix=prefix), db.query_stream(sql)):
+                with pytest.raises(RangeDBError, match="not read yet"):
+                    bool(unread)
+
+    asyncio.run(main())
+
+
+def test_a_second_pass_over_a_range_or_a_stream_of_rows_raises(database, client, prefix):
+    sql = f'SELECT _key FROM "{prefix}"'
+    client.put(prefix, "{}")
+    for items in (client.range(prefix=prefix), client.query_stream(sql)):
+        first = iter(items)
+        assert [len(list(itertools.islice(first, 5))) for _ in range(2)] == [1, 0]
+        with pytest.raises(RangeDBError, match="already read"):
+            list(items)
+
+    async def main():
+        async with AsyncClient(database.address) as db:
+            for items in (db.range(prefix=prefix), db.query_stream(sql)):
+                assert len([it async for it in items]) == 1
+                with pytest.raises(RangeDBError, match="already read"):
+                    _ = [it async for it in items]
+
+    asyncio.run(main())
 
 
 def test_the_lock_of_a_thread_that_has_ended_expires(client, prefix):
@@ -96,56 +164,59 @@ def test_a_dropped_lock_warns_at_its_line(client, prefix):
         client.lock(prefix)
 
 
-def test_none_as_a_version_warns(client, prefix):
+def test_none_as_a_version_is_refused(client, prefix):
     client.put(prefix, "1", if_absent=True, if_version=None)
     for write in (
         lambda **condition: client.put(prefix, "2", **condition),
         lambda **condition: client.set_ttl(prefix, HOUR, **condition),
         lambda **condition: client.delete(prefix, **condition),
     ):
-        with warns("if_absent=True"):
-            assert write(if_version=None)
+        before = client.get_entry(prefix).version
+        with pytest.raises(InvalidArgument, match="if_absent=True"):
+            write(if_version=None)
+        assert client.get_entry(prefix).version == before
         assert write() < write(if_version=rangedb.ANY_VERSION)
 
 
-def test_a_warning_appears_once_for_a_line(client, prefix):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("default")
-        for _ in range(3):
-            client.put(prefix, "1", if_version=None)
-    assert len(caught) == 1
-
-
-def test_none_as_a_prefix_key_or_cursor_warns(client, prefix):
-    sql = f'SELECT _key FROM "{prefix}" LIMIT 1'
-    for text, call in [
-        ("prefix=None", lambda: client.range(prefix=None)),
-        ("prefix=None", lambda: client.count(prefix=None)),
-        ("prefix=None", lambda: client.begin().range(prefix=None, limit=1)),
-        ("prefix=None", lambda: client.watch(None).close()),
-        ("key=None", lambda: client.watch(key=None).close()),
-        ("cursor=None", lambda: client.query(sql, cursor=None)),
+def test_none_as_a_prefix_or_key_is_refused(client, prefix):
+    for call in [
+        lambda: client.range(prefix=None),
+        lambda: client.count(prefix=None),
+        lambda: client.begin().range(prefix=None, limit=1),
+        lambda: client.watch(None).close(),
+        lambda: client.watch(key=None).close(),
     ]:
-        with warns(text):
+        with pytest.raises(InvalidArgument, match="is None"):
             call()
-    client.range(), client.range(prefix=""), client.count(prefix, prefix + "z", prefix=None), client.query(sql)
+    client.range(), client.range(prefix=""), client.count(prefix, prefix + "z", prefix=None)
     client.watch(None, key=prefix).close(), client.watch(prefix, key=None).close()
 
 
-def test_a_lone_positional_start_warns(database, client, prefix):
+def test_none_as_a_cursor_is_the_first_page(client, prefix):
+    client.batch({f"{prefix}{number:02}": "{}" for number in range(25)})
+    sql, cursor, rows = f'SELECT _key FROM "{prefix}" LIMIT 10', None, []
+    while not rows or cursor:
+        page = client.query(sql, cursor=cursor)
+        rows, cursor = rows + page.rows, page.cursor
+    assert len(rows) == 25 and client.query(sql).cursor is None
+
+
+def test_a_lone_positional_start_is_refused(database, client, prefix):
     client.batch({prefix + "a/1": "", prefix + "b/1": ""})
     for reader in (client, client.begin()):
-        with warns(r"range\(prefix=key\)"):
-            assert len(list(reader.range(prefix + "a/", limit=2))) == 2
+        for start in (prefix + "a/", ""):
+            with pytest.raises(InvalidArgument, match=r"range\(prefix=key\)"):
+                reader.range(start, limit=2)
         assert len(list(reader.range(start=prefix + "a/", limit=2))) == 2
+        assert len(list(reader.range(prefix + "a/", "", limit=2))) == 2
         assert len(list(reader.range(prefix + "a/", prefix + "b"))) == 1
-    with warns(r"count\(prefix=key\)"):
+    with pytest.raises(InvalidArgument, match=r"count\(prefix=key\)"):
         client.count(prefix)
 
     async def main():
         async with AsyncClient(database.address) as db:
             for call in (db.range, db.count, (await db.begin()).range):
-                with warns("prefix=key"):
+                with pytest.raises(InvalidArgument, match="prefix=key"):
                     await call(b"\xff")
 
     asyncio.run(main())
@@ -173,24 +244,24 @@ def test_a_range_has_a_version_also_if_it_is_empty(database, client, prefix):
     asyncio.run(main())
 
 
-def test_a_conflict_with_the_keys_of_a_lock_names_them(client, prefix):
+def test_a_conflict_with_the_keys_of_a_lock_names_them(client, rival, prefix):
     name = prefix[-9:-1]
     with client.lock(name, ttl=HOUR) as lock:
 
         def run(txn):
             txn.put(name + "/total", str(len(txn.range(prefix=name + "/"))))
-            client.set_ttl(name + "/.lock/lease", HOUR)
+            rival.set_ttl(name + "/.lock/lease", HOUR)
 
         with pytest.raises(Conflict, match=f"`{name}/.lock/lease`"):
             lock.transact(run, timeout=0)
 
 
-def test_a_closed_watch_or_query_warns_in_a_second_block(client, prefix):
+def test_a_closed_watch_or_query_refuses_a_second_block(client, prefix):
     for stream in (client.watch(prefix), client.query_stream(f'SELECT _key FROM "{prefix}"')):
         with stream:
             pass
-        with warns("is closed"), stream:
-            assert list(stream) == []
+        with pytest.raises(RangeDBError, match="is closed"), stream:
+            pytest.fail("the block finds no items")
 
 
 def test_a_second_reader_of_an_iterator_is_refused(database, client, prefix):

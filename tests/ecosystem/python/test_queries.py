@@ -60,7 +60,7 @@ def test_streams_and_pages_have_all_rows_and_the_notices(database, client, prefi
         assert (list(rows), rows.summary.notices) == (whole.rows, whole.notices)
     with client.query_stream(sql, [prefix]) as rows:
         assert next(rows) == whole[0]
-    assert list(rows) == []
+    assert next(rows, None) is None
 
     async def streamed():
         async with AsyncClient(database.address) as db:

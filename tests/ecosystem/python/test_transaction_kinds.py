@@ -94,10 +94,10 @@ def test_contending_pessimistic_transactions_lose_no_update(client, prefix):
     assert client.get_many(keys) == [b"8", b"8"]
 
 
-def test_a_pessimistic_transaction_checks_the_reads_that_it_has_not_locked(client, prefix):
+def test_a_pessimistic_transaction_checks_the_reads_that_it_has_not_locked(client, rival, prefix):
     def copy(txn):
         if (value := txn.get(prefix + "source")) is None:
-            client.put(prefix + "source", "new")
+            rival.put(prefix + "source", "new")
         txn.put(prefix, value or "stale")
 
     client.transact(copy, for_update=[prefix])
@@ -267,11 +267,11 @@ def test_a_pessimistic_transaction_need_not_lock_and_no_other_can(lossy, client,
         client.transact(lambda txn: txn.get_for_update(prefix))
 
 
-def test_the_snapshot_of_for_update_precedes_the_function(client, prefix):
+def test_the_snapshot_of_for_update_precedes_the_function(client, rival, prefix):
     def copy(txn):
         txn.check(prefix + "source")
         if (value := client.get(prefix + "source")) is None:
-            client.put(prefix + "source", "new")
+            rival.put(prefix + "source", "new")
         txn.put(prefix, value or "stale")
 
     client.transact(copy, for_update=[prefix], timeout=LIMIT)

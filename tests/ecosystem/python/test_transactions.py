@@ -53,7 +53,7 @@ READS = {
 
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("isolation, runs", [(None, 2), ("snapshot", 1)])
-def test_changed_reads_are_detected_at_the_commit(client, prefix, read, isolation, runs):
+def test_changed_reads_are_detected_at_the_commit(client, rival, prefix, read, isolation, runs):
     written, read_keys = READS[read]
     client.batch({prefix + "a": "1", prefix + "b": "2", prefix + "c": "3"})
     seen = []
@@ -61,7 +61,7 @@ def test_changed_reads_are_detected_at_the_commit(client, prefix, read, isolatio
     def run(txn):
         seen.append(read_keys(txn, prefix))
         if len(seen) == 1:
-            client.put(prefix + written, "changed")
+            rival.put(prefix + written, "changed")
         txn.put("result of " + prefix, str(len(seen)))
 
     client.transact(run, **({"isolation": isolation} if isolation else {}))
@@ -82,9 +82,9 @@ def test_a_change_beyond_the_limit_is_no_conflict(client, prefix):
     assert runs == [["a", "b"]]
 
 
-def test_repeated_conflicts_end_at_the_timeout(client, prefix):
+def test_repeated_conflicts_end_at_the_timeout(client, rival, prefix):
     def run(txn):
-        client.put(prefix + "a", txn.get(prefix + "a") or "")
+        rival.put(prefix + "a", txn.get(prefix + "a") or "")
         txn.put(prefix + "a", "never")
 
     with pytest.raises(Conflict) as lost:
@@ -155,14 +155,14 @@ def test_a_function_that_defers_its_work_is_refused(client, prefix):
     assert list(client.transact(lambda txn: (entry.key for entry in txn.range(prefix=prefix)))) == []
 
 
-def test_a_conflict_on_the_longest_key_is_a_conflict(client, prefix):
+def test_a_conflict_on_the_longest_key_is_a_conflict(client, rival, prefix):
     key = prefix.encode().ljust(8 << 10, b"\xff")
     runs = []
 
     def overtaken(txn):
         runs.append(txn.get(key))
         if len(runs) == 1:
-            client.put(key, "other")
+            rival.put(key, "other")
         txn.put(key, "own")
 
     client.transact(overtaken)

@@ -1,13 +1,14 @@
-"""Transactions that would lose every run warn, and a very first write has an id."""
+"""Transactions that would lose every run fail or warn, and a very first write has an id."""
 
 import asyncio
+import contextlib
 import subprocess
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from launcher import ENVIRONMENT, program, wait_until
-from rangedb import AsyncClient, Client, OutcomeUnknown, RangeDBWarning
+from rangedb import AsyncClient, Client, InvalidArgument, OutcomeUnknown, RangeDBWarning
 
 pytestmark = pytest.mark.filterwarnings("error::rangedb.RangeDBWarning")
 
@@ -21,24 +22,35 @@ HELPERS = {
 
 @pytest.mark.parametrize("helper", HELPERS)
 @pytest.mark.parametrize("locks", [False, True])
-def test_a_nested_write_warns_before_it_is_sent(client, prefix, helper, locks):
+def test_a_nested_write_is_refused_before_it_is_sent(client, prefix, helper, locks):
     def order(txn):
         txn.get(prefix)
         HELPERS[helper](client, prefix)
 
     client.put(prefix, "0")
-    with pytest.raises(RangeDBWarning, match="conflicts with itself"):
+    with pytest.raises(InvalidArgument, match="conflicts with itself"):
         client.transact(order, for_update=[prefix] * locks)
     assert client.get(prefix) == b"0"
 
 
-def test_a_nested_write_warns_if_the_key_is_read_later(client, prefix):
-    with pytest.warns(RangeDBWarning, match="conflicts with itself") as seen:
-        client.transact(lambda txn: (client.put(prefix, "1"), txn.range(prefix=prefix)))
-    assert [it.filename for it in seen] == [__file__]
+def test_a_nested_write_is_not_repeated_if_the_key_is_read_later(client, prefix):
+    with pytest.raises(InvalidArgument, match="is not undone"):
+        client.transact(lambda txn: (client.increment(prefix), txn.range(prefix=prefix), txn.put(prefix + "order", "")))
+    assert client.get_many([prefix, prefix + "order"]) == [b"1", None]
 
 
-def test_other_keys_increments_and_other_threads_do_not_warn(client, prefix):
+def test_a_transaction_fails_also_if_its_function_ignores_the_refusal(client, prefix):
+    def order(txn):
+        txn.put(prefix + "order", txn.get(prefix) or "")
+        with contextlib.suppress(InvalidArgument):
+            client.transact(lambda _: client.increment(prefix))
+
+    with pytest.raises(InvalidArgument, match="was not sent"):
+        client.transact(order, timeout=0)
+    assert client.count(prefix=prefix) == 0
+
+
+def test_other_keys_increments_and_other_threads_are_not_refused(client, prefix):
     def run(txn):
         txn.increment(prefix + "sum")
         client.increment(prefix + "sum")
@@ -51,7 +63,7 @@ def test_other_keys_increments_and_other_threads_do_not_warn(client, prefix):
     assert client.get(prefix + "sum") == b"3"
 
 
-def test_only_a_task_of_the_function_warns(database, prefix):
+def test_only_a_task_of_the_function_is_refused(database, prefix):
     async def main():
         async def rival():
             await has_read.wait()
@@ -61,12 +73,13 @@ def test_only_a_task_of_the_function_warns(database, prefix):
             await txn.get(prefix)
             has_read.set()
             await other
-            with pytest.raises(RangeDBWarning, match="conflicts with itself"):
-                await asyncio.gather(db.batch({prefix: "nested"}))
+            await asyncio.gather(db.batch({prefix: "nested"}))
 
         async with AsyncClient(database.address) as db:
             has_read, other = asyncio.Event(), asyncio.create_task(rival())
-            await db.transact(order)
+            with pytest.raises(InvalidArgument, match="conflicts with itself"):
+                await db.transact(order)
+            assert await db.get(prefix) == b"rival"
 
     asyncio.run(main())
 

@@ -151,10 +151,11 @@ describe("client", { concurrency: 4 }, () => {
 
   it("runs a transaction again if a checked key has changed", async () => {
     const [db, prefix] = await connect();
+    const [rival] = await connect();
     const [a, b] = [`${prefix}a`, `${prefix}b`];
     let runs = 0;
     const run = async (txn) => {
-      if (++runs === 1) await db.put(a, "changed");
+      if (++runs === 1) await rival.put(a, "changed");
       txn.put(b, String(runs));
       for (const key of [a, b]) txn.check(key);
     };

@@ -1,16 +1,16 @@
-// A client refuses endpoints of two clusters while both answer, and follows a cluster that has been replaced.
+// A client refuses endpoints of two clusters while both answer, and stays with its cluster if that is replaced.
 
 import { equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, InvalidArgumentError, OutcomeUnknownError } from "rangedb";
-import { database, newPrefix, startDatabase, waitUntil } from "../../support/launcher.mjs";
+import { database, newPrefix, startDatabase } from "../../support/launcher.mjs";
 import { losingAnswer } from "./lossy.mjs";
 
 const timeoutMs = 20_000;
 const isRefusal = (error) => error instanceof InvalidArgumentError && error.message.includes("different clusters");
 
 describe("clusters", () => {
-  it("refuses two while both answer, and warns when one replaces the other", async (test) => {
+  it("refuses two while both answer, and one that replaces its own", async (test) => {
     const [shared, other, key] = [await database(), await startDatabase(), `${newPrefix()}key`];
     test.after(() => other.kill());
     // A client passes over a gateway that is slow to name its cluster. Without that limit both always answer.
@@ -26,19 +26,21 @@ describe("clusters", () => {
       timeoutMs,
       fetch: (url, init) => fetch(url.replace(other.url, target), init),
     });
-    const warnings = [];
-    const note = ({ message }) => warnings.push(message);
-    process.on("warning", note);
-    test.after(() => process.off("warning", note));
     equal(await moved.get(key), undefined);
     await moved.put(key, "old");
     target = shared.url;
-    equal(await moved.get(key), undefined);
-    await waitUntil("the warning", () => warnings.some((it) => it.includes("has been replaced")), { limitMs: 5000 });
+    const isReplaced = (error) => error instanceof InvalidArgumentError && error.message.includes("has been replaced");
+    await rejects(moved.get(key), isReplaced);
+    await rejects(moved.increment(key), isReplaced);
+    await rejects(
+      moved.transact((txn) => txn.put(key, "new")),
+      isReplaced,
+    );
+    target = other.url;
+    equal(await moved.get(key), "old");
 
     await other.kill();
-    await mixed.put(key, "one");
-    ok(await moved.get(key));
+    await mixed.put(key, "one", { ifAbsent: true });
   });
 
   it("keeps a write that may have been applied in its cluster", async (test) => {
@@ -49,14 +51,13 @@ describe("clusters", () => {
       "PUT /keys": (db, key) => db.put(key, "2"),
       "POST /transactions/commit": (db, key) => db.batch({ [key]: "2" }),
     };
-    for (const change of ["replaced", "followed", "mixed"]) {
+    for (const change of ["replaced", "mixed"]) {
       for (const [route, write] of Object.entries(writes)) {
         const key = newPrefix();
         const urls = change === "mixed" ? [own.url, other.url] : [own.url];
         let [moved, last] = [undefined, undefined];
         const send = losingAnswer(route, async () => {
           moved = urls.find((url) => url !== last) ?? last;
-          if (change === "followed") await db.get(key);
         });
         // All addresses lead to one cluster until the answer is lost. Then the next one leads to the other.
         const moving = (url, init) => {

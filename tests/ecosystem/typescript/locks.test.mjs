@@ -28,7 +28,7 @@ const PAUSED_HOLDER = `
     }));
   }
   const outcomes = [first, await outcome(lock.put(PREFIX + "data", "old holder"))];
-  await lock.release();
+  outcomes.push(await outcome(lock.release()));
   console.log(JSON.stringify([...outcomes, lock.held, lock.signal.aborted]));
 `;
 
@@ -43,7 +43,7 @@ describe("locks", { concurrency: true }, () => {
     // The new holder writes another key, so only the guard can refuse the commit.
     await lock.put(`${p}other`, "new holder");
     holder.child.kill("SIGCONT");
-    deepEqual(JSON.parse(await holder.line()), ["lock_lost", "lock_lost", false, true]);
+    deepEqual(JSON.parse(await holder.line()), ["lock_lost", "lock_lost", "lock_lost", false, true]);
     equal(await holder.exited, 0);
     equal(await db.get(`${p}data`), undefined);
     await lock.put(`${p}other`, "still the holder");

@@ -68,23 +68,51 @@ async function checkTimesOut(call) {
 }
 
 describe("transactions that would lose every run", () => {
-  it("warns at the first nested write of a key, but not of other keys or of concurrent callers", async () => {
-    const warnings = await warningsOf(`
-      let hasRead;
-      const rival = new Promise((resolve) => (hasRead = resolve)).then(() => db.put(p, "rival"));
-      await db.transact(async (txn) => {
+  const isSelfConflict = (error) =>
+    error instanceof InvalidArgumentError && error.message.includes("conflicts with itself");
+
+  it("refuses a nested write of a key, but not of other keys or of concurrent callers", async (test) => {
+    const [db, p] = await connect(test);
+    const nested = [
+      () => db.transact((inner) => inner.put(p, "nested")),
+      () => db.transact(() => db.put(p, "nested")),
+      () => db.deleteRange({ prefix: p }),
+      () => db.put(p, "ignored").catch(() => {}),
+    ];
+    for (const write of nested) {
+      let [hasRead, runs] = [undefined, 0];
+      const rival = new Promise((resolve) => {
+        hasRead = resolve;
+      }).then(() => db.put(p, "rival"));
+      const order = async (txn) => {
         hasRead(await txn.get(p));
-        await Promise.all([rival, db.put(p + "other", "1")]);
-        warnings.push("before");
-        await db.transact((inner) => inner.put(p, "nested"));
-        warnings.push("after");
-      });`);
-    checkWarnings(warnings, [/before/, /conflicts with itself/, /after/]);
+        txn.put(`${p}order`, "");
+        await Promise.all([rival, db.put(`${p}other`, "1")]);
+        if (runs++ === 0) await write();
+      };
+      await rejects(db.transact(order), isSelfConflict);
+      deepEqual([runs, ...(await db.getMany([p, `${p}order`]))], [1, "rival", undefined]);
+    }
   });
 
-  it("warns of a nested write whose key is read later", async () => {
-    const statement = "await db.transact((txn) => db.deleteRange({ prefix: p }).then(() => txn.get(p + 1)));";
-    checkWarnings(await warningsOf(statement), [/conflicts with itself/]);
+  it("does not repeat a nested write whose key is read later", async (test) => {
+    const [db, p] = await connect(test);
+    const order = async (txn) => txn.put(`${p}order`, await db.increment(p).then(async () => `${await txn.get(p)}`));
+    await rejects(db.transact(order, { timeoutMs: 5000 }), isSelfConflict);
+    deepEqual(await db.getMany([p, `${p}order`]), ["1", undefined]);
+  });
+
+  it("refuses a nested write, and delays a concurrent one, where it cannot tell them apart", async () => {
+    const notes = await warningsOf(`
+      await db.put(p, "0");
+      // As in a browser.
+      Object.defineProperty(process, "versions", { value: {} });
+      const charge = async (txn) => txn.put(p, await txn.get(p).then(() => db.increment(p, 1, { timeoutMs: 500 })) + "");
+      await db.transact(charge, { timeoutMs: 5000 }).catch((error) => warnings.push(error.message));
+      const add = async (txn) => txn.put(p, String(Number(await txn.get(p)) + 1));
+      await Promise.all([db.transact(add), db.transact(add), db.transact(add), db.increment(p)]);
+      warnings.push(await db.get(p));`);
+    checkWarnings(notes, [/conflicts with itself/, /^4$/]);
   });
 
   it("warns at the first conflict with the renewal of a lock", async () => {
@@ -225,20 +253,50 @@ describe("mistakes", () => {
     await rejects(txn.commit(), (error) => error instanceof ConflictError && error.message.includes(`${p}read`));
   });
 
-  it("warns once of each option that is undefined and then means something else", async () => {
-    const warnings = await warningsOf(`
-      const sql = \`SELECT _key FROM "\${p}" LIMIT 1\`;
-      await db.batch({ [p]: "1" }, { conditions: [] });
-      await db.count({ prefix: undefined, start: p, end: p + "z" });
-      await db.query(sql, [], { cursor: "" });
-      if (warnings.length > 0) warnings.push("a safe form");
-      for (const _ of [1, 2]) {
-        await db.batch({ [p]: "1" }, { conditions: undefined });
-        db.range({ prefix: undefined });
-        (await db.watch({ key: undefined })).close();
-        await db.query(sql, [], { cursor: undefined });
-      }`);
-    checkWarnings(warnings, [/conditions: undefined/, /prefix: undefined/, /key: undefined/, /cursor: undefined/]);
+  it("refuses an option that is undefined and would then mean something else", async (test) => {
+    const [db, p] = await connect(test);
+    const txn = await db.begin();
+    const calls = [
+      () => db.batch({ [p]: "1" }, { conditions: undefined }),
+      () => db.batch({ [p]: "1" }, { conditions: null }),
+      () => db.range({ prefix: undefined }),
+      () => db.range({ start: undefined, end: p }),
+      () => db.count({ start: p, end: undefined }),
+      () => txn.range({ prefix: undefined }),
+      () => db.watch({ prefix: undefined }),
+      () => db.watch({ key: undefined }),
+      () => db.deleteRange({ prefix: "" }),
+      () => db.deleteRange({ start: p }),
+      () => db.deleteRange({ start: "", end: p }),
+    ];
+    for (const call of calls) await rejects(async () => call(), InvalidArgumentError, `${call}`);
+    equal(await db.count({ prefix: undefined, start: p, end: `${p}z` }), 0);
+    await db.batch({ [p]: "1" }, { conditions: [] });
+    equal(await db.count({ prefix: p, start: undefined, end: undefined }), 1);
+  });
+
+  it("takes an undefined cursor for the first page", async (test) => {
+    const [db, p] = await connect(test);
+    await db.batch(Array.from({ length: 25 }, (_, number) => [p + number, "{}"]));
+    let [cursor, count] = [undefined, 0];
+    do {
+      const page = await db.query(`SELECT _key FROM "${p}" LIMIT 10`, [], { cursor });
+      [cursor, count] = [page.cursor, count + page.rows.length];
+    } while (cursor);
+    equal(count, 25);
+  });
+
+  it("refuses a second loop over a watch or a stream of rows", async (test) => {
+    const [db, p] = await connect(test);
+    const watch = await db.watch({ prefix: p });
+    await db.put(p, "{}");
+    for (const items of [watch, await db.queryStream(`SELECT _key FROM "${p}"`)]) {
+      const first = async () => {
+        for await (const item of items) return item;
+      };
+      ok(await first());
+      await rejects(first, { code: "closed" });
+    }
   });
 
   it("refuses a block for a lock that is released or already used", async (test) => {
@@ -269,18 +327,24 @@ describe("mistakes", () => {
     checkWarnings(warnings, []);
   });
 
-  it("warns of a lock that is broken, lost or dropped", async () => {
+  it("throws at the release of a lock that is broken or lost", async (test) => {
+    const [db, p] = await connect(test);
+    const [broken, lost] = await Promise.all(["a", "b"].map((name) => db.lock(p + name, { ttlMs: HOUR_MS })));
+    const leave = lost[Symbol.asyncDispose];
+    await db.deleteRange({ prefix: p });
+    await rejects(broken.release(), LockLostError);
+    await broken.release();
+    await rejects(lost.put(p, "1"), LockLostError);
+    await rejects(leave, LockLostError);
+  });
+
+  it("throws at the release of a lock whose holder was paused, and warns of a dropped lock", async () => {
     const warnings = await warningsOf(`
-      const lock = (name) => db.lock(p + name, { ttlMs: ${HOUR_MS} });
-      const kept = await lock("kept");
-      await kept.release();
-      const [broken, lost] = [await lock("broken"), await lock("lost")];
-      await db.deleteRange({ prefix: p });
-      await broken.release();
-      await lost.put(p, "1").catch(() => {});
-      await lost.release();
-      await lock("dropped").then(() => {});
-      for (let round = 0; round < 100 && warnings.length < 3; round++) await setTimeout(10).then(() => gc());`);
-    checkWarnings(warnings, [/broken" was lost/, /lost" was lost/, /dropped" can no longer/]);
+      const paused = await db.lock(p + "paused", { ttlMs: 2000 });
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2000);
+      await paused.release().catch((error) => warnings.push(error.name));
+      await db.lock(p + "dropped", { ttlMs: ${HOUR_MS} }).then(() => {});
+      for (let round = 0; round < 100 && warnings.length < 2; round++) await setTimeout(10).then(() => gc());`);
+    checkWarnings(warnings, [/^LockLostError$/, /dropped" can no longer/]);
   });
 });

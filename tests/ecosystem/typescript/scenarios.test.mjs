@@ -1,6 +1,7 @@
 // Runs the scenarios that all clients share. tests/ecosystem/scenarios/README.md describes their steps.
 
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 import * as rangedb from "rangedb";
@@ -39,6 +40,8 @@ class Scenario {
   prefix = newPrefix();
   versions = new Map();
   handles = new Map();
+  /** In the context of a transaction's function, the client would refuse the writes. */
+  runOutside = AsyncResource.bind((steps) => this.run(steps));
 
   constructor(db) {
     this.db = db;
@@ -117,7 +120,7 @@ const STEPS = {
     }));
     return this.db.batch(
       step.writes.map(([key, value]) => [this.key(key), data(value)]),
-      { conditions },
+      { conditions: conditions ?? [] },
     );
   },
   async get_many(step, target) {
@@ -165,7 +168,7 @@ const STEPS = {
     await done.finally(() => equal(count, runs.length, "the number of runs"));
   },
   outside(step) {
-    return this.run(step.steps);
+    return this.runOutside(step.steps);
   },
   fail() {
     throw new ApplicationError();

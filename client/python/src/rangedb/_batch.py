@@ -46,10 +46,13 @@ class _Outcome(NamedTuple):
 
 
 class ConditionalResult(_Outcome):
-    """Programs unpack it as `succeeded, version`, so `entries` is only an attribute."""
+    """Programs unpack it as `succeeded, version`, so `entries` is only an attribute. It is true if it `succeeded`."""
 
     # The keys that the executed branch has read, as they were before its writes.
     entries = cast("Sequence[Entry | None]", ())
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 class Branch:

@@ -1,8 +1,8 @@
 """Keeps a client within one cluster.
 
 Every call names the cluster that the client expects. A gateway of another one refuses it and names its own, which is
-also how a new client learns it. Only then are the other gateways asked. Invariant: while gateways of two clusters
-answer, the client expects none, so both refuse all its calls.
+also how a new client learns it. Only then are the other gateways asked. Invariants: a client uses only the first
+cluster that it has accepted; while gateways of two clusters answer, it expects none, so both refuse all its calls.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import Any, cast
 import grpc
 
 from rangedb import _time as time
-from rangedb._misuse import warn
 from rangedb._runtime import Event, Runtime
 from rangedb.errors import InvalidArgument
 from rangedb.v1.key_value_pb2 import BatchGetRequest
@@ -83,7 +82,7 @@ class Cluster:
         self._runtime = runtime
         self.metadata = _metadata(_UNKNOWN)
         self._methods: list[partial[Any]] = []
-        # The last cluster that the client has used.
+        # The cluster that the client has accepted.
         self.used: str | None = None
         # The result of the last comparison of the gateways, and the end of the one that is in progress.
         self._conflict: str | None = None
@@ -139,17 +138,20 @@ class Cluster:
             self._runtime.spawn(ask(other, done), "rangedb-cluster")
         for done in asked.values():
             await done.wait(max(deadline - time.monotonic(), 0))
-        self._conflict = None
         if others:
             self._conflict = (
                 f"the endpoints belong to different clusters: {address} to {found}, {', '.join(others)}; "
                 "correct them, or stop the server that does not belong"
             )
-        self._expect(_UNKNOWN if others else found)
-        if not others:
-            former, self.used = self.used, found
-            if former not in (None, found):
-                warn(f"cluster {former} has been replaced: {address} belongs to {found}, which this client now uses")
+            self._expect(_UNKNOWN)
+        elif self.used not in (None, found):
+            self._conflict = (
+                f"cluster {self.used} has been replaced: {address} belongs to {found}; bring the former data folder "
+                "back, or, to use the new cluster, restart this program or create a new client"
+            )
+        else:
+            self._conflict, self.used = None, found
+            self._expect(found)
 
     def _wrap(self, method: Any) -> Any:
         with self._electing:

@@ -152,7 +152,7 @@ class Gateways:
         """The same gateways, with channels of this process."""
         _process.keep_inherited()
         gateways = Gateways(runtime, self._addresses, self.credentials, self._pipeline)
-        gateways.closed = self.closed
+        gateways.closed, gateways.cluster.used = self.closed, self.cluster.used
         return gateways
 
     async def close(self) -> None:
@@ -196,12 +196,12 @@ class Gateways:
             gateway = (await self.in_use())[(position := self._current)]
             calls, running = self.runtime.usage.calls, object()
             calls.add(running)
-            token, is_sent, used, started = "", False, None, time.monotonic()
+            token, is_sent, started = "", False, time.monotonic()
             try:
                 if self._renewal:
                     seconds = self._attempt_time(began + timeout, long)
                     token = await self._renewal.token(gateway.auth.Login, seconds, refused_token)
-                is_sent, used, target = True, self.cluster.used, gateway.only_for(cluster) if cluster else gateway
+                is_sent, target = True, gateway.only_for(cluster) if cluster else gateway
                 response = await attempt(target, self._attempt_time(began + timeout, long), maybe_applied)
                 self._record_success(started)
                 return response
@@ -226,8 +226,6 @@ class Gateways:
             if self.may_renew(failure) and not self.closed and self._is_replaced(gateway):
                 failure = Failure(failure.error)
             maybe_applied |= is_sent and failure.maybe_applied
-            if maybe_applied and resolve_outcome is not None:
-                cluster = cluster or used or self.cluster.used
             wait = _wait_after(failure, pause)
             if not failure.final:
                 # Also after the last attempt, or calls with a short timeout would never leave a gateway that hangs.
@@ -240,7 +238,7 @@ class Gateways:
                 break
             pause = min(pause * 2, _PAUSE_LONGEST)
         if maybe_applied and resolve_outcome is not None:
-            return await resolve_outcome(failure.error, cluster)
+            return await resolve_outcome(failure.error, cluster or self.cluster.used)
         if failure.disconnected and (advice := self.credentials.advice(self._reached)):
             raise Unavailable(f"{failure.error}; {advice}") from cause
         raise failure.error from cause

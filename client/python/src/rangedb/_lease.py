@@ -21,7 +21,7 @@ from rangedb._line import Line, deletions
 from rangedb._misuse import warn
 from rangedb._process import ThreadLife
 from rangedb._writer import Writer
-from rangedb.errors import ConditionFailed, InvalidArgument, LockTimeout, RangeDBError, Unavailable
+from rangedb.errors import ConditionFailed, InvalidArgument, LockLost, LockTimeout, RangeDBError, Unavailable
 from rangedb.v1 import key_value_pb2 as wire
 from rangedb.v1.transactions_pb2 import TransactionWrite
 
@@ -164,21 +164,20 @@ class Lease:
     async def _pause(self, bounds: tuple[float, float], deadline: float) -> None:
         await self._runtime.sleep(max(min(random.uniform(*bounds), deadline - time.monotonic()), 0))
 
-    async def release(self, timeout: float, warns_of_loss: bool = True) -> None:
+    async def release(self, timeout: float) -> None:
         if self._gateways.is_inherited:
             return
         is_first, self._is_given_up = not self._is_given_up, True
-        was_held = self.held
+        has_ended = not self.held and not self._gateways.closed
         self.ended.set()
         try:
             if not self._released:
                 await self._runtime.complete(self._release(timeout))
-        finally:
-            if is_first and warns_of_loss and (self._was_broken or not was_held) and not self._gateways.closed:
-                warn(
-                    f"the lock {self._label} was lost before its release, so others may have held it meanwhile; "
-                    "only the writes of the lock itself are safe from that"
-                )
+        except RangeDBError:
+            if not (is_first and has_ended):
+                raise
+        if is_first and (has_ended or self._was_broken):
+            raise LockLost(self.keys.name)
 
     def drop(self) -> None:
         """Lets the renewals end with the taker. The garbage collector calls it anywhere, so it must set no event."""

@@ -1,4 +1,4 @@
-"""Warnings and errors for calls that are probably mistakes."""
+"""Errors for calls that would give a wrong result, and warnings for those that only cost time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from rangedb._data import Data, Span, to_span
-from rangedb.errors import RangeDBError, RangeDBWarning
+from rangedb.errors import InvalidArgument, RangeDBError, RangeDBWarning
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -26,7 +26,7 @@ class _Default(enum.Enum):
 
 # As `if_version`: the write has no condition.
 ANY_VERSION: Any = _Default.ANY_VERSION
-# The default of an argument for which `None` gets a warning.
+# The default of an argument for which `None` is refused, or means something else.
 OMITTED: Any = _Default.OMITTED
 
 
@@ -40,18 +40,20 @@ def warn(message: str) -> None:
 
 def span_to_read(start: Data, end: Data, prefix: Data | None) -> Span:
     if prefix is None and not (start or end):
-        warn('prefix=None selects all keys; if that is meant, omit the prefix or pass prefix=""')
+        raise InvalidArgument('the prefix is None; for all keys, omit it or pass prefix=""', "prefix")
     return to_span(start, end, None if prefix is OMITTED else prefix)
 
 
-def warns_of_lone_start(method: Method) -> Method:
+def refuses_lone_start(method: Method) -> Method:
     """For methods that begin with `start` and `end`. Only the caller's arguments show how they were passed."""
 
     def check(positional: tuple[Any, ...], named: dict[str, Any]) -> None:
-        if len(positional) == 2 and positional[1] and "end" not in named:
-            warn(
-                f"{method.__name__}(key) includes all later keys, not only those that begin with it; "
-                f"write {method.__name__}(prefix=key), or {method.__name__}(start=key)"
+        if len(positional) == 2 and "end" not in named:
+            name = method.__name__
+            raise InvalidArgument(
+                f"{name}(key) is ambiguous; write {name}(prefix=key) for the keys that begin with it, "
+                f"or {name}(start=key) for all keys from it on",
+                "start",
             )
 
     def plain(*positional: Any, **named: Any) -> Any:
@@ -76,6 +78,20 @@ class OneReader:
 
     def __exit__(self, *_exception: object) -> None:
         self._reading.release()
+
+
+class OnePass:
+    """Guards a result that is not kept. A second pass would find it empty."""
+
+    def __init__(self) -> None:
+        self.has_items = False
+        self.is_over = False
+
+    def begin(self) -> None:
+        if self.is_over and self.has_items:
+            raise RangeDBError(
+                "this result was already read to its end; make the call again, or keep its items in a list"
+            )
 
 
 class OneUse:

@@ -17,7 +17,7 @@ import grpc
 
 from rangedb._blocking import block_on
 from rangedb._gateways import Gateway, Gateways
-from rangedb._misuse import OMITTED, OneReader, warn
+from rangedb._misuse import OMITTED, OnePass, OneReader
 from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2 import RequestContext
@@ -132,6 +132,7 @@ class _Rows:
         self._ready: deque[dict[str, Any]] = deque()
         self._is_closed = False
         self._fetching = OneReader()
+        self._pass = OnePass()
 
     @property
     def summary(self) -> QueryResult:
@@ -144,11 +145,15 @@ class _Rows:
 
         if not (self.summary.columns or self._is_closed):
             with self._fetching:
-                self._ready.extend(await self._gateways.call(attempt, self._timeout, long=True))
+                self._add(await self._gateways.call(attempt, self._timeout, long=True))
+
+    def _add(self, rows: list[dict[str, Any]]) -> None:
+        self._ready.extend(rows)
+        self._pass.has_items |= bool(rows)
 
     async def _enter(self) -> None:
         if self._is_closed:
-            warn("this query is closed, and has no more rows; call query_stream again for each `with`")
+            raise RangeDBError("this query is closed; call query_stream again for each `with`")
         await self._begin()
 
     async def _fetch(self) -> bool:
@@ -157,20 +162,32 @@ class _Rows:
         while not (self._ready or self._reader.is_complete or self._is_closed):
             try:
                 with self._fetching:
-                    self._ready.extend(await self._reader.read(self._timeout))
+                    self._add(await self._reader.read(self._timeout))
             except grpc.RpcError as error:
                 if not self._is_closed:
                     raise self._reader.fail(error) from error
+        self._pass.is_over = not self._ready
         return bool(self._ready)
 
     def _close(self) -> None:
-        self._is_closed = True
+        self._is_closed = self._pass.is_over = True
         self._ready.clear()
         self._reader.cancel()
 
 
 class Rows(_Rows, Iterator[dict[str, Any]]):
-    """The rows of a query, fetched on demand. Leaving its `with` block closes it."""
+    """The rows of a query, fetched on demand. Leaving its `with` block closes it.
+
+    It is true if the result has any row. A second pass after the last one raises.
+    """
+
+    def __bool__(self) -> bool:
+        return self._pass.has_items or block_on(self._fetch())
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        self._pass.begin()
+        # A plain iterator, which `islice` and the like may ask again after its end.
+        return iter(self.__next__, None)
 
     def __next__(self) -> dict[str, Any]:
         if not self._ready and not block_on(self._fetch()):
@@ -191,6 +208,15 @@ class Rows(_Rows, Iterator[dict[str, Any]]):
 
 class AsyncRows(_Rows, AsyncIterator[dict[str, Any]]):
     """`Rows` for `async with` and `async for`. After the cancellation of a task that waits for a row, it raises."""
+
+    def __bool__(self) -> bool:
+        if not (self._pass.has_items or self._reader.is_complete):
+            raise RangeDBError("the rows are not read yet; iterate over them, or write `if await db.query(…)`")
+        return self._pass.has_items
+
+    def __aiter__(self) -> AsyncRows:
+        self._pass.begin()
+        return self
 
     async def __anext__(self) -> dict[str, Any]:
         if not self._ready and not await self._fetch():
@@ -221,11 +247,9 @@ def query_request(
         raise InvalidArgument(f"the query is of type {type(sql).__name__}; it must be str", "sql")
     if not isinstance(parameters, (list, tuple)):
         raise InvalidArgument("the parameters must be a list or a tuple, also if there is only one", "parameters")
-    if cursor is None:
-        warn('with cursor=None the result has no next page; pass cursor="" for the first page, or omit the cursor')
-    cursor = None if cursor is OMITTED else cursor
+    cursor = None if cursor is OMITTED else "" if cursor is None else cursor
     if not (cursor is None or (isinstance(cursor, str) and cursor.isascii())):
-        raise InvalidArgument('the cursor must be "" or that of the previous page', "cursor")
+        raise InvalidArgument('the cursor must be None, "" or that of the previous page', "cursor")
     try:
         texts = [_to_json(parameter) for parameter in parameters]
         query = QueryRequest(sql=sql, parameters=texts, context=context, no_index=no_index)

@@ -17,7 +17,7 @@ from rangedb._blocking import block_on
 from rangedb._data import Data, Entry, Span, key_after, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import Limit
-from rangedb._misuse import OneReader
+from rangedb._misuse import OnePass, OneReader
 from rangedb._runtime import Stream, Work
 from rangedb.errors import InvalidArgument, RangeDBError, classify
 from rangedb.v1.key_value_pb2 import BatchGetRequest, BatchGetResponse, RangeRequest, RangeResponse, RequestContext
@@ -31,7 +31,10 @@ class EntryList(list[Entry]):
 
 
 class Entries(Iterator[Entry]):
-    """The entries of a span, fetched on demand. After an error or an interruption the iteration can go on."""
+    """The entries of a span, fetched on demand. After an error or an interruption the iteration can go on.
+
+    It is true if the read has any entry. A second pass after the last one raises.
+    """
 
     def __init__(self, entries: AsyncEntries) -> None:
         self._entries = entries
@@ -49,10 +52,22 @@ class Entries(Iterator[Entry]):
             block_on(self._entries._fetch())
         return self._entries.version
 
+    def __bool__(self) -> bool:
+        entries = self._entries
+        while not (entries._pass.has_items or entries._finished):
+            block_on(entries._fetch())
+        return entries._pass.has_items
+
+    def __iter__(self) -> Iterator[Entry]:
+        self._entries._pass.begin()
+        # A plain iterator, which `islice` and the like may ask again after its end.
+        return iter(self.__next__, None)
+
     def __next__(self) -> Entry:
         entries = self._entries
         while not entries._ready:
             if entries._finished:
+                entries._pass.is_over = True
                 raise StopIteration
             block_on(entries._fetch())
         return entries._ready.popleft()
@@ -72,6 +87,7 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
         self._version = 0
         self._ready: deque[Entry] = deque()
         self._reader = OneReader()
+        self._pass = OnePass()
         self._listing: Optional[Work[EntryList]] = None
 
     @property
@@ -80,6 +96,18 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
         if not self._version:
             raise RangeDBError("the range has no version yet; read its entries first")
         return self._version
+
+    def __bool__(self) -> bool:
+        if self._pass.has_items or self._finished:
+            return self._pass.has_items
+        # asyncio tests the coroutine of a task when it describes the task.
+        if self._listing is None:
+            raise RangeDBError("the range is not read yet; write `if await db.range(…)`")
+        return True
+
+    def __aiter__(self) -> AsyncEntries:
+        self._pass.begin()
+        return self
 
     def __await__(self) -> Generator[Any, None, EntryList]:
         return self._coroutine().__await__()
@@ -96,6 +124,7 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
     async def __anext__(self) -> Entry:
         while not self._ready:
             if self._finished:
+                self._pass.is_over = True
                 raise StopAsyncIteration
             await self._fetch()
         return self._ready.popleft()
@@ -111,6 +140,7 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
         return self._listing
 
     async def _list(self) -> EntryList:
+        self._pass.begin()
         try:
             while not self._finished:
                 await self._fetch()
@@ -119,12 +149,13 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
             self._listing = None
             raise
         entries, self._ready = EntryList(self._ready), deque()
-        entries.version = self._version
+        entries.version, self._pass.is_over = self._version, True
         return entries
 
     async def _fetch(self) -> None:
         with self._reader:
             self._ready.extend(await self._next_page())
+            self._pass.has_items |= bool(self._ready)
 
     @abstractmethod
     async def _next_page(self) -> list[Entry]:

@@ -19,7 +19,7 @@ from rangedb._blocking import block_on
 from rangedb._data import Duration, Entry, Span, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import to_wait
-from rangedb._misuse import OneReader, warn
+from rangedb._misuse import OneReader
 from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, Overloaded, RangeDBError, classify
 from rangedb.v1 import key_value_pb2 as wire
@@ -78,7 +78,7 @@ class Watch(Iterator[Change]):
         return self._watch.version
 
     def __enter__(self) -> Watch:
-        self._watch._warn_if_closed()
+        self._watch._check_open()
         return self
 
     def __exit__(
@@ -138,7 +138,7 @@ class AsyncWatch(AsyncIterator[Change]):
         return self._begin().__await__()
 
     async def __aenter__(self) -> AsyncWatch:
-        self._warn_if_closed()
+        self._check_open()
         return await self._begin()
 
     async def __aexit__(self, *_exception: object) -> None:
@@ -173,9 +173,9 @@ class AsyncWatch(AsyncIterator[Change]):
         if self._stream is None and not self._closed.is_set():
             await self._receiving.run(self._receive)
 
-    def _warn_if_closed(self) -> None:
+    def _check_open(self) -> None:
         if self._closed.is_set():
-            warn("this watch is closed, and has no more changes; call watch again for each `with`")
+            raise RangeDBError("this watch is closed; call watch again for each `with`")
 
     def _close(self) -> None:
         self._closed.set()

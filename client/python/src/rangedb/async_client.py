@@ -33,7 +33,7 @@ from rangedb._hold import Hold
 from rangedb._increments import Increment, to_delta
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
 from rangedb._limit import Limit, to_timeout
-from rangedb._misuse import ANY_VERSION, OMITTED, span_to_read, warn, warns_of_lone_start
+from rangedb._misuse import ANY_VERSION, OMITTED, refuses_lone_start, span_to_read
 from rangedb._query import AsyncRows, QueryResult, query_request, run_query
 from rangedb._range import AsyncEntries, count_range, read_keys, read_range
 from rangedb._runtime import Result, Runtime
@@ -157,7 +157,7 @@ class AsyncClient:
         context = self._read_context(at, max_age, follower)
         return await read_keys(self._gateways, self._seconds(timeout), to_keys(keys), context)
 
-    @warns_of_lone_start
+    @refuses_lone_start
     def range(
         self,
         start: Data = b"",
@@ -178,7 +178,7 @@ class AsyncClient:
         span = span_to_read(start, end, prefix)
         return read_range(self._gateways, self._seconds(timeout), span, limit, reverse, keys_only, context, after)
 
-    @warns_of_lone_start
+    @refuses_lone_start
     async def count(
         self,
         start: Data = b"",
@@ -244,8 +244,8 @@ class AsyncClient:
         """For `async with` and `async for`: the changes after the begin of the watch, or above `after_version`."""
         has_bounds = start or end or (prefix is not None and prefix is not OMITTED)
         if key is None and not has_bounds:
-            warn("key=None selects all keys; if that is meant, omit the key")
-        elif key is not None and key is not OMITTED:
+            raise InvalidArgument("the key is None; for all keys, omit it", "key")
+        if key is not None and key is not OMITTED:
             if has_bounds:
                 raise InvalidArgument("use either key, prefix, or start and end", "key")
             start, end = key, key_after(to_key(key))
@@ -445,9 +445,10 @@ class AsyncClient:
 
 def _condition(if_absent: bool, if_version: int | None) -> wire.Condition | None:
     if if_version is None and not if_absent:
-        warn(
-            "with if_version=None the write has no condition; for a key that must not exist use if_absent=True "
-            "or Condition(key, exists=False), and for no condition omit if_version or pass rangedb.ANY_VERSION"
+        raise InvalidArgument(
+            "if_version is None; for a key that must not exist use if_absent=True, "
+            "and for no condition omit if_version or pass rangedb.ANY_VERSION",
+            "if_version",
         )
     if_version = None if if_version is ANY_VERSION else if_version
     if if_absent and if_version is not None:

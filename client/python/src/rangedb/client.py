@@ -19,7 +19,7 @@ from rangedb._data import Data, Duration, Entry
 from rangedb._gateways import Gateways
 from rangedb._increments import Increment
 from rangedb._lease import TTL_DEFAULT
-from rangedb._misuse import ANY_VERSION, OMITTED, warns_of_lone_start
+from rangedb._misuse import ANY_VERSION, OMITTED, refuses_lone_start
 from rangedb._query import QueryResult, Rows, query_request
 from rangedb._range import Entries
 from rangedb._runtime import Result, Runtime
@@ -38,6 +38,9 @@ class _BlockingClient(AsyncClient):
 
 class Client:
     """A client of a RangeDB cluster. Thread-safe. After a fork it connects anew.
+
+    It stays with the cluster that it reaches first. While another one answers at its endpoints, calls raise
+    `InvalidArgument`.
 
     `endpoints` are the gateways, as "a:8081,b:8081" or a list. The default is `RANGEDB_ENDPOINTS`, or 127.0.0.1:8081
     if that is not set. `timeout` is the timeout of one call in seconds, including retries; each call can have its own.
@@ -130,7 +133,7 @@ class Client:
         """Like `get_many`, with the versions and the remaining times to live."""
         return block_on(self._client.get_entries(keys, at=at, max_age=max_age, follower=follower, timeout=timeout))
 
-    @warns_of_lone_start
+    @refuses_lone_start
     def range(
         self,
         start: Data = b"",
@@ -149,7 +152,8 @@ class Client:
         """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`, at one version.
 
         The iterator fetches them page by page, each within `timeout`, and has the `version` of the read. With `after`,
-        such as the last key of a page, only those of the keys are read that follow it in the order of the read.
+        such as the last key of a page, only those of the keys are read that follow it in the order of the read. A `start`
+        without an `end` must be named.
         """
         entries = self._client.range(
             start,
@@ -166,7 +170,7 @@ class Client:
         )
         return Entries(entries)
 
-    @warns_of_lone_start
+    @refuses_lone_start
     def count(
         self,
         start: Data = b"",
@@ -200,8 +204,8 @@ class Client:
         Text of users belongs into `parameters`, which are `$1`, `$2` and so on: strings, bytes, numbers, booleans,
         `None`, and for `IN ($1)` lists. `at` and `max_age` work as in `get`. `no_index` scans every range. `timeout`
         replaces that of the client, and applies to the whole result. `cursor` asks for one page of LIMIT rows: it is
-        `""` for the first page, and then the `cursor` of the previous result. With `latest` it continues in the latest
-        data and never expires, but rows may be missed or repeated.
+        `None` or `""` for the first page, and then the `cursor` of the previous result. With `latest` it continues in the
+        latest data and never expires, but rows may be missed or repeated.
         """
         work = self._client.query(
             sql,
@@ -285,8 +289,8 @@ class Client:
 
         The key expires after `ttl` seconds. Without `ttl` it does not expire, even if it had a time to live before,
         unless its key space has a default. With `if_absent` the key must not exist; with `if_version` it must have this
-        version. Otherwise the call raises `ConditionFailed`. `if_version=None` is no condition, and gets a warning;
-        `ANY_VERSION` gets none.
+        version. Otherwise the call raises `ConditionFailed`. `if_version=None` is refused unless `if_absent` is set;
+        `ANY_VERSION` is no condition.
         """
         return block_on(
             self._client.put(key, value, ttl=ttl, if_absent=if_absent, if_version=if_version, timeout=timeout)
@@ -380,6 +384,7 @@ class Client:
         After a conflict with another transaction the function runs again, until `timeout` seconds have passed, so its
         side effects may happen more than once. Any exception except `Conflict` rolls the transaction back and is
         propagated. The function must do its work before it returns: `async def` and generators are refused.
+        If it writes a key of the transaction through this client, that write and `transact` raise `InvalidArgument`.
 
         Without `timeout`, no run begins after 30 seconds, and each read and the commit has the timeout of the client.
 

@@ -21,7 +21,7 @@ class RangeDBError(Exception):
 
 
 class RangeDBWarning(RuntimeWarning):
-    """A call is probably a mistake, or a lock was lost or dropped. `warnings.simplefilter` can make it an error."""
+    """A lock was dropped, or delays a transaction. `warnings.simplefilter` can make it an error."""
 
 
 class InvalidArgument(RangeDBError, ValueError):
@@ -138,9 +138,12 @@ class _LockError(RangeDBError):
 
 
 class LockLost(_LockError):
-    """The lock `name` is no longer held: it has expired or was released. The guarded write was not applied."""
+    """The lock `name` is no longer held: it has expired or was released, and others may have held it since.
 
-    _text = "the lock {} is no longer held; nothing was written"
+    A guarded write that raises it was not applied. A release raises it if the lock was lost before.
+    """
+
+    _text = "the lock {} is no longer held; this call has written nothing"
 
 
 class LockTimeout(_LockError):
@@ -278,7 +281,8 @@ def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: s
     if kind == "not_implemented":
         return Failure(NotSupported(message), final=True)
     if kind == "outcome_unknown" or detail.retry == wire.RETRY_ADVICE_OUTCOME_UNKNOWN:
-        return Failure(Unavailable(message), maybe_applied=True)
+        # The message is advice for callers without a client.
+        return Failure(Unavailable("the cluster did not confirm the call in time"), maybe_applied=True)
     if detail.retry == wire.RETRY_ADVICE_SAFE:
         return Failure(Unavailable(message))
     return Failure(_error_of_code(code, message), final=True)

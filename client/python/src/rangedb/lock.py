@@ -49,7 +49,7 @@ class Lock(_State):
     """A lock that was acquired, and is renewed until it is released. Thread-safe.
 
     Its writes are guarded: they are applied only if no other holder has acquired the lock since, and raise `LockLost`
-    otherwise. The end of a `with` statement releases it, with a warning if it was lost before.
+    otherwise. The end of a `with` statement releases it, and raises `LockLost` if it was lost before.
 
     The object stands for one acquisition, so a second `with` raises. If it is dropped, the lock is renewed until the
     thread that took it ends, with a warning.
@@ -66,7 +66,10 @@ class Lock(_State):
         block_on(self._lock.__aexit__(*exception))
 
     def release(self, *, timeout: Duration | None = None) -> None:
-        """Lets another caller have the lock. If the call fails, the lock expires. A second release does nothing."""
+        """Lets another caller have the lock. If the call fails, the lock expires. A second release does nothing.
+
+        Raises `LockLost` if the lock was lost before: the protected work may have overlapped with another holder's.
+        """
         block_on(self._lock.release(timeout=timeout))
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
@@ -123,7 +126,7 @@ class AsyncLock(_State):
 
     async def __aexit__(self, *exception: object) -> None:
         try:
-            await self._lease.release(self._lease.writer.timeout, not isinstance(exception[1], LockLost))
+            await self.release()
         except RangeDBError:
             # The lock expires by itself, and the exception of the block says more.
             if exception[0] is None:

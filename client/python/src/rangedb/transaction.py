@@ -29,7 +29,7 @@ from rangedb._data import (
 from rangedb._gateways import Gateways
 from rangedb._increments import OwnIncrement, add, add_to_value, to_delta, with_increment
 from rangedb._limit import Limit
-from rangedb._misuse import OMITTED, span_to_read, warns_of_lone_start
+from rangedb._misuse import OMITTED, refuses_lone_start, span_to_read
 from rangedb._pessimistic import KeyLocks
 from rangedb._range import AsyncEntries, EntryList, read_keys, read_range
 from rangedb._runtime import Result
@@ -76,7 +76,7 @@ class Transaction:
         """Returns the values of up to 10,000 keys in their order, with `None` for an absent one."""
         return block_on(self._transaction.get_many(keys, conflict=conflict))
 
-    @warns_of_lone_start
+    @refuses_lone_start
     def range(
         self,
         start: Data = b"",
@@ -179,15 +179,14 @@ class AsyncTransaction:
         values.update((entry.key, entry.value) for entry in stored if entry)
         return [with_increment(name, values.get(name), own) for name, own in zip(names, increments)]
 
-    @warns_of_lone_start
+    @refuses_lone_start
     def range(
         self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = OMITTED, after: Optional[Data] = None,
         limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False, conflict: bool = True,
     ) -> AsyncEntries:
         """For `await` or `async for`. All entries are read at once. See `Transaction.range`."""
-        return _OnePage(
-            lambda: self._read_range(span_to_read(start, end, prefix), after, limit, reverse, keys_only, conflict)
-        )
+        span = span_to_read(start, end, prefix)
+        return _OnePage(lambda: self._read_range(span, after, limit, reverse, keys_only, conflict))
 
     async def _read_range(
         self, span: Span, after: Optional[Data], limit: Optional[int], reverse: bool, keys_only: bool, conflict: bool
