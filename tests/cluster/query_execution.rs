@@ -149,23 +149,25 @@ async fn odd_values(database: &Database) -> Result<()> {
     client.put("odd/d", "[".repeat(1 << 20)).await?;
     client.put("odd/y", format!(r#"{{"s":"{filler}","n":1}}"#)).await?;
     client.put(&b"odd/\xff"[..], &b"\xfe\0"[..]).await?;
-    database
-        .expect("SELECT count(*), count(n), sum(n) FROM 'odd/'", "6,3,18014398509481986")
-        .await?;
-    database.expect("SELECT _key FROM 'odd/' WHERE n = 9007199254740993", "\"odd/b\"").await?;
-    let sql = format!("SELECT _key FROM 'odd/' WHERE s > '{long}a'");
+    // Without it, the values that only begin like JSON are an error.
+    let valid = "FROM 'odd/' WHERE typeof(_value) = 'object'";
+    let sql = format!("SELECT count(*), count(n), sum(n) {valid}");
+    database.expect(&sql, "3,3,18014398509481986").await?;
+    database.expect(&format!("SELECT _key {valid} AND n = 9007199254740993"), "\"odd/b\"").await?;
+    let sql = format!("SELECT _key {valid} AND s > '{long}a'");
     database.expect(&sql, "\"odd/b\" \"odd/y\"").await?;
     let sql = "SELECT * FROM 'odd/' WHERE _key > 'odd/y'";
     database.expect(sql, r#"{"base64":"b2RkL/8="},{"base64":"/gA="}"#).await?;
-    let all = format!("\"{long}a\" \"{long}b\" null null \"{filler}\" null");
-    database.expect("SELECT s FROM 'odd/'", &all).await?;
-    database.expect("SELECT max(s) FROM 'odd/'", &format!("\"{filler}\"")).await
+    let all = format!("\"{long}a\" \"{long}b\" \"{filler}\"");
+    database.expect(&format!("SELECT s {valid}"), &all).await?;
+    database.expect(&format!("SELECT max(s) {valid}"), &format!("\"{filler}\"")).await
 }
 
 async fn refusals(database: &Database) -> Result<()> {
     let with = |condition: String| format!("SELECT n FROM 'odd/' WHERE {condition}");
     for (sql, code, text) in [
         (with("n\n UNION n".to_owned()), Code::InvalidArgument, "line 2, column 2: UNION"),
+        (with("n > 0".to_owned()), Code::InvalidArgument, "`odd/c`, the value begins like JSON"),
         (with("(".repeat(900)), Code::InvalidArgument, "levels deep"),
         (with("n = 1 OR ".repeat(5000)), Code::InvalidArgument, "1000 tokens"),
         (with("(".repeat(1 << 20)), Code::InvalidArgument, "64 KiB"),

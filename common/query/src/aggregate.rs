@@ -2,10 +2,11 @@
 
 use crate::arithmetic::Operator;
 use crate::encoding::{decode_exact, encode_exact};
+use crate::evaluation::{Evaluated, Input};
 use crate::expression::Expression;
 use crate::framing::{take_array, take_part, write_part};
 use crate::number::Number;
-use crate::sum::{SUM_BYTES_MAX, Sum};
+use crate::sum::{Base, SUM_BYTES_MAX, Sum};
 use crate::value::Value;
 use std::collections::BTreeSet;
 
@@ -28,6 +29,20 @@ pub struct Aggregate {
     pub of: Expression,
     /// Never for `min` and `max`, where it changes nothing.
     pub is_distinct: bool,
+    /// Of its sum.
+    pub base: Base,
+}
+
+impl Aggregate {
+    /// The value that a row adds.
+    pub fn operand<'a>(&'a self, input: &Input<'a>) -> Evaluated<'a, Value<'a>> {
+        let value = self.of.value(input)?;
+        let is_sum = matches!(self.function, Function::Sum | Function::Average);
+        if is_sum && !matches!(value, Value::Number(_)) {
+            input.wrong_type::<()>(&self.of, &value, "number")?;
+        }
+        Ok(value)
+    }
 }
 
 /// What an aggregate has seen. Each function uses only some of the fields.
@@ -72,7 +87,7 @@ impl State {
             encode_exact(value, scratch);
             self.keep_distinct(scratch);
         } else {
-            self.apply(aggregate.function, value, scratch);
+            self.apply(aggregate, value, scratch);
         }
     }
 
@@ -83,13 +98,14 @@ impl State {
         }
     }
 
-    fn apply(&mut self, function: Function, value: &Value<'_>, scratch: &mut Vec<u8>) {
+    fn apply(&mut self, aggregate: &Aggregate, value: &Value<'_>, scratch: &mut Vec<u8>) {
+        let function = aggregate.function;
         match (function, value) {
             (_, Value::Null) => {}
             (Function::Count, _) => self.count += 1,
             (Function::Sum | Function::Average, Value::Number(number)) => {
                 self.count += 1;
-                self.sum.add(*number);
+                self.sum.add(*number, aggregate.base);
             }
             (Function::Sum | Function::Average, _) => {}
             (Function::Min | Function::Max, _) => {
@@ -141,21 +157,25 @@ impl State {
             return Some(());
         }
         self.count = self.count.checked_add(u64::from_le_bytes(take_array(bytes)?))?;
-        if function == Function::Count { Some(()) } else { self.sum.merge(bytes) }
+        if function == Function::Count { Some(()) } else { self.sum.merge(bytes, aggregate.base) }
     }
 
     /// `None` if a page was malformed.
-    pub fn into_result(mut self, function: Function) -> Option<Value<'static>> {
+    pub fn into_result(mut self, aggregate: &Aggregate) -> Option<Value<'static>> {
         for encoded in self.distinct.take().into_iter().flat_map(|distinct| distinct.encodings) {
-            self.apply(function, &decode_exact(&mut &encoded[..])?, &mut Vec::new());
+            self.apply(aggregate, &decode_exact(&mut &encoded[..])?, &mut Vec::new());
         }
         let count = Number::Integer(self.count.into());
-        let total = || self.sum.total().filter(|_| self.count > 0);
-        let result = match function {
+        let total = || self.sum.total(aggregate.base).filter(|_| self.count > 0);
+        let result = match aggregate.function {
             Function::Count => Some(Value::Number(count)),
             Function::Sum => total().map(Value::Number),
             Function::Average => {
-                total().and_then(|total| Operator::Divide.apply(total, count)).map(Value::Number)
+                let divided = |total| match aggregate.base {
+                    Base::Binary => Operator::Divide.apply(total, count),
+                    Base::Decimal => Operator::Divide.apply_to_decimals(total, count),
+                };
+                total().and_then(divided).map(Value::Number)
             }
             Function::Min | Function::Max => decode_exact(&mut &self.extreme[..]),
         };

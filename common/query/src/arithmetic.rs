@@ -32,6 +32,32 @@ impl Operator {
         })
     }
 
+    /// Computes with the digits of the shortest forms, and rounds once: 0.1 + 0.2 is 0.3. Uses doubles where those
+    /// digits exceed 128 bits.
+    pub fn apply_to_decimals(self, left: Number, right: Number) -> Option<Number> {
+        let binary = self.apply(left, right)?;
+        Some(self.decimal(left, right).unwrap_or(binary))
+    }
+
+    fn decimal(self, left: Number, right: Number) -> Option<Number> {
+        let (left, right) = (left.to_decimal()?, right.to_decimal()?);
+        let lowest = left.1.min(right.1);
+        let aligned = |(digits, exponent): (i128, i32)| {
+            digits.checked_mul(10_i128.checked_pow(exponent.abs_diff(lowest))?)
+        };
+        let (digits, exponent) = match self {
+            Self::Add => (aligned(left)?.checked_add(aligned(right)?)?, lowest),
+            Self::Subtract => (aligned(left)?.checked_sub(aligned(right)?)?, lowest),
+            Self::Multiply => (left.0.checked_mul(right.0)?, left.1 + right.1),
+            Self::Divide => {
+                return self
+                    .apply(Number::Integer(aligned(left)?), Number::Integer(aligned(right)?));
+            }
+            Self::Remainder => return None,
+        };
+        Number::parse(format!("{digits}e{exponent}").as_bytes())
+    }
+
     fn exact(self, left: Number, right: Number) -> Option<Number> {
         let whole =
             |it: Number| (if self == Self::Remainder { truncated(it) } else { it }).to_whole();

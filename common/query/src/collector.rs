@@ -3,14 +3,20 @@
 //! Invariant: the result stays within the bytes of the page, unless it has only one row.
 
 use crate::aggregate::{Aggregate, State};
+use crate::dialect::Dialect;
 use crate::encoding::encode_exact;
 use crate::error::ResultError;
-use crate::expression::{Expression, Input};
+use crate::evaluation::Input;
+use crate::expression::{Expression, Source};
+use crate::fields::FieldPath;
 use crate::framing::write_part;
 use crate::limits::ROW_BYTES_MAX;
+use crate::misfit::Stop;
+use crate::mixture::{OrderedTypes, terms};
 use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape, Sort};
 use crate::types::FieldTypes;
+use crate::value::Value;
 
 /// What has become of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +25,7 @@ pub enum Progress {
     Taken,
     /// It is taken, and no more rows are wanted.
     Complete,
-    /// It does not fit, and begins the next page.
+    /// The page ends before it, because it has no room, or because of [`Collector::row_error`].
     Full,
 }
 
@@ -34,7 +40,8 @@ pub struct Collector<'q> {
     sorted: SortedRows,
     groups: Groups,
     types: FieldTypes,
-    invalid_json_key: Vec<u8>,
+    ordered_types: OrderedTypes,
+    row_error: Option<String>,
     /// The sort key or the group of the present row.
     key: Vec<u8>,
     scratch: Vec<u8>,
@@ -52,7 +59,8 @@ impl<'q> Collector<'q> {
             sorted: SortedRows::default(),
             groups: Groups::default(),
             types: FieldTypes::default(),
-            invalid_json_key: Vec::new(),
+            ordered_types: OrderedTypes::default(),
+            row_error: None,
             key: Vec::new(),
             scratch: Vec::new(),
         }
@@ -60,26 +68,26 @@ impl<'q> Collector<'q> {
 
     /// Adds the next row. Their order matters only to a query in key order.
     pub fn add(&mut self, key: &[u8], value: &[u8], version: u64) -> Result<Progress, ResultError> {
-        let input = self.query.input(key, value, version);
-        let fields = self.query.fields.paths().len();
-        self.types.add_row(&input.fields, fields);
-        if self.query.fields.are_lost_in(&input.fields) && self.invalid_json_key.is_empty() {
-            self.invalid_json_key.extend_from_slice(key);
+        let query = self.query;
+        let input = query.input(key, value, version);
+        self.types.add_row(&input.fields, query.fields.paths().len());
+        match self.evaluate(query, &input).map_err(|stop| stop.into_error(query, Some(key))) {
+            Err(ResultError::Data(message)) => {
+                self.row_error = Some(message);
+                Ok(Progress::Full)
+            }
+            result => result,
         }
-        let progress = self.evaluate(&input);
-        self.types.add_cuts(input.cut.get(), fields);
-        progress
     }
 
-    fn evaluate(&mut self, input: &Input<'_>) -> Result<Progress, ResultError> {
-        let query = self.query;
-        if query.filter.holds(input) != Some(true) {
+    fn evaluate<'a>(&mut self, query: &'a Query, input: &Input<'a>) -> Result<Progress, Stop<'a>> {
+        if !query.filter.holds(input).is_true()? {
             return Ok(Progress::Taken);
         }
         let progress = match &query.shape {
             Shape::Rows { cells, order } if order.is_empty() => self.list(input, cells)?,
             Shape::Rows { cells, order } => {
-                write_sort_key(input, order, &mut self.key)?;
+                write_sort_key(input, order, &mut self.key, &mut self.ordered_types)?;
                 if query.paging.has_passed(&self.key) {
                     return Ok(Progress::Taken);
                 }
@@ -98,12 +106,31 @@ impl<'q> Collector<'q> {
 
     /// The bytes for [`FieldTypes::add_page`].
     pub fn field_types(&self) -> Vec<u8> {
-        self.types.to_page(self.query.fields.paths().len())
+        self.types.to_page()
     }
 
-    /// The first key for [`notice_of_invalid_json`](crate::notice_of_invalid_json); empty if there is none.
-    pub fn invalid_json_key(&self) -> &[u8] {
-        &self.invalid_json_key
+    /// The bytes for [`Merger::add_ordered_types`](crate::Merger::add_ordered_types).
+    pub fn ordered_types(&self) -> Vec<u8> {
+        match self.query.dialect() {
+            Dialect::Fifth => Vec::new(),
+            Dialect::Sixth => self.ordered_types.to_page(),
+        }
+    }
+
+    /// Notes that a walk leaves out rows in which a field is within one of the [`mixture_spans`](crate::mixture_spans).
+    pub fn add_unread(&mut self, path: &FieldPath, is_number: bool) {
+        let query = self.query;
+        let source = query.fields.paths().iter().position(|it| it == path).map(Source::Field);
+        for (at, term) in terms(query).into_iter().enumerate() {
+            if source.is_some() && term.and_then(Expression::source) == source {
+                self.ordered_types.add_unread(at, is_number);
+            }
+        }
+    }
+
+    /// Why the last row was not taken, if it does not fit the query. It is an error unless a `LIMIT` ends before that row.
+    pub fn row_error(&self) -> Option<&str> {
+        self.row_error.as_deref()
     }
 
     /// The bytes for [`Merger::add`](crate::Merger::add).
@@ -120,7 +147,11 @@ impl<'q> Collector<'q> {
         self.matched == 0 || total_bytes <= self.bytes_max
     }
 
-    fn list(&mut self, input: &Input<'_>, cells: &[Expression]) -> Result<Progress, ResultError> {
+    fn list<'a>(
+        &mut self,
+        input: &Input<'a>,
+        cells: &'a [Expression],
+    ) -> Result<Progress, Stop<'a>> {
         write_cells(input, cells, &mut self.scratch)?;
         // The gateway makes a string of each cell, within the memory that it has reserved for the page.
         let overhead = (self.matched as usize + 1) * (cells.len() + 1) * OVERHEAD_BYTES;
@@ -132,9 +163,19 @@ impl<'q> Collector<'q> {
     }
 
     /// `key` is the row's sort key.
-    fn sort(&mut self, input: &Input<'_>, cells: &[Expression]) -> Result<Progress, ResultError> {
+    fn sort<'a>(
+        &mut self,
+        input: &Input<'a>,
+        cells: &'a [Expression],
+    ) -> Result<Progress, Stop<'a>> {
         let limit = self.query.rows_kept();
         if !self.sorted.admits(&self.key, limit) {
+            // An error must not depend on the rows that came before.
+            for cell in
+                cells.iter().filter(|it| it.source().is_none() || input.fields.has_lost_fields())
+            {
+                cell.value(input)?;
+            }
             return Ok(Progress::Taken);
         }
         write_cells(input, cells, &mut self.scratch)?;
@@ -146,61 +187,72 @@ impl<'q> Collector<'q> {
         Ok(Progress::Taken)
     }
 
-    fn group(
+    fn group<'a>(
         &mut self,
-        input: &Input<'_>,
-        by: &[Expression],
-        aggregates: &[Aggregate],
-    ) -> Result<Progress, ResultError> {
+        input: &Input<'a>,
+        by: &'a [Expression],
+        aggregates: &'a [Aggregate],
+    ) -> Result<Progress, Stop<'a>> {
         self.key.clear();
-        for expression in by {
-            encode_exact(&expression.value(input), &mut self.key);
+        for (term, expression) in by.iter().enumerate() {
+            let value = expression.value(input)?;
+            self.ordered_types.add(term, &value);
+            encode_exact(&value, &mut self.key);
             check_row(self.key.len())?;
         }
-        let growth = |it: &Aggregate| State::growth_max(it, || it.of.value(input));
+        let growth =
+            |it: &'a Aggregate| State::growth_max(it, || it.of.value(input).unwrap_or(Value::Null));
         let bytes = Groups::empty_bytes(&self.key, aggregates.len())
             + aggregates.iter().map(growth).sum::<usize>();
         if !self.has_room_for(self.groups.bytes + bytes) {
             return Ok(Progress::Full);
         }
-        let (scratch, mut row_bytes) = (&mut self.scratch, self.key.len());
+        let (scratch, types) = (&mut self.scratch, &mut self.ordered_types);
+        let (mut row_bytes, mut term, mut stop) = (self.key.len(), by.len(), Stop::RowTooLarge);
         let updated = self.groups.update(&self.key, aggregates, |aggregate, state| {
-            state.add(aggregate, &aggregate.of.value(input), scratch);
-            row_bytes += state.bytes();
+            let value = aggregate.operand(input).map_err(|misfit| stop = misfit.into()).ok()?;
+            types.add(term, &value);
+            state.add(aggregate, &value, scratch);
+            (row_bytes, term) = (row_bytes + state.bytes(), term + 1);
             (row_bytes <= ROW_BYTES_MAX).then_some(())
         });
-        updated.map(|()| Progress::Taken).ok_or(ResultError::RowTooLarge)
+        updated.map(|()| Progress::Taken).ok_or(stop)
     }
 }
 
-/// Replaces `key` by bytes that sort as the row or group does.
-pub(crate) fn write_sort_key(
-    input: &Input<'_>,
-    order: &[Sort],
+/// Replaces `key` by bytes that sort as the row or group does, and adds its values to `types`.
+pub(crate) fn write_sort_key<'a>(
+    input: &Input<'a>,
+    order: &'a [Sort],
     key: &mut Vec<u8>,
-) -> Result<(), ResultError> {
+    types: &mut OrderedTypes,
+) -> Result<(), Stop<'a>> {
     key.clear();
-    for sort in order {
-        sort.encode(&sort.by.value(input), key);
+    for (term, sort) in order.iter().enumerate() {
+        let value = sort.by.value(input)?;
+        types.add(term, &value);
+        sort.encode(&value, key);
         check_row(key.len())?;
     }
     Ok(())
 }
 
 /// Replaces `row` by a part for each cell.
-pub(crate) fn write_cells(
-    input: &Input<'_>,
-    cells: &[Expression],
+pub(crate) fn write_cells<'a>(
+    input: &Input<'a>,
+    cells: &'a [Expression],
     row: &mut Vec<u8>,
-) -> Result<(), ResultError> {
+) -> Result<(), Stop<'a>> {
     row.clear();
     for cell in cells {
-        write_part(row, |out| cell.write_json(input, out));
+        let mut written = Ok(());
+        write_part(row, |out| written = cell.write_json(input, out));
+        written?;
         check_row(row.len())?;
     }
     Ok(())
 }
 
-const fn check_row(bytes: usize) -> Result<usize, ResultError> {
-    if bytes > ROW_BYTES_MAX { Err(ResultError::RowTooLarge) } else { Ok(bytes) }
+const fn check_row(bytes: usize) -> Result<usize, Stop<'static>> {
+    if bytes > ROW_BYTES_MAX { Err(Stop::RowTooLarge) } else { Ok(bytes) }
 }

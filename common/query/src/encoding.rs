@@ -15,6 +15,7 @@ use crate::json;
 use crate::limits::INDEXED_STRING_BYTES_MAX;
 use crate::number::Number;
 use crate::value::Value;
+use rangedb_types::Span;
 use std::borrow::Cow;
 
 const END: [u8; 2] = [0, 1];
@@ -51,6 +52,12 @@ pub(crate) fn index_prefix(prefix: &[u8]) -> Vec<u8> {
     encode_for_index(&Value::String(Cow::Borrowed(prefix)), &mut encoded);
     encoded.truncate(encoded.len() - END.len());
     encoded
+}
+
+/// The index encodings of all numbers, and those of all texts that begin as a number does.
+pub fn mixture_spans() -> [Span; 2] {
+    let numbers = Span::of_prefix(&[Value::Number(Number::Integer(0)).type_tag()]);
+    [numbers, Span { start: index_prefix(b"-"), end: index_prefix(b":") }]
 }
 
 /// The length of the index encoding with which the bytes begin. `None` if they begin with none.

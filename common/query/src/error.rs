@@ -25,8 +25,11 @@ impl QueryError {
 }
 
 /// Why a valid query has no result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResultError {
+    /// Stored values do not fit the query.
+    #[error("{0}")]
+    Data(String),
     #[error("the query has more than {GROUPS_MAX} groups or distinct rows; narrow it with WHERE")]
     TooManyGroups,
     #[error(

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a field has the same value whichever other fields are sought with it, so indexes agree with filters.
 
-use crate::json::{self, number_end, skip_space, string_end};
+use crate::dialect::Dialect;
+use crate::json::{self, non_finite_len, number_end, skip_space, string_end};
 use crate::limits::{FIELDS_MAX, JSON_DEPTH_MAX};
 use crate::value::Value;
 use std::borrow::Cow;
@@ -25,6 +26,7 @@ pub struct FieldPath(pub(crate) Vec<Step>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fields {
     paths: Vec<FieldPath>,
+    dialect: Dialect,
 }
 
 /// The fields of one value, by their position in [`Fields`].
@@ -35,14 +37,20 @@ pub struct Row<'a> {
     more: Vec<&'a [u8]>,
     /// A value that is not JSON, and the set of fields that are `_value`.
     raw: Option<(&'a [u8], u64)>,
+    /// The set of the fields that cannot be read, because the value only begins like an object or an array.
+    lost: u64,
 }
 
 impl Fields {
     /// # Panics
     /// If there are more than [`FIELDS_MAX`] paths.
-    pub fn new(paths: Vec<FieldPath>) -> Self {
+    pub fn new(paths: Vec<FieldPath>, dialect: Dialect) -> Self {
         assert!(paths.len() <= FIELDS_MAX, "the caller limits the number of fields");
-        Self { paths }
+        Self { paths, dialect }
+    }
+
+    pub const fn dialect(&self) -> Dialect {
+        self.dialect
     }
 
     pub fn paths(&self) -> &[FieldPath] {
@@ -52,27 +60,25 @@ impl Fields {
     /// Finds the fields. Of members with the same name, the last one counts.
     pub fn extract<'a>(&self, value: &'a [u8]) -> Row<'a> {
         let more = vec![&value[..0]; self.paths.len().saturating_sub(INLINE_FIELDS)];
-        let mut row = Row { inline: [&value[..0]; INLINE_FIELDS], more, raw: None };
+        let mut row = Row { inline: [&value[..0]; INLINE_FIELDS], more, raw: None, lost: 0 };
         if self.paths.is_empty() {
             return row;
         }
         let all = u64::MAX >> (FIELDS_MAX - self.paths.len());
         let text = without_byte_order_mark(value);
-        let mut search = Search { text, paths: &self.paths, row: &mut row };
+        let mut search = Search { text, paths: &self.paths, dialect: self.dialect, row: &mut row };
         let end = search.value(skip_space(text, 0), 0, all).map(|end| skip_space(text, end));
         if end != Some(text.len()) || !(text.is_ascii() || str::from_utf8(text).is_ok()) {
             row.set(all, &[]);
-            row.raw = Some((value, select(all, |field| self.paths[field].0.is_empty())));
+            let whole = select(all, |field| self.paths[field].0.is_empty());
+            row.raw = Some((value, whole));
+            if self.dialect == Dialect::Sixth
+                && matches!(text.trim_ascii_start(), [b'{' | b'[', ..])
+            {
+                row.lost = all & !whole;
+            }
         }
         row
-    }
-
-    /// True if a row lacks its fields because its value only begins like an object or an array.
-    pub(crate) fn are_lost_in(&self, row: &Row<'_>) -> bool {
-        row.raw.is_some_and(|(value, _)| {
-            matches!(without_byte_order_mark(value).trim_ascii_start(), [b'{' | b'[', ..])
-                && self.paths.iter().any(|path| !path.0.is_empty())
-        })
     }
 }
 
@@ -89,6 +95,15 @@ impl<'a> Row<'a> {
             }
             _ => Value::from_json(self.text(field)),
         }
+    }
+
+    /// True if a field cannot be read, because the value only begins like an object or an array.
+    pub const fn has_lost_fields(&self) -> bool {
+        self.lost != 0
+    }
+
+    pub(crate) const fn is_lost(&self, field: usize) -> bool {
+        self.lost & (1 << field) != 0
     }
 
     /// The JSON text of a field; empty if there is none.
@@ -124,6 +139,7 @@ fn select(mut fields: u64, passes: impl Fn(usize) -> bool) -> u64 {
 struct Search<'a, 'b> {
     text: &'a [u8],
     paths: &'b [FieldPath],
+    dialect: Dialect,
     row: &'b mut Row<'a>,
 }
 
@@ -142,7 +158,11 @@ impl Search<'_, '_> {
             b't' => word(b"true")?,
             b'f' => word(b"false")?,
             b'n' => word(b"null")?,
-            _ => number_end(text, start)?,
+            // As a whole value, `Infinity` is plain text.
+            _ if depth == 0 || self.dialect == Dialect::Fifth => number_end(text, start)?,
+            _ => {
+                number_end(text, start).or_else(|| Some(start + non_finite_len(&text[start..])?))?
+            }
         };
         self.row.set(fields & !deeper, &text[start..end]);
         Some(end)

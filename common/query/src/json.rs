@@ -70,6 +70,18 @@ pub fn number_end(text: &[u8], mut at: usize) -> Option<usize> {
     Some(at)
 }
 
+/// The length of the `NaN`, `Infinity` or `-Infinity` with which the text begins. Python writes them, and they are null.
+#[inline]
+pub fn non_finite_len(text: &[u8]) -> Option<usize> {
+    let word: &[u8] = match text {
+        [b'N', ..] => b"NaN",
+        [b'I', ..] => b"Infinity",
+        [b'-', b'I', ..] => b"-Infinity",
+        _ => return None,
+    };
+    text.starts_with(word).then_some(word.len())
+}
+
 /// The text of each element, if the valid JSON is an array.
 pub fn elements(text: &[u8]) -> Option<impl Iterator<Item = &[u8]>> {
     let mut rest = text.strip_prefix(b"[")?.strip_suffix(b"]")?.trim_ascii();
@@ -179,6 +191,11 @@ pub fn write_string(mut text: &[u8], out: &mut Vec<u8>) {
 pub fn write_compact(text: &[u8], out: &mut Vec<u8>) {
     let mut at = skip_space(text, 0);
     while at < text.len() {
+        if let Some(length) = non_finite_len(&text[at..]) {
+            out.extend_from_slice(b"null");
+            at = skip_space(text, at + length);
+            continue;
+        }
         let string = if text[at] == b'"' { string_end(text, at) } else { None };
         match string {
             Some((end, true)) => write_string(&unescape(&text[at + 1..end - 1]), out),

@@ -48,20 +48,25 @@ impl Pattern {
                 _ => part.push(byte),
             }
         }
-        let mut between = parsed.others.iter().rev().skip(1);
+        parsed.checked()
+    }
+
+    fn checked(self) -> Result<Self, String> {
+        let mut between = self.others.iter().rev().skip(1);
         if between.any(|part| !part.tails.is_empty() && part.size() > WILDCARD_PART_BYTES_MAX) {
             return Err(format!(
                 "between two `%`, a pattern with `_` has at most {WILDCARD_PART_BYTES_MAX} bytes; contains() finds literal text"
             ));
         }
-        Ok(parsed)
+        Ok(self)
     }
 
-    /// Turns the letters of ASCII to lower case.
-    pub fn make_lowercase(&mut self) {
+    /// The pattern with its literal text changed, which may make it too long.
+    pub fn map_text(mut self, change: impl Fn(&[u8]) -> Vec<u8>) -> Result<Self, String> {
         for part in once(&mut self.first).chain(&mut self.others) {
-            once(&mut part.head).chain(&mut part.tails).for_each(|it| it.make_ascii_lowercase());
+            once(&mut part.head).chain(&mut part.tails).for_each(|it| *it = change(it));
         }
+        self.checked()
     }
 
     /// The bytes with which every match begins.

@@ -5,12 +5,13 @@ use crate::collector::{write_cells, write_sort_key};
 use crate::cursor::{ANY_LIMIT, Position};
 use crate::encoding::decode_exact;
 use crate::error::ResultError;
-use crate::expression::Input;
+use crate::evaluation::Input;
 use crate::framing::take_part;
 use crate::limits::{GROUP_TEXT_BYTES_MAX, GROUPS_MAX, HELD_BYTES_MAX, SORTED_ROWS_MAX};
+use crate::misfit::Stop;
+use crate::mixture::OrderedTypes;
 use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape};
-use crate::types::FieldTypes;
 use crate::value::Value;
 use rangedb_types::Timestamp;
 use std::collections::BTreeSet;
@@ -33,8 +34,7 @@ pub struct Merger {
     is_page_cut: bool,
     sorted: SortedRows,
     groups: Groups,
-    /// Has only what the `CAST`s of grouped values have dropped.
-    types: FieldTypes,
+    ordered_types: OrderedTypes,
 }
 
 impl Merger {
@@ -48,7 +48,7 @@ impl Merger {
             rows_to_skip,
             sorted: SortedRows::default(),
             groups: Groups::default(),
-            types: FieldTypes::default(),
+            ordered_types: OrderedTypes::default(),
         }
     }
 
@@ -67,9 +67,14 @@ impl Merger {
         (self.sorted.rows.len() + self.groups.states.len()) as u64
     }
 
-    /// After [`Self::finish`]: the bytes for [`FieldTypes::add_page`] from the expressions of groups.
-    pub fn field_types(&self) -> Vec<u8> {
-        self.types.to_page(self.query.fields.paths().len())
+    /// Adds the [`Collector::ordered_types`](crate::Collector::ordered_types) of a page.
+    pub fn add_ordered_types(&mut self, bytes: &[u8]) {
+        self.ordered_types.add_page(bytes);
+    }
+
+    /// True if the result of a walk cannot be trusted, because numbers may be sorted together with numbers as text.
+    pub fn may_be_mixed(&self) -> bool {
+        self.ordered_types.may_be_mixed(&self.query)
     }
 
     /// After the last row: the cursor for the rest of the result at this version. `None` unless `LIMIT` was reached.
@@ -140,6 +145,7 @@ impl Merger {
 
     /// Turns the groups into sorted rows, and applies `OFFSET`. Call it once, after the last page.
     pub fn finish(&mut self) -> Result<(), ResultError> {
+        self.ordered_types.check(&self.query)?;
         self.sort_groups()?;
         while self.rows_to_skip > 0 && self.pass_sorted_row().is_some() {
             self.rows_to_skip -= 1;
@@ -169,17 +175,17 @@ impl Merger {
         let (mut sort_key, mut row, mut text_bytes_left) =
             (Vec::new(), Vec::new(), GROUP_TEXT_BYTES_MAX);
         let (mut distinct, mut distinct_bytes) = (BTreeSet::new(), 0);
-        let slot_sources = aggregates.iter().map(|it| &it.of).chain(by);
-        let slot_origins: Vec<_> = slot_sources.map(|it| it.origins(&[])).collect();
+        let failed = |stop: Stop<'_>| stop.into_error(&query, None);
         for (position, (group, states)) in groups.into_iter().enumerate() {
             let slots = group_slots(&group, by.len(), aggregates, states);
             let slots = slots.as_deref().ok_or(ResultError::Malformed)?;
-            let input =
-                Input { slot_origins: &slot_origins, ..Input::of_group(slots, text_bytes_left) };
-            if having.holds(&input) == Some(true) {
-                write_sort_key(&input, order, &mut sort_key)?;
+            let input = Input::of_group(slots, text_bytes_left, query.dialect());
+            if having.holds(&input).is_true().map_err(|misfit| failed(misfit.into()))? {
+                // The values of rows from which these come were checked for mixtures.
+                let unchecked = &mut OrderedTypes::default();
+                write_sort_key(&input, order, &mut sort_key, unchecked).map_err(failed)?;
                 sort_key.extend_from_slice(&position.to_be_bytes());
-                write_cells(&input, cells, &mut row)?;
+                write_cells(&input, cells, &mut row).map_err(failed)?;
                 if !is_distinct || distinct.insert(row.clone()) {
                     distinct_bytes += if *is_distinct { row.len() } else { 0 };
                     if !query.paging.has_passed(&sort_key) {
@@ -188,7 +194,6 @@ impl Merger {
                 }
             }
             self.check_size(distinct_bytes)?;
-            self.types.add_cuts(input.cut.get(), query.fields.paths().len());
             text_bytes_left = input.text_bytes_left.get();
             if text_bytes_left == 0 {
                 return Err(ResultError::TooMuchText);
@@ -227,6 +232,6 @@ fn group_slots(
     aggregates: &[Aggregate],
     states: Vec<State>,
 ) -> Option<Vec<Value<'static>>> {
-    let results = aggregates.iter().zip(states).map(|(it, state)| state.into_result(it.function));
+    let results = aggregates.iter().zip(states).map(|(it, state)| state.into_result(it));
     results.chain((0..count).map(|_| decode_exact(&mut group))).collect()
 }

@@ -45,6 +45,18 @@ impl Number {
         }
     }
 
+    /// The digits of its shortest form, and the power of ten by which they are multiplied. `None` above `i128::MAX`.
+    pub(crate) fn to_decimal(self) -> Option<(i128, i32)> {
+        let text = match self {
+            Self::Integer(integer) => return Some((integer, 0)),
+            Self::Unsigned(_) => return None,
+            Self::Float(float) => format!("{float:e}"),
+        };
+        let (mantissa, exponent) = text.split_once('e')?;
+        let places = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len() as i32);
+        Some((mantissa.replace('.', "").parse().ok()?, exponent.parse::<i32>().ok()? - places))
+    }
+
     /// Reads a number in decimal, with an optional sign, fraction and exponent.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let (is_negative, digits) = match text {

@@ -77,11 +77,11 @@ impl Groups {
     }
 
     /// Calls `change` with each aggregate and its state, until it returns `None`. Creates the group if it is new.
-    pub fn update(
+    pub fn update<'a>(
         &mut self,
         group: &[u8],
-        aggregates: &[Aggregate],
-        mut change: impl FnMut(&Aggregate, &mut State) -> Option<()>,
+        aggregates: &'a [Aggregate],
+        mut change: impl FnMut(&'a Aggregate, &mut State) -> Option<()>,
     ) -> Option<()> {
         let states = match self.states.get_mut(group) {
             Some(states) => states,

@@ -2,8 +2,10 @@
 
 use crate::aggregate::Aggregate;
 use crate::cursor::{CursorError, Paging, SAME_LIMIT};
+use crate::dialect::Dialect;
 use crate::encoding::encode_sorted;
-use crate::expression::{Expression, Input, Source};
+use crate::evaluation::Input;
+use crate::expression::{Expression, Source};
 use crate::fields::{FieldPath, Fields};
 use crate::limits::SORTED_ROWS_MAX;
 use crate::restriction::Restriction;
@@ -15,21 +17,18 @@ use std::cell::Cell;
 /// A valid query. [`Query::parse`] makes one.
 #[derive(Clone, Debug)]
 pub struct Query {
-    pub(crate) sql: String,
     pub(crate) is_explain: bool,
     pub(crate) is_describe: bool,
     pub(crate) prefix: Vec<u8>,
     pub(crate) fields: Fields,
     pub(crate) filter: Expression,
     pub(crate) columns: Vec<String>,
-    /// The names that the query gives to columns.
-    pub(crate) aliases: Vec<String>,
     pub(crate) shape: Shape,
     pub(crate) limit: Option<u64>,
     pub(crate) offset: u64,
     pub(crate) paging: Paging,
-    /// A `CAST` that the parser has evaluated has dropped characters.
-    pub(crate) has_cut_constant: bool,
+    /// The set of the fields that are written as one name in double quotes.
+    pub(crate) quoted_fields: u64,
 }
 
 /// What a query makes of the rows that match.
@@ -98,9 +97,12 @@ impl Query {
             fields: self.fields.extract(value),
             slots: &[],
             text_bytes_left: Cell::new(usize::MAX),
-            slot_origins: &[],
-            cut: Cell::default(),
+            dialect: self.dialect(),
         }
+    }
+
+    pub const fn dialect(&self) -> Dialect {
+        self.fields.dialect()
     }
 
     pub const fn is_explain(&self) -> bool {
@@ -114,14 +116,21 @@ impl Query {
 
     /// The keys of the prefix that the conditions on `_key` and the cursor leave. `None` if there are none.
     pub fn span(&self) -> Option<Span> {
-        let spans = self.key_spans().into_iter();
-        spans.reduce(|first, last| Span { start: first.start, end: last.end }).and_then(shortened)
+        hull(self.key_spans())
+    }
+
+    /// [`Self::span`] of the first page.
+    pub(crate) fn whole_span(&self) -> Option<Span> {
+        hull(self.key_spans_within(&Span::all()))
     }
 
     /// The parts of [`Self::span`] in which keys can match, in order.
     pub fn key_spans(&self) -> Vec<Span> {
-        let Some(prefix) = Span::of_prefix(&self.prefix).intersect(&self.keys_after_cursor())
-        else {
+        self.key_spans_within(&self.keys_after_cursor())
+    }
+
+    fn key_spans_within(&self, within: &Span) -> Vec<Span> {
+        let Some(prefix) = Span::of_prefix(&self.prefix).intersect(within) else {
             return Vec::new();
         };
         match Restriction::of(&self.filter, Source::Key) {
@@ -139,7 +148,11 @@ impl Query {
     /// The index encodings that a field can have in a matching row. `None`: any.
     pub fn restriction(&self, field: &FieldPath) -> Option<Restriction> {
         let position = self.fields.paths().iter().position(|path| path == field)?;
-        Restriction::of(&self.filter, Source::Field(position))
+        let restriction = Restriction::of(&self.filter, Source::Field(position))?;
+        Some(match self.dialect() {
+            Dialect::Fifth => Restriction { misfit_types: 0, ..restriction },
+            Dialect::Sixth => restriction,
+        })
     }
 
     /// False if the keys and versions of rows are enough.
@@ -168,8 +181,10 @@ impl Query {
     }
 }
 
-/// The same keys with bounds of at most one byte more than a key may have. `None` if there are none.
-fn shortened(mut span: Span) -> Option<Span> {
+/// The span around the sorted spans, with bounds of at most one byte more than a key may have. `None` if it has no keys.
+fn hull(spans: Vec<Span>) -> Option<Span> {
+    let mut span =
+        spans.into_iter().reduce(|first, last| Span { start: first.start, end: last.end })?;
     span.start.truncate(KEY_BYTES_MAX + 1);
     span.end.truncate(KEY_BYTES_MAX + 1);
     Span::new(span.start, span.end).ok()

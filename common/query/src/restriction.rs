@@ -1,12 +1,18 @@
-//! What a filter says about one field or about the key: the spans outside of which no row matches.
+//! What a filter says about one field or about the key: the spans outside of which no row matches, and the types
+//! outside of which it has no [misfit](crate::misfit) that matters.
 //!
 //! Invariant: a restriction may be too wide, but never too narrow. The filter is evaluated on every row inside it.
 
 use crate::encoding::{encode_for_index, index_prefix};
 use crate::expression::{Comparison, Expression, Source};
-use crate::value::Value;
+use crate::scalar::Scalar;
+use crate::value::{TYPE_NAMES, Value};
 use rangedb_types::key::{next_key, prefix_end};
 use rangedb_types::{Span, Touching, merge_spans, reaches};
+use std::slice;
+
+/// The set of all types but that of `NULL`, by their tags.
+const NOT_NULL: u8 = 0b11_1100;
 
 /// The index encodings that a field has in matching rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,9 +21,23 @@ pub struct Restriction {
     pub spans: Vec<Span>,
     /// Each span holds one encoding, which is its start.
     pub is_points: bool,
+    /// The set of the types with which the filter may fail, by their tags.
+    pub(crate) misfit_types: u8,
 }
 
 impl Restriction {
+    /// The encodings with which the filter may fail. Sorted and disjoint, but they may overlap `spans`.
+    pub fn misfit_spans(&self) -> Vec<Span> {
+        let mut spans: Vec<Span> = Vec::new();
+        for tag in (0..u8::BITS as u8).filter(|tag| self.misfit_types & (1 << tag) != 0) {
+            match spans.last_mut() {
+                Some(last) if last.end == [tag] => last.end = vec![tag + 1],
+                _ => spans.push(Span::of_prefix(&[tag])),
+            }
+        }
+        spans
+    }
+
     /// `None` if the filter does not restrict the source. The spans of `Source::Key` are keys, not encodings.
     pub(crate) fn of(filter: &Expression, source: Source) -> Option<Self> {
         let is_source = |operand: &Expression| operand.source() == Some(source);
@@ -33,32 +53,61 @@ impl Restriction {
                 let parts = filters.iter().map(|it| Self::of(it, source));
                 Some(Self::union(parts.collect::<Option<Vec<_>>>()?))
             }
-            Expression::Compare(comparison, pair) => match &**pair {
-                [left, Expression::Constant(value)] if is_source(left) => {
-                    Self::compared(source, *comparison, value)
-                }
-                [Expression::Constant(value), right] if is_source(right) => {
-                    Self::compared(source, comparison.mirrored(), value)
-                }
-                _ => None,
-            },
-            Expression::In(operand, values) if is_source(operand) => {
-                let parts = values.iter().map(|it| Self::compared(source, Comparison::EQUAL, it));
-                Some(Self::union(parts.collect::<Option<Vec<_>>>()?))
+            Expression::Compare(comparison, pair) => {
+                let (operand, comparison, value) = match &**pair {
+                    [left, Expression::Constant(value)] => (left, *comparison, value),
+                    [Expression::Constant(value), right] => (right, comparison.mirrored(), value),
+                    _ => return None,
+                };
+                Self::compared_with_any(source, operand, comparison, slice::from_ref(value))
+            }
+            Expression::In(operand, values) => {
+                Self::compared_with_any(source, operand, Comparison::EQUAL, values)
             }
             Expression::IsNull(operand) if is_source(operand) && source != Source::Key => {
                 let spans = vec![Span::of_prefix(&[Value::Null.type_tag()])];
-                Some(Self { spans, is_points: true })
+                Some(Self { spans, is_points: true, misfit_types: 0 })
             }
             Expression::Like(operand, pattern) if is_source(operand) => {
                 let span = match source {
                     Source::Key => Span::of_prefix(pattern.prefix()),
                     _ => Span::of_prefix(&index_prefix(pattern.prefix())),
                 };
-                Some(Self { spans: vec![span], is_points: false })
+                let text = Value::String(pattern.prefix().into());
+                Some(Self {
+                    spans: vec![span],
+                    is_points: false,
+                    misfit_types: misfits_of(&[text]),
+                })
             }
             _ => None,
         }
+    }
+
+    fn compared_with_any(
+        source: Source,
+        operand: &Expression,
+        comparison: Comparison,
+        values: &[Value<'_>],
+    ) -> Option<Self> {
+        if operand.source() == Some(source) {
+            let parts = values.iter().map(|it| Self::compared(source, comparison, it));
+            let union = Self::union(parts.collect::<Option<Vec<_>>>()?);
+            return Some(Self { misfit_types: misfits_of(values), ..union });
+        }
+        let Expression::Call(Scalar::TypeOf, of) = operand else { return None };
+        if of[0].source() != Some(source)
+            || source == Source::Key
+            || comparison != Comparison::EQUAL
+        {
+            return None;
+        }
+        let of_type = |name: &Value<'_>| {
+            let Value::String(name) = name else { return None };
+            let (_, tag) = TYPE_NAMES.iter().find(|(it, _)| it.as_bytes() == &name[..])?;
+            Some(Self { spans: vec![Span::of_prefix(&[*tag])], is_points: false, misfit_types: 0 })
+        };
+        Some(Self::union(values.iter().map(of_type).collect::<Option<_>>()?))
     }
 
     fn compared(source: Source, comparison: Comparison, value: &Value<'_>) -> Option<Self> {
@@ -71,14 +120,15 @@ impl Restriction {
             _ => Some(encoding_span(comparison, value)),
         };
         let is_points = span.is_none() || comparison == Comparison::EQUAL;
-        Some(Self { spans: span.into_iter().collect(), is_points })
+        Some(Self { spans: span.into_iter().collect(), is_points, misfit_types: 0 })
     }
 
     fn union(parts: Vec<Self>) -> Self {
         let is_points = parts.iter().all(|part| part.is_points);
+        let misfit_types = parts.iter().fold(0, |all, part| all | part.misfit_types);
         let all: Vec<Span> = parts.into_iter().flat_map(|part| part.spans).collect();
         // Two points that touch must remain two spans.
-        Self { spans: merge_spans(all, Touching::KeepApart), is_points }
+        Self { spans: merge_spans(all, Touching::KeepApart), is_points, misfit_types }
     }
 
     fn intersection(self, other: Self) -> Self {
@@ -91,8 +141,22 @@ impl Restriction {
                 right += 1;
             }
         }
-        Self { spans, is_points: self.is_points || other.is_points }
+        let misfit_types =
+            (self.misfit_types & other.types()) | (other.misfit_types & self.types());
+        Self { spans, is_points: self.is_points || other.is_points, misfit_types }
     }
+
+    /// The set of the types with which the filter may hold or fail. Each span of a field has one type.
+    fn types(&self) -> u8 {
+        let tags = self.spans.iter().filter_map(|span| span.start.first());
+        tags.fold(self.misfit_types, |all, tag| all | 1_u8.checked_shl((*tag).into()).unwrap_or(0))
+    }
+}
+
+/// The set of the types that can be compared with none of the values.
+fn misfits_of(values: &[Value<'_>]) -> u8 {
+    let types = values.iter().fold(0, |all, value| all | (1 << value.type_tag())) & NOT_NULL;
+    if types == 0 { 0 } else { NOT_NULL & !types }
 }
 
 /// The keys for which the comparison is true, if there are any.

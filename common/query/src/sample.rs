@@ -1,7 +1,8 @@
-//! The fields of the first rows of a span, for `DESCRIBE` and for notices.
+//! The fields of the first rows of a span, for `DESCRIBE`.
 //!
 //! An ordinary query reads the rows, so nodes of every release can serve it.
 
+use crate::dialect::Dialect;
 use crate::fields::{FieldPath, Step};
 use crate::json::{string_end, unescape};
 use crate::merger::Cells;
@@ -24,22 +25,32 @@ impl Query {
         self.is_describe
     }
 
-    /// The text and the parameters of the query whose rows [`Sample::add`] takes. It stays within [`Self::span`], for
-    /// which the caller has the permission.
-    pub fn sample_query(&self, rows: u64) -> (String, Vec<String>) {
-        let (filter, bounds, rows) = match self.span() {
-            Some(span) if span.end.is_empty() => ("WHERE _key >= $1", vec![span.start], rows),
-            Some(span) => ("WHERE _key >= $1 AND _key < $2", vec![span.start, span.end], rows),
-            None => ("", Vec::new(), 0),
+    /// The text and the parameters of the query whose rows [`Sample::add`] takes.
+    pub fn sample_query(&self) -> (String, Vec<String>) {
+        // The second column tells a stored object `{"base64": …}` from the cell of a binary value.
+        let member = match self.dialect() {
+            Dialect::Fifth => "base64",
+            Dialect::Sixth => "CASE WHEN typeof(_value) = 'object' THEN base64 END",
+        };
+        let (rows, parameters) = self.rows_of_span();
+        (format!("SELECT _value, {member} {rows} LIMIT {}", Sample::ROWS_MAX), parameters)
+    }
+
+    /// `FROM` and `WHERE` for all rows of the span of the first page, for which the caller has the permission, and their
+    /// parameters.
+    pub(crate) fn rows_of_span(&self) -> (String, Vec<String>) {
+        let (filter, bounds) = match self.whole_span() {
+            Some(span) if span.end.is_empty() => ("_key >= $1", vec![span.start]),
+            Some(span) => ("_key >= $1 AND _key < $2", vec![span.start, span.end]),
+            None => ("_key < ''", Vec::new()),
         };
         let parameters = bounds.into_iter().map(|key| Value::String(key.into()).to_json());
-        // The second column tells a stored object `{"base64": …}` from the cell of a binary value.
-        (format!("SELECT _value, base64 FROM '' {filter} LIMIT {rows}"), parameters.collect())
+        (format!("FROM '' WHERE {filter}"), parameters.collect())
     }
 }
 
 /// The value of a row of [`Query::sample_query`] as compact JSON. A text stands for a binary value.
-pub(crate) fn sampled_value(cells: &[String]) -> &[u8] {
+fn sampled_value(cells: &[String]) -> &[u8] {
     match cells {
         [value, member] if !(value.starts_with(r#"{"base64":""#) && member == "null") => {
             value.as_bytes()
@@ -49,10 +60,10 @@ pub(crate) fn sampled_value(cells: &[String]) -> &[u8] {
 }
 
 #[derive(Debug)]
-pub(crate) struct SampledField {
+struct SampledField {
     /// As a query writes it.
-    pub name: String,
-    pub types: Types,
+    name: String,
+    types: Types,
     rows: u64,
     /// The number of the last row that had it: an object may repeat a name.
     last_row: u64,
@@ -62,9 +73,9 @@ pub(crate) struct SampledField {
 #[derive(Debug, Default)]
 pub struct Sample {
     /// In the order of their first occurrence.
-    pub(crate) fields: Vec<SampledField>,
+    fields: Vec<SampledField>,
     positions: BTreeMap<String, usize>,
-    pub(crate) rows: u64,
+    rows: u64,
     bytes: usize,
     members: usize,
     omits_fields: bool,
@@ -73,7 +84,7 @@ pub struct Sample {
 impl Sample {
     /// The columns of `DESCRIBE`, and the number of rows that it reads.
     pub const COLUMNS: [&'static str; 3] = ["field", "type", "rows"];
-    pub const DESCRIBED_ROWS_MAX: u64 = 1000;
+    const ROWS_MAX: u64 = 1000;
 
     /// True if it takes no more rows.
     pub const fn is_full(&self) -> bool {
@@ -147,7 +158,7 @@ impl Sample {
     /// What the result of `DESCRIBE` does not cover.
     pub fn notices(&self) -> Vec<String> {
         let mut notices = Vec::new();
-        if self.is_full() || self.rows == Self::DESCRIBED_ROWS_MAX {
+        if self.is_full() || self.rows == Self::ROWS_MAX {
             notices.push(format!("the sample ends after row {}; later rows may differ", self.rows));
         }
         if self.omits_fields {

@@ -1,9 +1,12 @@
-//! The operators and functions that compute a value from values of one row or group, by the rules of SQLite.
+//! The operators and functions that compute a value from values of one row or group.
 //!
-//! Invariants: none fails, since an operand of a wrong type gives `NULL`; none makes a text longer.
+//! Invariant: only a change of case makes a text longer, and at most three times as long.
 
-use crate::arithmetic::{Operator, absolute, rounded, truncated};
+use crate::arithmetic::{Operator, absolute, rounded};
+use crate::cast::{Type, cast};
+use crate::dialect::Dialect;
 use crate::like::begins_character;
+use crate::misfit::Problem;
 use crate::number::Number;
 use crate::value::Value;
 use std::borrow::Cow;
@@ -13,86 +16,117 @@ pub const OPERANDS_MAX: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scalar {
     Arithmetic(Operator),
+    /// With an operand of the type `DECIMAL`.
+    Decimal(Operator),
     Abs,
     Round,
     Lower,
     Upper,
+    /// The form of a text in which `ILIKE` matches it.
+    Fold,
     Length,
     Substr,
+    TypeOf,
     Cast(Type),
-}
-
-/// The target of `CAST`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Type {
-    Integer,
-    /// The nearest double.
-    Real,
-    /// Any number.
-    Numeric,
-    Text,
+    TryCast(Type),
 }
 
 impl Scalar {
     pub const fn returns_text(self) -> bool {
-        matches!(self, Self::Lower | Self::Upper | Self::Substr | Self::Cast(Type::Text))
+        matches!(
+            self,
+            Self::Lower
+                | Self::Upper
+                | Self::Fold
+                | Self::Substr
+                | Self::TypeOf
+                | Self::Cast(Type::Text)
+                | Self::TryCast(Type::Text)
+        )
     }
 
-    /// True for a `CAST` to a number of a text that is more than that number, or has no digits.
-    #[inline]
-    pub fn drops_characters(self, operand: &Value<'_>) -> bool {
-        match (self, operand) {
-            (Self::Cast(target), Value::String(text)) if target != Type::Text => {
-                let text = text.trim_ascii();
-                let mut mantissa = text.iter().take_while(|it| !b"eE".contains(it));
-                leading_number_end(text, target) < text.len() || !mantissa.any(u8::is_ascii_digit)
-            }
-            _ => false,
+    /// `None` is `NULL`. An error has the position of its operand.
+    pub fn apply(
+        self,
+        operands: &[Value<'_>],
+        dialect: Dialect,
+    ) -> Result<Option<Value<'static>>, (usize, Problem)> {
+        if self != Self::TypeOf && operands.iter().any(|it| matches!(it, Value::Null)) {
+            return Ok(None);
         }
-    }
-
-    /// `None` is `NULL`.
-    pub fn apply(self, operands: &[Value<'_>]) -> Option<Value<'static>> {
-        let first = operands.first()?;
+        let first = &operands[0];
+        let number = |at: usize| number(&operands[at]).map_err(|problem| (at, problem));
+        let text = || text(first).map_err(|problem| (0, problem));
         let count = |at: usize, default: i64| match operands.get(at) {
-            Some(operand) => number(operand).map(|it| it.to_f64() as i64),
-            None => Some(default),
+            Some(_) => number(at).map(|it| it.to_f64() as i64),
+            None => Ok(default),
         };
-        Some(match self {
-            Self::Arithmetic(operator) => {
-                Value::Number(operator.apply(number(first)?, number(operands.get(1)?)?)?)
-            }
-            Self::Abs => Value::Number(absolute(number(first)?)),
-            Self::Round => Value::Number(rounded(number(first)?, count(1, 0)?)?),
-            Self::Lower => string(text(first)?.to_ascii_lowercase()),
-            Self::Upper => string(text(first)?.to_ascii_uppercase()),
+        Ok(match self {
+            Self::Arithmetic(it) => it.apply(number(0)?, number(1)?).map(Value::Number),
+            Self::Decimal(it) => it.apply_to_decimals(number(0)?, number(1)?).map(Value::Number),
+            Self::Abs => Some(Value::Number(absolute(number(0)?))),
+            Self::Round => rounded(number(0)?, count(1, 0)?).map(Value::Number),
+            Self::Lower | Self::Upper | Self::Fold => Some(string(self.recased(&text()?, dialect))),
             Self::Length => {
-                Value::Number(Number::Integer(character_starts(&text(first)?).count() as i128))
+                Some(Value::Number(Number::Integer(character_starts(&text()?).count() as i128)))
             }
             Self::Substr => {
-                string(substring(&text(first)?, count(1, 1)?, count(2, i64::MAX)?).to_vec())
+                Some(string(substring(&text()?, count(1, 1)?, count(2, i64::MAX)?).to_vec()))
             }
-            Self::Cast(target) => cast(first, target)?,
+            Self::TypeOf => Some(Value::String(Cow::Borrowed(first.type_name().as_bytes()))),
+            Self::Cast(target) => Some(cast(first, target, dialect).map_err(|it| (0, it))?),
+            Self::TryCast(target) => cast(first, target, Dialect::Sixth).ok(),
         })
+    }
+
+    /// The result of `Lower`, `Upper` or `Fold`. Bytes that are not UTF-8 stay as they are.
+    pub fn recased(self, text: &[u8], dialect: Dialect) -> Vec<u8> {
+        if dialect == Dialect::Fifth || text.is_ascii() {
+            let is_upper = self == Self::Upper;
+            return if is_upper { text.to_ascii_uppercase() } else { text.to_ascii_lowercase() };
+        }
+        let mut bytes = Vec::with_capacity(text.len());
+        for chunk in text.utf8_chunks() {
+            let recased: String = match self {
+                Self::Upper => chunk.valid().to_uppercase(),
+                Self::Fold => chunk.valid().chars().map(folded).collect(),
+                _ => chunk.valid().to_lowercase(),
+            };
+            bytes.extend_from_slice(recased.as_bytes());
+            bytes.extend_from_slice(chunk.invalid());
+        }
+        bytes
     }
 }
 
-const fn string(bytes: Vec<u8>) -> Value<'static> {
+/// One character for all cases of a letter, such as `σ` for `Σ` and `ς`. It stays one, so that `_` matches it.
+fn folded(character: char) -> char {
+    let mut upper = character.to_uppercase();
+    let upper = if upper.len() == 1 { upper.next().unwrap_or(character) } else { character };
+    upper.to_lowercase().next().unwrap_or(character)
+}
+
+pub const fn string(bytes: Vec<u8>) -> Value<'static> {
     Value::String(Cow::Owned(bytes))
 }
 
-const fn number(value: &Value<'_>) -> Option<Number> {
-    if let Value::Number(number) = value { Some(*number) } else { None }
+pub fn number(value: &Value<'_>) -> Result<Number, Problem> {
+    match value {
+        Value::Number(number) => Ok(*number),
+        _ => Err(Problem::WrongType { found: value.type_name(), wanted: "number" }),
+    }
 }
 
 /// A string, or the digits of a number.
-fn text<'a>(value: &'a Value<'_>) -> Option<Cow<'a, [u8]>> {
-    match value {
-        Value::String(bytes) => Some(Cow::Borrowed(&bytes[..])),
-        Value::Number(Number::Float(float)) => Some(Cow::Owned(float_text(*float)?.into_bytes())),
-        Value::Number(integer) => Some(Cow::Owned(integer.to_string().into_bytes())),
+pub fn text<'a>(value: &'a Value<'_>) -> Result<Cow<'a, [u8]>, Problem> {
+    let digits = match value {
+        Value::String(bytes) => return Ok(Cow::Borrowed(&bytes[..])),
+        Value::Number(Number::Float(float)) => float_text(*float),
+        Value::Number(integer) => Some(integer.to_string()),
         _ => None,
-    }
+    };
+    let problem = Problem::WrongType { found: value.type_name(), wanted: "text" };
+    digits.map(|it| Cow::Owned(it.into_bytes())).ok_or(problem)
 }
 
 /// At most 15 significant digits, so that `0.1 + 0.2` is `0.3`.
@@ -115,44 +149,4 @@ fn substring(text: &[u8], first: i64, count: i64) -> &[u8] {
     let to = from.saturating_add(count);
     let offset = |at: i64| character_starts(text).nth(at.max(0) as usize).unwrap_or(text.len());
     &text[offset(from.min(to))..offset(from.max(to))]
-}
-
-fn cast(value: &Value<'_>, target: Type) -> Option<Value<'static>> {
-    let number = || match value {
-        Value::Boolean(boolean) => Some(Number::Integer(i128::from(*boolean))),
-        Value::String(text) => Some(leading_number(text.trim_ascii_start(), target)),
-        _ => number(value),
-    };
-    Some(match (target, value) {
-        (Type::Integer, _) => Value::Number(truncated(number()?)),
-        (Type::Real, _) => Value::Number(Number::from_f64(number()?.to_f64())),
-        (Type::Numeric, _) => Value::Number(number()?),
-        (Type::Text, Value::Boolean(_) | Value::Composite(_)) => {
-            string(value.to_json().into_bytes())
-        }
-        (Type::Text, _) => string(text(value)?.into_owned()),
-    })
-}
-
-/// The number with which the text begins, or 0.
-fn leading_number(text: &[u8], target: Type) -> Number {
-    Number::parse(&text[..leading_number_end(text, target)]).unwrap_or(Number::Integer(0))
-}
-
-/// An integer ends before a point or an exponent.
-fn leading_number_end(text: &[u8], target: Type) -> usize {
-    let after_one_of = |bytes: &[u8], at: usize| {
-        at + usize::from(text.get(at).is_some_and(|it| bytes.contains(it)))
-    };
-    let after_digits =
-        |at: usize| at + text[at..].iter().take_while(|it| it.is_ascii_digit()).count();
-    let mut end = after_digits(after_one_of(b"+-", 0));
-    if target != Type::Integer {
-        end = after_digits(after_one_of(b".", end));
-        let exponent = after_one_of(b"+-", end + 1);
-        if after_one_of(b"eE", end) > end && after_digits(exponent) > exponent {
-            end = after_digits(exponent);
-        }
-    }
-    end
 }

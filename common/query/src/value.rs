@@ -10,10 +10,14 @@ use std::cmp::Ordering;
 /// A string whose JSON would be longer is returned in base64: escapes can make it six times as long.
 const ESCAPED_BYTES_MAX: usize = 12 << 20;
 
+/// The results of `typeof`, each with the [tag](Value::type_tag) of its values.
+pub(crate) const TYPE_NAMES: [(&str, u8); 6] =
+    [("null", 1), ("boolean", 2), ("number", 3), ("text", 4), ("array", 5), ("object", 5)];
+
 /// A constant, or a field of a row.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
-    /// Also a missing field.
+    /// Also a missing field, `NaN` and `Infinity`.
     Null,
     Boolean(bool),
     Number(Number),
@@ -27,7 +31,7 @@ impl<'a> Value<'a> {
     /// The value of valid JSON text without white space around it.
     pub(crate) fn from_json(text: &'a [u8]) -> Self {
         match text {
-            [] | [b'n', ..] => Self::Null,
+            [] | [b'n' | b'N' | b'I', ..] | [b'-', b'I', ..] => Self::Null,
             [b't', ..] => Self::Boolean(true),
             [b'f', ..] => Self::Boolean(false),
             [b'"', content @ .., b'"'] => Self::String(json::unescape(content)),
@@ -69,6 +73,18 @@ impl<'a> Value<'a> {
             Self::Number(_) => 3,
             Self::String(_) => 4,
             Self::Composite(_) => 5,
+        }
+    }
+
+    /// One of [`TYPE_NAMES`].
+    pub(crate) fn type_name(&self) -> &'static str {
+        match self {
+            Self::Null => "null",
+            Self::Boolean(_) => "boolean",
+            Self::Number(_) => "number",
+            Self::String(_) => "text",
+            Self::Composite(text) if text.starts_with(b"[") => "array",
+            Self::Composite(_) => "object",
         }
     }
 

@@ -90,18 +90,24 @@ needs! {
 
 impl Protected for QueryRequest {
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        // A query that does not parse, or whose conditions leave no key, reads nothing.
-        let Ok(query) = rangedb_query::Query::parse(&self.sql, &self.parameters) else {
-            return Ok(());
-        };
-        let Some(span) = query.span() else { return Ok(()) };
         let check =
             |span: &rangedb_types::Span| caller.may_in_span(Action::Read, &span.start, &span.end);
-        check(&span).map_err(|failure| {
-            // A key that the query asks for tells more than one that lies between them.
-            let parts = query.key_spans();
-            let mut refusals = parts.iter().filter_map(|part| check(part).err());
-            refusals.find(|it| matches!(it, Failure::PermissionDenied { .. })).unwrap_or(failure)
+        // The dialect is chosen later, and the span can depend on it: `_key = lower($1)`.
+        rangedb_query::Dialect::ALL.into_iter().try_for_each(|dialect| {
+            // A query that does not parse, or whose conditions leave no key, reads nothing.
+            let Ok(query) = rangedb_query::Query::parse(&self.sql, &self.parameters, dialect)
+            else {
+                return Ok(());
+            };
+            let Some(span) = query.span() else { return Ok(()) };
+            check(&span).map_err(|failure| {
+                // A key that the query asks for tells more than one that lies between them.
+                let parts = query.key_spans();
+                let mut refusals = parts.iter().filter_map(|part| check(part).err());
+                refusals
+                    .find(|it| matches!(it, Failure::PermissionDenied { .. }))
+                    .unwrap_or(failure)
+            })
         })
     }
 }

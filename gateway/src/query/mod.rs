@@ -2,16 +2,18 @@
 //!
 //! Invariants: all pages are read at one version; no read begins before the caller asks for the next step.
 
+mod missing;
 mod parts;
 mod report;
-mod sample;
 
 use crate::metrics;
+use missing::NameSearch;
 use parts::{HeldPage, Parts};
-use rangedb_gateway_core::dispatch::{Dispatcher, QueryPage};
+use rangedb_gateway_core::dispatch::{Dispatcher, QueryPage, ReadOptions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{NewerVersions, PageDeadline, RangeWindow};
-use rangedb_query::{Cells, Merger, Query, ResultError};
+use rangedb_proto::internal::v1::NodeQuery;
+use rangedb_query::{Cells, Dialect, Merger, Query, ResultError};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::Timestamp;
 pub use report::{EXPLAIN_COLUMNS, QueryReport};
@@ -21,6 +23,8 @@ use tokio::time::Instant;
 
 /// A query that fails so shortly before its deadline has run out of time, whatever its last page reports.
 const LAST_MOMENT: Duration = Duration::from_millis(500);
+/// The pages of the queries that the gateway writes itself.
+const OWN_PAGE_BYTES: u64 = 128 << 10;
 
 /// Some rows of the result, with their memory.
 #[derive(Debug, Default)]
@@ -47,10 +51,13 @@ pub struct QueryReader {
     read_began: Instant,
     /// True if a page had to wait for an unavailable range. A timeout is then no sign of a query that is too large.
     was_interrupted: bool,
+    /// Present after the last page, while the last rows wait for it.
+    search: Option<Box<NameSearch>>,
 }
 
 fn result_failure(error: ResultError) -> Failure {
     match error {
+        ResultError::Data(message) => Failure::invalid("data", message),
         ResultError::Malformed => Failure::Internal { message: error.to_string() },
         _ => Failure::TooLarge { message: error.to_string() },
     }
@@ -82,6 +89,7 @@ impl QueryReader {
         deadline: PageDeadline,
     ) -> Self {
         template.wire.exact_unsigned = true;
+        template.wire.level = query.dialect().level().get().into();
         template.wire.cursor = query.cursor_for_nodes();
         template.wire.walk = (!query.row_orders().is_empty()).then(Default::default);
         let query = Arc::new(query);
@@ -97,7 +105,28 @@ impl QueryReader {
             report: QueryReport::default(),
             read_began: Instant::now(),
             was_interrupted: false,
+            search: None,
         }
+    }
+
+    /// A reader of a query that the gateway has written itself: its text and its parameters.
+    pub fn of_text(
+        dispatcher: Arc<Dispatcher>,
+        (sql, parameters): (String, Vec<String>),
+        dialect: Dialect,
+        at: ReadOptions,
+        deadline: PageDeadline,
+    ) -> Result<Self, Failure> {
+        let query = Query::parse(&sql, &parameters, dialect)
+            .map_err(|error| Failure::invalid("sql", error.to_string()))?;
+        let wire = NodeQuery {
+            sql,
+            parameters,
+            no_index: true,
+            bytes_max: OWN_PAGE_BYTES,
+            ..NodeQuery::default()
+        };
+        Ok(Self::new(dispatcher, query, QueryPage { wire, at }, deadline))
     }
 
     /// The version, for a response. From now on the query does not begin again at a newer one.
@@ -117,17 +146,47 @@ impl QueryReader {
 
     /// Does a bounded amount of work, and returns the rows that are ready, which may be none.
     pub async fn step(&mut self) -> Result<QueryRows, Failure> {
+        if self.search.is_none() {
+            let step = self.read_step().await?;
+            if !step.is_last {
+                return Ok(step);
+            }
+            self.search = Some(Box::new(NameSearch::new(self, step)));
+        }
+        self.search_step().await
+    }
+
+    async fn read_step(&mut self) -> Result<QueryRows, Failure> {
         let result = self.try_step().await;
         match (result, &mut self.newer_versions) {
             (Err(failure @ Failure::VersionTooOld { .. }), Some(versions)) => {
                 let deadline = self.deadline.deadline();
                 let version = versions.after(&self.dispatcher, failure, deadline).await?;
-                self.parts.restart(&self.query, version);
-                self.merger = Merger::new(Arc::clone(&self.query));
-                (self.held, self.report) = (CallReservation::default(), QueryReport::default());
+                self.restart(version);
                 Ok(QueryRows::default())
             }
             (result, _) => result.map_err(|failure| self.explain_failure(failure)),
+        }
+    }
+
+    fn restart(&mut self, version: Timestamp) {
+        self.parts.restart(&self.query, version);
+        self.merger = Merger::new(Arc::clone(&self.query));
+        (self.held, self.report) = (CallReservation::default(), QueryReport::default());
+    }
+
+    /// True if rows were left out although the result may be an error. Only all rows decide which error that is.
+    fn needs_all_rows(&self) -> bool {
+        let has_walked = !self.report.walks.is_empty() || self.query.key_walk().is_some();
+        let may_fail = self.parts.row_error().is_some() || self.merger.may_be_mixed();
+        self.parts.may_walk() && has_walked && may_fail
+    }
+
+    /// After the last page. A row that does not fit the query is no error beyond the end of its `LIMIT`.
+    fn check_rows(&self) -> Result<(), Failure> {
+        match self.parts.row_error().filter(|_| self.merger.rows_wanted() != Some(0)) {
+            Some(message) => Err(result_failure(ResultError::Data(message.to_owned()))),
+            None => Ok(()),
         }
     }
 
@@ -164,12 +223,21 @@ impl QueryReader {
                 self.parts.take_next_page().unwrap_or_default();
             let rows = self.merger.add(&bytes).map_err(result_failure)?;
             self.merger.end_page_at(&end);
+            if is_done(self) {
+                self.check_rows()?;
+            }
             return Ok(QueryRows { rows, reservation, is_last: is_done(self) });
         }
         if !is_done(self) {
             return Ok(QueryRows::default());
         }
+        if !self.is_merged && self.needs_all_rows() {
+            self.parts.template.wire.walk = None;
+            self.restart(self.parts.template.at.version);
+            return Ok(QueryRows::default());
+        }
         if !std::mem::replace(&mut self.is_merged, true) {
+            self.check_rows()?;
             self.merger.finish().map_err(result_failure)?;
             self.reserve_held().await?;
         }
@@ -208,10 +276,12 @@ impl QueryReader {
         let page = page.map_err(page_failure)?;
         self.was_interrupted |= page.was_interrupted;
         self.report.add(&page.result, page.begins_range);
+        self.merger.add_ordered_types(&page.result.ordered_types);
         metrics::QUERY_BYTES.inc_by(QueryReport::size(&page.result));
         if let Some(HeldPage { bytes, reservation, .. }) = self.parts.complete(page) {
             self.merger.add(&bytes).map_err(result_failure)?;
-            if self.query.key_walk().is_some_and(|order| self.merger.held_rows() >= order.rows) {
+            let key_walk = self.query.key_walk().filter(|_| self.parts.may_walk());
+            if key_walk.is_some_and(|order| self.merger.held_rows() >= order.rows) {
                 self.parts.drop_rest();
             }
             self.held.merge(reservation);

@@ -87,6 +87,8 @@ pub struct Parts {
     /// Each read has a task, so that it ends by its deadline also while the client takes no rows.
     reads: JoinSet<Read>,
     last_id: u64,
+    /// The error of the first row that does not fit the query, with the id of its part. No later row is read.
+    row_error: Option<(u64, String)>,
     requester: Requester,
 }
 
@@ -99,12 +101,13 @@ impl Parts {
             dispatcher,
             template,
             has_rest: false,
-            is_reversed: query.key_walk().is_some_and(|order| order.is_descending),
+            is_reversed: false,
             open: VecDeque::new(),
             window,
             is_in_key_order: query.is_in_key_order() && !query.is_explain(),
             reads: JoinSet::new(),
             last_id: 0,
+            row_error: None,
             requester: Requester::current(),
         };
         parts.restart(query, version);
@@ -118,11 +121,24 @@ impl Parts {
         let span = span.unwrap_or_default();
         (self.template.wire.start, self.template.wire.end) = (span.start.into(), span.end.into());
         self.template.at.version = version;
+        let key_walk = query.key_walk().filter(|_| self.may_walk());
+        self.is_reversed = key_walk.as_ref().is_some_and(|order| order.is_descending);
+        self.row_error = None;
         self.open.clear();
         self.reads = JoinSet::new();
         // A query with a limit often ends in its first range.
-        let may_end_early = query.rows_wanted().is_some() || query.key_walk().is_some();
+        let may_end_early = query.rows_wanted().is_some() || key_walk.is_some();
         self.window.resize(if may_end_early { 1 } else { RangeWindow::WIDTH_MAX });
+    }
+
+    /// False if all rows are read, also where the first ones of an order would do.
+    pub const fn may_walk(&self) -> bool {
+        self.template.wire.walk.is_some()
+    }
+
+    /// The error of a row that does not fit the query. Once the parts are finished, they have had all rows before it.
+    pub fn row_error(&self) -> Option<&str> {
+        self.row_error.as_ref().map(|(_, message)| message.as_str())
     }
 
     /// Leaves out the keys that no part covers yet.
@@ -256,8 +272,27 @@ impl Parts {
         if self.is_in_key_order {
             part.waiting.extend(page.take().filter(|page| !page.bytes.is_empty()));
         }
+        let is_first = self.row_error.as_ref().is_none_or(|(failed, _)| part_id < *failed);
+        if is_first && !result.row_error.is_empty() {
+            self.row_error = Some((part_id, result.row_error));
+        }
+        self.end_at_row_error();
         self.drop_finished();
         page
+    }
+
+    /// Leaves out the keys from the row of the error on. A part that is being read ends with that read.
+    fn end_at_row_error(&mut self) {
+        let Some((failed, _)) = self.row_error else { return };
+        self.has_rest = false;
+        for part in self.open.iter_mut().filter(|part| part.id >= failed) {
+            if !part.is_reading {
+                part.start = None;
+            }
+            if part.id > failed {
+                part.waiting.clear();
+            }
+        }
     }
 }
 

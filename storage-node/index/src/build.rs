@@ -1,9 +1,10 @@
 //! An index, and one build of it.
 
+use crate::entries::UNPARSED;
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::state::{BuildId, BuildRecord, IndexDefinition};
 use rangedb_mvcc::{EntryRunMemory, EntryRuns, SpanBounds, bounds};
-use rangedb_query::{FieldPath, Fields, QueryError, encode_for_index};
+use rangedb_query::{Dialect, FieldPath, Fields, QueryError, encode_for_index};
 use rangedb_types::Span;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -27,16 +28,29 @@ impl Index {
     /// Fails if a field of the index is not a valid path.
     pub fn new(definition: IndexDefinition) -> Result<Self, QueryError> {
         let paths = definition.fields.iter().map(|field| FieldPath::parse(field));
-        let fields = Fields::new(paths.collect::<Result<_, _>>()?);
+        let fields = Fields::new(paths.collect::<Result<_, _>>()?, Dialect::of(definition.level));
         let mut encoded_prefix = encode_key(&definition.prefix);
         encoded_prefix.truncate(encoded_prefix.len() - TERMINATOR_BYTES);
         Ok(Self { definition, encoded_prefix, fields })
+    }
+
+    /// The same index with the entries of another dialect, which has builds of its own.
+    pub(crate) fn in_dialect(&self, dialect: Dialect) -> Self {
+        Self {
+            definition: IndexDefinition { level: dialect.level(), ..self.definition.clone() },
+            encoded_prefix: self.encoded_prefix.clone(),
+            fields: Fields::new(self.fields.paths().to_vec(), dialect),
+        }
     }
 }
 
 /// Appends the encoded fields of a value.
 pub(crate) fn encode_fields(fields: &Fields, value: &[u8], entry: &mut Vec<u8>) {
     let row = fields.extract(value);
+    if row.has_lost_fields() {
+        entry.push(UNPARSED);
+        return;
+    }
     for field in 0..fields.paths().len() {
         encode_for_index(&row.value(field), entry);
     }

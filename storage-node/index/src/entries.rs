@@ -21,7 +21,7 @@ pub(crate) const FAMILY: Family = Family::Expiry;
 const MARK: u8 = 0xff;
 /// The mark and the id of a build.
 pub(crate) const HEAD_BYTES: usize = 9;
-/// Stands for the fields of a value that was not parsed. Every lookup includes these entries.
+/// Stands for the fields of a value that was not parsed, or is invalid JSON. Every lookup includes these entries.
 pub(crate) const UNPARSED: u8 = 0xfe;
 /// Parsing a longer value would delay the other writes of its apply thread.
 const PARSED_BYTES_MAX: usize = 256 << 10;

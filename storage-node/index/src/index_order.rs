@@ -53,7 +53,7 @@ impl IndexOrder {
         };
         let mut matching = match intervals(index, query) {
             Some(all) => {
-                all.into_iter().map(|it| Span { start: it.lower, end: it.upper }).collect()
+                all.matching.into_iter().map(|it| Span { start: it.lower, end: it.upper }).collect()
             }
             None => vec![Span::all()],
         };
@@ -116,7 +116,7 @@ impl IndexOrder {
     }
 }
 
-fn encodings(mut fields: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn encodings(mut fields: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let length = index_encoding_len(fields)?;
         fields.split_off(..length)

@@ -16,7 +16,8 @@ use parking_lot::{Mutex, RwLock};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::state::{BuildId, BuildRecord};
 use rangedb_mvcc::{EntryRunMemory, MvccError, Result, SpanBounds, bounds};
-use rangedb_types::{Span, invariant, planted};
+use rangedb_query::Dialect;
+use rangedb_types::{FeatureGate, FeatureLevel, Span, invariant, planted};
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
@@ -33,6 +34,7 @@ pub struct Indexes {
     changes: std::sync::Mutex<Changes>,
     /// `None` until placement has sent them.
     defined: Mutex<Option<Vec<Arc<Index>>>>,
+    levels: FeatureGate,
     pub(crate) progress: Mutex<Vec<IndexProgress>>,
     pub(crate) run_memory: EntryRunMemory,
 }
@@ -49,7 +51,7 @@ pub(crate) struct Changes {
 
 impl Indexes {
     /// Loads the builds that were ready. The entries of all others are garbage, which the builder finds.
-    pub fn load(snapshot: &dyn Snapshot) -> Result<Self> {
+    pub fn load(snapshot: &dyn Snapshot, levels: FeatureGate) -> Result<Self> {
         let (mut table, run_memory) = (Table::default(), EntryRunMemory::default());
         for (id, record) in BuildRecord::load_all(snapshot)? {
             let index = Index::new(record.definition.clone()).map_err(|_| MvccError::Damaged {
@@ -58,7 +60,7 @@ impl Indexes {
             })?;
             table.insert(Arc::new(Build::of_record(id, Arc::new(index), record, &run_memory)));
         }
-        Ok(Self { table: RwLock::new(table), run_memory, ..Self::default() })
+        Ok(Self { table: RwLock::new(table), levels, run_memory, ..Self::default() })
     }
 
     /// Sets the indexes that the node is to have. The builder follows them at its next review.
@@ -66,13 +68,19 @@ impl Indexes {
         *self.defined.lock() = Some(indexes.into_iter().map(Arc::new).collect());
     }
 
-    /// The ids of the defined indexes; `None` until placement has sent them.
-    pub fn defined_ids(&self) -> Option<Vec<u64>> {
-        Some(self.defined()?.iter().map(|index| index.definition.id).collect())
+    /// The ids and levels of the defined indexes; `None` until placement has sent them.
+    pub fn defined_ids(&self) -> Option<Vec<(u64, FeatureLevel)>> {
+        Some(self.defined()?.iter().map(|it| (it.definition.id, it.definition.level)).collect())
     }
 
+    /// The defined indexes, in the dialect of the active level. So a new dialect replaces all builds.
     pub(crate) fn defined(&self) -> Option<Vec<Arc<Index>>> {
-        self.defined.lock().clone()
+        let (dialect, mut defined) = (Dialect::of(self.levels.active()), self.defined.lock());
+        for index in defined.iter_mut().flatten().filter(|it| it.definition.level < dialect.level())
+        {
+            *index = Arc::new(index.in_dialect(dialect));
+        }
+        defined.clone()
     }
 
     /// How far each index was built at the last review.

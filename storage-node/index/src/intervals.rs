@@ -2,10 +2,13 @@
 //!
 //! An index fits if the filter restricts its first field. As long as a field is restricted to single values, the next
 //! one narrows each of them: `a IN (1, 2) AND b > 5` gives two intervals of an index of `a, b`.
+//!
+//! A row whose `b` is text makes that filter fail. A query must meet it with every plan, so it has intervals too.
 
 use crate::build::Index;
 use crate::entries::UNPARSED;
 use rangedb_query::Query;
+use rangedb_types::Span;
 use rangedb_types::key::prefix_end;
 
 /// Each interval costs a seek in every round of the planner.
@@ -25,12 +28,26 @@ impl Interval {
     pub fn unparsed() -> Self {
         Self { lower: vec![UNPARSED], upper: prefix_end(&[UNPARSED]), is_point: true }
     }
+
+    /// The entries that begin with these fields, and have the next one in this span.
+    pub fn after(fields: &[u8], span: &Span, is_point: bool) -> Self {
+        let [lower, upper] = [&span.start, &span.end].map(|bound| [fields, &bound[..]].concat());
+        Self { lower, upper, is_point }
+    }
 }
 
-/// Disjoint intervals with the entries of all parsed values that match. `None` if the index does not fit.
-pub(crate) fn intervals(index: &Index, query: &Query) -> Option<Vec<Interval>> {
+/// The entries of parsed values that a filter does not exclude.
+pub(crate) struct Intervals {
+    /// Sorted and disjoint, with all entries of rows that match.
+    pub matching: Vec<Interval>,
+    /// With the entries of the other rows on which the filter may fail. They are mostly empty.
+    pub misfits: Vec<Interval>,
+}
+
+/// `None` if the index does not fit.
+pub(crate) fn intervals(index: &Index, query: &Query) -> Option<Intervals> {
     let paths = index.fields.paths();
-    let mut found: Option<Vec<Interval>> = None;
+    let (mut found, mut misfits) = (None::<Vec<Interval>>, Vec::new());
     for (at, path) in paths.iter().enumerate() {
         let Some(restriction) = query.restriction(path) else { break };
         let fixed: Vec<&[u8]> = match &found {
@@ -41,18 +58,16 @@ pub(crate) fn intervals(index: &Index, query: &Query) -> Option<Vec<Interval>> {
             break;
         }
         let is_point = restriction.is_points && at + 1 == paths.len();
-        let mut narrowed = Vec::new();
+        let (mut narrowed, misfit_spans) = (Vec::new(), restriction.misfit_spans());
         for before in fixed {
-            narrowed.extend(restriction.spans.iter().map(|span| Interval {
-                lower: [before, &span.start[..]].concat(),
-                upper: [before, &span.end[..]].concat(),
-                is_point,
-            }));
+            narrowed
+                .extend(restriction.spans.iter().map(|it| Interval::after(before, it, is_point)));
+            misfits.extend(misfit_spans.iter().map(|it| Interval::after(before, it, false)));
         }
         found = Some(narrowed);
         if !restriction.is_points {
             break;
         }
     }
-    found
+    Some(Intervals { matching: found?, misfits })
 }

@@ -8,14 +8,17 @@
 
 use crate::build::encode_fields;
 use crate::entries::{self, FAMILY, HEAD_BYTES, UNPARSED};
-use crate::index_order::IndexOrder;
+use crate::index_order::{IndexOrder, encodings};
+use crate::intervals::Interval;
 use crate::outdated::{EntrySkipper, PageSource, UnreadEntries};
+use crate::planner::has_entries;
 use rangedb_engine::Iter;
 use rangedb_mvcc::key::{KEY_SPACE_END, decode_key};
 use rangedb_mvcc::{Result, SpanBounds, bounds};
-use rangedb_query::RowOrder;
+use rangedb_query::{Collector, Dialect, RowOrder, mixture_spans};
 use rangedb_types::Span;
 use rangedb_types::key::{next_key, prefix_end};
+use std::sync::Arc;
 
 /// The entries of other spans that one backward move passes.
 const SKIPPED_MAX: usize = 256;
@@ -147,11 +150,34 @@ impl<'a> WalkEntries<'a> {
     }
 
     /// Records that the entry's row matches. An unparsed value has no place in the order, and does not count.
-    pub fn count_match(&mut self) {
-        if let Some(fields) = self.parsed_fields() {
-            self.progress.tie = self.index.tie(fields).unwrap_or_default().to_vec();
-            self.progress.matched += 1;
+    pub fn count_match(&mut self, collector: &mut Collector<'_>) -> Result<()> {
+        let Some(fields) = self.parsed_fields() else { return Ok(()) };
+        let is_last = self.progress.matched + 1 == self.order.rows;
+        if is_last && self.index.fields.dialect() == Dialect::Sixth {
+            self.report_unread(fields, collector)?;
         }
+        self.progress.tie = self.index.tie(fields).unwrap_or_default().to_vec();
+        self.progress.matched += 1;
+        Ok(())
+    }
+
+    /// Tells the collector whether the index has numbers, or text that may be a number, in place of a sorted field of the
+    /// last row. Such rows may belong before that row.
+    fn report_unread(&self, fields: &[u8], collector: &mut Collector<'_>) -> Result<()> {
+        let (piece, mut start) = ((Arc::clone(&self.index.build), self.keys.clone()), 0);
+        for (at, field) in encodings(fields).enumerate().take(self.index.sorted.end) {
+            for (span, is_number) in mixture_spans().iter().zip([true, false]) {
+                let interval = Interval::after(&fields[..start], span, false);
+                if self.index.sorted.contains(&at)
+                    && (span.contains(field)
+                        || has_entries(self.skipper.source, &piece, &interval)?)
+                {
+                    collector.add_unread(&self.index.fields.paths()[at], is_number);
+                }
+            }
+            start += field.len();
+        }
+        Ok(())
     }
 
     fn parsed_fields(&self) -> Option<&[u8]> {

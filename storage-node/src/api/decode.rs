@@ -326,6 +326,7 @@ fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
     let options = Box::new(QueryOptions {
         sql: query.sql,
         parameters: query.parameters,
+        dialect: rangedb_query::Dialect::of(rangedb_types::FeatureLevel::from_wire(query.level)),
         no_index: query.no_index,
         bytes_max: usize::try_from(query.bytes_max).unwrap_or(usize::MAX),
         rows_max: query.rows_max,

@@ -8,7 +8,7 @@ use rangedb_host::{blocking, poll_pause};
 use rangedb_index::{Builder, IndexProgress, Indexes, Step};
 use rangedb_multiraft::store::{ReplicaChanges, Store};
 use rangedb_mvcc::MvccError;
-use rangedb_types::{DiskState, Span};
+use rangedb_types::{DiskState, FeatureLevel, Span};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -103,9 +103,9 @@ impl IndexUpkeep {
         Ok(())
     }
 
-    /// The ids of the defined indexes, and the state of the disk. If either changes, the builder must check again what
+    /// The defined indexes, and the state of the disk. If either changes, the builder must check again what
     /// to build.
-    fn review_inputs(&self) -> (Option<Vec<u64>>, DiskState) {
+    fn review_inputs(&self) -> (Option<Vec<(u64, FeatureLevel)>>, DiskState) {
         (self.indexes.defined_ids(), self.store.own_disk().state())
     }
 

@@ -82,7 +82,7 @@ fn open_blocking(
     let on_disk = || damage::open_engine(&data_dir.files(), kind, &path, &engine_settings);
     let (engine, indexes) = supplied
         .map_or_else(on_disk, Ok)
-        .and_then(with_indexes)
+        .and_then(|engine| with_indexes(engine, data_dir.levels()))
         .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
     let path = data_dir.private_dir(LOG_DIR)?;
     let supplied = supplied_store::<Arc<dyn RaftLog>>(&path);
@@ -104,8 +104,12 @@ fn open_blocking(
 }
 
 /// Loads the secondary indexes, before any version is written.
-fn with_indexes(engine: Arc<dyn Engine>) -> Result<(Arc<dyn Engine>, Arc<Indexes>), EngineError> {
-    let indexes = Arc::new(Indexes::load(&*engine.snapshot()).map_err(|error| match error {
+fn with_indexes(
+    engine: Arc<dyn Engine>,
+    levels: &rangedb_types::FeatureGate,
+) -> Result<(Arc<dyn Engine>, Arc<Indexes>), EngineError> {
+    let loaded = Indexes::load(&*engine.snapshot(), levels.clone());
+    let indexes = Arc::new(loaded.map_err(|error| match error {
         MvccError::Engine(error) => error,
         error => EngineError::Corruption { detail: error.to_string() },
     })?);

@@ -2,16 +2,19 @@
 
 use super::lexer::Token;
 use super::parser::{Parsed, Parser};
-use super::typing::{self, as_number, folded};
+use super::typing::{self, as_decimal, as_number, is_decimal};
 use crate::aggregate::{Aggregate, Function};
+use crate::cast::Type;
+use crate::dialect::Dialect;
 use crate::expression::{Comparison, Expression, Source};
 use crate::like::Pattern;
 use crate::limits::COLUMNS_MAX;
-use crate::scalar::{OPERANDS_MAX, Scalar, Type};
+use crate::scalar::{OPERANDS_MAX, Scalar};
+use crate::sum::Base;
 use crate::value::Value;
 use rangedb_types::text::excerpt;
 
-const FUNCTIONS: &str = "count, sum, avg, min, max, coalesce, ifnull, nullif, round, abs, lower, upper, length, substr, starts_with and contains";
+const FUNCTIONS: &str = "count, sum, avg, min, max, coalesce, ifnull, nullif, round, abs, lower, upper, length, substr, typeof, starts_with and contains";
 
 impl Parser<'_> {
     /// After the name of the function.
@@ -29,12 +32,15 @@ impl Parser<'_> {
             "upper" => self.scalar(name, Scalar::Upper, (1, 1)),
             "length" => self.scalar(name, Scalar::Length, (1, 1)),
             "substr" | "substring" => self.scalar(name, Scalar::Substr, (2, OPERANDS_MAX)),
-            "coalesce" => {
-                self.arguments(name, (2, COLUMNS_MAX)).map(Expression::Coalesce).map(folded)
+            "typeof" => {
+                let operands = self.arguments(name, (1, 1))?;
+                self.fold(name, Expression::Call(Scalar::TypeOf, operands))
             }
-            "ifnull" => self.arguments(name, (2, 2)).map(Expression::Coalesce).map(folded),
+            "coalesce" => self.coalesce(name, COLUMNS_MAX),
+            "ifnull" => self.coalesce(name, 2),
             "nullif" => self.null_if(name),
-            "cast" => self.cast(),
+            "cast" => self.cast(name, Scalar::Cast),
+            "try_cast" => self.cast(name, Scalar::TryCast),
             "starts_with" => self.search(Pattern::starts_with),
             "contains" => self.search(Pattern::contains),
             "any" => Err(self.error(name, "ANY is supported only in value = ANY(array)")),
@@ -55,7 +61,13 @@ impl Parser<'_> {
         scalar: Scalar,
         counts: (usize, usize),
     ) -> Parsed<Expression> {
-        Ok(typing::call(scalar, self.arguments(name, counts)?))
+        let operands = self.arguments(name, counts)?;
+        self.fold(name, typing::call(scalar, operands))
+    }
+
+    fn coalesce(&mut self, name: Token<'_>, count_max: usize) -> Parsed<Expression> {
+        let operands = self.arguments(name, (2, count_max))?;
+        self.fold(name, Expression::Coalesce(operands))
     }
 
     fn arguments(
@@ -102,17 +114,20 @@ impl Parser<'_> {
             self.arguments(name, (1, 1))?.remove(0)
         };
         self.is_in_row = false;
-        if matches!(function, Function::Sum | Function::Average) {
+        let is_sum = matches!(function, Function::Sum | Function::Average);
+        if is_sum {
             of = as_number(of);
         }
-        let aggregate = Aggregate { function, of, is_distinct };
+        let base = if is_sum && is_decimal(&of) { Base::Decimal } else { Base::Binary };
+        let aggregate = Aggregate { function, of, is_distinct, base };
         let known = self.aggregates.iter().position(|it| *it == aggregate);
         self.aggregates.extend(known.is_none().then_some(aggregate));
         let slot = known.unwrap_or(self.aggregates.len() - 1);
         if matches!(function, Function::Min | Function::Max) {
             return Ok(typing::typed_extreme(Expression::Slot(slot), &self.aggregates[slot].of));
         }
-        Ok(Expression::Slot(slot))
+        let result = Expression::Slot(slot);
+        Ok(if base == Base::Decimal { as_decimal(result) } else { result })
     }
 
     /// `nullif(a, b)` is `CASE WHEN a = b THEN NULL ELSE a END`.
@@ -124,29 +139,30 @@ impl Parser<'_> {
         }
         self.require(",")?;
         let compared = self.count_copy(value.clone())?;
-        let is_equal = typing::compare(compared, Comparison::EQUAL, self.expression()?);
+        let is_equal = match typing::compare(compared, Comparison::EQUAL, self.expression()?) {
+            Expression::Compare(_, pair) => Expression::IsSame(pair),
+            other => other,
+        };
         if self.peek().is(",") {
             return Err(wrong_count(self));
         }
         let null = Expression::Constant(Value::Null);
-        Ok(folded(Expression::Case(vec![folded(is_equal), null, value.expression])))
+        self.fold(name, Expression::Case(vec![self.fold(name, is_equal)?, null, value.expression]))
     }
 
-    fn cast(&mut self) -> Parsed<Expression> {
+    fn cast(&mut self, first: Token<'_>, scalar: fn(Type) -> Scalar) -> Parsed<Expression> {
         let operand = self.expression()?;
         self.require("AS")?;
         let name = self.advance();
         let target = match name.text.to_ascii_uppercase().as_str() {
             "INTEGER" | "INT" | "BIGINT" => Type::Integer,
             "REAL" | "FLOAT" | "DOUBLE" => Type::Real,
-            "NUMERIC" | "DECIMAL" => Type::Numeric,
+            "NUMERIC" | "DECIMAL" if self.dialect == Dialect::Fifth => Type::Numeric,
+            "NUMERIC" | "DECIMAL" => Type::Decimal,
             "TEXT" | "VARCHAR" => Type::Text,
-            _ => return Err(self.error(name, "CAST converts to INTEGER, REAL, NUMERIC or TEXT")),
+            _ => return Err(self.error(name, "CAST converts to INTEGER, REAL, DECIMAL or TEXT")),
         };
-        if let Expression::Constant(value) = &operand {
-            self.has_cut_constant |= Scalar::Cast(target).drops_characters(value);
-        }
-        Ok(typing::call(Scalar::Cast(target), vec![operand]))
+        self.fold(first, typing::call(scalar(target), vec![operand]))
     }
 
     fn search(&mut self, pattern: fn(&[u8]) -> Pattern) -> Parsed<Expression> {

@@ -1,14 +1,16 @@
 //! The operators that make conditions, from the weakest: `OR`, `AND`, `NOT`, and the comparisons.
 
-use super::lexer::Kind;
+use super::lexer::{Kind, Token};
 use super::parameters::Parameter;
 use super::parser::{Item, Parsed, Parser};
-use super::typing::{self, StaticType, as_condition, as_number, compare, static_type};
+use super::typing::{self, StaticType, as_condition, as_number, compare, plain, static_type};
 use super::unsupported;
+use crate::dialect::Dialect;
 use crate::expression::{Comparison, Expression, Source};
 use crate::like::Pattern;
 use crate::scalar::Scalar;
-use crate::value::Value;
+use crate::value::{TYPE_NAMES, Value};
+use std::slice;
 
 impl Parser<'_> {
     pub fn expression(&mut self) -> Parsed<Expression> {
@@ -60,12 +62,19 @@ impl Parser<'_> {
         }
         let left = self.item(Self::operand)?;
         let predicate = self.predicate(left)?;
-        if compares_version_with_string(&predicate) {
-            return Err(
-                self.error(first, "_version is a number, and cannot be compared with a string")
-            );
+        self.checked_comparison(first, predicate)
+    }
+
+    /// Refuses a comparison with constants that no row could pass.
+    pub fn checked_comparison(
+        &self,
+        first: Token<'_>,
+        condition: Expression,
+    ) -> Parsed<Expression> {
+        match mistake_in(&condition, self.dialect) {
+            Some(message) => Err(self.error(first, message)),
+            None => Ok(condition),
         }
-        Ok(predicate)
     }
 
     /// The condition that begins with this operand, or else the operand.
@@ -115,7 +124,7 @@ impl Parser<'_> {
                     Parameter::List(list) => values.extend(list),
                 }
             } else {
-                match self.operand()? {
+                match plain(self.operand()?) {
                     Expression::Constant(value) => values.push(value),
                     other => others.push(compare(
                         self.count_copy(left.clone())?,
@@ -168,8 +177,9 @@ impl Parser<'_> {
         }
         let mut pattern = Pattern::like(&pattern, escape).map_err(|it| self.error(token, it))?;
         if ignores_case {
-            pattern.make_lowercase();
-            text = typing::call(Scalar::Lower, vec![text]);
+            let folded = pattern.map_text(|it| Scalar::Fold.recased(it, self.dialect));
+            pattern = folded.map_err(|it| self.error(token, it))?;
+            text = self.fold(token, typing::call(Scalar::Fold, vec![text]))?;
         }
         Ok(Expression::Like(Box::new(text), pattern))
     }
@@ -182,19 +192,36 @@ fn among(left: Expression, mut values: Vec<Value<'static>>) -> Expression {
     Expression::In(Box::new(if has_numbers { as_number(left) } else { left }), values)
 }
 
-/// Such a comparison never holds, and is a likely mistake: JSON shows versions as strings elsewhere.
-fn compares_version_with_string(condition: &Expression) -> bool {
-    let is_version = |it: &Expression| it.source() == Some(Source::Version);
-    let is_string = |it: &Expression| matches!(it, Expression::Constant(Value::String(_)));
-    match condition {
-        Expression::Compare(_, pair) => pair.iter().any(is_version) && pair.iter().any(is_string),
-        Expression::In(left, values) => {
-            is_version(left) && matches!(values.last(), Some(Value::String(_)))
-        }
+fn mistake_in(condition: &Expression, dialect: Dialect) -> Option<&'static str> {
+    let (operand, values) = match condition {
+        Expression::Compare(_, pair) => match &**pair {
+            [operand, Expression::Constant(value)] | [Expression::Constant(value), operand] => {
+                (operand, slice::from_ref(value))
+            }
+            _ => return None,
+        },
+        Expression::In(operand, values) => (&**operand, &values[..]),
         Expression::Not(_) | Expression::And(_) => {
-            condition.operands().iter().any(compares_version_with_string)
+            return condition.operands().iter().find_map(|it| mistake_in(it, dialect));
         }
-        _ => false,
+        _ => return None,
+    };
+    let is_type = |value: &Value<'_>| matches!(value, Value::String(name) if TYPE_NAMES.iter().any(|it| it.0.as_bytes() == &name[..]));
+    // Strings are the last of sorted values.
+    match (operand, values.last()?) {
+        // JSON shows versions as strings elsewhere.
+        (Expression::Source(Source::Version), Value::String(_)) => {
+            Some("_version is a number, and cannot be compared with a string")
+        }
+        (Expression::Source(Source::Key), Value::Boolean(_) | Value::Number(_))
+            if dialect == Dialect::Sixth =>
+        {
+            Some("_key is text, and can only be compared with a string")
+        }
+        (Expression::Call(Scalar::TypeOf, _), _) if !values.iter().all(is_type) => {
+            Some("typeof() is 'null', 'boolean', 'number', 'text', 'array' or 'object'")
+        }
+        _ => None,
     }
 }
 

@@ -1,8 +1,8 @@
 //! The parser of the language: a recursive descent over tokens.
 //!
 //! Invariants: every token is either understood or refused with its position, so nothing is ignored; a parameter is
-//! only ever a value; a text that an earlier release accepts keeps its meaning and the form of its pages, because nodes
-//! of that release parse it too.
+//! only ever a value; a text that an earlier release accepts keeps its meaning and the form of its pages in that
+//! release's [`Dialect`](crate::Dialect), because nodes of that release parse it too.
 
 mod call;
 mod condition;

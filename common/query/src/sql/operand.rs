@@ -44,7 +44,8 @@ impl Parser<'_> {
                 let message = format!("a query has at most {OPERATORS_MAX} arithmetic operators");
                 return Err(self.error(token, message));
             }
-            left = call(Scalar::Arithmetic(*operator), vec![left, operand(self)?]);
+            let operands = vec![left, operand(self)?];
+            left = self.fold(token, call(Scalar::Arithmetic(*operator), operands))?;
         }
         Ok(left)
     }
@@ -56,10 +57,8 @@ impl Parser<'_> {
         } else if token.is("+") {
             self.nested(Self::primary)
         } else if token.is("-") {
-            Ok(call(
-                Scalar::Arithmetic(Operator::Subtract),
-                vec![ZERO, self.nested(Self::primary)?],
-            ))
+            let operands = vec![ZERO, self.nested(Self::primary)?];
+            self.fold(token, call(Scalar::Arithmetic(Operator::Subtract), operands))
         } else if token.is("(") && !self.peek_after(1).is("SELECT") {
             let inner = self.nested(Self::expression)?;
             self.require(")").map(|()| inner)
@@ -83,7 +82,9 @@ impl Parser<'_> {
             self.require("WHEN")?;
             parts.push(match subject.clone() {
                 Some(subject) => {
-                    compare(self.count_copy(subject)?, Comparison::EQUAL, self.expression()?)
+                    let (token, subject) = (self.peek(), self.count_copy(subject)?);
+                    let condition = compare(subject, Comparison::EQUAL, self.expression()?);
+                    self.checked_comparison(token, condition)?
                 }
                 None => self.condition()?,
             });

@@ -1,5 +1,6 @@
 //! The parameters of a query: JSON texts that become constants.
 
+use crate::dialect::Dialect;
 use crate::error::QueryError;
 use crate::fields::{FieldPath, Fields, Step};
 use crate::json::elements;
@@ -22,7 +23,8 @@ pub fn parse_all(texts: &[String]) -> Result<Vec<Parameter>, QueryError> {
         let limit = PARAMETER_BYTES_MAX >> 10;
         return Err(QueryError::Parameters(format!("the parameters have more than {limit} KiB")));
     }
-    let whole = Fields::new(vec![FieldPath::default()]);
+    // In this dialect, `NaN` is not JSON.
+    let whole = Fields::new(vec![FieldPath::default()], Dialect::Fifth);
     let parse_one = |(at, text): (usize, &String)| {
         let refuse = |why: &str| QueryError::Parameters(format!("${} {why}", at + 1));
         let parsed = match whole.extract(text.as_bytes()).text(0) {
@@ -43,7 +45,8 @@ fn scalar(json: &[u8]) -> Option<Value<'static>> {
     if !matches!(value, Value::Composite(_)) {
         return Some(value.into_owned());
     }
-    let member = Fields::new(vec![FieldPath(vec![Step::Member("base64".to_owned())])]);
+    let member =
+        Fields::new(vec![FieldPath(vec![Step::Member("base64".to_owned())])], Dialect::Fifth);
     match member.extract(json).value(0) {
         Value::String(text) if !json.contains(&b',') => {
             Some(Value::String(Cow::Owned(STANDARD.decode(text).ok()?)))

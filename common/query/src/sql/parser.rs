@@ -2,9 +2,10 @@
 
 use super::lexer::{Kind, Token, tokens};
 use super::parameters::{self, Parameter};
-use super::unsupported;
+use super::{typing, unsupported};
 use crate::aggregate::Aggregate;
 use crate::cursor::checksum_of;
+use crate::dialect::Dialect;
 use crate::error::QueryError;
 use crate::expression::Expression;
 use crate::fields::FieldPath;
@@ -52,8 +53,9 @@ pub struct Parser<'a> {
     pub is_in_row: bool,
     /// True in `GROUP BY`, which does not see the aliases of aggregates.
     pub is_in_group_by: bool,
-    /// A `CAST` of a constant has dropped characters.
-    pub has_cut_constant: bool,
+    /// The set of the fields that are written as one name in double quotes.
+    pub quoted_fields: u64,
+    pub dialect: Dialect,
     /// The arithmetic operators so far.
     pub operators: usize,
     depth: usize,
@@ -61,7 +63,7 @@ pub struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    pub fn new(sql: &'a str, texts: &[String]) -> Parsed<Self> {
+    pub fn new(sql: &'a str, texts: &[String], dialect: Dialect) -> Parsed<Self> {
         let tokens = tokens(sql)?;
         let parsed = parameters::parse_all(texts)?.into_iter().zip(texts);
         let parameters = parsed.map(|(parameter, text)| (parameter, text.len(), false)).collect();
@@ -76,7 +78,8 @@ impl<'a> Parser<'a> {
             columns: Vec::new(),
             is_in_row: false,
             is_in_group_by: false,
-            has_cut_constant: false,
+            quoted_fields: 0,
+            dialect,
             operators: 0,
             depth: 0,
             copied_bytes: 0,
@@ -160,6 +163,12 @@ impl<'a> Parser<'a> {
             return Err(self.error(copy.token, message));
         }
         Ok(copy.expression)
+    }
+
+    /// Evaluates an expression of constants, which begins at this token.
+    pub fn fold(&self, token: Token<'_>, expression: Expression) -> Parsed<Expression> {
+        let folded = typing::folded(expression, self.dialect);
+        folded.map_err(|problem| self.error(token, problem.explain("a constant or parameter", "…")))
     }
 
     /// True if a function is called here.

@@ -3,6 +3,7 @@
 use super::lexer::{Kind, Token, begins_word, continues_word};
 use super::parser::{Parsed, Parser};
 use super::unsupported::is_reserved;
+use crate::dialect::Dialect;
 use crate::error::QueryError;
 use crate::expression::Source;
 use crate::fields::{FieldPath, Step};
@@ -35,7 +36,12 @@ impl Parser<'_> {
         while let Some(step) = self.step()? {
             steps.push(step);
         }
-        self.field(first, FieldPath(steps))
+        let is_quoted = first.kind == Kind::Name && steps.len() == 1;
+        let source = self.field(first, FieldPath(steps))?;
+        if let Source::Field(field) = source {
+            self.quoted_fields |= u64::from(is_quoted) << field;
+        }
+        Ok(source)
     }
 
     /// Adds a field to those of the query.
@@ -89,7 +95,7 @@ impl Parser<'_> {
 impl FieldPath {
     /// Reads the name of a field as a query writes it. Refuses `_key` and `_version`.
     pub fn parse(text: &str) -> Result<Self, QueryError> {
-        let mut parser = Parser::new(text, &[])?;
+        let mut parser = Parser::new(text, &[], Dialect::default())?;
         let first = parser.peek();
         parser.source()?;
         if parser.peek().kind != Kind::End {

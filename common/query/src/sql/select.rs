@@ -3,8 +3,10 @@
 use super::lexer::Kind;
 use super::parser::{Item, Parsed, Parser};
 use super::shape::{Clauses, column_names};
+use super::typing::constant;
 use super::unsupported;
 use crate::cursor::Paging;
+use crate::dialect::Dialect;
 use crate::error::QueryError;
 use crate::expression::Expression;
 use crate::fields::Fields;
@@ -17,8 +19,8 @@ const CLAUSES: [&str; 6] = ["WHERE", "GROUP", "HAVING", "ORDER", "LIMIT", "OFFSE
 
 impl Query {
     /// Parses a query. `parameters` are the JSON texts of `$1`, `$2` and so on.
-    pub fn parse(sql: &str, parameters: &[String]) -> Result<Self, QueryError> {
-        let mut parser = Parser::new(sql, parameters)?;
+    pub fn parse(sql: &str, parameters: &[String], dialect: Dialect) -> Result<Self, QueryError> {
+        let mut parser = Parser::new(sql, parameters, dialect)?;
         if parser.accept("DESCRIBE") {
             return parser.describe();
         }
@@ -38,24 +40,17 @@ impl Query {
         }
         parser.finish("the end of the query, or WHERE, GROUP BY, HAVING, ORDER BY, LIMIT and OFFSET in this order")?;
         Ok(Self {
-            sql: sql.to_owned(),
             is_explain,
             is_describe: false,
             prefix,
             filter,
             shape: clauses.shape(&parser)?,
             columns: column_names(&parser.columns),
-            aliases: parser
-                .columns
-                .into_iter()
-                .filter(|it| it.is_alias)
-                .map(|it| it.name)
-                .collect(),
-            fields: Fields::new(parser.paths),
+            fields: Fields::new(parser.paths, dialect),
             limit,
             offset,
             paging: Paging::new(sql, parameters, selection_checksum),
-            has_cut_constant: parser.has_cut_constant,
+            quoted_fields: parser.quoted_fields,
         })
     }
 }
@@ -70,7 +65,8 @@ impl<'a> Parser<'a> {
         let prefix = self.prefix()?;
         self.accept(";");
         self.finish("the end of the statement")?;
-        Ok(Query { is_describe: true, prefix, ..Query::parse("SELECT _value FROM ''", &[])? })
+        let values = Query::parse("SELECT _value FROM ''", &[], self.dialect)?;
+        Ok(Query { is_describe: true, prefix, ..values })
     }
 
     fn prefix(&mut self) -> Parsed<Vec<u8>> {
@@ -141,14 +137,12 @@ impl<'a> Parser<'a> {
     }
 
     fn row_count(&self, clause: &str, item: &Item<'_>, max: u64) -> Parsed<u64> {
-        let message = match item.expression {
-            Expression::Constant(Value::Number(Number::Integer(count @ 0..))) => {
-                match u64::try_from(count) {
-                    Ok(count) if count <= max => return Ok(count),
-                    _ => format!("{clause} is at most {max}"),
-                }
-            }
-            Expression::Constant(Value::String(_)) => {
+        let message = match constant(&item.expression) {
+            Some(&Value::Number(Number::Integer(count @ 0..))) => match u64::try_from(count) {
+                Ok(count) if count <= max => return Ok(count),
+                _ => format!("{clause} is at most {max}"),
+            },
+            Some(Value::String(_)) => {
                 format!("{clause} takes a number, but this is a string")
             }
             _ => format!("{clause} takes a whole number that is not negative"),

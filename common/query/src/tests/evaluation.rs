@@ -1,7 +1,7 @@
 //! Filters, order, aggregates, and the restrictions from which indexes are read.
 
-use super::{matching, paged, parse, result};
-use crate::{FieldPath, Fields, ResultError, encode_for_index};
+use super::{fifth, matching, paged, parse, result};
+use crate::{Dialect, FieldPath, Fields, ResultError, encode_for_index};
 
 const MIXED: [&str; 9] = [
     r#"{"a":1}"#,
@@ -39,7 +39,7 @@ fn comparisons_with_null_and_between_types_are_unknown() {
         ("a = 1 OR a IS NULL AND _key = 'k4'", "048"),
         ("NOT (a = 7 AND _version = 8)", "012345678"),
     ] {
-        assert_eq!(matching(condition, &MIXED), expected, "{condition}");
+        assert_eq!(fifth::matching(condition, &MIXED), expected, "{condition}");
     }
 }
 
@@ -69,7 +69,7 @@ fn patterns_match_characters() {
 
 #[test]
 fn rows_are_sorted_by_type_and_value_and_then_by_key() {
-    let sorted = |clauses: &str| result(&format!("SELECT a AS x FROM '' {clauses}"), &MIXED);
+    let sorted = |clauses: &str| fifth::result(&format!("SELECT a AS x FROM '' {clauses}"), &MIXED);
     assert_eq!(sorted("ORDER BY a LIMIT 9"), r#"null null null true 1 1.0 2.5 "1" [1]"#);
     assert_eq!(sorted("ORDER BY x DESC LIMIT 5"), r#"[1] "1" 2.5 1 1.0"#);
     assert_eq!(sorted("ORDER BY 1 DESC, _key DESC LIMIT 5"), r#"[1] "1" 2.5 1.0 1"#);
@@ -81,14 +81,14 @@ fn rows_are_sorted_by_type_and_value_and_then_by_key() {
 #[test]
 fn aggregates_skip_what_they_cannot_use() {
     let all = "SELECT count(*), count(a), sum(a), avg(a), min(a), max(a) FROM ''";
-    assert_eq!(result(all, &MIXED), "9,6,4.5,1.5,true,[1]");
-    assert_eq!(result(&format!("{all} WHERE FALSE"), &MIXED), "0,0,null,null,null,null");
-    assert_eq!(result(&format!("{all} WHERE FALSE GROUP BY a"), &MIXED), "");
-    assert_eq!(result(&format!("{all} LIMIT 0"), &MIXED), "");
+    assert_eq!(fifth::result(all, &MIXED), "9,6,4.5,1.5,true,[1]");
+    assert_eq!(fifth::result(&format!("{all} WHERE FALSE"), &MIXED), "0,0,null,null,null,null");
+    assert_eq!(fifth::result(&format!("{all} WHERE FALSE GROUP BY a"), &MIXED), "");
+    assert_eq!(fifth::result(&format!("{all} LIMIT 0"), &MIXED), "");
     let groups = "SELECT a, count(*) FROM '' GROUP BY a";
-    assert_eq!(result(groups, &MIXED), r#"null,3 true,1 1,2 2.5,1 "1",1 [1],1"#);
+    assert_eq!(fifth::result(groups, &MIXED), r#"null,3 true,1 1,2 2.5,1 "1",1 [1],1"#);
     let largest = "SELECT a FROM '' GROUP BY 1 ORDER BY count(*) DESC LIMIT 3";
-    assert_eq!(result(largest, &MIXED), "null 1 true");
+    assert_eq!(fifth::result(largest, &MIXED), "null 1 true");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn results_meet_their_limits() {
 }
 
 #[test]
-fn every_matching_row_is_inside_the_restriction_of_its_field() {
+fn every_row_that_matches_or_fails_is_inside_the_restriction_of_its_field() {
     let long = "x".repeat(300);
     let constants =
         ["NULL", "TRUE", "-1", "0", "2.5", "9007199254740992", "9007199254740993", "''"];
@@ -154,14 +154,18 @@ fn every_matching_row_is_inside_the_restriction_of_its_field() {
     let json = |constant: &String| constant.to_lowercase().replace('\'', "\"");
     let values: Vec<String> =
         constants.iter().map(|it| format!("{{\"a\":{}}}", json(it))).collect();
-    let mut conditions =
-        vec!["a IS NULL".to_owned(), format!("a LIKE '{long}a%'"), "a LIKE 'x_%'".into()];
+    let mut conditions = vec![
+        "a IS NULL".to_owned(),
+        format!("a LIKE '{long}a%'"),
+        "a LIKE 'x_%'".into(),
+        "typeof(a) = 'text'".into(),
+    ];
     for constant in &constants {
         conditions.extend(["=", "<", ">="].map(|operator| format!("a {operator} {constant}")));
         conditions.extend([format!("{constant} < a"), format!("a IN (0, {constant})")]);
     }
     let path = FieldPath::parse("a").unwrap();
-    let fields = Fields::new(vec![path.clone()]);
+    let fields = Fields::new(vec![path.clone()], Dialect::Sixth);
     let pairs = conditions.iter().flat_map(|a| conditions.iter().map(move |b| (a, b)));
     for condition in pairs.flat_map(|(a, b)| [format!("{a} AND {b}"), format!("{a} OR {b}")]) {
         let query = parse(&format!("SELECT _value FROM '' WHERE {condition}"), &[]).unwrap();
@@ -170,12 +174,14 @@ fn every_matching_row_is_inside_the_restriction_of_its_field() {
             restriction.spans.windows(2).all(|pair| pair[0].end <= pair[1].start),
             "{condition}"
         );
-        for value in paged(&query, &values, usize::MAX).unwrap() {
+        for value in &values {
             let mut encoded = Vec::new();
             encode_for_index(&fields.extract(value.as_bytes()).value(0), &mut encoded);
             let span = restriction.spans.iter().find(|span| span.contains(&encoded));
             let is_inside = span.is_some_and(|it| !restriction.is_points || it.start == encoded);
-            assert!(is_inside, "{condition}: {value}");
+            let may_fail = restriction.misfit_spans().iter().any(|span| span.contains(&encoded));
+            let is_excluded = paged(&query, &[value], usize::MAX).is_ok_and(|rows| rows.is_empty());
+            assert!(is_excluded || is_inside || may_fail, "{condition}: {value}");
         }
     }
     for condition in ["a != 1", "NOT a = 1", "a = 1 OR b = 1", "a = b"] {

@@ -1,6 +1,6 @@
 //! Expressions, names, and the clauses that filter and cut results. `tests/cluster/queries` compares them with SQLite.
 
-use super::{matching, paged, parse, result, result_with};
+use super::{fifth, matching, paged, parse, result, result_with};
 use crate::{FieldPath, ResultError};
 
 const ROWS: [&str; 5] = [
@@ -50,7 +50,7 @@ fn operators_and_functions_have_their_stated_results() {
         ("nullif(n > 1, 1), nullif(n > 1, 0) + 1, 1 / nullif(0, 0)", "null,2,null"),
         ("s ILIKE 'gR_ß%', 'A%' ILIKE 'aX%' ESCAPE 'X', s LIKE upper('g%')", "true,true,true"),
     ] {
-        assert_eq!(result(&format!("SELECT {items} FROM ''"), &[row]), expected, "{items}");
+        assert_eq!(fifth::result(&format!("SELECT {items} FROM ''"), &[row]), expected, "{items}");
     }
     let bounded = parse("SELECT a FROM '' WHERE a > 2 * $1", &["3"]).unwrap();
     assert!(bounded.restriction(&FieldPath::parse("a").unwrap()).is_some());
@@ -66,10 +66,10 @@ fn an_array_is_a_list_of_its_elements() {
         r#""a""#,
         r#"{"a":"a"}"#,
     ];
-    assert_eq!(matching("'a' IN _value", &values), "0");
-    assert_eq!(matching("'a' NOT IN _value", &values), "12");
-    assert_eq!(matching("1.0 = ANY(_value)", &values), "3");
-    assert_eq!(matching("contains(_value, 'a')", &values), "4");
+    assert_eq!(fifth::matching("'a' IN _value", &values), "0");
+    assert_eq!(fifth::matching("'a' NOT IN _value", &values), "12");
+    assert_eq!(fifth::matching("1.0 = ANY(_value)", &values), "3");
+    assert_eq!(fifth::matching("contains(_value, 'a')", &values), "4");
     assert_eq!(result_with("SELECT a FROM '' WHERE a = ANY($1)", &["[2,3]"], &ROWS), "3 2");
 }
 
@@ -105,9 +105,9 @@ fn an_extreme_is_converted_like_its_operand() {
         ("max(CASE WHEN a = 2 THEN s ELSE 0 END) = 'y'", "2"),
     ] {
         let sql = format!("SELECT a FROM '' GROUP BY a HAVING {having}");
-        assert_eq!(result(&sql, &ROWS), expected, "{having}");
+        assert_eq!(fifth::result(&sql, &ROWS), expected, "{having}");
     }
-    assert_eq!(result("SELECT min(a > 1), max(a / 2) FROM ''", &ROWS), "false,1.5");
+    assert_eq!(fifth::result("SELECT min(a > 1), max(a / 2) FROM ''", &ROWS), "false,1.5");
 }
 
 #[test]
@@ -120,10 +120,10 @@ fn a_computed_number_is_true_unless_it_is_zero() {
         ("CASE WHEN count(*) THEN avg(_value) END", "0.5"),
     ] {
         let sql = format!("SELECT _value FROM '' GROUP BY _value HAVING {having}");
-        assert_eq!(result(&sql, &values), expected, "{having}");
+        assert_eq!(fifth::result(&sql, &values), expected, "{having}");
     }
-    assert_eq!(matching("coalesce(_value, 0)", &values), "12");
-    assert_eq!(matching("_value", &values), "2");
+    assert_eq!(fifth::matching("coalesce(_value, 0)", &values), "12");
+    assert_eq!(fifth::matching("_value", &values), "2");
 }
 
 #[test]

@@ -60,6 +60,10 @@ fn mistakes_are_explained() {
         ("SELECT a FROM '' WHERE a IN 1", "with an array"),
         ("SELECT _KEY FROM ''", "in lower case"),
         ("SELECT a FROM '' WHERE _version BETWEEN '1' AND '2'", "is a number"),
+        ("SELECT a FROM '' WHERE _key = 5", "_key is text"),
+        ("SELECT a FROM '' WHERE typeof(a) = 'string'", "'number', 'text'"),
+        ("SELECT CASE typeof(a) WHEN 'real' THEN 1 END FROM ''", "'number', 'text'"),
+        ("SELECT CAST('1,250' AS REAL) FROM ''", "column 8: a constant or parameter is text that"),
         ("SELECT sum(*) FROM ''", "takes a field"),
         ("SELECT a FROM '' WHERE a = 'x", "no closing quote"),
         ("SELECT a FROM '' /* x", "no end"),
@@ -100,13 +104,13 @@ fn deep_long_and_wide_queries_meet_their_limits() {
 
 #[test]
 fn parameters_are_values_and_never_text_of_the_query() {
-    let values = [r#"{"a":"x' OR 'a'='a"}"#, r#"{"a":"%"}"#, r#"{"a":2}"#, r#"{"a":"],"}"#];
+    let values = [r#"{"a":"x' OR 'a'='a"}"#, r#"{"a":"%"}"#, r#"{"a":"2"}"#, r#"{"a":"],"}"#];
     let keys = |condition: &str, parameter: &str| {
         result_with(&format!("SELECT _key FROM '' WHERE {condition}"), &[parameter], &values)
     };
     assert_eq!(keys("a = $1", r#""x' OR 'a'='a""#), r#""k0""#);
     assert_eq!(keys("starts_with(a, $1)", r#""%""#), r#""k1""#);
-    assert_eq!(keys("a IN ($1)", r#"[ 2 , "],", {"base64": "JQ=="} ]"#), r#""k1" "k2" "k3""#);
+    assert_eq!(keys("a IN ($1)", r#"[ "2" , "],", {"base64": "JQ=="} ]"#), r#""k1" "k2" "k3""#);
     assert_eq!(keys("a IN ($1)", "[]"), "");
     assert_eq!(keys("a IS NOT NULL LIMIT $1", "1"), r#""k0""#);
     let query = parse("SELECT * FROM $1", &[r#"{"base64":"/g=="}"#]).unwrap();
@@ -160,7 +164,7 @@ fn conditions_on_the_key_narrow_the_span() {
         ("_key >= ''", Some(("o/", "o0"))),
         ("_key < ''", None),
         ("_key = 'p'", None),
-        ("_key = 5", None),
+        ("_key = NULL", None),
         ("_key BETWEEN 'o/5' AND 'o/1'", None),
     ] {
         let query = parse(&format!("SELECT a FROM 'o/' WHERE {condition}"), &[]).unwrap();

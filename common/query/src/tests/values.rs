@@ -1,6 +1,6 @@
 //! How stored bytes become values, and how those are encoded.
 
-use super::{matching, result};
+use super::{fifth, matching, result};
 use crate::encoding::{decode_exact, encode_exact};
 use crate::{Value, encode_for_index, index_encoding_len};
 
@@ -23,11 +23,11 @@ fn a_value_that_is_not_json_has_no_fields() {
         deep(100).as_str(),
         deep(1 << 20).as_str(),
     ] {
-        assert_eq!(result("SELECT a FROM ''", &[broken]), "null", "{broken:.40}");
+        assert_eq!(fifth::result("SELECT a FROM ''", &[broken]), "null", "{broken:.40}");
     }
-    assert_eq!(result("SELECT a FROM ''", &[b"{\"a\":1,\"b\":\"\xff\"}"]), "null");
+    assert_eq!(fifth::result("SELECT a FROM ''", &[b"{\"a\":1,\"b\":\"\xff\"}"]), "null");
     for whole in ["\u{feff}{\r\n\t\"a\" : 1 }\r\n", r#"{"\u0061":1}"#, deep(99).as_str()] {
-        assert_eq!(result("SELECT a FROM ''", &[whole]), "1", "{whole:.40}");
+        assert_eq!(fifth::result("SELECT a FROM ''", &[whole]), "1", "{whole:.40}");
     }
 }
 
@@ -36,7 +36,7 @@ fn a_value_that_is_not_json_is_a_string_of_its_bytes() {
     let values: [&[u8]; 4] = [b"plain\n\0", b"\xff\x00", b"", b"42"];
     let expected = r#""plain\n\u0000" {"base64":"/wA="} "" 42"#;
     assert_eq!(result("SELECT _value FROM ''", &values), expected);
-    assert_eq!(matching("_value LIKE 'plain%'", &values), "0");
+    assert_eq!(matching("_value LIKE 'plain%'", &values[..3]), "0");
     let zeros = result("SELECT * FROM ''", &[vec![0_u8; 8 << 20]]);
     assert!(zeros.starts_with(r#""k0",{"base64":"AAAA"#) && zeros.len() < 11 << 20);
 }
@@ -97,7 +97,7 @@ fn other_numbers_are_the_nearest_double_and_keep_their_digits_in_a_field() {
     assert_eq!(result("SELECT _value FROM '' ORDER BY 1", &values), values.join(" "));
     let doubles = "-1.7976931348623157e308 -5e-324 0 0.1 1.7976931348623157e308";
     assert_eq!(result("SELECT DISTINCT _value FROM ''", &values), doubles);
-    assert_eq!(matching("_value = 0 OR _value = 1", &["false", "true"]), "");
+    assert_eq!(fifth::matching("_value = 0 OR _value = 1", &["false", "true"]), "");
     for beyond in ["1e400", "-1e400"] {
         assert_eq!(result("SELECT sum(_value), avg(_value) FROM ''", &[beyond; 2]), "null,null");
     }

@@ -23,7 +23,7 @@ use rangedb_proto::v1::{
     ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse, QueryRow, QueryStatistics,
     RequestContext,
 };
-use rangedb_query::{Query, QueryError, Sample};
+use rangedb_query::{Dialect, Query, QueryError, Sample};
 use rangedb_service::calls::ResponseReservation;
 use rangedb_service::traces::{self, TraceContext};
 use std::sync::Arc;
@@ -42,7 +42,6 @@ type Responses = BoxStream<'static, Result<ExecuteResponse, Status>>;
 /// What `Execute` asks for beyond `Query`.
 #[derive(Default)]
 struct Extras {
-    wants_notices: bool,
     /// As in [`ExecuteRequest`].
     cursor: Option<String>,
 }
@@ -101,7 +100,8 @@ impl QueryService {
         let deadline = self.0.page_deadline(request.metadata())?;
         let is_latest = flag_of(request.metadata().get(LATEST_METADATA), LATEST_METADATA)?;
         let (caller, request) = request.into_parts();
-        let (query, context) = parse(&request, extras.cursor.as_deref(), is_latest)?;
+        let dialect = Dialect::of(self.0.dispatcher.levels.active());
+        let (query, context) = parse(&request, dialect, extras.cursor.as_deref(), is_latest)?;
         let dispatcher = Arc::clone(&self.0.dispatcher);
         let mut at = self.0.read_options(&caller, Some(&context), deadline.deadline()).await?;
         if at.version.is_zero() {
@@ -111,8 +111,7 @@ impl QueryService {
             outside_copies(&caller, at, |it| query.span().is_some_and(|span| span.overlaps(it)))?;
         let (columns, sample) = (columns_of(&query), query.is_describe().then(Sample::default));
         let reader = if query.is_describe() {
-            let text = query.sample_query(Sample::DESCRIBED_ROWS_MAX);
-            QueryReader::of_sample(dispatcher, text, at, deadline)?
+            QueryReader::of_text(dispatcher, query.sample_query(), dialect, at, deadline)?
         } else {
             let wire = NodeQuery {
                 sql: request.sql.clone(),
@@ -138,10 +137,11 @@ impl QueryService {
 /// The query from its cursor on, and the context in which it is read.
 fn parse(
     request: &QueryRequest,
+    dialect: Dialect,
     cursor: Option<&str>,
     is_latest: bool,
 ) -> Result<(Query, RequestContext), Failure> {
-    let mut query = Query::parse(&request.sql, &request.parameters).map_err(|error| {
+    let mut query = Query::parse(&request.sql, &request.parameters, dialect).map_err(|error| {
         let is_of_text = matches!(error, QueryError::Sql { .. });
         Failure::invalid(if is_of_text { "sql" } else { "parameters" }, error.to_string())
     })?;
@@ -205,7 +205,7 @@ impl OpenQuery {
             });
             let mut response = ExecuteResponse { part, ..ExecuteResponse::default() };
             if step.is_last {
-                self.add_extras(&mut response).await;
+                self.add_extras(&mut response);
             }
             Ok(response)
         };
@@ -229,7 +229,7 @@ impl OpenQuery {
         Ok(QueryRows { rows: sample.description(), is_last: true, ..step })
     }
 
-    async fn add_extras(&mut self, last: &mut ExecuteResponse) {
+    fn add_extras(&self, last: &mut ExecuteResponse) {
         if let Some(sample) = &self.sample {
             last.notices.extend(sample.notices());
             return;
@@ -237,9 +237,7 @@ impl OpenQuery {
         if self.extras.cursor.is_some() {
             last.cursor = self.reader.cursor();
         }
-        if self.extras.wants_notices {
-            last.notices.extend(self.reader.notices().await);
-        }
+        last.notices.extend(self.reader.notice());
     }
 }
 
@@ -274,8 +272,6 @@ impl Queries for QueryService {
     ) -> Result<Response<Self::ExecuteStream>, Status> {
         let (metadata, extensions, ExecuteRequest { query, cursor }) = request.into_parts();
         let request = Request::from_parts(metadata, extensions, query.unwrap_or_default());
-        // Later pages would repeat the notices of the first one.
-        let wants_notices = cursor.as_ref().is_none_or(String::is_empty);
-        self.respond(request, Extras { wants_notices, cursor }).await
+        self.respond(request, Extras { cursor }).await
     }
 }

@@ -4,7 +4,7 @@ use super::Plan;
 use crate::build::Index;
 use crate::entries::{self, FAMILY};
 use crate::intervals::Interval;
-use crate::outdated::{EntrySkipper, UnreadEntries};
+use crate::outdated::{EntrySkipper, PageSource, UnreadEntries};
 use crate::table::Piece;
 use bytes::Bytes;
 use rangedb_mvcc::Result;
@@ -92,6 +92,15 @@ impl Lookup {
         }
         Ok(keys.into_iter().collect())
     }
+}
+
+/// True if a key of the piece has an entry in the interval that may be current.
+pub(crate) fn has_entries(
+    source: PageSource<'_>,
+    piece: &Piece,
+    interval: &Interval,
+) -> Result<bool> {
+    Ok(!visit_keys(&mut EntrySkipper::new(source), piece, interval, true, &mut |_| false)?)
 }
 
 /// Calls `visit` with the key of each entry of the piece that may be current. False as soon as `visit` returns false.

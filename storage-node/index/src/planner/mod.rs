@@ -10,11 +10,12 @@ mod walks;
 
 use crate::build::{Build, Index};
 use crate::indexes::Indexes;
-use crate::intervals::{Interval, intervals};
+use crate::intervals::{Interval, Intervals, intervals};
 use crate::outdated::{EntrySkipper, PageSource};
-use crate::table::cover;
+use crate::table::{Piece, cover};
 use crate::walk::Walk;
 use bytes::Bytes;
+pub(crate) use lookup::has_entries;
 use lookup::{CandidateKeys, Lookup};
 use rangedb_engine::{Family, Iter, Snapshot};
 use rangedb_mvcc::state::BuildRecord;
@@ -85,15 +86,17 @@ impl Indexes {
         let mut keys = KeyCount::new(snapshot, &bounds);
         let (mut lookups, mut why) = (Vec::new(), NO_INDEX);
         for (index, builds) in self.builds_around(span, &bounds) {
-            let Some(mut intervals) = intervals(&index, query).filter(|_| is_allowed(&index))
+            let Some(Intervals { matching: mut intervals, misfits }) =
+                intervals(&index, query).filter(|_| is_allowed(&index))
             else {
                 why = if why == NO_INDEX { NO_FIT } else { why };
                 continue;
             };
-            let Some(pieces) = cover(&ready_in(snapshot, builds)?, &bounds) else {
+            let Some(pieces) = cover(&ready_in(snapshot, builds, query)?, &bounds) else {
                 why = NOT_BUILT;
                 continue;
             };
+            intervals.extend(occupied(source, &pieces, misfits)?);
             let is_part = pieces.iter().any(|(build, piece)| build.bounds != *piece);
             if is_part
                 && !intervals.iter().all(|it| it.is_point)
@@ -132,10 +135,28 @@ impl Indexes {
     }
 }
 
-/// The builds whose entries are complete in the snapshot.
-fn ready_in(snapshot: &dyn Snapshot, builds: Vec<Arc<Build>>) -> Result<Vec<Arc<Build>>> {
+/// The intervals in which the pieces have entries.
+fn occupied(source: PageSource<'_>, pieces: &[Piece], all: Vec<Interval>) -> Result<Vec<Interval>> {
+    let mut occupied = Vec::new();
+    for interval in all {
+        for piece in pieces {
+            if has_entries(source, piece, &interval)? {
+                occupied.push(interval);
+                break;
+            }
+        }
+    }
+    Ok(occupied)
+}
+
+/// The builds in the dialect of the query whose entries are complete in the snapshot.
+fn ready_in(
+    snapshot: &dyn Snapshot,
+    builds: Vec<Arc<Build>>,
+    query: &Query,
+) -> Result<Vec<Arc<Build>>> {
     let mut ready = Vec::new();
-    for build in builds {
+    for build in builds.into_iter().filter(|it| it.index.fields.dialect() == query.dialect()) {
         if snapshot.get(Family::Meta, &BuildRecord::key(build.id))?.is_some() {
             ready.push(build);
         }

@@ -1,13 +1,15 @@
 //! Chooses a [walk](crate::walk) for a query that needs only the first rows of some order.
 
-use super::{CANDIDATES_MAX, KeyCount, Plan, ROWS_PER_CANDIDATE, SMALL_PART_KEYS, ready_in};
+use super::{
+    CANDIDATES_MAX, KeyCount, Plan, ROWS_PER_CANDIDATE, SMALL_PART_KEYS, occupied, ready_in,
+};
 use crate::build::Index;
 use crate::index_order::IndexOrder;
 use crate::indexes::Indexes;
+use crate::intervals::intervals;
 use crate::outdated::PageSource;
 use crate::table::cover;
 use crate::walk::{Walk, WalkProgress};
-use rangedb_engine::Snapshot;
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::{Result, bounds};
 use rangedb_query::{FieldPath, Fields, Query, RowOrder};
@@ -24,7 +26,7 @@ impl Indexes {
         query: &Query,
         progress: &WalkProgress,
     ) -> Result<Plan> {
-        let Some(walk) = self.walk(source.snapshot, source.span, query, progress)? else {
+        let Some(walk) = self.walk(source, query, progress)? else {
             return self.plan(source, query, None);
         };
         if walk.progress != *progress {
@@ -42,16 +44,15 @@ impl Indexes {
     /// The present walk. `None` if an order of the query has none, or if it has cost as much as a scan.
     fn walk(
         &self,
-        snapshot: &dyn Snapshot,
-        span: &Span,
+        source: PageSource<'_>,
         query: &Query,
         progress: &WalkProgress,
     ) -> Result<Option<Walk>> {
-        let (mut span, mut walks, mut plan) = (span.clone(), Vec::new(), Vec::new());
+        let (mut span, mut walks, mut plan) = (source.span.clone(), Vec::new(), Vec::new());
         for order in query.row_orders() {
             let (mut index, mut surplus_max) = (None, u64::MAX);
             if !order.fields.is_empty() {
-                let Some(best) = self.best_index(snapshot, &span, query, &order)? else {
+                let Some(best) = self.best_index(source, &span, query, &order)? else {
                     return Ok(None);
                 };
                 plan.extend(encode_key(best.field_names.as_bytes()));
@@ -74,20 +75,26 @@ impl Indexes {
     /// The index that uses most of the filter, and then most of the order.
     fn best_index(
         &self,
-        snapshot: &dyn Snapshot,
+        source: PageSource<'_>,
         span: &Span,
         query: &Query,
         order: &RowOrder,
     ) -> Result<Option<Choice>> {
-        let (bounds, mut choices) = (bounds(span), Vec::new());
+        let (snapshot, bounds, mut choices) = (source.snapshot, bounds(span), Vec::new());
         let mut keys = KeyCount::new(snapshot, &bounds);
         for (_, builds) in self.builds_around(span, &bounds) {
-            let pieces = cover(&ready_in(snapshot, builds)?, &bounds).unwrap_or_default();
+            let pieces = cover(&ready_in(snapshot, builds, query)?, &bounds).unwrap_or_default();
             if let Some((build, piece)) = pieces.first()
                 && let Some(index) = IndexOrder::new(build, query, order)
                 && let Some(span) = build.span.intersect(span)
                 && (build.bounds == *piece || keys.reaches(SMALL_PART_KEYS)?)
             {
+                // A row on which the filter fails has no place in the order.
+                let misfits =
+                    intervals(&build.index, query).map(|it| it.misfits).unwrap_or_default();
+                if !occupied(source, &pieces[..1], misfits)?.is_empty() {
+                    continue;
+                }
                 let field_names = build.index.definition.fields.join(",");
                 // Counting the keys would take longer than a page. The size of a larger build depends on other keys.
                 let entries = if build.bounds == *piece { build.entries() } else { u64::MAX };

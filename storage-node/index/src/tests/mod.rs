@@ -12,8 +12,8 @@ use rangedb_engine::{
 };
 use rangedb_mvcc::key::versioned_key;
 use rangedb_mvcc::{ReadContext, TombstoneSet};
-use rangedb_query::Query;
-use rangedb_types::{RequestId, Span, Timestamp};
+use rangedb_query::{Dialect, Query};
+use rangedb_types::{FeatureGate, FeatureLevel, RequestId, Span, Timestamp};
 use std::sync::Arc;
 use tempfile::TempDir;
 
@@ -56,7 +56,7 @@ impl Node {
     }
 
     fn start(inner: &Arc<dyn Engine>) -> (Arc<dyn Engine>, Arc<Indexes>, Builder) {
-        let indexes = Arc::new(Indexes::load(&*inner.snapshot()).unwrap());
+        let indexes = Arc::new(Indexes::load(&*inner.snapshot(), FeatureGate::default()).unwrap());
         let engine: Arc<dyn Engine> =
             Arc::new(IndexedEngine::new(Arc::clone(inner), Arc::clone(&indexes)));
         let builder = Builder::new(Arc::clone(&engine), Arc::clone(&indexes));
@@ -73,7 +73,8 @@ impl Node {
         let index = |name: &&str| {
             let fields = name.split(',').map(str::to_owned).collect();
             let (name, prefix) = ((*name).to_owned(), PREFIX.into());
-            Index::new(IndexDefinition { id: 1, name, prefix, fields }).unwrap()
+            let level = FeatureLevel::SIXTH;
+            Index::new(IndexDefinition { id: 1, name, prefix, fields, level }).unwrap()
         };
         self.indexes.define(names.iter().map(index).collect());
     }
@@ -146,7 +147,8 @@ fn source<'a>(snapshot: &'a dyn Snapshot, span: &'a Span) -> PageSource<'a> {
 }
 
 fn query(filter: &str) -> Query {
-    Query::parse(&format!("SELECT _key FROM '{PREFIX}' WHERE {filter}"), &[]).unwrap()
+    Query::parse(&format!("SELECT _key FROM '{PREFIX}' WHERE {filter}"), &[], Dialect::Sixth)
+        .unwrap()
 }
 
 /// The index and the number of its candidates, or the reason for a scan.

@@ -24,7 +24,8 @@ fn the_index_with_the_fewest_candidates_is_chosen_unless_a_scan_is_cheaper() {
         ("a < 200 AND b = 1", "b: 300"),
         ("a IN (1, 2, 2) OR a = 299", "a: 30"),
         ("a BETWEEN 10 AND 14", "a: 50"),
-        ("a = 'text'", "a: 0"),
+        ("a = 'text'", "the filter matches too many rows"),
+        ("a = 'text' AND typeof(a) = 'text'", "a: 0"),
         ("a IS NULL", "a: 0"),
         ("s LIKE 'name 299%'", "s: 11"),
         ("o.c = 0 AND b = 0", "o.c,b: 43"),
@@ -35,6 +36,25 @@ fn the_index_with_the_fewest_candidates_is_chosen_unless_a_scan_is_cheaper() {
         ("a != 1", "no index fits the filter"),
         ("a = 1 OR b = 1", "no index fits the filter"),
         ("other = 1", "no index fits the filter"),
+    ] {
+        assert_eq!(node.explain(filter), plan, "{filter}");
+    }
+}
+
+#[test]
+fn the_rows_on_which_a_filter_fails_are_candidates() {
+    let mut node = Node::new(EngineKind::RocksDb);
+    node.put(0..ROWS, row);
+    let odd =
+        [r#"{"a":"1","b":1}"#, r#"{"a":1,"b":true}"#, r#"{"a":1,"b":1"#, r#"{"a":1,"b":NaN}"#];
+    node.put(ROWS..ROWS + odd.len(), |it| odd[it - ROWS].to_owned());
+    node.define(&["a,b"]);
+    node.settle();
+    for (filter, plan) in [
+        ("a = 1 AND b = 1", "a,b: 13"),
+        ("a = 2 AND b = 2", "a,b: 12"),
+        ("a = 2 AND b = 2 AND typeof(a) = 'number'", "a,b: 11"),
+        ("a = 1 AND b IS NULL", "a,b: 3"),
     ] {
         assert_eq!(node.explain(filter), plan, "{filter}");
     }

@@ -62,7 +62,7 @@ fn walked(node: &Node, table: &Table, query: &Query, walk: &Walk, page: usize) -
                 let mut collector = Collector::new(query, usize::MAX, 0);
                 collector.add(&key, table[&key].as_bytes(), 1).unwrap();
                 if collector.matched() > 0 {
-                    entries.count_match();
+                    entries.count_match(&mut collector).unwrap();
                 }
                 keys.push(key);
             }
@@ -104,7 +104,9 @@ fn a_walk_reads_all_rows_of_the_result() {
         let (mut node, table) = indexed(kind, ROWS, &["m", "b,m", "m,a"]);
         node.put(20..50, |it| row(it + 3));
         node.put(33..34, |_| "x".repeat(300_000));
-        for filter in ["a >= 0", "b = 1", "(m > 0 OR m IS NULL OR m = TRUE)"] {
+        let some_types =
+            "(typeof(m) = 'number' AND m > 0 OR m IS NULL OR typeof(m) = 'boolean' AND m)";
+        for filter in ["a >= 0", "b = 1", some_types] {
             for order in [
                 "m",
                 "m DESC",

@@ -1,10 +1,13 @@
 //! The record of a secondary index that is complete for a span of keys. It belongs to the node, not to a range.
 
-use super::{FORMAT, INDEX_BUILD, open};
-use crate::codec::{Reader, put_bytes, seal};
+use super::{FORMAT, INDEX_BUILD};
+use crate::codec::{Reader, put_bytes, seal, unseal};
 use crate::{MvccError, Result};
 use rangedb_engine::{Family, Snapshot, WriteBatch};
-use rangedb_types::Span;
+use rangedb_types::{FeatureLevel, Span};
+
+/// The format of a build whose values were read by the rules of feature level 6. It has the same fields.
+const FORMAT_OF_SIXTH: u8 = 2;
 
 /// Identifies a build among those of one node. A later build has a greater id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,6 +21,8 @@ pub struct IndexDefinition {
     pub name: String,
     pub prefix: Vec<u8>,
     pub fields: Vec<String>,
+    /// The level by whose rules its values are read: 5 or 6.
+    pub level: FeatureLevel,
 }
 
 /// While it exists, every put version in the span has an entry.
@@ -37,7 +42,8 @@ impl BuildRecord {
 
     pub fn encode(&self) -> Vec<u8> {
         let Self { definition, span, entries, removals } = self;
-        let mut record = vec![FORMAT];
+        let is_sixth = definition.level >= FeatureLevel::SIXTH;
+        let mut record = vec![if is_sixth { FORMAT_OF_SIXTH } else { FORMAT }];
         for number in [definition.id, *entries, *removals] {
             record.extend_from_slice(&number.to_be_bytes());
         }
@@ -50,7 +56,9 @@ impl BuildRecord {
     }
 
     pub fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
+        Reader::with_format(Family::Meta, record, FORMAT_OF_SIXTH)?;
+        let mut reader = Reader::new(Family::Meta, unseal(Family::Meta, record)?);
+        let level = if reader.u8()? == FORMAT { FeatureLevel::FIFTH } else { FeatureLevel::SIXTH };
         let (id, entries, removals) = (reader.u64()?, reader.u64()?, reader.u64()?);
         let span = Span { start: reader.bytes()?.to_vec(), end: reader.bytes()?.to_vec() };
         let (prefix, name) = (reader.bytes()?.to_vec(), text(&mut reader)?);
@@ -59,7 +67,7 @@ impl BuildRecord {
             fields.push(text(&mut reader)?);
         }
         Ok(Self {
-            definition: IndexDefinition { id, name, prefix, fields },
+            definition: IndexDefinition { id, name, prefix, fields, level },
             span,
             entries,
             removals,

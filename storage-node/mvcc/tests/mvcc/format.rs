@@ -198,11 +198,15 @@ fn state(out: &mut String, at: Timestamp) {
     line(out, "pending install", &install.encode());
     line(out, "index build: key", &BuildRecord::key(BuildId(3)));
     let (name, fields) = ("i".to_owned(), vec!["a.b".to_owned()]);
-    let definition = IndexDefinition { id: 9, name, prefix: b"o/".to_vec(), fields };
+    let level = rangedb_types::FeatureLevel::FIFTH;
+    let definition = IndexDefinition { id: 9, name, prefix: b"o/".to_vec(), fields, level };
     let span = Span { start: b"o/".to_vec(), end: b"o/m".to_vec() };
-    let build = BuildRecord { definition, span, entries: 5, removals: 2 };
+    let mut build = BuildRecord { definition, span, entries: 5, removals: 2 };
     assert_eq!(BuildRecord::decode(&build.encode()).as_ref(), Ok(&build));
     line(out, "index build", &build.encode());
+    build.definition.level = rangedb_types::FeatureLevel::SIXTH;
+    assert_eq!(BuildRecord::decode(&build.encode()).as_ref(), Ok(&build));
+    line(out, "index build of level 6", &build.encode());
 }
 
 #[test]

@@ -351,6 +351,8 @@ impl CommandHandler {
 /// `None` if this release cannot build the index. Queries then scan.
 fn index_of(index: public::Index) -> Option<Index> {
     let public::Index { name, prefix, fields, id } = index;
-    let index = Index::new(IndexDefinition { id, name, prefix: prefix.into(), fields });
+    // `Indexes` raises it to the active level.
+    let level = rangedb_types::FeatureLevel::FLOOR;
+    let index = Index::new(IndexDefinition { id, name, prefix: prefix.into(), fields, level });
     index.inspect_err(|error| tracing::warn!(id, %error, "ignored a secondary index")).ok()
 }

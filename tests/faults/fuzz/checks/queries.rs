@@ -2,7 +2,7 @@
 //! value, which is also the parameter if the query has one.
 
 use super::{ERROR_BYTES_MAX, Subject, stretched};
-use rangedb_query::{Collector, FieldPath, Fields, Merger, Query, Value};
+use rangedb_query::{Collector, Dialect, FieldPath, Fields, Merger, Query, ResultError, Value};
 use std::sync::Arc;
 
 pub const SUBJECT: Subject = Subject {
@@ -34,6 +34,10 @@ pub const SUBJECT: Subject = Subject {
         b"substr(",
         b"round(",
         b" AS TEXT)",
+        b" AS DECIMAL)",
+        b"TRY_CAST(",
+        b"typeof(",
+        b"NaN",
         b"340282366920938463463374607431768211455",
         b"-170141183460469231731687303715884105728",
         b"\"a\":",
@@ -61,16 +65,18 @@ fn check(input: &[u8]) {
     for sql in [sql.to_vec(), stretched(sql, value.len() as u8)] {
         let sql = String::from_utf8_lossy(&sql);
         let parameter = sql.contains("$1").then(|| String::from_utf8_lossy(value).into_owned());
-        match Query::parse(&sql, parameter.as_slice()) {
-            Ok(query) => check_result(query, value),
-            Err(error) => assert!(error.to_string().len() < ERROR_BYTES_MAX),
+        for dialect in Dialect::ALL {
+            match Query::parse(&sql, parameter.as_slice(), dialect) {
+                Ok(query) => check_result(query, value),
+                Err(error) => assert!(error.to_string().len() < ERROR_BYTES_MAX),
+            }
         }
     }
 }
 
 /// The field `a` is what serde_json finds, except where the rules differ.
 fn check_field(value: &[u8]) {
-    let fields = Fields::new(vec![FieldPath::parse("a").expect("a field")]);
+    let fields = Fields::new(vec![FieldPath::parse("a").expect("a field")], Dialect::Sixth);
     let found = fields.extract(value).value(0);
     match serde_json::from_slice::<serde_json::Value>(value) {
         // serde_json allows more levels.
@@ -83,7 +89,11 @@ fn check_field(value: &[u8]) {
         Err(_) => {
             // This reads the grammar alone: numbers of any size, and halves of surrogate pairs.
             let text = str::from_utf8(value).unwrap_or_default().trim_start_matches('\u{feff}');
-            assert!(is_json(text) || found == Value::Null, "{found:?}");
+            let finite = text
+                .replace("-Infinity", "null")
+                .replace("Infinity", "null")
+                .replace("NaN", "null");
+            assert!(is_json(&finite) || found == Value::Null, "{found:?}");
         }
     }
 }
@@ -92,14 +102,20 @@ fn is_json(text: &str) -> bool {
     serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()
 }
 
-/// No value is an error, and every cell is JSON.
+/// A value fails a query only as a misfit, and every cell is JSON.
 fn check_result(query: Query, value: &[u8]) {
     let mut collector = Collector::new(&query, usize::MAX, 0);
     collector.add(b"k\xff", value, 1).expect("a small row");
+    if collector.row_error().is_some() {
+        return;
+    }
     let page = collector.finish();
     let mut merger = Merger::new(Arc::new(query));
     let mut rows = merger.add(&page).expect("a valid page");
-    merger.finish().expect("a small result");
+    match merger.finish() {
+        Err(ResultError::Data(_)) => return,
+        finished => finished.expect("a small result"),
+    }
     rows.extend(merger.take_rows(usize::MAX).expect("valid rows"));
     assert!(rows.len() <= 1 && rows.iter().flatten().all(|cell| is_json(cell)), "{rows:?}");
 }

@@ -1,4 +1,6 @@
 //! Random rows and queries, and their answers by an evaluation that shares no code with the database.
+//!
+//! The rows have mixed types on purpose, so each comparison tests the type of its field.
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -55,6 +57,18 @@ fn literal(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), |text| format!("'{text}'"))
 }
 
+/// The result of `typeof`.
+const fn type_of(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "text",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
+    }
+}
+
 fn field<'a>(row: &'a Value, path: &str) -> &'a Value {
     path.split('.').fold(row, |value, name| &value[name])
 }
@@ -100,12 +114,20 @@ impl Filter {
 
     fn sql(&self) -> String {
         match self {
-            Self::Compare(path, operator, value) => format!("{path} {operator} {}", literal(value)),
+            Self::Compare(path, operator, value) => {
+                let (kind, value) = (type_of(value), literal(value));
+                format!("({path} {operator} {value} AND typeof({path}) = '{kind}')")
+            }
             Self::In(path, values) => {
-                format!("{path} IN ({})", values.iter().map(literal).collect::<Vec<_>>().join(", "))
+                let kinds: Vec<_> = values.iter().map(|it| format!("'{}'", type_of(it))).collect();
+                let values: Vec<_> = values.iter().map(literal).collect();
+                let (kinds, values) = (kinds.join(", "), values.join(", "));
+                format!("(typeof({path}) IN ({kinds}) AND {path} IN ({values}))")
             }
             Self::IsNull(path) => format!("{path} IS NULL"),
-            Self::Prefix(path, prefix) => format!("{path} LIKE '{prefix}%'"),
+            Self::Prefix(path, prefix) => {
+                format!("(typeof({path}) = 'text' AND {path} LIKE '{prefix}%')")
+            }
             Self::And(left, right) => format!("({} AND {})", left.sql(), right.sql()),
             Self::Or(left, right) => format!("({} OR {})", left.sql(), right.sql()),
             Self::Not(inner) => format!("NOT ({})", inner.sql()),
@@ -114,7 +136,9 @@ impl Filter {
 
     fn holds(&self, row: &Value) -> Option<bool> {
         let not = |truth: Option<bool>| truth.map(|truth| !truth);
+        let has_type_of = |path: &str, value: &Value| type_of(field(row, path)) == type_of(value);
         match self {
+            Self::Compare(path, _, value) if !has_type_of(path, value) => Some(false),
             Self::Compare(path, operator, value) => {
                 let order = order(field(row, path), value)?;
                 Some(match *operator {
@@ -126,13 +150,16 @@ impl Filter {
                     _ => order.is_ne(),
                 })
             }
+            Self::In(path, values) if !values.iter().any(|it| has_type_of(path, it)) => Some(false),
             Self::In(path, values) => {
-                let equal =
-                    values.iter().map(|it| order(field(row, path), it).map(Ordering::is_eq));
+                let compared = values.iter().filter(|it| it.is_null() || has_type_of(path, it));
+                let equal = compared.map(|it| order(field(row, path), it).map(Ordering::is_eq));
                 equal.fold(Some(false), either)
             }
             Self::IsNull(path) => Some(field(row, path).is_null()),
-            Self::Prefix(path, prefix) => Some(field(row, path).as_str()?.starts_with(prefix)),
+            Self::Prefix(path, prefix) => {
+                Some(field(row, path).as_str().is_some_and(|it| it.starts_with(prefix)))
+            }
             Self::And(left, right) => not(either(not(left.holds(row)), not(right.holds(row)))),
             Self::Or(left, right) => either(left.holds(row), right.holds(row)),
             Self::Not(inner) => not(inner.holds(row)),
@@ -195,8 +222,11 @@ impl RandomQuery {
     }
 
     pub fn sql(&self) -> String {
-        let rows =
-            format!("FROM '{PREFIX}' WHERE _key >= '{}' AND {}", self.start, self.filter.sql());
+        let rows = format!(
+            "FROM '{PREFIX}' WHERE _key >= '{}' AND typeof(_value) = 'object' AND {}",
+            self.start,
+            self.filter.sql()
+        );
         let sort = self
             .sort
             .map(|(by, direction)| format!(" ORDER BY {by} {direction}"))
@@ -208,10 +238,9 @@ impl RandomQuery {
     }
 
     pub fn answer(&self, rows: &Rows) -> Vec<String> {
-        let matching = rows
-            .0
-            .iter()
-            .filter(|(key, row)| *key >= self.start && self.filter.holds(row) == Some(true));
+        let matching = rows.0.iter().filter(|(key, row)| {
+            *key >= self.start && row.is_object() && self.filter.holds(row) == Some(true)
+        });
         if let Some(limit) = self.limit {
             let mut sorted: Vec<_> = matching.collect();
             if let Some((by, direction)) = self.sort {

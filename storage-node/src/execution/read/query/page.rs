@@ -14,7 +14,7 @@ use crate::execution::error::RequestError;
 use bytes::Bytes;
 use rangedb_index::{Indexes, PageSource, Plan, Walk, WalkProgress};
 use rangedb_mvcc::keys_of_visible_intents;
-use rangedb_query::{Collector, Query};
+use rangedb_query::{Collector, Dialect, Query};
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::{Span, planted};
 use std::sync::Arc;
@@ -37,6 +37,7 @@ const FIRST_CANDIDATES_MAX: usize = 2_048;
 pub struct QueryOptions {
     pub sql: String,
     pub parameters: Vec<String>,
+    pub dialect: Dialect,
     pub no_index: bool,
     pub bytes_max: usize,
     /// Maximum number of rows in the page of a query in key order; 0: no limit.
@@ -127,8 +128,8 @@ pub(super) fn execute(
     metrics::QUERY_ROWS.with_label_values(&[by]).inc_by(rows.examined);
     let mut page = QueryPage {
         field_types: rows.collector.field_types(),
-        ordered_types: Vec::new(),
-        row_error: None,
+        ordered_types: rows.collector.ordered_types(),
+        row_error: rows.collector.row_error().map(str::to_owned),
         partial: rows.collector.finish(),
         resume: resume.filter(|key| span.contains(key)),
         examined: rows.examined,
@@ -140,12 +141,14 @@ pub(super) fn execute(
         // Even the first row exceeds the memory that the gateway has reserved, so only the needed size is returned.
         page.bytes_wanted = std::mem::take(&mut page.partial).len();
         (page.resume, page.walk, page.examined) = (Some(span.start.clone()), at_start, 0);
+        page.row_error = None;
     }
     Ok(page)
 }
 
 fn parse(options: &QueryOptions) -> Result<Query, RequestError> {
-    let mut query = Query::parse(&options.sql, &options.parameters).map_err(invalid)?;
+    let mut query =
+        Query::parse(&options.sql, &options.parameters, options.dialect).map_err(invalid)?;
     if !options.cursor.is_empty() {
         query.continue_after(&options.cursor).map_err(invalid)?;
     }

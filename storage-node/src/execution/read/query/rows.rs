@@ -199,7 +199,7 @@ impl<'a> Rows<'a> {
                     return Ok(false);
                 }
                 if self.collector.matched() > matched {
-                    entries.count_match();
+                    entries.count_match(&mut self.collector)?;
                 }
             }
             ends |= Instant::now() >= self.ends_at;

@@ -11,8 +11,8 @@ use crate::execution::state::RangeMetadata;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, WriteBatch};
 use rangedb_index::{Builder, Index, IndexDefinition, IndexedEngine, Indexes, Step, WalkProgress};
 use rangedb_mvcc::{Mutation, TombstoneSet};
-use rangedb_query::{Cells, Merger, Query};
-use rangedb_types::{RequestId, Span, Timestamp};
+use rangedb_query::{Cells, Dialect, Merger, Query};
+use rangedb_types::{FeatureGate, FeatureLevel, RequestId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,13 +53,15 @@ impl OrderStore {
     }
 
     fn start(&mut self, names: &[&str]) {
-        self.indexes = Arc::new(Indexes::load(&*self.plain.snapshot()).unwrap());
+        self.indexes =
+            Arc::new(Indexes::load(&*self.plain.snapshot(), FeatureGate::default()).unwrap());
         self.engine =
             Arc::new(IndexedEngine::new(Arc::clone(&self.plain), Arc::clone(&self.indexes)));
         let index = |name: &&str| {
             let fields = name.split(',').map(str::to_owned).collect();
             let (name, prefix) = ((*name).to_owned(), "o/".into());
-            Index::new(IndexDefinition { id: 1, name, prefix, fields }).unwrap()
+            let level = FeatureLevel::SIXTH;
+            Index::new(IndexDefinition { id: 1, name, prefix, fields, level }).unwrap()
         };
         self.indexes.define(names.iter().map(index).collect());
     }
@@ -97,6 +99,7 @@ impl OrderStore {
         let options = QueryOptions {
             sql: format!("SELECT _key FROM 'o/' WHERE {clauses}"),
             parameters: Vec::new(),
+            dialect: Dialect::Sixth,
             no_index: false,
             bytes_max: 1 << 20,
             rows_max: 0,
@@ -114,7 +117,7 @@ fn answer(
     mut read: QueryRead,
     time: Duration,
 ) -> Result<Vec<Cells>, RequestError> {
-    let query = Query::parse(&read.options.sql, &[]).unwrap();
+    let query = Query::parse(&read.options.sql, &[], read.options.dialect).unwrap();
     read.options.walk = (!query.row_orders().is_empty()).then(WalkProgress::default);
     let (mut merger, mut rows) = (Merger::new(Arc::new(query)), Vec::new());
     for _ in 0..PAGES_MAX {
