@@ -69,7 +69,7 @@ impl Query {
         self
     }
 
-    /// Scans every range, also if an index fits. The result is the same.
+    /// Scans every range, also if an index fits. A result is the same, but a scan may meet more rows of a wrong type.
     #[must_use]
     pub const fn no_index(mut self) -> Self {
         self.no_index = true;

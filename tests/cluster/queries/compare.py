@@ -16,7 +16,7 @@ from collections import Counter
 
 import harness
 from random_expressions import FORMS, ExpressionGenerator
-from random_queries import Field, Generator
+from random_queries import Field, Generator, type_of
 
 SAMPLE_ROWS = 300
 SORTED_ROWS_MAX = 10_000
@@ -24,6 +24,7 @@ SORTED_ROWS_MAX = 10_000
 FULL_RUN_QUERIES = 4000
 # A field with more values is not grouped, so that two fields stay below the limit of groups.
 GROUP_VALUES_MAX = 70
+PLAIN_NUMBER = re.compile(r"\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*", re.ASCII)
 
 
 class Debian:
@@ -48,7 +49,7 @@ class Generated:
     paths = "id customer.name customer.level price big paid mixed tags[0] text"
     indexes = ["id", "customer.name price", "big", "mixed", "text", "paid customer.level"]
     splits = ["02", "047"]
-    words = ["", "a", "A", "a b", "it's", "50%", "a_b", "é", "名前", "😀", '"', "\\", "\n", "1", "null", "z" * 300]
+    words = ["", "a", "A", "a b", "it's", "50%", "a_b", "é", "É", "名前", "😀", '"', "\\", "\n", "1", "null", "z" * 300]
 
     def load(self, db, random):
         values = {f"{self.prefix}{number:04}": self.value(number, random) for number in range(800)}
@@ -57,14 +58,14 @@ class Generated:
 
     def value(self, number, random):
         if random.random() < 0.04:
-            return random.choice(["", "not JSON", '{"id":1', "7", '"id"', "[1]", "null"])
+            return random.choice(["", "not JSON", "7", '"id"', "[1]", "null"])
         row = {
             "id": number,
             "customer": random.choice([{"name": f"c{random.randrange(60)}", "level": random.randrange(4)}] * 9 + [7]),
             "price": random.randrange(-400, 400) / 4,
             "big": random.choice([1, -1]) * (2**62 + random.randrange(50)),
             "paid": random.random() < 0.5,
-            "mixed": random.choice([random.randrange(-5, 5), random.randrange(10) / 2, *self.words[:8], "1"]),
+            "mixed": random.choice([random.randrange(-5, 5), random.randrange(10) / 2, *self.words[:8]]),
             "tags": random.sample(self.words, random.randint(0, 2)),
             "text": random.choice(self.words) + random.choice(self.words),
         }
@@ -73,6 +74,17 @@ class Generated:
 
     def query_prefix(self, key, random):
         return key[: len(self.prefix) + random.choice([0, 0, 0, 2, 3])]
+
+
+def plain_number(text: str | None) -> float | None:
+    return float(text) if text and PLAIN_NUMBER.fullmatch(text) else None
+
+
+def add_functions(sqlite: sqlite3.Connection) -> None:
+    """What feature level 6 does differently from SQLite."""
+    sqlite.create_function("plain_number", 1, plain_number)
+    sqlite.create_function("lower", 1, lambda text: text and text.lower())
+    sqlite.create_function("upper", 1, lambda text: text and text.upper())
 
 
 def copy_to_sqlite(db, data):
@@ -95,16 +107,17 @@ def copy_to_sqlite(db, data):
     return sqlite
 
 
-def generator_for(sqlite, data, random):
+def generator_for(sqlite, data, random, tests_types):
     keys = [key for (key,) in sqlite.execute("SELECT key FROM rows ORDER BY key")]
     fields, groupable = [Field("_key", "key", random.sample(keys, SAMPLE_ROWS))], []
     for number, path in enumerate(data.paths.split()):
         values = [it for (it,) in sqlite.execute(f"SELECT f{number} FROM rows WHERE f{number} NOT NULL ORDER BY key")]
         # SQLite has no booleans.
         sample = [bool(it) if path == "paid" else it for it in random.choices(values, k=SAMPLE_ROWS)]
-        fields.append(Field(path, f"f{number}", sample))
+        fields.append(Field(path, f"f{number}", sample, len(set(map(type_of, values))) > 1))
         groupable += fields[-1:] * (len(set(values)) <= GROUP_VALUES_MAX)
-    return Generator(random, fields, groupable, [data.query_prefix(key, random) for key in fields[0].values])
+    prefixes = [data.query_prefix(key, random) for key in fields[0].values]
+    return Generator(random, fields, groupable, prefixes, tests_types)
 
 
 def is_same(ours, theirs):
@@ -127,7 +140,7 @@ def check(db, query, expected, no_index):
     return answer["statistics"]
 
 
-def prepare(db, data, generator):
+def prepare(db, data, generator, tests_types=True):
     """Loads both databases. Returns SQLite, and the generators of queries without and with expressions."""
     written = data.load(db, generator)
     db.cli("admin", "config", "set", "range_merge_size", "0B")
@@ -143,7 +156,7 @@ def prepare(db, data, generator):
     for creation in creations:
         db.cli(*creation, "--wait")
     assert sqlite.execute("SELECT count(*) FROM rows").fetchone() == (written,)
-    plain = generator_for(sqlite, data, generator)
+    plain = generator_for(sqlite, data, generator, tests_types)
     size = "SELECT count(*) FROM rows WHERE key >= :prefix AND key < :prefix || char(0x10FFFF)"
     small = [it for it in plain.prefixes if sqlite.execute(size, {"prefix": it}).fetchone()[0] <= SORTED_ROWS_MAX]
     return sqlite, [plain, ExpressionGenerator(plain, small)]
@@ -151,6 +164,7 @@ def prepare(db, data, generator):
 
 def compare(db, data, count, seed):
     sqlite, generators = prepare(db, data, random.Random(seed))
+    add_functions(sqlite)
     seen, used, missing = Counter(), set(), FORMS
     for number in range(count):
         query = generators[number % 2].query()

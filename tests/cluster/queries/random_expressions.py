@@ -2,7 +2,7 @@
 
 Each part is a pair of texts, for RangeDB and for SQLite. They differ as in `random_queries`, and where SQLite tells
 whole doubles from integers, in `/` and in text. SQLite has neither `ILIKE` nor arrays, which it gets as `lower` and
-`json_each`.
+`json_each`. `compare` gives it `TRY_CAST` and the case of Unicode.
 """
 
 from random_queries import COMPARISONS, Generator, Query, literal
@@ -30,9 +30,9 @@ def listed(parts):
 class ExpressionGenerator(Generator):
     def __init__(self, plain, small_prefixes):
         """`small_prefixes` have so few rows that all of them can be sorted or grouped."""
-        super().__init__(plain.random, plain.fields, plain.groupable, plain.prefixes)
+        super().__init__(plain.random, plain.fields, plain.groupable, plain.prefixes, plain.tests_types)
         self.small_prefixes = small_prefixes
-        self.texts = [it for it in self.fields if all(isinstance(value, str) for value in it.values)]
+        self.texts = [it for it in self.fields if isinstance(it.values[0], str) and not it.is_mixed]
         self.numbers = [it for it in self.fields if it.is_summable]
         # SQLite rounds each step of a sum, so summed numbers have only short binary fractions.
         self.is_summed = False
@@ -131,15 +131,16 @@ class ExpressionGenerator(Generator):
     def number(self, depth):
         choice = self.random.choice
         if depth == 0:
-            field = choice(self.numbers)
-            is_mixed = any(isinstance(value, str) for value in field.values)
-            return f"({field.path} + 0)" if is_mixed else field.path, field.column_for(0)
+            return self.numbers_of(choice(self.numbers))
         inner, is_exact = lambda: self.number(depth - 1), self.is_summed
 
         def divisor():
             return self.among(0, 2, -4, 0.5, *[3, 7] * (not is_exact))
 
-        target = choice(["INTEGER", *["REAL", "NUMERIC"] * (not is_exact)])
+        target = choice(["INTEGER", *["REAL"] * (not is_exact)])
+        part = f"substr({{}}, {choice([1, 2, -3])}, 3)"
+        casts = [f"TRY_CAST({part} AS {target})", f"CAST(plain_number({part}) AS {target})"]
+        ours, theirs = casts if self.tests_types else [f"CAST({part} AS {target})"] * 2
         # Without parentheses both parsers must agree on the precedence.
         return self.one_of(
             lambda: form(choice(["{} + {}", "{} - {}", "({} - {})", "{} % {}"]), inner(), inner()),
@@ -150,7 +151,8 @@ class ExpressionGenerator(Generator):
                 "round({} * 1.0 / {}, {})", self.number(0), divisor(), self.among(-1, *[1, 2] * (not is_exact))
             ),
             lambda: form("length({})", self.text(depth - 1)),
-            lambda: form(f"CAST(substr({{}}, {choice([1, 2, -3])}, 3) AS {target})", self.text(depth - 1)),
+            lambda: form(ours, self.text(depth - 1), theirs=theirs),
+            lambda: form("CAST(CAST({} AS NUMERIC) * 3 AS REAL)", self.number(0)),
             lambda: self.alternatives(inner, lambda: self.among(0, -1.5), depth),
         )
 

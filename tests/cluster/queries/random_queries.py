@@ -1,8 +1,8 @@
 """Random queries, each as RangeDB and as SQLite write it.
 
-The two texts differ only where docs/develop/queries.md states another rule than SQLite has: values of different types
-are not compared, `sum` and `avg` skip what is no number, and rows that `ORDER BY` leaves equal are in the order of
-their keys. The table of SQLite has for the field number N the columns `fN`, `fN_number` and `fN_text`.
+The two texts differ only where docs/develop/queries.md states another rule than SQLite has: a field of mixed types is
+compared or summed only after a test of its type, and rows that `ORDER BY` leaves equal are in the order of their keys.
+The table of SQLite has for the field number N the columns `fN`, `fN_number` and `fN_text`.
 """
 
 from dataclasses import dataclass, field
@@ -18,12 +18,13 @@ class Field:
     column: str
     # Those of some rows, without nulls.
     values: list
+    is_mixed: bool = False
 
     def column_for(self, value):
         """The column that has only the values of this type."""
         if self.path == "_key" or isinstance(value, bool):
             return self.column
-        return f"{self.column}_{'text' if isinstance(value, str) else 'number'}"
+        return f"{self.column}_{type_of(value)}"
 
     @property
     def is_summable(self):
@@ -38,6 +39,10 @@ class Query:
     parameters: list = field(default_factory=list)
 
 
+def type_of(value: object) -> str:
+    return "text" if isinstance(value, str) else "number"
+
+
 def literal(value):
     if isinstance(value, str):
         return "'" + value.replace("'", "''") + "'"
@@ -45,8 +50,12 @@ def literal(value):
 
 
 class Generator:
-    def __init__(self, random, fields, groupable, prefixes):
-        """`fields` begin with `_key`. `groupable` are those with at most 10,000 values."""
+    def __init__(self, random, fields, groupable, prefixes, tests_types=True):
+        """`fields` begin with `_key`. `groupable` are those with at most 10,000 values.
+
+        Without `tests_types`, queries fail on mixed types, except at feature level 5.
+        """
+        self.tests_types = tests_types
         self.random, self.fields, self.groupable, self.prefixes = random, fields, groupable, prefixes
         self.parameters = []
 
@@ -97,8 +106,14 @@ class Generator:
             name = self.random.choice(["count", "min", "max", "sum", "avg"])
             is_sum = name in ("sum", "avg")
             chosen = self.random.choice([it for it in self.fields if it.is_summable or not is_sum])
-            items.append((f"{name}({chosen.path})", f"{name}({chosen.column_for(0) if is_sum else chosen.column})"))
+            operands = self.numbers_of(chosen) if is_sum else (chosen.path, chosen.column)
+            items.append(tuple(f"{name}({it})" for it in operands))
         return items
+
+    def numbers_of(self, field: Field) -> tuple[str, str]:
+        """The field, with NULL for all but numbers."""
+        form = "CASE WHEN typeof({0}) = 'number' THEN {0} END" if self.tests_types else "({0} + 0)"
+        return form.format(field.path) if field.is_mixed else field.path, field.column_for(0)
 
     def condition(self, depth):
         random = self.random
@@ -113,7 +128,16 @@ class Generator:
         return tuple(form.format(operator.join(texts)) for texts in zip(*parts))
 
     def predicate(self, field):
-        random, value = self.random, self.value(field)
+        value = self.value(field)
+        ours, theirs = self.comparison(field, value)
+        if not (field.is_mixed and self.tests_types):
+            return ours, theirs
+        form = self.random.choice(["({} AND {})", "({1} AND {0})"])
+        test = f"typeof({field.path}) = '{type_of(value)}'"
+        return form.format(ours, test), form.format(theirs, f"{field.column_for(value)} NOT NULL")
+
+    def comparison(self, field: Field, value: object) -> tuple[str, str]:
+        random = self.random
         path, column, negation = field.path, field.column_for(value), random.choice(["", "", "", "NOT "])
         alike = [it for it in (self.value(field) for _ in range(3)) if field.column_for(it) == column]
         kind = random.choice(["compare"] * 4 + ["in", "between", "null", "fields", "like", "function"])
@@ -140,6 +164,9 @@ class Generator:
     def fields_compared(self, one, operator):
         other = self.random.choice(self.fields[1:])
         if one.path == "_key" or any(isinstance(it.values[0], bool) for it in (one, other)):
+            return None
+        is_alike = not (one.is_mixed or other.is_mixed) and type_of(one.values[0]) == type_of(other.values[0])
+        if self.tests_types and not is_alike:
             return None
         typed = ", ".join(f"{one.column_for(it)} {operator} {other.column_for(it)}" for it in (0, ""))
         return f"{one.path} {operator} {other.path}", f"coalesce({typed})"

@@ -12,8 +12,10 @@ case $1 in
         python3 test_interfaces.py
         python3 test_tables.py
         python3 test_notices.py
+        python3 test_mixed.py
         python3 pages.py --queries 12 --rows 2000 --seed "${RANGEDB_TEST_SEED:-1}"
         python3 compare.py generated --queries 300 --seed "${RANGEDB_TEST_SEED:-1}"
+        python3 plans.py --queries 200 --seed "${RANGEDB_TEST_SEED:-1}"
         tables=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/vega-datasets-0.9.0/vega_datasets/_data
         if [ ! -d "$tables" ]; then
             echo "queries: skipped: the real CSV files are missing; run deploy/setup.sh test" >&2
@@ -25,6 +27,7 @@ case $1 in
         seed=${RANGEDB_TEST_SEED:-$RANDOM}
         python3 pages.py --seed "$seed"
         python3 compare.py generated --seed "$seed"
+        python3 plans.py --seed "$seed"
         if [ "$(apt-cache dumpavail 2>/dev/null | grep -c '^Package:')" -lt 10000 ]; then
             echo "queries: skipped: there is no package index; run apt-get update on Debian or Ubuntu" >&2
             exit 77

@@ -10,7 +10,7 @@ BIG = 2**64 + 1
 ODD = "x' OR 'a' = 'a\" --\x1b[2J"
 ORDERS = {
     "orders/1": json.dumps({"name": "Ann", "zip": "01234", "total": BIG}),
-    "orders/2": json.dumps({"name": ODD, "zip": 1234, "total": 1, "tags": ["a", {"b": None}]}),
+    "orders/2": json.dumps({"name": ODD, "zip": "1234", "total": 1, "tags": ["a", {"b": None}]}),
     "orders/3": "not JSON",
 }
 LINES = "application/x-ndjson"
@@ -48,7 +48,9 @@ class CommandLine(unittest.TestCase):
             return [row["_key"] for row in rows(f"SELECT _key FROM 'orders/' WHERE {condition}", *parameters)]
 
         self.assertEqual(keys("name = $1", "--param", ODD), ["orders/2"])
-        self.assertEqual(keys("zip = $1", "--param", "1234"), [])
+        self.assertEqual(keys("zip = $1", "--param", "1234"), ["orders/2"])
+        code, out, errors = query("SELECT _key FROM 'orders/' WHERE total > $1", "--param", "0")
+        self.assertTrue(code == 2 and not out and "--param-json" in errors, errors)
         self.assertEqual(keys("total = $1 AND zip = $2", "--param-json", str(BIG), "--param", "01234"), ["orders/1"])
         self.assertEqual(keys("total IN ($1)", "--param-json", f"[1, {BIG - 1}]"), ["orders/2"])
         self.assertEqual(rows("SELECT sum(total) AS sum FROM $1", "--param", "orders/"), [{"sum": BIG + 1}])

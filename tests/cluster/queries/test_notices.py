@@ -22,56 +22,15 @@ class Notices(unittest.TestCase):
         self.assertEqual(status, 200, text)
         return json.loads(text)
 
-    def test_each_mistake_gets_one_notice_with_and_without_indexes(self):
-        for columns, rest, pattern in [
-            ("*", "WHERE temp > 30", r"`temp` is used as number, .* number as text; .*CAST\(temp AS REAL\)"),
-            ("*", "WHERE temp IN (1, 2)", "number as text"),
-            ("sum(temp)", "", "number as text"),
-            ("temp * 2", "LIMIT 1", "number as text"),
-            ("max(temp)", "", "'9' is greater than '10'"),
-            ("*", "ORDER BY temp DESC LIMIT 3", "'9' is greater"),
-            ("temp, count(*)", "GROUP BY temp ORDER BY temp", "'9' is greater"),
-            ("*", "WHERE temp > '30'", "'9' is greater"),
-            ("*", "WHERE Sky = 'rain'", "`Sky` does not occur .* did you mean `sky`"),
-            ("wind_speed", "", 'did you mean `"Wind Speed"`'),
-            ("*", 'WHERE sky = "rain"', "single quotes: 'rain'"),
-            ("*", 'WHERE _key = "days/001"', "single quotes: 'days/001'"),
-            ("*", "WHERE tags = 'a'", "array with `value IN tags`"),
-            ("*", "WHERE 'a' IN sky", "used as array"),
-            ("hours.mm", "", r"hours\[0\].mm"),
-            ("sky AS weather", "WHERE weather = 'rain'", "alias"),
-            ("*", "WHERE most = '30'", "used as text, .* is number; .*without quotes"),
-            ("*", "WHERE zip = 1067", "is text; .*single quotes"),
-            ("*", "WHERE temp = 30", "number as text; .*single quotes"),
-            ("*", "WHERE substr(zip, 1, 2) = 10", r"substr\(\) is used as number, but its type is text"),
-            ("*", "WHERE '1067' = CAST(zip AS INT)", "CAST is used as text, but its type is number"),
-            ("*", "WHERE length(zip) IN ('5')", "computed value is used as text"),
-            ("*", "WHERE lower(sky) = length(zip)", "computed value is used as number"),
-            ("*", "WHERE CASE WHEN wet THEN 1 END LIKE '1'", "computed value is used as text"),
-            ("most + '1'", "", "constant or parameter is used as number"),
-            ("sum(substr(zip, 1, 2))", "", "substr.* is used as number"),
-            ("substr(zip, 1, 2) AS area", "GROUP BY area HAVING area = 1", "substr.* is used as number"),
-            ("count(*)", "HAVING count(*) > '1'", "aggregate is used as text"),
-            ("count(*)", "HAVING max(zip) = 1067", "`zip` is used as number"),
-            ("sky", "WHERE place.id = 'other'", "`place.id` has mixed types .* number or text"),
-            ("count(*) AS n", "GROUP BY n", "`n` does not occur .* alias"),
-            ("*", "WHERE sky", "used as boolean"),
-            ("*", "WHERE gap > 1", "is null$"),
-            ("*", 'WHERE "no\x1b[2J" = 1', r"no\\u\{1b\}.*DESCRIBE"),
-        ]:
-            for no_index in (False, True):
-                with self.subTest(columns=columns, rest=rest, no_index=no_index):
-                    notices = self.query(f"SELECT {columns} FROM 'days/' {rest}", no_index=no_index).get("notices", [])
-                    self.assertEqual(len(notices), 1, notices)
-                    self.assertRegex(notices[0], pattern)
-        statistics = self.query("SELECT * FROM 'days/' WHERE temp > 30")["statistics"]
-        self.assertEqual((statistics["indexes"], statistics["rows_examined"]), (["by-temp"], 0))
+    def test_a_field_that_no_row_has_is_named(self):
+        for sql in ["SELECT * FROM 'days/' WHERE Sky = 'rain'", "SELECT sky AS Sky FROM 'days/' WHERE Sky != ''"]:
+            self.assertRegex(self.query(sql)["notices"][0], "^no row examined has `Sky`, .*DESCRIBE")
+        self.assertIn(r"no\u{1b}", self.query('SELECT "no\x1b[2J" FROM "days/"')["notices"][0])
 
     def test_right_queries_get_none(self):
         for sql in [
             "SELECT sum(rare), max(zip), max(CAST(temp AS REAL)), count(gap) FROM 'days/' WHERE wet AND 'a' IN tags",
             "SELECT sky FROM 'days/' WHERE temp = '1000'",
-            "SELECT sum(most > 1) FROM 'days/' WHERE substr(zip, 1, 2) = '01' AND coalesce(most, 'none') = 30",
             "SELECT max(most > 1) + 1 FROM 'days/' HAVING max(lower(sky)) = 'rain' AND max(wet) = TRUE",
             "SELECT sky FROM 'days/' WHERE most IS NULL",
             "SELECT sky FROM 'days/' WHERE CAST(place.id AS TEXT) = 'other'",
@@ -85,30 +44,10 @@ class Notices(unittest.TestCase):
         ]:
             self.assertNotIn("notices", self.query(sql), sql)
 
-    def test_a_value_that_only_begins_like_json_is_named(self):
-        tax = dict.fromkeys((5, 7, 9), float("nan"))
-        db.load({f"orders/{n}": json.dumps({"total": 10, "tax": tax.get(n, 1)}) for n in range(10)})
-        total, page = self.query("SELECT sum(total) FROM 'orders/'"), "SELECT total FROM 'orders/' LIMIT 3"
-        self.assertEqual(total["rows"], [[70]])
-        second = self.query(page, cursor=self.query(page, cursor="")["cursor"])
-        for result in (total, second, self.query("DESCRIBE 'orders/'")):
-            self.assertRegex("".join(result.get("notices", [])), "^the value of `orders/5` begins like JSON.*levels$")
-        self.assertNotIn("notices", self.query("SELECT count(*) FROM 'orders/'"))
-        invalid = ["{'a': 1}", '\ufeff {"a": 1', "[Infinity]", "{}{}", "[" * 101 + "]" * 101]
-        values = {f"bad/{n}": value for n, value in enumerate([*invalid, "plain", "{}"])}
-        db.load(values)
-        for key, value in values.items():
-            self.assertEqual(f"`{key}`" in self.query("SELECT a FROM $1", key)["notices"][0], value in invalid, value)
-            self.assertNotIn("notices", self.query("SELECT _value FROM $1", key))
-
-    def test_a_sample_stays_within_the_keys_of_its_query(self):
-        self.assertIn("did you mean", self.query("SELECT Most FROM 'days/'")["notices"][0])
-        self.assertNotIn("did you mean", self.query("SELECT Most FROM 'days/' WHERE _key < 'days/010'")["notices"][0])
-
     def test_the_command_line_prints_notices_on_stderr(self):
-        code, out, errors = db.run("rangedb-cli", "--output", "json", "query", "SELECT max(temp) AS t FROM 'days/'")
-        self.assertEqual((code, out), (0, '{"t":"9.75"}\n'))
-        self.assertRegex(errors, "(?m)^notice: `temp` has numbers as text")
+        code, out, errors = db.run("rangedb-cli", "--output", "json", "query", "SELECT max(Temp) AS t FROM 'days/'")
+        self.assertEqual((code, out), (0, '{"t":null}\n'))
+        self.assertRegex(errors, "(?m)^notice: no row examined has `Temp`")
 
     def test_describe_lists_fields_as_queries_write_them(self):
         result = self.query("describe $1;", "days/")
@@ -118,7 +57,7 @@ class Notices(unittest.TestCase):
         self.assertEqual(result["rows"], [*rows, ["most", "number", DAYS - 21], ["rare", "number", 1]])
         self.assertEqual((result["columns"], result.get("notices")), (["field", "type", "rows"], None))
         self.assertEqual(
-            self.query('DESCRIBE "odd/"')["rows"], [["_value", "number or text", 3], ["base64", "text", 1]]
+            self.query('DESCRIBE "odd/"')["rows"], [["_value", "number or text", 4], ["base64", "text", 1]]
         )
         self.assertEqual(self.query('DESCRIBE "empty/"')["rows"], [])
         for sql in ["DESCRIBE", "DESCRIBE days", "DESCRIBE 'days/' LIMIT 1", "EXPLAIN DESCRIBE 'days/'"]:
@@ -175,10 +114,10 @@ class Notices(unittest.TestCase):
 if __name__ == "__main__":
     with database() as db:
         db.load({f"days/{number:03}": day(number) for number in range(DAYS)})
-        db.load({"odd/1": "plain", "odd/2": "7", "odd/3": '{"base64": "a", "base64": "b"}', "odd/4": "{}"})
+        db.load({"odd/1": "plain", "odd/2": "7", "odd/3": '{"base64": "a", "base64": "b"}', "odd/4": "{}", "odd/6": "{"})
         db.cli("put", "odd/5", "--value-file", "-", stdin=b"\xff")
         db.cli("admin", "ranges", "split", "--at", "days/150", "--wait")
-        for field in ("temp", "most", "Sky", "tags"):
+        for field in ("temp", "most"):
             db.cli("admin", "indexes", "create", f"by-{field.lower()}", "--prefix", "days/", "--field", field, "--wait")
         is_passed = unittest.main(exit=False).result.wasSuccessful()
     raise SystemExit(not is_passed)

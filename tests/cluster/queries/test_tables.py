@@ -125,20 +125,15 @@ class NothingIsLost(unittest.TestCase):
         for text in ["name,town\nAnn,Ulm\nBob,Bonn", "land,2020,2021\nDE,1,2\nFR,3,4"]:
             self.assertNotIn("--header", preview(text, "--infer-types")[2])
 
-    def test_files_with_different_types_get_a_notice(self):
+    def test_files_with_different_types_need_a_cast(self):
         self.store("n,sold\na,5\nb,6", "sold/1/", "--infer-types")
         self.store("n,sold\nc,70\nd,n.a.", "sold/2/", "--infer-types")
-        self.assertRegex(self.ask("SELECT sum(sold) FROM 'sold/'")[1], "notice: `sold` has mixed types")
+        self.assertIn("`sold` has the type text", db.run("rangedb-cli", "query", "SELECT sum(sold) FROM 'sold/'")[2])
         total, errors = self.ask("SELECT sum(CAST(nullif(sold, 'n.a.') AS REAL)) FROM 'sold/'")
         self.assertEqual((total, "notice" in errors), ("81", False))
 
-    def test_a_cast_that_drops_characters_is_not_advised_and_gets_a_notice(self):
-        text = "n;price\na;1,50\nb;2,75"
-        self.store(text, "price/")
-        self.assertRegex(self.ask("SELECT sum(price) FROM 'price/'")[1], "no CAST reads a comma.*--infer-types")
-        for item in ["sum(CAST(price AS REAL))", "CAST(max(price) AS REAL)"]:
-            self.assertIn("dropped characters of `price`", self.ask(f"SELECT {item} FROM 'price/'")[1])
-        self.store(text, "price/", "--infer-types")
+    def test_decimal_commas_are_summed(self):
+        self.store("n;price\na;1,50\nb;2,75", "price/", "--infer-types")
         self.assertEqual(self.ask("SELECT sum(price) FROM 'price/'")[0], "4.25")
 
     def test_an_export_has_no_formula_or_says_so(self):

@@ -332,7 +332,7 @@ test("a query shows exact numbers and text as text, and an error moves the curso
   await shows(page, "#query-summary", "examined 1 in 1 range");
   const cells = await page.locator("#query-rows td").allInnerTexts();
   assert.deepEqual(cells, [name, "18446744073709551617", '[1,{"a":","}]', "NULL"]);
-  await shows(page, "#query-notices", "`t1` does not occur");
+  await shows(page, "#query-notices", "no row examined has `t1`");
   await page.click("#explain");
   await shows(page, "#query-rows", "scan");
   assert.equal(await page.isVisible("#query-notices"), false);

@@ -25,7 +25,9 @@ def test_parameters_and_cells_keep_their_types_and_digits(client, prefix):
 
     for name, value in [("name", ODD), ("total", BIG), ("price", 0.1), ("paid", True), ("total", Decimal(BIG))]:
         assert count(f"{name} = $2", value) == 1, name
-    assert (count("total = $2", BIG - 1), count("total = $2", "1"), count("total = $2", None)) == (0, 0, 0)
+    assert (count("total = $2", BIG - 1), count("total = $2", None)) == (0, 0)
+    with pytest.raises(InvalidArgument, match="`total` has the type number"):
+        count("total = $2", "1")
     assert (count("total IN ($2)", {1, BIG}), count("_key = $2", binary)) == (2, 1)
 
     result = client.query("SELECT _key, _value, total FROM $1", (prefix,))
@@ -54,7 +56,7 @@ def test_streams_and_pages_have_all_rows_and_the_notices(database, client, prefi
     client.batch({f"{prefix}{n:03}": json.dumps({"n": n, "pad": "x" * 1000}) for n in range(300)})
     sql = "SELECT n, pad, N FROM $1"
     whole = client.query(sql, [prefix])
-    assert len(whole) == 300 and "did you mean `n`" in whole.notices[0] and whole.cursor is None
+    assert len(whole) == 300 and "`N`" in whole.notices[0] and whole.cursor is None
     with client.query_stream(sql, [prefix]) as rows:
         assert (rows.summary.columns, rows.summary.notices) == (whole.columns, [])
         assert (list(rows), rows.summary.notices) == (whole.rows, whole.notices)

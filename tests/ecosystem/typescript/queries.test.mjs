@@ -18,8 +18,9 @@ describe("queries", { concurrency: true }, () => {
     const count = async (condition, value) =>
       (await db.query(`SELECT count(*) AS n FROM $1 WHERE ${condition}`, [prefix, value])).rows[0].n;
     const counts = [count("name = $2", ODD), count("total = $2", BIG), count("_key = $2", binary)];
-    counts.push(count("total IN ($2)", [1, BIG]), count("total = $2", BIG - 1n), count("total = $2", "1"));
-    deepEqual(await Promise.all(counts), [1, 1, 1, 2, 0, 0]);
+    counts.push(count("total IN ($2)", [1, BIG]), count("total = $2", BIG - 1n));
+    deepEqual(await Promise.all(counts), [1, 1, 1, 2, 0]);
+    await rejects(count("total = $2", "1"), { field: "data", message: /`total` has the type number/ });
 
     const sql = 'SELECT _key, name AS "__proto__", total, numbers FROM $1';
     const { columns, rows, rowsExamined } = await db.query(sql, [prefix]);
@@ -48,7 +49,7 @@ describe("queries", { concurrency: true }, () => {
     for (const n of [1, 2, 3]) await db.put(`${prefix}${n}`, JSON.stringify({ n, pad: "é".repeat(100_000) }));
     const sql = "SELECT n, pad, N FROM $1";
     const { rows, ...summary } = await db.query(sql, [prefix]);
-    match(summary.notices[0], /did you mean `n`/);
+    match(summary.notices[0], /`N`/);
     const [stream, streamed, paged] = [await db.queryStream(sql, [prefix], { at: summary.version }), [], []];
     for await (const row of stream) streamed.push(row);
     deepEqual([streamed, stream.summary], [rows, summary]);
