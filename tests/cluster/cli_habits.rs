@@ -99,7 +99,7 @@ async fn keys_are_read_and_deleted_in_short_forms() -> Result<()> {
     let (cli, cluster, client) = Cli::start().await?;
     write(&client, &["a", "k", "k/a", "k/z", "k0"]).await?;
     ensure!(cli.prints("range --keys-only").await? == "a\nk\nk/a\nk/z\nk0\n");
-    ensure!(cli.prints("range k/b").await? == "k/z\t1\nk0\t1\n");
+    ensure!(cli.prints("range --start k/b").await? == "k/z\t1\nk0\t1\n");
     cli.refuses("delete --prefix ''", "the prefix is empty").await?;
     cli.prints("delete --prefix k/").await?;
     cli.prints("del a").await?;
@@ -180,7 +180,7 @@ async fn a_dry_run_counts_what_the_rewind_then_changes() -> Result<()> {
     ensure!(cli.answer(&rewind, "Rewind the keys with the prefix `k/`", "n\r").await? == Some(1));
     ensure!(count(&client, "k/many/").await? == 10_020, "nothing is written yet");
 
-    let done = cli.prints(&rewind).await?;
+    let done = cli.prints(&format!("{rewind} --yes")).await?;
     ensure!(done.contains("33 keys were changed"), "{done}");
     cli.refuses("admin rewind k/ --to 2999-01-01T00:00Z --dry-run", "in the past").await?;
     cluster.finish(&[]).await
@@ -195,7 +195,7 @@ async fn a_user_is_asked_before_many_keys_are_deleted() -> Result<()> {
         ensure!(cli.answer(delete, question, keys).await? == code, "{keys:?}");
     }
     for (line, question) in [
-        ("delete --range '' ''", "Delete 3 keys in the whole database?"),
+        ("delete --all", "Delete 3 keys in the whole database?"),
         ("admin reclaim k/", "Remove the old versions of all keys with the prefix `k/`"),
         ("admin keyspaces set k/ --bytes-max 1MiB --evict lru", "Make 2 keys with the prefix"),
         ("admin backup delete backups 1000000000000000000", "Delete the backup of 2090-"),
@@ -229,6 +229,9 @@ async fn a_script_is_not_asked_even_on_a_terminal() -> Result<()> {
         ensure!(!terminal.shown().contains(QUESTION), "{}", terminal.shown());
     }
     ensure!(count(&client, "").await? == 0);
+    let script = format!("{}; exit $?", cli.shell_line("admin reclaim script/")?);
+    let mut refused = Terminal::spawn("/bin/bash", &["-c".to_owned(), script], cli.home.path())?;
+    ensure!(refused.exit_code().await? == Some(2), "{}", refused.shown());
     cluster.finish(&[]).await
 }
 
@@ -249,7 +252,7 @@ async fn long_work_shows_its_progress_only_on_a_terminal() -> Result<()> {
     ] {
         terminals.push((cli.on_terminal(line)?, message));
     }
-    let words = ["--endpoints", &cli.endpoint, "--timeout", "1s", "admin", "reclaim", "k/"];
+    let words = ["--endpoints", &cli.endpoint, "--timeout", "1s", "admin", "reclaim", "k/", "-y"];
     let piped = child::run("rangedb-cli", &words.map(str::to_owned), LIMIT).await?;
     ensure!(piped.code == Some(3) && !piped.stderr.contains("removing"), "{piped:?}");
     for (terminal, message) in &mut terminals {
@@ -275,24 +278,6 @@ async fn prefix_may_be_a_flag_beside_the_key() -> Result<()> {
     cli.refuses("del '' --prefix", "the prefix is empty").await?;
     cli.prints("del k/ --prefix").await?;
     ensure!(count(&client, "").await? == 1);
-    cluster.finish(&[]).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_range_without_an_end_gets_a_hint_only_on_a_terminal() -> Result<()> {
-    let (cli, cluster, client) = Cli::start().await?;
-    write(&client, &["k/a", "z"]).await?;
-    for (line, has_hint) in [("range k/", true), ("range k/ ''", false), ("range", false)] {
-        let mut terminal = cli.on_terminal(line)?;
-        ensure!(terminal.exit_code().await? == Some(0));
-        ensure!(terminal.shown().contains("--prefix") == has_hint, "{line}: {}", terminal.shown());
-    }
-    ensure!(cli.run("range k/").await?.stderr.is_empty());
-    let mut shell = cli.on_terminal("shell")?;
-    shell.expect("rangedb> ").await?;
-    shell.send("BEGIN\rRANGE k/\r")?;
-    shell.expect("z\t1\nhint: ").await?;
-    drop(shell);
     cluster.finish(&[]).await
 }
 

@@ -139,7 +139,7 @@ async fn a_watch_from_a_version_that_is_gone_names_the_oldest_one() -> Result<()
     let client = cluster.client().await?;
     let gone = client.put("k", "old").await?.to_string();
     client.put("k", "new").await?;
-    prints(&cluster, &["admin", "reclaim", "k"]).await?;
+    prints(&cluster, &["admin", "reclaim", "k", "--yes"]).await?;
     let refused = run(&cluster, &["watch", "k", "--from", &gone]).await?;
     ensure!(refused.code == Some(2) && refused.stdout.is_empty(), "{refused:?}");
     let (_, rest) = refused.stderr.split_once("after version ").context("the oldest version")?;

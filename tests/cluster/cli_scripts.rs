@@ -1,4 +1,4 @@
-//! The command line as scripts use it: paths in every spelling, semicolons, and input that is far too large.
+//! The command line as scripts use it: paths in every spelling, and input that is far too large.
 
 use crate::import_export::Shell;
 use anyhow::{Context as _, Result, ensure};
@@ -75,72 +75,6 @@ async fn all_commands_take_a_path_in_the_same_forms() -> Result<()> {
     }
     ensure!(wrong.is_empty(), "{wrong:#?}");
     shell.refuses("cli export s3://bucket/a.csv", "a file or folder is needed").await?;
-    cluster.finish(&[]).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn every_command_warns_once_of_an_empty_stdin() -> Result<()> {
-    let cluster = InProcessCluster::start(1, 1, 1).await?;
-    let shell = Shell::new(&cluster.endpoints())?;
-    for (script, warnings) in [
-        ("true | cli put k --value-file -", 1),
-        ("true | cli put k --value-file /dev/stdin", 1),
-        ("true | cli import - --format csv", 1),
-        ("true | cli import - --format csv --infer-types", 1),
-        ("true | cli batch apply -", 1),
-        ("true | cli query --file -", 1),
-        ("true | cli shell", 1),
-        ("printf v | cli put k --value-file -", 0),
-        ("touch empty; cli put k --value-file empty", 0),
-    ] {
-        let output = shell.run(script).await?;
-        ensure!(
-            output.stderr.matches("stdin is empty").count() == warnings,
-            "{script}: {output:?}"
-        );
-    }
-    let stored = shell.succeeds("true | cli put l --value-file - >&2; cli get l").await?;
-    ensure!(stored.stdout == "\n", "{stored:?}");
-    cluster.finish(&[]).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_semicolon_stays_a_part_of_the_data_and_is_named() -> Result<()> {
-    let cluster = InProcessCluster::start(1, 1, 1).await?;
-    let shell = Shell::new(&cluster.endpoints())?;
-    let lines = [
-        ("PUT session 1", None),
-        ("DELETE session;", Some(r#": "session;""#)),
-        ("GET session;", Some(r#": "session;""#)),
-        ("PUT a b c;", Some(r#": "b c;""#)),
-        ("PUT b 1; PUT c 2", Some("`1; PUT c 2`")),
-        ("PUT c color: red; margin: 0", None),
-        (r#"PUT "d;" "1;""#, None),
-        ("INCR e;", Some("`e;`")),
-        ("RANGE --prefix=x;", Some("`--prefix=x;`")),
-        ("BEGIN", None),
-        ("BATCH PUT f 1; DELETE g", Some("`1;`")),
-        ("DELETE --base64 Zw==", None),
-        ("PUT h {\"a\": 1};", Some(r#": "{\"a\": 1};""#)),
-        ("COMMIT", None),
-        (r#"SELECT count(*) FROM "x";"#, None),
-        ("SELECT count(*) FROM $1 --param x;", Some("`x;`")),
-    ];
-    shell.write("script", lines.map(|(line, _)| line).join("\n"))?;
-    let output = shell.succeeds("cli shell script >/dev/null; cli range").await?;
-    let stored = "a\tb c;\nb\t1; PUT c 2\nc\tcolor: red; margin: 0\nd;\t1;\ne;\t1\nf\t1;\nh\t{\"a\": 1};\nsession\t1\n";
-    ensure!(output.stdout == stored, "{output:?}");
-    for (number, (line, named)) in (1..).zip(lines) {
-        let start = format!("rangedb-cli: line {number}: a semicolon");
-        let note = output.stderr.lines().find(|it| it.starts_with(&start));
-        let fits = note.zip(named).is_some_and(|(note, named)| note.contains(named));
-        ensure!(fits || (note, named) == (None, None), "{line}: {}", output.stderr);
-    }
-    for line in [r#"GET "a b";"#, "RANGE --limit 5;", "DELETE a ;", "PUT k v --ttl 5s;", "BEGIN a;"]
-    {
-        shell.write("script", line)?;
-        shell.refuses("cli shell script", "a semicolon does not end a command").await?;
-    }
     cluster.finish(&[]).await
 }
 

@@ -104,7 +104,8 @@ impl Gateway {
             ttl_ms: 0,
         };
         let writes = keys.iter().map(write).collect();
-        Ok(v1::CommitRequest { token, writes, reads: None, first_attempt: true })
+        let reads = Some(v1::TransactionReads::default());
+        Ok(v1::CommitRequest { token, writes, reads, first_attempt: true })
     }
 
     /// Every kind of write that has an id, each with a key that it changes.

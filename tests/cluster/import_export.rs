@@ -364,7 +364,7 @@ async fn an_export_keeps_its_version_through_garbage_collection() -> Result<()> 
     .await?;
     client.put("k/a", "new").await?;
     client.delete("k/b").await?;
-    let exported = shell.succeeds("cli admin reclaim k/ >&2; cat pipe").await?;
+    let exported = shell.succeeds("cli admin reclaim k/ --yes >&2; cat pipe").await?;
     ensure!(exported.stdout == "k/a\t1\nk/b\t2\n", "{exported:?}");
     ensure!(export.wait_for_exit(LIMIT).await?.success());
     ensure!(!holds().await?.contains("export"));

@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
 mod allocations;
+mod ambiguous_calls;
 mod backup;
 mod bench;
 mod cli_habits;

@@ -55,8 +55,8 @@ async fn doctor_and_rewind_report_a_cluster_whose_time_is_ahead() -> Result<()> 
     let admin = format!("--endpoints {} admin", cluster.endpoints().join(","));
     let doctor = run(&format!("{admin} doctor")).await?;
     ensure!(doctor.stdout.contains("the cluster's time is 23 h 59 min ahead"), "{doctor:?}");
-    let rewind = run(&format!("{admin} rewind a --to now --dry-run")).await?;
-    ensure!(rewind.stderr.contains("names too early a moment"), "{rewind:?}");
+    let rewind = run(&format!("{admin} rewind a --to 1s --dry-run")).await?;
+    ensure!(rewind.code == Some(2) && rewind.stderr.contains("give a version"), "{rewind:?}");
     cluster.finish(&[AHEAD]).await
 }
 
@@ -89,9 +89,10 @@ async fn doctor_and_commands_with_a_time_report_a_cluster_whose_time_is_behind()
     ensure!(doctor.stdout.contains(BEHIND), "{doctor:?}");
     let restore = format!("admin backup restore {} --to", folder.path().display());
     for command in ["get a --at", "admin rewind a --dry-run --to", &restore] {
-        for moment in ["2020-01-01T00:00Z", "now"] {
+        for moment in ["2020-01-01T00:00Z", "1s"] {
             let output = run(&format!("{endpoints} {command} {moment}")).await?;
-            ensure!(output.stderr.contains(BEHIND), "{command} {moment}: {output:?}");
+            let is_refused = output.code == Some(2) && output.stderr.contains(BEHIND);
+            ensure!(is_refused, "{command} {moment}: {output:?}");
         }
     }
     let version = cluster.client().await?.put("b", "v").await?;

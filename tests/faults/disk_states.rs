@@ -199,7 +199,7 @@ async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<(
     client.delete("logs/000/0").await.context("a delete on full disks")?;
     client.delete_range("logs/", "logs0").await.context("a range deletion on full disks")?;
     let arguments =
-        ["--endpoints", &small.cluster.endpoints().join(","), "admin", "reclaim", "logs/"];
+        ["--endpoints", &small.cluster.endpoints().join(","), "admin", "reclaim", "logs/", "--yes"];
     let output = child::run("rangedb-cli", &arguments.map(str::to_owned), TOOL_LIMIT).await?;
     println!("{}", output.stdout);
     ensure!(output.code == Some(0) && output.stdout.contains("removed"), "{output:?}");

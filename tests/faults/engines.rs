@@ -153,7 +153,7 @@ async fn fill_and_empty(cluster: &mut ProcessCluster, size_bytes: u64) -> Result
             client.get("kept").await?.is_some() && client.get("filled/00000/0").await?.is_some()
         );
         client.delete_range("filled/", "filled0").await?;
-        cli(cluster, "admin reclaim filled/").await?;
+        cli(cluster, "admin reclaim filled/ --yes").await?;
         wait::until("the node has space again", LIMIT, async || {
             let node = admin::nodes(&client).await?.remove(0);
             ensure!(node.disk == "normal" && node.used_bytes < size_bytes / 3, "{node:?}");

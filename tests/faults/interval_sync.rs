@@ -286,7 +286,7 @@ async fn with_a_node_missing_after_a_power_cut_the_ranges_wait_for_admin_recover
     cluster.nodes[..2].iter_mut().try_for_each(ServerProcess::start)?;
     wait_for_report(&client, &format!("wait for node {}", ids[2])).await?;
     plan(&cluster, &ids[2..]).await?;
-    succeed(&cluster, "recover apply").await?;
+    succeed(&cluster, "recover apply --yes").await?;
     let count = count_numbered(&client).await?;
     println!("{count} of {} puts are left", 2 * PUTS);
     ensure!(count >= PUTS, "synced puts are lost");

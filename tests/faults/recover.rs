@@ -287,7 +287,7 @@ async fn two_of_three_nodes_are_lost_and_transactions_are_whole_after_the_rewind
     let client = cluster.client().await?;
     admin::set_config(&client, "range_merge_size", "0B").await?;
     let ids = node_ids(&cluster, &client).await?;
-    refuse(&cluster, "recover apply", "no recovery is planned").await?;
+    refuse(&cluster, "recover apply --yes", "no recovery is planned").await?;
     refuse(&cluster, &format!("recover plan --lost {}", ids[1]), "has not been silent").await?;
 
     let (notes, early) = lose_two_nodes(&mut cluster, &client, &ids).await?;
@@ -297,7 +297,7 @@ async fn two_of_three_nodes_are_lost_and_transactions_are_whole_after_the_rewind
     admin::set_config(&client, "gc_retention", "10s").await?;
     admin::set_config(&client, "transaction_lifetime_max", "10s").await?;
     let applied_at = Instant::now();
-    let applied = succeed(&cluster, "recover apply").await?;
+    let applied = succeed(&cluster, "recover apply --yes").await?;
     put(&client, "later").await?;
     println!(
         "{applied}writes resumed {:?} after the loss, {:?} after `apply` began",
@@ -379,12 +379,12 @@ async fn keys_without_a_survivor_are_given_up_only_on_request_and_apply_outlasts
         matches!(&spans[..], [span] if span["start"] == "m" && span["node_id"].is_null()),
         "{planned}"
     );
-    refuse(&cluster, "recover apply", "--create-empty").await?;
+    refuse(&cluster, "recover apply --yes", "--create-empty").await?;
     cluster.nodes[lost].start()?;
     cluster.nodes[lost].wait_for_failure(LIMIT).await?;
 
     cluster.nodes[1 - lost].kill()?;
-    let apply = "recover apply --create-empty --timeout 1s";
+    let apply = "recover apply --yes --create-empty --timeout 1s";
     wait::until("the recovery waits", LIMIT, async || {
         refuse(&cluster, apply, "does not answer").await
     })

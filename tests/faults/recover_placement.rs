@@ -149,7 +149,7 @@ async fn placement_is_recovered_from_a_backup_while_two_of_three_nodes_are_lost(
     succeed(&cluster, &format!("backup metadata {} {}", backup.display(), file.display())).await?;
     recover_from(&mut cluster, &file).await?;
     plan(&cluster, &ids[1..]).await?;
-    succeed(&cluster, "recover apply").await?;
+    succeed(&cluster, "recover apply --yes").await?;
     ensure!(put(&client, "a").await? > before && has(&client, "z").await?);
     println!("writes resumed {:?} after the loss", lost_at.elapsed());
     check_range_map(&client, id_max).await?;

@@ -106,7 +106,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             output::print(admin.output, &json, |_| table(&indexes))
         }
         Command::Drop { name, confirmation } => {
-            if confirmation.is_needed(&admin.options) && find(&mut admin, &name).await?.is_some() {
+            if confirmation.is_needed() && find(&mut admin, &name).await?.is_some() {
                 let question = format!("Drop the index `{name}`? Queries that use it will scan.");
                 confirm::ask(&admin.options, &question).await?;
             }

@@ -3,8 +3,8 @@
 use super::{Admin, read, written};
 use crate::support::confirm::Confirmation;
 use crate::support::exit::Failure;
-use crate::support::options::timeout;
-use crate::support::output::{escape, text_or_base64};
+use crate::support::options::ttl;
+use crate::support::output::{escape, milliseconds, text_or_base64};
 use crate::support::{confirm, output};
 use rangedb_client::RangeQuery;
 use rangedb_proto::v1::{
@@ -19,27 +19,8 @@ use std::time::Duration;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Set the rules for all keys with a prefix, and replace earlier ones
-    Set {
-        #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
-        prefix: OsString,
-        /// Size limit of the keys and their present values, at least 1MiB [default: no limit]
-        #[arg(long, value_name = "SIZE")]
-        bytes_max: Option<Bytes>,
-        /// What to remove at the limit: the least recently used keys, those that expire first, or nothing, so that new
-        /// data is refused [default: none]
-        #[arg(long, value_enum, value_name = "lru|ttl|none")]
-        evict: Option<Evict>,
-        /// Time to live of keys that are written without one [default: they do not expire]
-        #[arg(long, value_name = "TIME", value_parser = timeout)]
-        ttl_default: Option<Duration>,
-        /// Keep the keys on hot or on cold nodes, or with `auto` let `cold_after` decide. Alone, it leaves the other
-        /// rules as they are [default: unchanged]
-        #[arg(long, value_name = "TIER", value_parser = ["hot", "cold", "auto"])]
-        tier: Option<String>,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
+    /// Set rules for all keys with a prefix; those that are not given stay as they are
+    Set(SetArguments),
     /// List all key spaces and how full they are
     List,
     /// Remove the rules of a prefix; its keys stay
@@ -47,6 +28,39 @@ pub enum Command {
         #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
         prefix: OsString,
     },
+}
+
+#[derive(Debug, clap::Args)]
+pub struct SetArguments {
+    #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
+    prefix: OsString,
+    /// Size limit of the keys and their present values: at least 1MiB, or `none`, as in a new key space
+    #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
+    bytes_max: Option<u64>,
+    /// What to remove at the limit: the least recently used keys, those that expire first, or nothing, as in a new key
+    /// space, so that new data is refused
+    #[arg(long, value_enum, value_name = "lru|ttl|none")]
+    evict: Option<Evict>,
+    /// Time to live of keys that are written without one, or `none`, as in a new key space
+    #[arg(long, value_name = "TIME", value_parser = millis_or_none)]
+    ttl_default: Option<u64>,
+    /// Keep the keys on hot or on cold nodes, or with `auto` let `cold_after` decide
+    #[arg(long, value_name = "TIER", value_parser = ["hot", "cold", "auto"])]
+    tier: Option<String>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+fn size_or_none(text: &str) -> Result<u64, String> {
+    if text == "none" {
+        return Ok(0);
+    }
+    text.parse::<Bytes>().map(Bytes::get).map_err(|error| error.to_string())
+}
+
+fn millis_or_none(text: &str) -> Result<u64, String> {
+    // Zero would mean none.
+    if text == "none" { Ok(0) } else { ttl(text).map(|time| milliseconds(time).max(1)) }
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -109,40 +123,15 @@ impl KeyspaceJson {
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let keyspaces = match command {
-        Command::List => {
-            let request = admin.request(ListKeyspacesRequest {});
-            read(admin.client.list_keyspaces(request).await)?.keyspaces
-        }
+        Command::List => list(&mut admin).await?,
         Command::Remove { prefix } => {
             let prefix = prefix.into_vec().into();
             let request = admin.request(RemoveKeyspaceRequest { prefix });
             written(admin.client.remove_keyspace(request).await)?;
             return Ok(());
         }
-        Command::Set { prefix, bytes_max, evict, ttl_default, tier, confirmation } => {
-            let keyspace = Keyspace {
-                prefix: prefix.into_vec().into(),
-                bytes_max: bytes_max.unwrap_or_default().get(),
-                eviction: evict.map_or(Eviction::None, Eviction::from).into(),
-                ttl_default_ms: ttl_default.map_or(0, millis),
-            };
-            let (prefix, mut stored) = (keyspace.prefix.clone(), KeyspaceStatus::default());
-            if tier.is_none() || bytes_max.is_some() || evict.is_some() || ttl_default.is_some() {
-                if confirmation.is_needed(&admin.options) {
-                    confirm_eviction(&keyspace, &mut admin).await?;
-                }
-                let request =
-                    admin.request(SetKeyspaceRequest { keyspace: Some(keyspace), replace: true });
-                stored = written(admin.client.set_keyspace(request).await)?;
-            }
-            if let Some(tier) = tier {
-                let tier = if tier == "auto" { String::new() } else { tier };
-                let request = admin.request(SetKeyspaceTierRequest { prefix, tier });
-                let note =
-                    if stored.keyspace.is_some() { "; the other rules were set" } else { "" };
-                stored = written(admin.client.set_keyspace_tier(request).await)
-                    .map_err(|failure| Failure::new(failure.exit, failure.message + note))?;
-            }
+        Command::Set(arguments) => {
+            let stored = set(arguments, &mut admin).await?;
             return output::print(admin.output, &KeyspaceJson::new(&stored), |_| {
                 table(std::slice::from_ref(&stored))
             });
@@ -152,19 +141,48 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     output::print(admin.output, &json, |_| table(&keyspaces))
 }
 
-/// Asks if the new rules may evict keys that the present ones keep.
-async fn confirm_eviction(new: &Keyspace, admin: &mut Admin) -> Result<(), Failure> {
-    let evicts = |rules: &Keyspace| rules.bytes_max > 0 && rules.eviction() != Eviction::None;
-    if !evicts(new) {
-        return Ok(());
-    }
+async fn list(admin: &mut Admin) -> Result<Vec<KeyspaceStatus>, Failure> {
     let request = admin.request(ListKeyspacesRequest {});
-    let listed = read(admin.client.list_keyspaces(request).await)?.keyspaces;
-    let mut present = listed.into_iter().filter_map(|status| status.keyspace);
-    if present.any(|old| old.prefix == new.prefix && evicts(&old) && old.bytes_max <= new.bytes_max)
-    {
-        return Ok(());
+    Ok(read(admin.client.list_keyspaces(request).await)?.keyspaces)
+}
+
+async fn set(arguments: SetArguments, admin: &mut Admin) -> Result<KeyspaceStatus, Failure> {
+    let SetArguments { prefix, bytes_max, evict, ttl_default, tier, confirmation } = arguments;
+    let (prefix, mut stored) = (bytes::Bytes::from(prefix.into_vec()), KeyspaceStatus::default());
+    if tier.is_none() || bytes_max.is_some() || evict.is_some() || ttl_default.is_some() {
+        let mut present = list(admin).await?.into_iter().filter_map(|status| status.keyspace);
+        let old = present.find(|old| old.prefix == prefix).unwrap_or_default();
+        let new = Keyspace {
+            prefix: prefix.clone(),
+            bytes_max: bytes_max.unwrap_or(old.bytes_max),
+            eviction: evict.map_or(old.eviction, |evict| Eviction::from(evict).into()),
+            ttl_default_ms: ttl_default.unwrap_or(old.ttl_default_ms),
+        };
+        if confirmation.is_needed() && evicts_more(&old, &new) {
+            confirm_eviction(&new, admin).await?;
+        }
+        let request = admin.request(SetKeyspaceRequest { keyspace: Some(new), replace: true });
+        stored = written(admin.client.set_keyspace(request).await)?;
     }
+    let Some(tier) = tier else { return Ok(stored) };
+    let tier = if tier == "auto" { String::new() } else { tier };
+    let request = admin.request(SetKeyspaceTierRequest { prefix, tier });
+    let note = if stored.keyspace.is_some() { "; the other rules were set" } else { "" };
+    written(admin.client.set_keyspace_tier(request).await)
+        .map_err(|failure| Failure::new(failure.exit, failure.message + note))
+}
+
+/// True if the new rules may evict keys that the old ones keep.
+fn evicts_more(old: &Keyspace, new: &Keyspace) -> bool {
+    match (old.eviction(), new.eviction()) {
+        (_, eviction) if eviction == Eviction::None || new.bytes_max == 0 => false,
+        (Eviction::None, _) | (Eviction::Ttl, Eviction::Lru) => true,
+        _ => new.bytes_max < old.bytes_max,
+    }
+}
+
+/// Asks if the prefix has keys.
+async fn confirm_eviction(new: &Keyspace, admin: &Admin) -> Result<(), Failure> {
     let query = RangeQuery::prefix(new.prefix.clone());
     let Some(keys) = confirm::counted_keys(&admin.database, query).await else { return Ok(()) };
     let (place, limit) = (confirm::under(&new.prefix), indicatif::BinaryBytes(new.bytes_max));
@@ -173,10 +191,6 @@ async fn confirm_eviction(new: &Keyspace, admin: &mut Admin) -> Result<(), Failu
         &format!("Make {keys} {place} a cache, and evict what exceeds {limit}?"),
     )
     .await
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn table(keyspaces: &[KeyspaceStatus]) -> String {

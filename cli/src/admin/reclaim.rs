@@ -6,6 +6,7 @@ use crate::support::exit::Failure;
 use crate::support::{confirm, connect, output, progress};
 use rangedb_proto::v1::{ReclaimRequest, ReclaimResponse};
 use serde::Serialize;
+use std::ffi::OsString;
 use std::time::Duration;
 
 /// The default timeout is no limit in practice: the gateway limits the time of each range.
@@ -13,9 +14,12 @@ const LIMIT: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Prefix of the keys; '' means all keys
-    #[arg(value_name = "PREFIX", allow_hyphen_values = true)]
-    prefix: String,
+    /// Prefix of the keys
+    #[arg(value_name = "PREFIX", allow_hyphen_values = true, required_unless_present = "all")]
+    prefix: Option<OsString>,
+    /// All keys, instead of a PREFIX
+    #[arg(long, conflicts_with = "prefix")]
+    all: bool,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -75,17 +79,15 @@ impl ReclaimedJson {
 }
 
 pub async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> {
-    if arguments.confirmation.is_needed(&admin.options) {
-        let place = confirm::under(arguments.prefix.as_bytes());
+    let prefix = confirm::chosen_prefix(arguments.prefix)?;
+    if arguments.confirmation.is_needed() {
+        let place = confirm::under(&prefix);
         let question = format!(
             "Remove the old versions of all keys {place}, so that no rewind can bring them back?"
         );
         confirm::ask(&admin.options, &question).await?;
     }
-    let message = ReclaimRequest {
-        all_keys: arguments.prefix.is_empty(),
-        prefix: arguments.prefix.into_bytes().into(),
-    };
+    let message = ReclaimRequest { prefix: prefix.into(), all_keys: arguments.all };
     let request = connect::request(message, admin.options.timeout.unwrap_or(LIMIT));
     let response =
         read(progress::during("removing old versions", admin.client.reclaim(request)).await)?;

@@ -2,7 +2,7 @@
 
 use crate::support::confirm::Confirmation;
 use crate::support::connect::client;
-use crate::support::exit::{Exit, Failure};
+use crate::support::exit::Failure;
 use crate::support::moment::{Moment, version_of};
 use crate::support::options::{Options, timeout, ttl};
 use crate::support::output::{CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
@@ -15,11 +15,11 @@ use futures::StreamExt as _;
 use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, RangeQuery, Version};
 use rangedb_proto::v1::ClusterStatusRequest;
 use rangedb_proto::v1::admin_client::AdminClient;
-use rangedb_types::key::prefix_end;
 use rangedb_types::text::excerpt;
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -40,7 +40,7 @@ pub struct PutArguments {
         conflicts_with_all = ["value_file", "keep_value"]
     )]
     value: Option<OsString>,
-    /// Read the value from this file, without changes; - means stdin
+    /// Read the value from this file, without changes; - means stdin, which must not be empty
     #[arg(long, value_name = "FILE")]
     value_file: Option<PathBuf>,
     /// Let the key expire after this time, for example 30s
@@ -81,21 +81,27 @@ pub struct DeleteArguments {
     #[arg(
         value_name = "KEY",
         allow_negative_numbers = true,
-        required_unless_present_any = ["range", "prefix"],
-        conflicts_with_all = ["range", "prefix"]
+        required_unless_present_any = ["range", "prefix", "start", "all"],
+        conflicts_with_all = ["range", "prefix", "start", "all"]
     )]
     key: Option<OsString>,
-    /// Delete all keys from START (inclusive) to END (exclusive); an empty END means unbounded
-    #[arg(long, num_args = 2, value_names = ["START", "END"])]
+    /// Delete all keys from START (inclusive) to END (exclusive), neither of which may be empty; a script is not asked
+    #[arg(long, num_args = 2, value_names = ["START", "END"], group = "span")]
     range: Vec<OsString>,
-    /// Delete all keys with this prefix
-    #[arg(long, value_name = "PREFIX", allow_negative_numbers = true, conflicts_with = "range")]
+    /// Delete all keys with this prefix; a script is not asked
+    #[arg(long, value_name = "PREFIX", allow_negative_numbers = true, group = "span")]
     prefix: Option<OsString>,
+    /// Delete this key and all after it
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true, group = "span")]
+    start: Option<OsString>,
+    /// Delete all keys of the database
+    #[arg(long, group = "span")]
+    all: bool,
     /// Delete only if the key has this version
     #[arg(
         long,
         value_name = "VERSION",
-        conflicts_with_all = ["range", "prefix"],
+        conflicts_with_all = ["range", "prefix", "start", "all"],
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     if_version: Option<u64>,
@@ -138,12 +144,15 @@ pub struct RangeArguments {
 /// The keys of a range read.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Span {
-    /// First key; for the keys that begin with a text, use --prefix [default: unbounded]
+    /// First key; it needs an END. For the keys that begin with a text, use --prefix [default: unbounded]
     #[arg(allow_negative_numbers = true, conflicts_with = "prefix")]
     start: Option<OsString>,
-    /// Key after the last one (exclusive end); empty means unbounded [default: unbounded]
+    /// Key after the last one (exclusive end); empty means unbounded
     #[arg(allow_negative_numbers = true)]
     end: Option<OsString>,
+    /// Read this key and all after it, instead of START and END
+    #[arg(long = "start", value_name = "KEY", allow_hyphen_values = true, conflicts_with_all = ["start", "prefix"])]
+    first: Option<OsString>,
     /// Read all keys with this prefix, instead of START and END
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
     prefix: Option<OsString>,
@@ -152,32 +161,19 @@ pub(crate) struct Span {
     after: Option<OsString>,
 }
 
-/// What a terminal shows after a range read.
-pub(crate) struct Hint(Option<String>);
-
-impl Hint {
-    pub(crate) fn print(self) {
-        if let Some(text) = self.0.filter(|_| std::io::stderr().is_terminal()) {
-            eprintln!("hint: {text}");
-        }
-    }
-}
-
 impl Span {
-    /// START alone is easily taken for a prefix.
-    pub(crate) fn hint(&self) -> Hint {
-        let start = self.start.as_ref().filter(|start| self.end.is_none() && !start.is_empty());
-        Hint(start.map(|start| {
-            let start = excerpt(start.as_encoded_bytes());
-            format!("without END, the range goes from `{start}` to the last key of all; --prefix reads only the keys that begin with it")
-        }))
-    }
-
+    /// Refuses START alone, which is easily taken for a prefix.
     pub(crate) fn query(self, encoding: Encoding) -> Result<RangeQuery, Failure> {
+        if let (Some(start), None) = (&self.start, &self.end) {
+            return Err(Failure::usage(format!(
+                "`{}` has no END; --prefix reads the keys that begin with it, and --start reads it and all later keys",
+                excerpt(start.as_encoded_bytes())
+            )));
+        }
         let bytes = |text: Option<OsString>| encoding.bytes(text.unwrap_or_default());
         let query = match self.prefix {
             Some(prefix) => RangeQuery::prefix(encoding.bytes(prefix)?),
-            None => RangeQuery::between(bytes(self.start)?, bytes(self.end)?),
+            None => RangeQuery::between(bytes(self.start.or(self.first))?, bytes(self.end)?),
         };
         Ok(query.after(bytes(self.after)?))
     }
@@ -329,6 +325,11 @@ async fn read_value(path: PathBuf) -> Result<Bytes, Failure> {
         let mut value = Vec::new();
         let read = user_file::open(&path)?.take(limit).read_to_end(&mut value);
         read.map_err(|error| Failure::usage(format!("cannot read the value: {error}")))?;
+        // A program that fails leaves its pipe empty.
+        let is_pipe = path.metadata().is_ok_and(|file| file.file_type().is_fifo());
+        if value.is_empty() && is_pipe {
+            return Err(Failure::usage("the pipe is empty; for an empty value, give '' as VALUE"));
+        }
         Ok(Bytes::from(value))
     })
     .await
@@ -369,46 +370,68 @@ pub async fn delete(arguments: DeleteArguments, options: &Options) -> Result<(),
     print_version(options, version)
 }
 
+/// The keys of a `delete` without a KEY.
+enum Deletion {
+    Prefix(Bytes),
+    Range(Bytes, Bytes),
+    From(Bytes),
+    All,
+}
+
+impl DeleteArguments {
+    /// Refuses an empty prefix or bound, which in a script is usually a variable that is not set.
+    fn deletion(self) -> Result<Deletion, Failure> {
+        let encoding = self.encoding;
+        let bound = |text: OsString| match encoding.bytes(text)? {
+            bound if bound.is_empty() => Err(Failure::usage(
+                "a bound is empty; --start KEY deletes up to the last key, and --all deletes all keys",
+            )),
+            bound => Ok(bound),
+        };
+        match (self.prefix, self.start, <[_; 2]>::try_from(self.range)) {
+            (Some(prefix), ..) if prefix.is_empty() => Err(confirm::empty_prefix()),
+            (Some(prefix), ..) => bound(prefix).map(Deletion::Prefix),
+            (_, Some(start), _) => bound(start).map(Deletion::From),
+            (.., Ok([start, end])) => Ok(Deletion::Range(bound(start)?, bound(end)?)),
+            _ if self.all => Ok(Deletion::All),
+            _ => Err(Failure::usage("give a key, --prefix, or one --range")),
+        }
+    }
+}
+
 async fn delete_many(arguments: DeleteArguments, options: &Options) -> Result<(), Failure> {
-    let bytes = |text| arguments.encoding.bytes(text);
-    let (start, end, place) = match (arguments.prefix, <[_; 2]>::try_from(arguments.range)) {
-        // In a script, this is usually a variable that is not set.
-        (Some(prefix), _) if prefix.is_empty() => {
-            return Err(Failure::usage("the prefix is empty; `--range '' ''` deletes all keys"));
+    let (confirmation, deletion) = (arguments.confirmation, arguments.deletion()?);
+    let (query, place) = match &deletion {
+        Deletion::Prefix(prefix) => (RangeQuery::prefix(prefix.clone()), confirm::under(prefix)),
+        Deletion::Range(start, end) => {
+            (RangeQuery::between(start.clone(), end.clone()), confirm::between(start, end))
         }
-        (Some(prefix), _) => {
-            let prefix = bytes(prefix)?;
-            (prefix.clone(), Bytes::from(prefix_end(&prefix)), confirm::under(&prefix))
+        Deletion::From(start) => {
+            (RangeQuery::between(start.clone(), Bytes::new()), confirm::between(start, b""))
         }
-        (None, Ok([start, end])) => {
-            let (start, end) = (bytes(start)?, bytes(end)?);
-            let place = confirm::between(&start, &end);
-            (start, end, place)
-        }
-        (None, Err(_)) => return Err(Failure::usage("give a key, --prefix, or one --range")),
+        Deletion::All => (RangeQuery::prefix(Bytes::new()), confirm::under(b"")),
     };
     let client = client(options).await?;
-    let query = RangeQuery::between(start.clone(), end.clone());
-    if arguments.confirmation.is_needed(options)
+    // Deleting the keys that it names is the ordinary work of a script.
+    let is_bounded = matches!(deletion, Deletion::Prefix(_) | Deletion::Range(..));
+    if confirmation.is_needed()
+        && (!is_bounded || confirm::is_typed(options))
         && let Some(keys) = confirm::counted_keys(&client, query).await
     {
         confirm::ask(options, &format!("Delete {keys} {place}?")).await?;
     }
-    let version = progress::during("deleting keys", client.delete_range(start, end)).await?;
-    print_version(options, version)
+    let deleting = async {
+        match deletion {
+            Deletion::Prefix(prefix) => client.delete_prefix(prefix).await,
+            Deletion::Range(start, end) => client.delete_range(start, end).await,
+            Deletion::From(start) => client.delete_from(start).await,
+            Deletion::All => client.delete_all().await,
+        }
+    };
+    print_version(options, progress::during("deleting keys", Box::pin(deleting)).await?)
 }
 
 pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), Failure> {
-    let hint = arguments.span.hint();
-    let result = print_range(arguments, options).await;
-    // Last, so that it does not scroll away; also after `head` has closed the pipe.
-    if result.as_ref().err().is_none_or(|failure| failure.exit == Exit::Done) {
-        hint.print();
-    }
-    result
-}
-
-async fn print_range(arguments: RangeArguments, options: &Options) -> Result<(), Failure> {
     let query = arguments.span.query(arguments.encoding)?;
     let mut query = query.consistency(arguments.freshness.consistency());
     if let Some(limit) = arguments.limit {
@@ -488,6 +511,7 @@ pub(crate) fn print_version(options: &Options, version: Version) -> Result<(), F
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::exit::Exit;
 
     #[test]
     fn arguments_may_be_any_bytes() {

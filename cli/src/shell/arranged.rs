@@ -22,7 +22,7 @@ pub struct Arranged<'a> {
     pub positionals: Vec<Word>,
     /// The last option, if the line ends before its values.
     pub unfinished: Option<&'a Arg>,
-    /// A word in the value of `PUT`, or in a query, that looks like an option.
+    /// The last word in the value of `PUT`, or in a query, that looks like an option.
     pub doubtful: Option<Word>,
     /// False if a quote is not closed, except in the value of `PUT` or in a query.
     pub is_closed: bool,
@@ -151,7 +151,7 @@ impl<'a> Arranged<'a> {
         let are_options = |from: &usize| only_options[*from];
         let value = &words[..(1..words.len()).find(are_options).unwrap_or(words.len())];
         let is_doubtful = |it: &&Word| has_options && it.is_option() && it.bytes.starts_with(b"--");
-        self.doubtful = value.iter().find(is_doubtful).cloned();
+        self.doubtful = value.iter().rfind(is_doubtful).cloned();
         let span = value[0].span.start..value[value.len() - 1].span.end;
         let bytes = match value {
             [only] if only.quoting == Quoting::Quoted => only.bytes.clone(),

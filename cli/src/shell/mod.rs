@@ -7,12 +7,12 @@
 mod arranged;
 mod batch_line;
 mod completion;
+mod doubts;
 mod grammar;
 mod help;
 mod history;
 mod interpreter;
 mod interrupt;
-mod notes;
 mod outline;
 mod query_lines;
 mod script;

@@ -125,8 +125,6 @@ impl Script {
         number: u64,
     ) -> Result<Outcome, Failure> {
         let say = |message: &String| eprintln!("rangedb-cli: line {number}: {message}");
-        // First, because a watch may never end.
-        statement.notes.iter().for_each(say);
         let (outcome, duration) = self.interpreter.run(statement, &self.interrupt.token).await;
         let missing = (outcome == Ok(Outcome::Missing)).then(|| "not found".to_owned());
         [missing, duration.map(duration_text)].iter().flatten().for_each(say);

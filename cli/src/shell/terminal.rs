@@ -172,9 +172,6 @@ impl Terminal {
             Err(failure) => return failed(&failure),
         };
         self.history.append(history_entry);
-        for note in &statement.notes {
-            say(&format!("note: {note}"));
-        }
         let (outcome, duration) = self.interpreter.run(statement, cancel).await;
         if cancel.is_cancelled() {
             // The terminal has echoed ^C.

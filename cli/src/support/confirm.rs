@@ -1,5 +1,5 @@
-//! The question before a command destroys much data. Invariant: [`Confirmation`] never asks a script, also if it runs
-//! on a terminal.
+//! The question before a command destroys much data. Invariant: [`ask`] never asks a script, also if it runs on a
+//! terminal, and never answers for it.
 
 use crate::support::exit::Failure;
 use crate::support::options::Options;
@@ -8,8 +8,10 @@ use crate::support::progress;
 use indicatif::HumanCount;
 use nix::unistd::{getpid, tcgetpgrp};
 use rangedb_client::{Client, RangeQuery};
+use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
@@ -22,18 +24,22 @@ const ANSWER_BYTES_MAX: usize = 4096;
 /// The flag that answers the question in advance.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Confirmation {
-    /// Do not ask for confirmation; scripts are never asked
+    /// Do not ask for confirmation; a script needs this where a user would be asked
     #[arg(long, short)]
     yes: bool,
 }
 
 impl Confirmation {
-    /// True if a user has typed the command on a terminal, without `--yes`.
-    pub fn is_needed(self, options: &Options) -> bool {
-        let is_typed =
-            options.is_interactive() || (options.session.is_none() && !is_part_of_script());
-        !self.yes && has_terminal() && is_typed
+    /// True without `--yes`.
+    pub const fn is_needed(self) -> bool {
+        !self.yes
     }
+}
+
+/// True if a user has typed the command on a terminal.
+pub fn is_typed(options: &Options) -> bool {
+    has_terminal()
+        && (options.is_interactive() || (options.session.is_none() && !is_part_of_script()))
 }
 
 pub fn has_terminal() -> bool {
@@ -46,9 +52,18 @@ fn is_part_of_script() -> bool {
     tcgetpgrp(io::stdin().as_raw_fd()).is_ok_and(|foreground| foreground != getpid())
 }
 
-/// Asks on the terminal. The caller has checked [`Confirmation::is_needed`] or [`has_terminal`].
-/// Fails with `NotMet` unless the answer is yes.
+/// Fails with `NotMet` unless the user answers yes, and with `Usage` in a script.
 pub async fn ask(options: &Options, question: &str) -> Result<(), Failure> {
+    if !is_typed(options) {
+        let message =
+            format!("{question} Nothing was changed; a script must confirm this with --yes");
+        return Err(Failure::usage(message));
+    }
+    ask_on_terminal(options, question).await
+}
+
+/// As [`ask`], but it also asks in a script. The caller has checked [`has_terminal`].
+pub async fn ask_on_terminal(options: &Options, question: &str) -> Result<(), Failure> {
     eprint!("{question} [y/N] ");
     // Unlike a thread that reads, this takes no later input from the shell if the command is cancelled. Unchecked,
     // because the terminal stays blocking: it is read only once it has a line.
@@ -88,6 +103,19 @@ pub fn keys(count: u64) -> String {
     format!("{} {}", HumanCount(count), if count == 1 { "key" } else { "keys" })
 }
 
+/// The prefix of a command that deletes, rewinds, reclaims or offers keys. `None` stands for `--all`, and becomes the empty
+/// prefix. An empty argument is refused, because it is usually a variable that is not set.
+pub fn chosen_prefix(prefix: Option<OsString>) -> Result<Vec<u8>, Failure> {
+    match prefix {
+        Some(prefix) if prefix.is_empty() => Err(empty_prefix()),
+        prefix => Ok(prefix.unwrap_or_default().into_vec()),
+    }
+}
+
+pub fn empty_prefix() -> Failure {
+    Failure::usage("the prefix is empty; for all keys, give --all instead")
+}
+
 /// Where the keys with this prefix are, for a question.
 pub fn under(prefix: &[u8]) -> String {
     if prefix.is_empty() {
@@ -98,12 +126,10 @@ pub fn under(prefix: &[u8]) -> String {
 
 /// Where the keys between these bounds are, for a question.
 pub fn between(start: &[u8], end: &[u8]) -> String {
-    match (start.is_empty(), end.is_empty()) {
-        (true, true) => under(b""),
-        (true, false) => format!("before `{}`", escape(end)),
-        (false, true) => format!("from `{}` on", escape(start)),
-        (false, false) => format!("from `{}` to before `{}`", escape(start), escape(end)),
+    if end.is_empty() {
+        return format!("from `{}` on", escape(start));
     }
+    format!("from `{}` to before `{}`", escape(start), escape(end))
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use crate::support::exit::Failure;
 use rangedb_client::{Client, TransactionOptions, Version};
 use rangedb_service::Period;
 use rangedb_types::timestamp::LOGICAL_BITS;
-use std::io::IsTerminal as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A smaller number is a Unix time or a mistake: as a version it would lie before the year 2001.
@@ -15,8 +14,6 @@ const VERSION_MIN: Version = Version::new(1_000_000_000_000, 0);
 const BEHIND_MAX: Duration = Duration::from_secs(5);
 /// Elections and recoveries put the cluster's time some seconds ahead.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
-/// How long a command waits for the cluster's time if it needs that only for a warning.
-const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 const DATE_BYTES: usize = "2026-01-31".len();
 const TIME_FORMS: &str = "a time ago like 5m, or a time with its zone like 2026-01-31T13:00+01:00 or 2026-01-31T12:00:30Z";
 
@@ -30,10 +27,11 @@ pub enum Moment {
 }
 
 impl Moment {
-    /// Parses any moment.
+    /// Refuses a number that cannot be a version of any cluster, such as an age without its unit.
     pub fn parse(text: &str) -> Result<Self, String> {
-        if let Ok(version) = text.parse() {
-            return if version == 0 { Err(forms()) } else { Ok(Self::At(Version(version))) };
+        if let Ok(version) = text.parse().map(Version) {
+            let refusal = || format!("no version is so small; write a version, {TIME_FORMS}");
+            return (version >= VERSION_MIN).then_some(Self::At(version)).ok_or_else(refusal);
         }
         if let Some(age) = age(text) {
             return Ok(Self::Ago(age));
@@ -44,33 +42,28 @@ impl Moment {
         Ok(Self::Time(Version(version)))
     }
 
-    /// Like [`Self::parse`], but refuses a number that cannot be a version of any cluster.
-    pub fn parse_plausible(text: &str) -> Result<Self, String> {
-        match Self::parse(text)? {
-            Self::At(version) if version < VERSION_MIN => Err(forms()),
-            moment => Ok(moment),
-        }
-    }
-
-    /// The version of the moment. A time ago counts from the clock of the cluster, which may differ from the local one.
+    /// The version of the moment. A time ago counts from the clock of the cluster. A time or an age is refused if that
+    /// clock does not show the time of day. The local clock is the reference: users read their times from it, it needs no
+    /// permission, and it also reveals a server whose own clock has stood still.
     pub async fn version(self, client: &Client) -> Result<Version, Failure> {
-        match self {
-            Self::At(version) => {
-                if version < VERSION_MIN && std::io::stderr().is_terminal() {
-                    eprintln!(
-                        "rangedb-cli: {version} is taken as a version; otherwise write {TIME_FORMS}"
-                    );
-                }
-                Ok(version)
+        let asked = rangedb_host::wall_time();
+        let (version, now) = match self {
+            Self::At(version) => return Ok(version),
+            Self::Ago(age) if age.is_zero() => return now(client).await,
+            Self::Time(version) => (Some(version), now(client).await?),
+            Self::Ago(age) => {
+                let now = now(client).await?;
+                (before(now, age), now)
             }
-            Self::Time(version) => {
-                // The command itself reports a cluster that does not answer.
-                let _unanswered =
-                    tokio::time::timeout(COMPARISON_TIMEOUT, compared_now(client)).await;
-                Ok(version)
-            }
-            Self::Ago(age) => before(compared_now(client).await?, age)
-                .ok_or_else(|| Failure::usage("no cluster has versions of so long ago")),
+        };
+        let version =
+            version.ok_or_else(|| Failure::usage("no cluster has versions of so long ago"))?;
+        match clock_difference(now, asked) {
+            None => Ok(version),
+            Some(difference) => Err(Failure::usage(format!(
+                "the cluster's time is {difference} this machine's clock, so a time or an age may name another moment than \
+                 you mean; give a version. By the cluster's time, this one is {version}"
+            ))),
         }
     }
 }
@@ -92,29 +85,19 @@ pub async fn now(client: &Client) -> Result<Version, Failure> {
     Ok(client.begin(TransactionOptions::default()).await?.id())
 }
 
-/// [`now`], with a warning if that is not the time of day. The local clock is the reference: users read their times from
-/// it, it needs no permission, and it also reveals a server whose own clock has stood still.
-async fn compared_now(client: &Client) -> Result<Version, Failure> {
-    let asked = rangedb_host::wall_time();
-    let version = now(client).await?;
-    let time = UNIX_EPOCH + Duration::from_millis(version.physical_ms());
+/// How far the cluster's time `now`, which was `asked` for at that local time, is off. `None` if it is about right.
+fn clock_difference(now: Version, asked: SystemTime) -> Option<String> {
+    let time = UNIX_EPOCH + Duration::from_millis(now.physical_ms());
     // The duration of the call does not count as a difference.
     let (behind, ahead) =
         (asked.duration_since(time), time.duration_since(rangedb_host::wall_time()));
-    let (difference, direction, effect) = match (behind, ahead) {
-        (Ok(by), _) if by > BEHIND_MAX => {
-            (by, "behind", "a time names too late a moment, and an age may name too early a one")
-        }
-        (_, Ok(by)) if by > AHEAD_MAX => {
-            (by, "ahead of", "a time or an age names too early a moment")
-        }
-        _ => return Ok(version),
+    let (difference, direction) = match (behind, ahead) {
+        (Ok(by), _) if by > BEHIND_MAX => (by, "behind"),
+        (_, Ok(by)) if by > AHEAD_MAX => (by, "ahead of"),
+        _ => return None,
     };
     let difference = humantime::format_duration(Duration::from_secs(difference.as_secs()));
-    eprintln!(
-        "rangedb-cli: warning: the cluster's time is {difference} {direction} this machine's clock, so {effect}; give a version"
-    );
-    Ok(version)
+    Some(format!("{difference} {direction}"))
 }
 
 /// The time of a version as text, for example `2026-01-31T12:00:00Z`.
@@ -202,14 +185,14 @@ mod tests {
     #[test]
     fn a_moment_is_a_version_or_a_time_with_its_zone() {
         let version = Version::new(NOON_MS + 250, 0);
-        assert_eq!(Moment::parse_plausible(&version.to_string()), Ok(Moment::At(version)));
+        assert_eq!(Moment::parse(&version.to_string()), Ok(Moment::At(version)));
         for text in [
             "2026-01-31T12:00:00.25Z",
             "2026-01-31T13:30:00.25+01:30",
             "2026-01-31 07:00:00.25-05:00",
             "2026-01-31T12:00:00,250000000+00:00",
         ] {
-            assert_eq!(Moment::parse_plausible(text), at(NOON_MS + 250), "{text}");
+            assert_eq!(Moment::parse(text), at(NOON_MS + 250), "{text}");
         }
         for text in [
             "2026-01-31T13:00+01:00",
@@ -221,8 +204,6 @@ mod tests {
             assert_eq!(Moment::parse(text), at(NOON_MS), "{text}");
             assert_eq!(parse_time(text), Ok(UNIX_EPOCH + Duration::from_millis(NOON_MS)), "{text}");
         }
-        assert_eq!(Moment::parse("7"), Ok(Moment::At(Version(7))));
-        assert!(Moment::parse_plausible("1769860800").is_err());
     }
 
     #[test]
@@ -256,6 +237,8 @@ mod tests {
         for text in [
             "",
             "0",
+            "3600",
+            "1769860800",
             "-5",
             "18:00",
             "ago",

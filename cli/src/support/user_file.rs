@@ -130,7 +130,7 @@ pub fn open(path: &Path) -> Result<Box<dyn Read + Send>, Failure> {
     Ok(Box::new(file))
 }
 
-/// Warns if stdin is empty. That is no error: an empty value or import is valid.
+/// Fails if stdin is empty: it was probably not passed on, or the program before the pipe has failed.
 pub struct StdinReader<R> {
     input: R,
     has_read: bool,
@@ -146,7 +146,7 @@ impl<R: Read> Read for StdinReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let bytes = self.input.read(buffer)?;
         if !buffer.is_empty() && !std::mem::replace(&mut self.has_read, true) && bytes == 0 {
-            eprintln!("warning: stdin is empty; {STDIN_HINT}");
+            return Err(io::Error::other(format!("stdin is empty; {STDIN_HINT}")));
         }
         Ok(bytes)
     }

@@ -60,7 +60,7 @@ async fn a_missing_or_damaged_file_is_named_by_verify_and_by_restore() -> Result
     let interrupted = version(&slow["version"])?.0;
     is_refused(format!("{interrupted}/MANIFEST is missing")).await?;
     admin.fails("backup status", 1, "(verify) has failed").await?;
-    admin.run(&format!("backup delete {url} {interrupted}")).await?;
+    admin.run(&format!("backup delete --yes {url} {interrupted}")).await?;
     admin.run(&commands[0]).await?;
     admin.run(&commands[1]).await?;
     ensure!(compare((&client, "", moment), (&client, "copy/")).await? == 90);
@@ -93,9 +93,9 @@ async fn wrong_commands_say_what_to_do_and_change_nothing() -> Result<()> {
         (format!("backup restore {place} --into b/ --cluster 7"), 1, "choose one"),
         (format!("backup delete {place} {early}"), 1, "there is no backup"),
         ("backup cancel 999".to_owned(), 1, "there is no job"),
-        ("rewind a/ --to yesterday".to_owned(), 2, "2026-01-31T12:00:30Z"),
-        ("rewind a/ --to 2999-01-01T00:00:00Z".to_owned(), 2, "in the past"),
-        ("rewind a/ --to 2020-01-01T00:00:00Z".to_owned(), 1, "older than"),
+        ("rewind --yes a/ --to yesterday".to_owned(), 2, "2026-01-31T12:00:30Z"),
+        ("rewind --yes a/ --to 2999-01-01T00:00:00Z".to_owned(), 2, "in the past"),
+        ("rewind --yes a/ --to 2020-01-01T00:00:00Z".to_owned(), 1, "older than"),
     ] {
         admin.fails(&command, code, says).await?;
     }

@@ -29,7 +29,7 @@ async fn a_gateway_that_is_paused_across_the_beginning_of_a_job_writes_nothing()
     cluster.gateways[1].child()?.signal("-STOP")?;
     let jobs = [
         admin.run(&format!("backup restore {url} --prefix data/ --into copy/ --no-wait")).await?,
-        admin.run(&format!("rewind data/ --to {} --no-wait", moment.0)).await?,
+        admin.run(&format!("rewind --yes data/ --to {} --no-wait", moment.0)).await?,
     ];
     for job in &jobs {
         admin.wait_for_job(job, |job| job["message"] == "writing keys").await?;
@@ -72,7 +72,7 @@ async fn jobs_succeed_while_one_node_of_three_is_paused_or_down() -> Result<()> 
     client.put("data/key", "wrong").await?;
 
     cluster.nodes[0].child()?.signal("-STOP")?;
-    admin.run(&format!("rewind data/ --to {}", moment.0)).await?;
+    admin.run(&format!("rewind --yes data/ --to {}", moment.0)).await?;
     cluster.nodes[0].kill()?;
     client.put("other", "key").await?;
     admin.run(&format!("backup restore {url} --prefix data/ --into copy/")).await?;
@@ -93,7 +93,7 @@ async fn a_cancelled_job_leaves_no_guard() -> Result<()> {
     client.put("data/key", "wrong").await?;
     let blocker = client.begin_pessimistic(TransactionOptions::default()).await?;
     blocker.put("data/key", "locked").await?;
-    let job = admin.run(&format!("rewind data/ --to {} --no-wait", moment.0)).await?;
+    let job = admin.run(&format!("rewind --yes data/ --to {} --no-wait", moment.0)).await?;
     admin.wait_for_job(&job, |job| job["message"] == "writing keys").await?;
     admin.run(&format!("backup cancel {}", job["job_id"].to_string().trim_matches('"'))).await?;
     client.put("data/new", "open again").await?;

@@ -112,7 +112,7 @@ async fn a_restore_has_the_metadata_of_its_moment() -> Result<()> {
     let (client, caller) = (source.client().await?, source.caller(0).await?);
     let place = format!("{} {}", folder_of(&source), key_option(&source, "5")?);
     let (revoked, _) = caller.create_api_key(&["reader"]).await?;
-    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru").await?;
+    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru --yes").await?;
     let schedule = admin.run(&format!("backup schedule {place} --log")).await?;
     admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
     admin.run("keyspaces remove bulk/").await?;
@@ -179,7 +179,7 @@ async fn a_restore_of_a_prefix_adds_only_its_own_rules_under_the_new_prefix() ->
 async fn a_change_of_the_metadata_outlasts_the_gateway_that_has_seen_it() -> Result<()> {
     let mut source = ProcessCluster::start(smallest()).await?;
     let (admin, url) = (Administrator::of(&source.endpoints()), folder_of(&source));
-    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru").await?;
+    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru --yes").await?;
     let schedule = admin.run(&format!("backup schedule {url} --log")).await?;
     admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
     admin.run("keyspaces remove bulk/").await?;

@@ -31,8 +31,8 @@ async fn a_recovery_ends_watches_and_jobs_and_begins_a_new_change_log() -> Resul
         admin.run(&plan).await
     })
     .await?;
-    admin.run("recover apply").await?;
-    admin.fails("recover apply", 1, "nothing was applied").await?;
+    admin.run("recover apply --yes").await?;
+    admin.fails("recover apply --yes", 1, "nothing was applied").await?;
     admin.fails(&plan, 1, "recovered already").await?;
     admin.wait_for_job(&slow, |job| job["state"] == "failed").await?;
 

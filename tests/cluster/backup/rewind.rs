@@ -22,20 +22,20 @@ async fn a_rewind_brings_back_a_moment_and_touches_nothing_else() -> Result<()> 
     client.put("bulk/session", "ann").await?;
     let after = client.put("other", "stays").await?;
 
-    admin.run(&format!("rewind bulk/ --to {}", before.0)).await?;
+    admin.run(&format!("rewind --yes bulk/ --to {}", before.0)).await?;
     ensure!(compare((&client, "bulk/", before), (&client, "bulk/")).await? == 602);
     ensure!(client.get(bulk_key(0)).await?.map(|value| value.version) == untouched);
     ensure!(client.get("other").await?.is_some());
 
     // A rewind can be undone in the same way. Caches are left out.
-    admin.run("keyspaces set cache/ --bytes-max 1MiB --evict lru").await?;
+    admin.run("keyspaces set cache/ --bytes-max 1MiB --evict lru --yes").await?;
     client.put("cache/page", "stays").await?;
-    admin.run(&format!("rewind '' --to {}", after.0)).await?;
+    admin.run(&format!("rewind --yes --all --to {}", after.0)).await?;
     ensure!(compare((&client, "bulk/", after), (&client, "bulk/")).await? == 102);
     ensure!(client.get("cache/page").await?.is_some());
 
-    admin.run("reclaim bulk/s").await?;
-    admin.fails(&format!("rewind bulk/ --to {}", before.0), 1, "older than").await?;
+    admin.run("reclaim --yes bulk/s").await?;
+    admin.fails(&format!("rewind --yes bulk/ --to {}", before.0), 1, "older than").await?;
     ensure!(client.get(bulk_key(100)).await?.is_none(), "the refused rewind has written");
     cluster.finish(JOB_ERRORS).await
 }
@@ -52,7 +52,7 @@ async fn a_transaction_with_a_lock_in_a_closed_prefix_can_only_roll_back() -> Re
     blocker.put("data/key", "locked").await?;
     let late = impatient.begin_pessimistic(TransactionOptions::default()).await?;
     late.put("data/late", "value").await?;
-    let rewind = admin.run(&format!("rewind data/ --to {} --no-wait", before.0)).await?;
+    let rewind = admin.run(&format!("rewind --yes data/ --to {} --no-wait", before.0)).await?;
     wait::until("the prefix is closed", limit(), async || {
         ensure!(impatient.get("data/other").await.is_err());
         Ok(())
@@ -84,9 +84,9 @@ async fn a_rewind_in_a_nearly_full_quota_completes_or_is_refused_before_it_write
     client.delete("bulk/more").await?;
     admin.run("keyspaces set bulk/ --bytes-max 1MiB").await?;
 
-    admin.fails(&format!("rewind bulk/ --to {}", too_large.0), 1, "do not fit").await?;
+    admin.fails(&format!("rewind --yes bulk/ --to {}", too_large.0), 1, "do not fit").await?;
     ensure!(compare((&client, "bulk/", after), (&client, "bulk/")).await? == 235);
-    admin.run(&format!("rewind '' --to {}", before.0)).await?;
+    admin.run(&format!("rewind --yes --all --to {}", before.0)).await?;
     ensure!(compare((&client, "bulk/", before), (&client, "bulk/")).await? == 235);
     cluster.finish(JOB_ERRORS).await
 }

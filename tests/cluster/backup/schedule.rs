@@ -18,14 +18,14 @@ async fn an_incremental_backup_needs_no_old_versions() -> Result<()> {
     let mut last = client.delete_range(bulk_key(100), bulk_key(150)).await?;
     for number in [7, 120] {
         client.put(bulk_key(number), "changed").await?;
-        admin.run("reclaim ''").await?;
+        admin.run("reclaim --yes --all").await?;
         last = version(
             &admin.run(&format!("backup create {url} --incremental --wait")).await?["version"],
         )?;
     }
     let listed = admin.run(&format!("backup list {url}")).await?;
     ensure!(listed[1]["entries"] == 51 && listed[2]["entries"] == 1, "{listed}");
-    admin.fails(&format!("backup delete {url} {full}"), 1, "builds on").await?;
+    admin.fails(&format!("backup delete --yes {url} {full}"), 1, "builds on").await?;
     admin.run(&format!("backup restore {url} --prefix bulk/ --into new/")).await?;
     ensure!(compare((&client, "bulk/", last), (&client, "new/")).await? == 1_451);
     admin.run(&format!("backup restore {url} --to {full} --into old/")).await?;
@@ -49,7 +49,9 @@ async fn a_schedule_reports_a_lost_store_catches_up_and_deletes_old_backups() ->
     let schedule = admin.run(&format!("backup schedule {url} --log")).await?;
     admin.wait_until_restorable(first).await?;
     let oldest = version(&admin.run(&format!("backup list {url}")).await?[0]["version"])?;
-    admin.fails(&format!("backup delete {url} {}", oldest.0), 1, "may need this backup").await?;
+    admin
+        .fails(&format!("backup delete --yes {url} {}", oldest.0), 1, "may need this backup")
+        .await?;
 
     mount("/dev/null".as_ref())?;
     let during = client.put("data/a", "2").await?;
@@ -57,7 +59,7 @@ async fn a_schedule_reports_a_lost_store_catches_up_and_deletes_old_backups() ->
     admin.wait_for_job(&schedule, |job| job["error"] != "").await?;
     admin.fails("backup status", 1, &url).await?;
     // The hold of the schedule keeps what the log does not have yet.
-    admin.run("reclaim ''").await?;
+    admin.run("reclaim --yes --all").await?;
     mount(&mounted)?;
     admin.wait_until_restorable(client.put("data/b", "3").await?).await?;
     admin.run(&format!("backup restore {url} --to {} --into copy/", during.0)).await?;

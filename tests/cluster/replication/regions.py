@@ -246,7 +246,8 @@ class Region(Launcher):
         """The file with an API key that can only read the prefix."""
         file = self.folder / f"{name}.key"
         if not file.exists():
-            self.cli("auth", "role", "create", f"replicate-{name}", "--grant", f"read:{prefix}")
+            grant = f"read:{prefix}" if prefix else "read-all"
+            self.cli("auth", "role", "create", f"replicate-{name}", "--grant", grant)
             file.write_text(self.cli("auth", "api-key", "create", "--role", f"replicate-{name}")["key"])
         return file
 
@@ -257,7 +258,7 @@ class Region(Launcher):
 
     def follow(self, source, name, prefix, *flags):
         """Makes this cluster the standby of `source`, and waits for the first copy."""
-        source.replication("allow", name, "--prefix", prefix)
+        source.replication("allow", name, *(["--prefix", prefix] if prefix else ["--all"]))
         self.replication("create", name, *source.from_flags(name, prefix), *flags)
         return self.catch_up(name, source)
 

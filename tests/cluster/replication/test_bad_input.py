@@ -30,7 +30,7 @@ class BadInput(RegionsTest):
         region.put(f"{name}/writable", "yes")
 
     def test_a_link_to_itself(self):
-        self.assertIn("from itself", self.east.refusal(*self.offer("itself"), "--overwrite"))
+        self.assertIn("from itself", self.east.refusal(*self.offer("itself"), "--overwrite", "--yes"))
         self.assertEqual(self.east.get("itself/key"), "east")
         self.assert_no_link(self.east, "itself")
 
@@ -42,7 +42,7 @@ class BadInput(RegionsTest):
         self.addCleanup(north.kill)
         north.start()
         north.replication("allow", "other", "--prefix", "other/")
-        for flags in ([], ["--overwrite"]):
+        for flags in ([], ["--overwrite", "--yes"]):
             error = west.refusal(*create("other", *north.from_flags("other", "other/"), *flags))
             self.assertRegex(error, "follows another cluster.*last copy")
         # The export belongs to the first target.
@@ -53,14 +53,14 @@ class BadInput(RegionsTest):
         self.west.cli(*self.offer("lap"), "--wait")
         for name, prefix in (("inner", "lap/in/"), ("outer", "la")):
             command = self.offer(name, prefix)
-            for flags in ([], ["--overwrite"]):
+            for flags in ([], ["--overwrite", "--yes"]):
                 self.assertIn("the link `lap` writes", self.west.refusal(*command, *flags))
         self.assert_follows("lap")
 
     def test_a_link_from_its_own_standby(self):
         self.west.cli(*self.offer("cycle"), "--wait")
         self.west.replication("allow", "cycle", "--prefix", "cycle/")
-        error = self.east.refusal(*create("cycle", *self.west.from_flags("cycle", "cycle/"), "--overwrite"))
+        error = self.east.refusal(*create("cycle", *self.west.from_flags("cycle", "cycle/"), "--overwrite", "--yes"))
         self.assertIn("is a standby of this cluster", error)
         self.assert_follows("cycle")
 
@@ -70,7 +70,7 @@ class BadInput(RegionsTest):
         self.assertIn("--overwrite", self.west.refusal(*command))
         self.assertEqual(self.west.dump("used/"), {"used/key": "west", "used/own": "west"})
         self.assert_no_link(self.west, "used")
-        self.west.cli(*command, "--overwrite", "--wait")
+        self.west.cli(*command, "--overwrite", "--yes", "--wait")
         self.assert_follows("used")
 
     def test_a_revoked_key(self):
@@ -82,7 +82,7 @@ class BadInput(RegionsTest):
         link = west.wait_for_link("revoked", lambda it: "API key" in it["error"], "names the key")
         self.assertEqual(link["state"], "following")
         east.put("revoked/key", "later")
-        for refused in (command, ["admin", "replication", "resync", "revoked"]):
+        for refused in (command, ["admin", "replication", "resync", "--yes", "revoked"]):
             self.assertIn("API key", west.refusal(*refused))
         self.assertEqual(west.get("revoked/key"), "east")
         new = east.cli("auth", "api-key", "create", "--role", "replicate-revoked")["key"]
@@ -108,8 +108,8 @@ class BadInput(RegionsTest):
             self.assertIn(text, west.refusal(*create("named", *flags)))
         self.assertIn("allow unknown", west.refusal(*create("unknown", *east.from_flags("named", "named/"))))
         self.assertIn("standby", west.refusal(*create("named", *east.from_flags("named", "named/"), "--two-way")))
-        for command in ("pause", "resume", "resync", "promote", "remove"):
-            self.assertIn("has no link", west.refusal("admin", "replication", command, "named"))
+        for command in ("pause", "resume", "resync --yes", "promote --yes", "remove --yes"):
+            self.assertIn("has no link", west.refusal("admin", "replication", *command.split(), "named"))
         self.assert_no_link(west, "named")
 
     def stall_copy(self, name, *flags):
@@ -123,22 +123,22 @@ class BadInput(RegionsTest):
     def test_a_promotion_during_the_first_copy(self):
         west = self.west
         self.assertEqual(self.stall_copy("early")["state"], "copying")
-        self.assertIn("before its copy has ended", west.refusal("admin", "replication", "promote", "early"))
+        self.assertIn("before its copy has ended", west.refusal("admin", "replication", "promote", "--yes", "early"))
         west.replication("pause", "early")
-        self.assertIn("before its copy has ended", west.refusal("admin", "replication", "promote", "early"))
+        self.assertIn("before its copy has ended", west.refusal("admin", "replication", "promote", "--yes", "early"))
         self.assertIn("the link `early` copies", west.call("GET", "/keys/early/a0", timeout_ms=1000).text)
         self.wan.heal()
         west.replication("resume", "early")
         self.assert_follows("early")
         self.assertEqual(west.link("early")["copied_keys"], 9)
-        west.replication("promote", "early")
+        west.replication("promote", "--yes", "early")
 
     def test_keys_that_an_unfinished_copy_has_replaced_can_be_rewound(self):
         own = {"undo/a": "west", "undo/a0": "west", "undo/y": "west"}
         self.west.put_many(own)
-        version = self.stall_copy("undo", "--overwrite")["replaced_version"]
-        self.west.replication("remove", "undo")
-        self.west.cli("admin", "reclaim", "undo/")
+        version = self.stall_copy("undo", "--overwrite", "--yes")["replaced_version"]
+        self.west.replication("remove", "--yes", "undo")
+        self.west.cli("admin", "reclaim", "--yes", "undo/")
         self.assertNotEqual(self.west.dump("undo/"), own)
-        self.west.cli("admin", "rewind", "undo/", "--to", version)
+        self.west.cli("admin", "rewind", "--yes", "undo/", "--to", version)
         self.assertEqual(self.west.dump("undo/"), own)

@@ -26,7 +26,7 @@ class Faults(RegionsTest):
             gateway = self.executing_gateway("lost")
             own = west.gateways.index(gateway)
             with west.without_gateway(own), paused(gateway):
-                version = int(west.replication("promote", "lost")["source_version"])
+                version = int(west.replication("promote", "--yes", "lost")["source_version"])
                 state = west.dump("lost/")
                 bank.wait_for_transfers(5)
             # The gateway has run again, and has had the time for many chunks.
@@ -40,7 +40,7 @@ class Faults(RegionsTest):
         self.assertEqual(kept, bank.acknowledged.keys() & state.keys())
         for gateway in range(2):
             west.put(f"lost/new/{gateway}", "west", gateway=gateway)
-        self.assertEqual(int(west.replication("promote", "lost")["source_version"]), version)
+        self.assertEqual(int(west.replication("promote", "--yes", "lost")["source_version"]), version)
 
     def test_a_switch_is_refused_while_a_node_is_down(self):
         east, west = self.east, self.west
@@ -68,7 +68,7 @@ class FailingBack(RegionsTest):
         east.delete("shop/deleted")
         east.put("shop/added", "lost")
         east.kill()
-        version = west.replication("promote", "shop")["source_version"]
+        version = west.replication("promote", "--yes", "shop")["source_version"]
         west.put("shop/new", "west")
         wanted = {"shop/kept": "1", "shop/changed": "1", "shop/deleted": "1", "shop/new": "west"}
         self.assertEqual(west.dump("shop/"), wanted)
@@ -85,7 +85,7 @@ class FailingBack(RegionsTest):
         create = ["admin", "replication", "create", "shop", *west.from_flags("shop", "shop/"), "--wait"]
         self.assertIn("--overwrite", east.refusal(*create))
         with Cuts(self.wan):
-            east.cli(*create, "--overwrite")
+            east.cli(*create, "--overwrite", "--yes")
             self.assertEqual(east.dump("shop/"), wanted)
             east.cli(*switch, *east.reverse_flags(west, "shop", "shop/"))
             east.put("shop/back", "east")

@@ -81,7 +81,8 @@ class Features(RegionsTest):
     def test_a_key_space_that_begins_or_ceases_to_evict_leaves_no_unnoticed_difference(self):
         east, west = self.east, self.west
         both, one = (
-            ["admin", "keyspaces", "set", f"late/{it}/", "--bytes-max", "8MiB", "--evict", "lru"] for it in "ab"
+            ["admin", "keyspaces", "set", "--yes", f"late/{it}/", "--bytes-max", "8MiB", "--evict", "lru"]
+            for it in "ab"
         )
         east.put("late/b/key", "1")
         west.follow(east, "late", "late/")
@@ -94,9 +95,9 @@ class Features(RegionsTest):
             link = west.catch_up("late", east) if cache is both else west.wait_for_state("late", state)
             self.assertEqual(link["state"], state)
         self.assertIn("need a new copy", east.refusal("admin", "keyspaces", "remove", "late/a/"))
-        self.assertIn("evicts keys here", west.refusal("admin", "replication", "resync", "late"))
+        self.assertIn("evicts keys here", west.refusal("admin", "replication", "resync", "--yes", "late"))
         west.cli("admin", "keyspaces", "remove", "late/b/")
-        west.replication("resync", "late", "--wait")
+        west.replication("resync", "--yes", "late", "--wait")
         self.assertEqual(self.assert_equal("late"), {"late/b/key": "1"})
 
     def test_rewinds_and_restores_of_the_source_arrive_and_those_of_the_standby_are_refused(self):
@@ -105,14 +106,45 @@ class Features(RegionsTest):
         west.follow(east, "past", "past/")
         west.cli("admin", "backup", "create", backups, "--wait")
         east.put_many({"past/a": "2", "past/c": "2"})
-        east.cli("admin", "rewind", "past/", "--to", moment)
+        east.cli("admin", "rewind", "--yes", "past/", "--to", moment)
         restore = ["admin", "backup", "restore", backups, "--prefix", "past/", "--into", "past/restored/"]
-        for refused in (restore, ["admin", "rewind", "past/a", "--to", west.now()]):
+        for refused in (restore, ["admin", "rewind", "--yes", "past/a", "--to", west.now()]):
             self.assertIn("the link `past` writes", west.refusal(*refused))
         east.cli(*restore)
         self.assertEqual(
             self.assert_equal("past"), {f"past/{it}": "1" for it in ("a", "b", "restored/a", "restored/b")}
         )
+
+    def assert_watch_too_old(self, prefix: str, version: int) -> None:
+        answer = self.west.call("GET", "/watch", prefix=prefix, timeout_ms=5000, **{"from": version})
+        self.assertEqual(answer.status, 410, answer)
+
+    def test_a_promoted_standby_refuses_watches_from_versions_of_its_source(self) -> None:
+        east, west = self.east, self.west
+        west.follow(east, "taken", "taken/")
+        west.replication("pause", "taken")
+        lost = east.put("taken/lost", "1")
+        wait_until("the standby's time has passed the version", lambda: west.now() > lost)
+        with west.spawn("watch", "taken", "--from", lost, "--limit", 2) as early:
+            self.addCleanup(early.kill)
+            west.put("taken-own", "1")
+            self.assertIn("taken-own", early.stdout.readline())
+            west.replication("promote", "--yes", "taken")
+            own = west.put("taken/first", "1")
+            west.put("taken/second", "1")
+            self.assertEqual(early.wait(), 2, "a watch that began before the promotion ends")
+        self.assert_watch_too_old("taken/", lost)
+        self.assertEqual(west.cli("watch", "taken/", "--from", own, "--limit", 1)["key"], "taken/second")
+
+    def test_a_restored_prefix_refuses_watches_from_versions_of_its_source(self) -> None:
+        east, west, backups = self.east, self.west, self.east.folder / "moved"
+        east.put("moved/kept", "1")
+        east.cli("admin", "backup", "create", backups, "--wait")
+        lost = east.put("moved/lost", "1")
+        wait_until("the target's time has passed the version", lambda: west.now() > lost)
+        west.cli("admin", "backup", "restore", backups, "--prefix", "moved/")
+        self.assertEqual(west.dump("moved/"), {"moved/kept": "1"})
+        self.assert_watch_too_old("moved/", lost)
 
     def test_etcd_stores_and_replication_exclude_each_other(self):
         east, west = self.east, self.west

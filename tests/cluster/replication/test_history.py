@@ -80,9 +80,9 @@ class Server(PutBackTest):
         self.assertEqual((code, report["at_one_version"]), (1, False))
         self.assertEqual([it["key"] for it in report["differences"]], sorted(accounts))
 
-        west.replication("promote", "running")
-        east.replication("remove", "running")
-        east.follow(west, "running", "running/", "--overwrite")
+        west.replication("promote", "--yes", "running")
+        east.replication("remove", "--yes", "running")
+        east.follow(west, "running", "running/", "--overwrite", "--yes")
         self.assertEqual(east.dump("running/"), accounts)
 
     def test_links_stop_that_were_paused_cut_off_or_not_yet_created(self):
@@ -108,7 +108,7 @@ class Server(PutBackTest):
         west.replication("resume", "paused")
         for name in names:
             self.assert_stops(name, accounts[name])
-        west.replication("resync", "paused", "--wait")
+        west.replication("resync", "--yes", "paused", "--wait")
         east.put("paused/dan", "0")
         west.catch_up("paused", east)
         self.assertEqual(west.dump("paused/"), east.dump("paused/"))
@@ -155,7 +155,7 @@ class Processes(PutBackTest):
         self.assert_stops("node", accounts)
 
         # Later starts of that folder lose nothing.
-        self.west.replication("resync", "node", "--wait")
+        self.west.replication("resync", "--yes", "node", "--wait")
         with self.stopped(self.east, kill=False):
             pass
         self.assertEqual(self.west.catch_up("node", self.east)["state"], "following")

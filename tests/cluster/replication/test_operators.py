@@ -36,8 +36,8 @@ class Operators(RegionsTest):
 
         self.wan.heal()
         wait_until("the lag is gone", lambda: west.metric(LAG) < 5 and not findings(west))
-        west.replication("remove", "lag")
-        east.replication("remove", "lag")
+        west.replication("remove", "--yes", "lag")
+        east.replication("remove", "--yes", "lag")
 
     def test_files_are_read_as_editors_save_them_and_wrong_ones_are_named(self):
         east, west, prefix = self.east, self.west, "files\x1b[2J/"
@@ -63,4 +63,4 @@ class Operators(RegionsTest):
             _, table, _ = region.run("admin", "replication", "status", "--output", "table")
             self.assertIn(r"files\x1b[2J/", table)
             self.assertNotIn(key.read_text(), table + json.dumps(region.status()))
-            region.replication("remove", "files")
+            region.replication("remove", "--yes", "files")

@@ -19,8 +19,8 @@ class Outages(RegionsTest):
         east, west, prefix = self.east, self.west, f"{name}/"
         east.put_many({f"{prefix}{key}": "old" for key in ("kept", "changed", "deleted", "span/1", "span/2")})
         west.follow(east, name, prefix)
-        self.addCleanup(west.replication, "remove", name)
-        self.addCleanup(east.replication, "remove", name)
+        self.addCleanup(west.replication, "remove", "--yes", name)
+        self.addCleanup(east.replication, "remove", "--yes", name)
         before = east.dump(prefix)
         self.wan.cut()
         east.replication("allow", name, "--prefix", prefix, "--hold", hold)
@@ -35,7 +35,7 @@ class Outages(RegionsTest):
     def test_an_outage_longer_than_the_retention_catches_up(self):
         east, west = self.east, self.west
         before = self.begin_outage("short", "1h")
-        east.cli("admin", "reclaim", "short/")
+        east.cli("admin", "reclaim", "--yes", "short/")
         self.assertIn("cannot be reached", west.link("short")["error"])
         self.assertEqual(west.dump("short/"), before)
         self.wan.heal()
@@ -48,7 +48,7 @@ class Outages(RegionsTest):
         east, west = self.east, self.west
         before = self.begin_outage("long", "5s")
         wait_until("the hold has expired", lambda: east.status()["exports"][0]["hold_expired"])
-        east.cli("admin", "reclaim", "long/")
+        east.cli("admin", "reclaim", "--yes", "long/")
         self.wan.heal()
         link = west.wait_for_state("long", "needs_resync")
         self.assertIn("resync", " ".join(west.status()["warnings"]))
@@ -61,7 +61,7 @@ class Outages(RegionsTest):
 
         untouched = west.call("GET", "/keys/long/kept").version
         east.replication("allow", "long", "--prefix", "long/", "--hold", "1h")
-        west.replication("resync", "long", "--wait")
+        west.replication("resync", "--yes", "long", "--wait")
         self.assertEqual(west.dump("long/"), east.dump("long/"))
         self.assertEqual(west.call("GET", "/keys/long/kept").version, untouched, "only differences are written")
 
@@ -69,12 +69,12 @@ class Outages(RegionsTest):
         east, west = self.east, self.west
         east.put("ended/key", "1")
         west.follow(east, "ended", "ended/")
-        self.addCleanup(west.replication, "remove", "ended")
-        east.replication("remove", "ended")
+        self.addCleanup(west.replication, "remove", "--yes", "ended")
+        east.replication("remove", "--yes", "ended")
         self.assertIn("no export", west.wait_for_state("ended", "needs_resync")["error"])
         east.put("ended/key", "2")
-        self.assertIn("no export", west.refusal("admin", "replication", "resync", "ended"))
-        version = west.replication("promote", "ended")["source_version"]
+        self.assertIn("no export", west.refusal("admin", "replication", "resync", "--yes", "ended"))
+        version = west.replication("promote", "--yes", "ended")["source_version"]
         self.assertEqual(west.dump("ended/"), {"ended/key": "1"})
         self.assertLess(int(version), east.call("GET", "/keys/ended/key").version)
 
@@ -94,15 +94,15 @@ class Recoveries(RegionsTest):
             node.kill()
         ids = ",".join(str(it["node_id"]) for it in lost)
         wait_until("the recovery is planned", lambda: east.cli("admin", "recover", "plan", "--lost", ids, check=False))
-        east.cli("admin", "recover", "apply", "--timeout", "100s")
+        east.cli("admin", "recover", "apply", "--yes", "--timeout", "100s")
 
         error = west.wait_for_state("out", "needs_resync")["error"]
         self.assertRegex(error, "the source was recovered.*better copy, which `promote` keeps")
         self.assertIn("promote out", west.status()["warnings"][0])
         self.assertEqual(east.link("in")["state"], "needs_resync")
         wait_until("the damaged keys are closed", lambda: "resync" in east.call("GET", "/keys/in/key").text)
-        self.assertIn("recovery", east.refusal("admin", "replication", "promote", "in"))
+        self.assertIn("recovery", east.refusal("admin", "replication", "promote", "--yes", "in"))
         for target, source, name in ((west, east, "out"), (east, west, "in")):
             source.put(f"{name}/key", "2")
-            target.replication("resync", name, "--wait")
+            target.replication("resync", "--yes", name, "--wait")
             self.assertEqual(target.dump(f"{name}/"), {f"{name}/key": "2"})

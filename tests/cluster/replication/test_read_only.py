@@ -55,14 +55,14 @@ class ReadOnly(RegionsTest):
         lines = (json.dumps({"key": f"kinds/i{number:04}", "value": "x" * 2000}) for number in range(2000))
         file.write_text("\n".join(lines))
         self.assertIn("standby", west.refusal("import", file))
-        self.assertIn("kinds", west.refusal("admin", "rewind", "kinds/", "--to", west.now()))
+        self.assertIn("kinds", west.refusal("admin", "rewind", "--yes", "kinds/", "--to", west.now()))
         self.assertIn("kinds", west.refusal("admin", "etcd", "create", "kinds/etcd/"))
         self.assertEqual(west.dump("kind"), wanted)
 
         # Other keys stay writable, also on a condition inside the prefix.
         conditional = {"conditions": [{"key": "kinds/a", "value": "1"}], "then": [{"op": "delete", "key": "kind"}]}
         self.assertTrue(west.must("POST", "/batch", conditional)["succeeded"])
-        west.replication("promote", "kinds")
+        west.replication("promote", "--yes", "kinds")
         self.assertEqual(west.call("PUT", "/keys/kinds/a", "x").status, 200)
 
     def test_a_write_that_may_be_a_repetition_gets_a_final_answer(self):
@@ -119,7 +119,7 @@ class Position(RegionsTest):
         archive.mkdir()
         west.cli("admin", "backup", "schedule", archive, "--log")
 
-        east.cli("delete", "--range", "", "")
+        east.cli("delete", "--all", "--yes")
         self.assert_keys({})
         last = {"B": "3", "b": "4"}
         east.put_many(last)
@@ -137,9 +137,9 @@ class Position(RegionsTest):
         self.assertEqual(east.dump("copy/"), {f"copy/{key}": value for key, value in last.items()})
 
         west.catch_up("all", east)
-        promoted = west.replication("promote", "all")
-        west.cli("delete", "--range", "", "")
-        west.cli("admin", "reclaim", "")
+        promoted = west.replication("promote", "--yes", "all")
+        west.cli("delete", "--all", "--yes")
+        west.cli("admin", "reclaim", "--yes", "--all")
         self.assertEqual(west.dump(), {})
-        self.assertEqual(west.replication("promote", "all"), promoted)
-        west.cli("admin", "rewind", "", "--to", west.now())
+        self.assertEqual(west.replication("promote", "--yes", "all"), promoted)
+        west.cli("admin", "rewind", "--yes", "--all", "--to", west.now())

@@ -47,7 +47,7 @@ class Copies(RegionsTest):
         west.replication("pause", "copy")
         self.write_all("b")
         before = west.now()
-        west.replication("resync", "copy")
+        west.replication("resync", "--yes", "copy")
         began = west.cli("txn", "begin")["id"]
         west.catch_up("copy", east)
         self.assertIn("transaction", west.refusal("txn", "get", "--id", began, "copy/z"))

@@ -42,8 +42,8 @@ class Switch(RegionsTest):
         bank.check_complete(state)
         wait_until("nothing needs attention", lambda: not source.status()["warnings"] + standby.status()["warnings"])
         for region in (standby, source):
-            region.replication("remove", name, "--link", check=False)
-            region.replication("remove", name, "--export", check=False)
+            region.replication("remove", "--yes", name, "--link", check=False)
+            region.replication("remove", "--yes", name, "--export", check=False)
 
     def test_a_switch_that_is_killed_at_any_step_can_be_repeated_or_aborted(self):
         source, standby = self.east, self.west
@@ -126,4 +126,4 @@ class Switch(RegionsTest):
         self.wan.heal()
         self.assertNotIn("bad", [it["name"] for it in west.status()["exports"]])
         for region in (west, east):
-            region.replication("remove", "bad")
+            region.replication("remove", "--yes", "bad")

@@ -109,7 +109,7 @@ class TwoWay(TwoWayTest):
 
         wait_until("no export holds the deletions", is_released)
         for region in (east, west):
-            region.cli("admin", "reclaim", "collected/")
+            region.cli("admin", "reclaim", "--yes", "collected/")
         east.replication("resume", "collected")
         self.assert_converged("collected", writes)
 
@@ -126,13 +126,13 @@ class TwoWay(TwoWayTest):
             return min(int(it["version"]) for it in east.cli("admin", "holds", "list")) > deleted
 
         wait_until("nothing holds the deletion", is_released)
-        east.cli("admin", "reclaim", "reclaimed/")
+        east.cli("admin", "reclaim", "--yes", "reclaimed/")
         east.replication("resume", "reclaimed")
         now = west.now()
         link = east.wait_for_link("reclaimed", lambda it: it["state"] != "following" or int(it["source_version"]) > now)
         self.assertEqual((link["state"], east.dump("reclaimed/")), ("needs_resync", {}))
         for region in (east, west):
-            region.replication("remove", "reclaimed", "--link", "--export")
+            region.replication("remove", "--yes", "reclaimed", "--link", "--export")
 
     def test_delete_range_is_refused_on_both_sides(self):
         writes = self.join("spans")
@@ -147,14 +147,14 @@ class TwoWay(TwoWayTest):
     def test_after_a_promotion_only_a_resync_makes_the_other_side_a_standby(self):
         east, west, command = self.east, self.west, ["admin", "replication"]
         self.join("ended")
-        west.replication("promote", "ended")
+        west.replication("promote", "--yes", "ended")
         east.put("ended/lost", "east")
         west.put("ended/kept", "west")
         error = west.refusal(*command, "switch", "ended", *west.reverse_flags(east, "ended", "ended/"))
         self.assertIn("may have writes that this cluster lacks", error)
-        error = east.refusal(*command, "create", "ended", *west.from_flags("ended", "ended/"), "--overwrite")
+        error = east.refusal(*command, "create", "ended", *west.from_flags("ended", "ended/"), "--overwrite", "--yes")
         self.assertIn("resync ended", error)
-        east.replication("resync", "ended", "--wait")
+        east.replication("resync", "--yes", "ended", "--wait")
         self.assertEqual(east.dump("ended/"), {"ended/kept": "west"})
         self.assertTrue(east.call("PUT", "/keys/ended/lost", "east").is_refusal())
 
@@ -177,7 +177,7 @@ class SkewedTest(TwoWayTest):
         # The copy leaves this key as it is, so its version is one of each cluster's own clock.
         for region in (ahead, behind):
             region.put("skew/equal", "before")
-        writes = self.join("skew", "--overwrite")
+        writes = self.join("skew", "--overwrite", "--yes")
         writes.write(behind, "equal", "put")
         self.write_all_conflicts(writes)
         # A write that follows a replicated one must win, although its cluster is behind.
@@ -222,7 +222,7 @@ class FormerSourceAhead(SkewedTest):
         east.follow(retired, "old", "moved/")
         east.replication("switch", "old", *east.reverse_flags(retired, "old", "moved/"))
         retired.kill()
-        east.replication("remove", "old", "--link", "--export")
+        east.replication("remove", "--yes", "old", "--link", "--export")
 
         writes = self.join("moved")
         for kind in ("put", "delete"):

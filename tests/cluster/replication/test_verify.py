@@ -33,7 +33,7 @@ class Verify(RegionsTest):
     def test_a_standby_is_equal_under_load_and_while_it_is_behind(self):
         east, west = self.east, self.west
         for region in (east, west):
-            region.cli("admin", "keyspaces", "set", "same/cache/", "--bytes-max", "64MiB", "--evict", "lru")
+            region.cli("admin", "keyspaces", "set", "same/cache/", "--bytes-max", "64MiB", "--evict", "lru", "-y")
             region.put(f"same/cache/{region.name}", "own")
         east.put_many({f"same/{number:04}": "x" for number in range(1000)})
         west.follow(east, "same", "same/")
@@ -54,7 +54,7 @@ class Verify(RegionsTest):
             east.put_many({f"named/{number:05}": "x" for number in range(first, first + 2000)})
         west.follow(east, "named", "named/")
         self.assertEqual(self.assert_equal(west, "named")["keys"], KEYS)
-        west.replication("promote", "named")
+        west.replication("promote", "--yes", "named")
         west.put("named/", "first")
         west.put("named/00255", "y")
         west.delete("named/00256")
@@ -97,6 +97,6 @@ class Verify(RegionsTest):
         code, _, error = west.run(*command, "why", "--timeout", "8s")
         self.assertEqual(code, 3, error)
         self.wan.heal()
-        west.replication("resync", "why")
+        west.replication("resync", "--yes", "why")
         west.replication("pause", "why")
         self.assertIn("no complete copy", west.refusal(*command, "why"))

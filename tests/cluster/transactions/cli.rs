@@ -93,7 +93,9 @@ async fn transactions_at_the_terminal() -> Result<()> {
     ensure!(terminal.prints(&["txn", "get", "a", "--id", &first]).await? == "1");
     terminal.prints(&["txn", "put", "z", "first", "--id", &first]).await?;
     terminal.prints(&["txn", "put", "z", "second", "--id", &second]).await?;
-    ensure!(terminal.prints(&["txn", "range", "", ""]).await? == "a\t1\nz\tsecond");
+    ensure!(
+        terminal.prints(&["txn", "range", "", "", "--id", &second]).await? == "a\t1\nz\tsecond"
+    );
     // The value that the first transaction read has changed.
     client.put("a", "2").await?;
     terminal.fails(&["txn", "commit", "--id", &first], 1, "").await?;

@@ -1,6 +1,6 @@
 //! What a Commit without reads, and a Rollback without a key, mean over plain gRPC.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures::stream;
 use rangedb_client::proto::transaction_write::WriteOp;
@@ -9,7 +9,7 @@ use rangedb_client::proto::{
     AcquireRequest, BeginRequest, CommitRequest, Isolation, RollbackRequest, TransactionReads,
     TransactionWrite,
 };
-use rangedb_tests::{InProcessCluster, http};
+use rangedb_tests::InProcessCluster;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -57,40 +57,21 @@ fn code(result: Result<u64, Status>) -> Code {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_without_level_and_reads_is_checked_as_snapshot() -> Result<()> {
+async fn a_commit_without_a_level_is_serializable_and_needs_its_reads() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(2, &[]).await?;
     let mut gateways = Gateways::connect(&cluster).await?;
-    let address = cluster.http_endpoints().swap_remove(1);
-    let counted = || http::metric(&address, "rangedb_gateway_commits_without_reads_total");
-    let before = counted().await?;
-
-    let without_reads = gateways.begin(Isolation::Unspecified, false).await?;
-    let same_key = gateways.begin(Isolation::Unspecified, false).await?;
-    let with_reads = gateways.begin(Isolation::Unspecified, false).await?;
-    let explicit = gateways.begin(Isolation::Serializable, false).await?;
+    let token = gateways.begin(Isolation::Unspecified, false).await?;
     client.put("changed", "by another client").await?;
-
-    let version = gateways.commit(&without_reads, put("a"), None).await?;
-    ensure!(client.get("a").await?.context("committed")?.version.0 == version);
-    ensure!(gateways.commit(&without_reads, put("a"), None).await? == version, "repeated");
-    ensure!(code(gateways.commit(&same_key, put("changed"), None).await) == Code::Aborted);
-    ensure!(code(gateways.commit(&with_reads, put("b"), Some("changed")).await) == Code::Aborted);
-    ensure!(code(gateways.commit(&explicit, put("b"), None).await) == Code::InvalidArgument);
+    ensure!(code(gateways.commit(&token, put("b"), None).await) == Code::InvalidArgument);
+    ensure!(code(gateways.commit(&token, put("b"), Some("changed")).await) == Code::Aborted);
     ensure!(client.get("b").await?.is_none());
 
-    // Acquire issues a new token, which must still say that Begin named no level.
-    for (isolation, key, expected) in [
-        (Isolation::Unspecified, "c", Code::Ok),
-        (Isolation::Serializable, "d", Code::InvalidArgument),
-    ] {
-        let token = gateways.begin(isolation, true).await?;
-        let acquire = AcquireRequest { token, writes: put(key), read: true };
-        let token = gateways.first.acquire(acquire).await?.into_inner().token;
-        ensure!(code(gateways.commit(&token, Vec::new(), None).await) == expected, "{isolation:?}");
-        ensure!(client.get(key).await?.is_some() == (expected == Code::Ok), "{isolation:?}");
-    }
-    let calls = counted().await? - before;
-    ensure!(calls == 4.0, "{calls} calls were counted");
+    let token = gateways.begin(Isolation::Unspecified, true).await?;
+    let acquire = AcquireRequest { token, writes: put("c"), read: true };
+    let token = gateways.first.acquire(acquire).await?.into_inner().token;
+    ensure!(code(gateways.commit(&token, Vec::new(), None).await) == Code::InvalidArgument);
+    gateways.commit(&token, Vec::new(), Some("b")).await?;
+    ensure!(client.get("c").await?.is_some());
     cluster.finish(&[]).await
 }
 

@@ -29,7 +29,7 @@ pub async fn administer(cluster: &ProcessCluster, command: &str) -> Result<()> {
 
 /// Checks that a rewind is refused because of its version.
 pub async fn check_no_rewind(cluster: &ProcessCluster, arguments: &str) -> Result<()> {
-    let rewound = administer(cluster, &format!("rewind {arguments}")).await;
+    let rewound = administer(cluster, &format!("rewind --yes {arguments}")).await;
     ensure!(format!("{rewound:?}").contains("older than"), "{rewound:?}");
     Ok(())
 }

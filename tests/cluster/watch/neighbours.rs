@@ -43,7 +43,7 @@ async fn a_reclaim_leaves_other_prefixes_their_history() -> Result<()> {
     next_change(&mut logs).await?;
     // The watch is not notified of this version, which becomes the safe point.
     client.put("other/1", "new").await?;
-    administer(&cluster, "reclaim logs/").await?;
+    administer(&cluster, "reclaim --yes logs/").await?;
 
     let written = client.put("logs/2", "new").await?;
     ensure!(next_change(&mut logs).await?.version == written, "this watch was not behind");
@@ -53,7 +53,7 @@ async fn a_reclaim_leaves_other_prefixes_their_history() -> Result<()> {
     admin::split_at(&client, b"b").await?;
     check_history(&client, before).await?;
     // The safe point of the right range does not become that of the left one.
-    administer(&cluster, "reclaim logs/").await?;
+    administer(&cluster, "reclaim --yes logs/").await?;
     let left = admin::ranges(&client).await?[0].range_id;
     administer(&cluster, &format!("ranges merge {left} --wait")).await?;
     check_history(&client, before).await?;
@@ -61,7 +61,7 @@ async fn a_reclaim_leaves_other_prefixes_their_history() -> Result<()> {
     administer(&cluster, &format!("holds create --at {before}")).await?;
     check_no_rewind(&cluster, &format!("logs/1 --to {before}")).await?;
     check_no_rewind(&cluster, &format!("l --to {before}")).await?;
-    administer(&cluster, &format!("rewind orders/ --to {before}")).await?;
+    administer(&cluster, &format!("rewind --yes orders/ --to {before}")).await?;
     let rewound = wait::until("it is open", LIMIT, async || Ok(client.get("orders/1").await?));
     ensure!(rewound.await?.is_some_and(|order| order.value == "old"));
     cluster.finish(&[]).await

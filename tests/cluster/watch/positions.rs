@@ -18,7 +18,7 @@ async fn a_replica_from_a_snapshot_knows_that_a_deletion_was_collected() -> Resu
     client.put("svc/a", "1").await?;
     let before = client.put("svc/b", "2").await?;
     let deleted = client.delete("svc/b").await?;
-    administer(&cluster, "reclaim svc/").await?;
+    administer(&cluster, "reclaim --yes svc/").await?;
     for _ in 0..2 {
         cluster.add_node()?.start()?;
     }

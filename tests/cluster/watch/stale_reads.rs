@@ -56,7 +56,7 @@ async fn a_stale_read_takes_a_newer_version_if_the_oldest_one_is_gone() -> Resul
     }
     writer.put("z", "old").await?;
     writer.put("z", "new").await?;
-    administer(&cluster, "reclaim z").await?;
+    administer(&cluster, "reclaim --yes z").await?;
 
     ensure!(readers[0].get_with("z", STALE).await?.is_some_and(|it| it.value == "new"));
     ensure!(readers[1].batch_get_with(["a", "z"], STALE).await?.iter().all(Option::is_some));

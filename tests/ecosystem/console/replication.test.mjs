@@ -30,6 +30,6 @@ test("links and exports appear with their state, lag and errors", async (t) => {
   await source.server.kill();
   await shows(page, "#links .error", "cannot be reached");
   await shows(page, "#findings", "behind its source");
-  await standby.replication("promote", "orders");
+  await standby.replication("promote", "orders", "--yes");
   await shows(page, "#links li", /promoted.*has the source's writes up to/);
 });

@@ -89,7 +89,7 @@ class Docker(unittest.TestCase):
         run(f"{ALIAS}{IMPORT}")
         self.assertEqual(run("rangedb-cli get greeting"), "hello")
         self.assertIn("summary.json", run("tar tzf debug.tar.gz"))
-        self.assertIn("only with -i", run("docker exec rangedb rangedb-cli put k --value-file - <<<lost"))
+        self.assertIn("only with -i", run("docker exec rangedb rangedb-cli put k --value-file - <<<lost", 2))
         self.assertIn("no -t", run("docker exec -t rangedb rangedb-cli admin debug bundle -", 5))
 
     def test_a_read_only_container_imports(self) -> None:

@@ -58,9 +58,9 @@ class Removal(WithSecret):
         enable(stranger, "pw")
         moment = self.moment(system)
 
-        system.cli("admin", "etcd", "remove", STORE)
+        system.cli("admin", "etcd", "remove", "--yes", STORE)
         system.cli("admin", "etcd", "create", STORE)
-        message = system.cli("admin", "rewind", STORE, "--to", moment)["message"]
+        message = system.cli("admin", "rewind", "--yes", STORE, "--to", moment)["message"]
         for command in (["get", "a"], ["user", "add", "root:own"], ["auth", "disable"]):
             self.assertIn("permission denied", stranger.refusal(*command))
         self.assertIn("is closed", message)
@@ -74,10 +74,10 @@ class Creation(WithSecret):
     def test_a_store_that_a_restart_creates_again_is_closed_until_it_is_opened(self):
         dev = self.start_with_secret(Dev(self.folder))
         moment = self.moment(dev)
-        dev.cli("admin", "etcd", "remove", STORE)
+        dev.cli("admin", "etcd", "remove", "--yes", STORE)
         dev.servers[0].kill()
         dev.restart_server(0)
-        dev.cli("admin", "rewind", STORE, "--to", moment)
+        dev.cli("admin", "rewind", "--yes", STORE, "--to", moment)
         self.assert_closed(dev)
         self.assertIn("--open", dev.servers[0].log.read_text())
         self.assertIn("--open", run_cli(dev, "admin", "etcd", "create", STORE, "--retention", "1h").stderr)
@@ -91,11 +91,11 @@ class Creation(WithSecret):
     def test_records_that_were_copied_as_plain_keys_make_a_closed_store(self):
         source, url = self.start_with_secret(Dev(self.folder / "source")), f"file://{self.folder}/backup"
         moment = self.moment(source)
-        source.cli("admin", "etcd", "remove", STORE)
-        source.cli("admin", "rewind", STORE, "--to", moment)
+        source.cli("admin", "etcd", "remove", "--yes", STORE)
+        source.cli("admin", "rewind", "--yes", STORE, "--to", moment)
         source.cli("admin", "backup", "create", url, "--wait")
         target = self.enter(Dev(self.folder / "target"))
-        target.cli("admin", "etcd", "remove", STORE)
+        target.cli("admin", "etcd", "remove", "--yes", STORE)
         target.cli("admin", "backup", "restore", url, "--prefix", STORE)
         for system in (source, target):
             system.cli("admin", "etcd", "create", STORE)
@@ -107,7 +107,7 @@ class Creation(WithSecret):
         source, url = self.start_with_secret(Dev(self.folder / "source")), f"file://{self.folder}/backup"
         source.cli("admin", "backup", "create", url, "--wait")
         target = self.enter(Dev(self.folder / "target"))
-        target.cli("admin", "etcd", "remove", STORE)
+        target.cli("admin", "etcd", "remove", "--yes", STORE)
         message = target.cli("admin", "backup", "restore", url, "--prefix", STORE)["message"]
         self.assert_closed(target)
         self.assertIn("is closed", message)
@@ -132,7 +132,7 @@ class Imports(WithSecret):
         self.dev, self.file = self.enter(Dev(self.folder / "dev")), self.folder / "snapshot"
 
     def copy(self, *flags, stdin=""):
-        self.dev.cli("admin", "etcd", "remove", STORE)
+        self.dev.cli("admin", "etcd", "remove", "--yes", STORE)
         self.dev.cli("admin", "etcd", "import", STORE, *flags, stdin=stdin)
 
     def test_a_running_etcd_with_logins(self):

@@ -88,7 +88,7 @@ class Snapshots(WithDev):
         post(etcd, "lease/revoke", {"ID": LEASES[0]})
         write(etcd, ("many/9/0", "changed again"), ("many/9/3", "created again"))
         newest = etcd.etcdctl.json("del", "many/9/1")["header"]["revision"]
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
         self.assertEqual(int(import_file(self.dev, save(etcd, self.folder / "theirs"))["revision"]), newest)
         self.assertTrue(state(self.dev) == state(etcd))
         self.assertGreater(write(self.dev, ("later", "")), newest)
@@ -103,11 +103,11 @@ class Snapshots(WithDev):
         aged(file, years=1000)
         self.assert_refused("revision is above", "admin", "etcd", "import", "--from-snapshot", file, "other/")
         revision = aged(file, years=10)
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
         import_file(self.dev, file)
         self.assertGreater(write(self.dev, ("a", "a value")), revision)
         wanted, own = state(self.dev), save(self.dev, self.folder / "own")
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
         import_file(self.dev, own)
         self.assertEqual(state(self.dev), wanted)
 

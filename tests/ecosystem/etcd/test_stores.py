@@ -88,7 +88,7 @@ class Stores(WithDev):
         ]:
             self.assert_refused(words, "admin", "etcd", "create", *arguments)
         self.assert_refused("etcd store", "admin", "keyspaces", "set", "etcd/k", "--bytes-max", "1GiB")
-        self.assert_refused("no etcd store", "admin", "etcd", "remove", "used/")
+        self.assert_refused("no etcd store", "admin", "etcd", "remove", "--yes", "used/")
         self.assertEqual(int(self.native_keys("used/")), 1)
 
         write(self.dev, ("a", "1"))
@@ -99,7 +99,7 @@ class Stores(WithDev):
         starts = {STORE, "etcd0"}
         wait_until("it has ranges", lambda: starts <= {it["start"] for it in self.cli("admin", "ranges", "list")})
 
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
         self.assertEqual((self.cli("admin", "etcd", "list"), int(self.native_keys(STORE))), ([], 0))
         self.etcdctl.refusal("--command-timeout=2s", "put", "a", "2")
         self.cli("admin", "etcd", "create", STORE)
@@ -117,7 +117,7 @@ class Stores(WithDev):
             ("incr", "etcd/kn"),
             ("batch", "put", "beside", "1", key, "2"),
             ("delete", "--prefix", "etcd/k"),
-            ("delete", "--range", "", ""),
+            ("delete", "--all", "--yes"),
             ("import", self.folder / "few.tsv"),
             ("import", self.folder / "many.tsv"),
         ]:
@@ -141,7 +141,7 @@ class Stores(WithDev):
             self.assertEqual((status, refusal in text), (403, True), (call, text))
         self.assertEqual((contents(self.dev), int(self.native_keys(STORE))), (before, 2))
         self.cli("put", "etcd0", "beside")
-        self.cli("delete", "--range", "", STORE)
+        self.cli("delete", "--range", "a", STORE)
 
     def test_a_store_keeps_revisions_longer_than_the_cluster(self):
         first = write(self.dev, ("a", "1"))
@@ -207,13 +207,13 @@ class Backups(WithDev):
         post(self.dev, "lease/revoke", {"ID": self.lease})
         self.etcdctl("del", "deleted")
         newest = write(self.dev, ("changed", "2"), ("added", ""))
-        self.assert_refused("only as a whole", "admin", "rewind", "etcd/k", "--to", moment)
-        self.cli("admin", "rewind", "", "--to", moment)
+        self.assert_refused("only as a whole", "admin", "rewind", "--yes", "etcd/k", "--to", moment)
+        self.cli("admin", "rewind", "--yes", "--all", "--to", moment)
         self.assert_has(self.dev, wanted, newest)
         # Also a store that was removed by mistake, and created again.
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
         self.cli("admin", "etcd", "create", STORE)
-        self.cli("admin", "rewind", STORE, "--to", moment)
+        self.cli("admin", "rewind", "--yes", STORE, "--to", moment)
         self.assert_has(self.dev, wanted, max(it["mod_revision"] for it in wanted))
 
     def test_backups_restore_a_store_with_its_revisions_in_another_cluster(self):
@@ -242,13 +242,13 @@ class Backups(WithDev):
         def restorable():
             return int(self.cli("admin", "backup", "status").get("restorable_version") or 0)
 
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
         self.cli("admin", "backup", "schedule", url, "--log")
         wait_until("the first backup is made", restorable)
         self.cli("admin", "etcd", "create", STORE)
         self.fill()
         wanted, moment = contents(self.dev), self.cli("put", "native", "")["version"]
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
         wait_until("the log has the moment", lambda: restorable() >= int(moment))
         restored = self.cli("admin", "backup", "restore", url, "--prefix", STORE, "--to", moment)
         self.assertIn("restored the etcd store `etcd/`", restored["message"])
@@ -258,7 +258,7 @@ class Backups(WithDev):
 class Import(WithDev):
     def setUp(self):
         super().setUp()
-        self.cli("admin", "etcd", "remove", STORE)
+        self.cli("admin", "etcd", "remove", "--yes", STORE)
 
     def start_etcd(self):
         self.etcd = self.enter(Etcd(self.folder / "etcd"))
@@ -334,7 +334,7 @@ class Import(WithDev):
         result = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=WAIT_SECONDS)
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertIn("users and roles are not copied", result.stderr)
-        self.assert_refused("did not exist", "admin", "rewind", STORE, "--to", int(moment) - 1)
+        self.assert_refused("did not exist", "admin", "rewind", "--yes", STORE, "--to", int(moment) - 1)
         self.assertEqual(contents(self.dev), contents(self.etcd))
 
     def test_an_import_uses_tls_and_logs_in(self):

@@ -184,7 +184,7 @@ class Borders(WithFolder):
         for maintenance in (["defrag"], ["endpoint", "hashkv"], ["snapshot", "save", self.folder / "snapshot"]):
             self.assertIn("permission denied", reader.refusal(*maintenance))
             root(*maintenance)
-        system.cli("admin", "etcd", "remove", "etcd/")
+        system.cli("admin", "etcd", "remove", "--yes", "etcd/")
         system.cli("admin", "etcd", "create", "etcd/", "--open")
         self.assertEqual(system.etcdctl("user", "list"), "")
 
@@ -283,7 +283,7 @@ class Backups(WithFolder):
 
     def restore(self, system, backup, into):
         self.system.cli("admin", "backup", "create", *backup, "--wait")
-        system.cli("admin", "etcd", "remove", into)
+        system.cli("admin", "etcd", "remove", "--yes", into)
         job = system.cli("admin", "backup", "restore", *backup, "--metadata", "--prefix", "a/", "--into", into)
         system.wait_for_server(len(system.servers) - 1)
         return job["message"]

@@ -28,7 +28,8 @@ pytestmark = pytest.mark.parametrize(
 def test_only_a_complete_commit_is_applied(database, client, prefix, end, value):
     with grpc.insecure_channel(database.address) as channel:
         token = TransactionsStub(channel).Begin(wire.BeginRequest(), timeout=WAIT_SECONDS).token
-    message = wire.CommitRequest(token=token, writes=[{"key": prefix.encode(), "put": b"part"}]).SerializeToString()
+    writes = [{"key": prefix.encode(), "put": b"part"}]
+    message = wire.CommitRequest(token=token, writes=writes, reads={}).SerializeToString()
     check_request(client, prefix, value, database.address, COMMIT, len(message).to_bytes(5, "big") + message, end)
 
 

@@ -81,6 +81,16 @@ def test_grants_for_the_two_keys_of_a_lock_cover_its_line(secure, auth):
         assert [turn.exception(START_SECONDS) for turn in turns] == [None, None]
 
 
+def test_a_grant_for_all_keys_must_say_so(auth: auth_pb2_grpc.AuthStub) -> None:
+    with pytest.raises(grpc.RpcError, match="all_keys"):
+        auth.PutRole(auth_pb2.PutRoleRequest(name="unset", grants=[{"action": "write"}], create=True))
+    grant = auth_pb2.Grant(action="read", all_keys=True)
+    auth.PutRole(auth_pb2.PutRoleRequest(name="auditor", grants=[grant], create=True))
+    roles = {role.name: list(role.grants) for role in auth.ListRoles(auth_pb2.ListRolesRequest()).roles}
+    assert roles["auditor"] == [grant]
+    assert "unset" not in roles
+
+
 def test_a_login_is_renewed_for_calls_and_watches(secure, auth):
     auth.PutUser(auth_pb2.PutUserRequest(name="ann", password="correct horse", roles=["writer"], set_roles=True, create=True))
     options = {"certs_dir": secure.certs, "timeout": START_SECONDS}

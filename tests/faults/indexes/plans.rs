@@ -85,7 +85,7 @@ async fn an_equality_examines_only_its_rows_and_the_planner_picks_the_selective_
     cluster.nodes[0].start()?;
     cluster.wait_until_ready().await?;
     check_plan(&client, "customer.id = 10", r#""index" "customer""#).await?;
-    indexes(&cluster, "drop customer").await?;
+    indexes(&cluster, "drop customer --yes").await?;
     let listed = indexes(&cluster, "list").await?;
     ensure!(listed[0]["fields"] == json!(["status"]) && listed[1].is_null(), "{listed}");
     wait::until("the ranges scan", LIMIT, async || {

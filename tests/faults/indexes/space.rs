@@ -75,7 +75,7 @@ async fn overwrites_leave_an_index_bounded_and_drop_removes_its_entries() -> Res
     let sql = format!("SELECT _key FROM 'r/' WHERE a = {}", ROUNDS * KEYS - 1);
     let found = query(&client, &sql, 0, false).await.context("after the last start")?;
     ensure!(found.rows.len() == 1 && found.statistics.indexes == ["a"], "{found:?}");
-    indexes(&cluster, "drop a").await?;
+    indexes(&cluster, "drop a --yes").await?;
     wait_for_at_most(&mut cluster, 0).await?;
     cluster.finish(PEER_LOST).await
 }

@@ -98,8 +98,13 @@ pub async fn spans(cluster: &ProcessCluster) -> Result<()> {
             let range =
                 RangeRequest { start: start.clone(), end: end.clone(), ..RangeRequest::default() };
             let reverse = RangeRequest { reverse: true, limit: 1, ..range.clone() };
-            let delete =
-                DeleteRangeRequest { start: start.clone(), end: end.clone(), ..Default::default() };
+            let delete = DeleteRangeRequest {
+                start: start.clone(),
+                end: end.clone(),
+                context: None,
+                from_first_key: start.is_empty(),
+                to_last_key: end.is_empty(),
+            };
             let deleted = caller.key_value().delete_range(caller.request(delete)).await.map(drop);
             let watch =
                 WatchRequest { start: start.clone(), end: end.clone(), ..WatchRequest::default() };

@@ -151,7 +151,7 @@ async fn a_command_lets_the_outdated_folder_of_a_stopped_server_start_once() -> 
     let (mut servers, _) = found(folder.path()).await?;
     let (data_dir, copy) = (servers[2].data_dir(), folder.path().join("copy"));
     let accept =
-        |path: &Path| format!("admin recover accept-outdated --data-dir {}", path.display());
+        |path: &Path| format!("admin recover accept-outdated --yes --data-dir {}", path.display());
     for (path, reason) in [(&data_dir, "in use"), (&copy, "is not the data folder")] {
         let words: Vec<_> = accept(path).split(' ').map(str::to_owned).collect();
         let output = child::run("rangedb-cli", &words, READY_LIMIT).await?;

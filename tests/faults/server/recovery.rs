@@ -324,7 +324,7 @@ async fn the_last_survivor_is_recovered_although_its_new_member_has_no_state_yet
     last.wait_until_ready().await?;
     if consequences.contains("OLDER THAN THE LAST RECOVERY") {
         let moment = early.iter().map(|(_, version)| *version).max().context("a transfer")?;
-        let line = format!("--endpoints {} admin rewind --to {moment} ", last.client);
+        let line = format!("--endpoints {} admin rewind --all --to {moment} --yes", last.client);
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
         let rewound = child::run("rangedb-cli", &words, LIMIT).await?;
         ensure!(rewound.code == Some(0), "{rewound:?}");

@@ -79,7 +79,7 @@ def leave_unapplied(db: Database, archive: Path) -> None:
 
     db.processes["placement-3"].stop()
     # Below level 4 this leaves no closed store behind, so a member that applied it at a later level would differ.
-    db.run("admin", "etcd", "remove", ETCD_STORE)
+    db.run("admin", "etcd", "remove", "--yes", ETCD_STORE)
     db.run("admin", "config", "set", "node_dead_after", "19m")
     db.expected["settings"]["node_dead_after"] = "19m"
     db.expected["range_starts"] = [it["start"] for it in db.ranges() if it["start"] != "t"]

@@ -179,7 +179,8 @@ async fn check_restore(mut folders: Folders, version: u64) -> Result<()> {
     cli(&[&backup[..], &["verify"], &source].concat()).await?;
     if let Some(store) = &expected.etcd {
         // `dev` has created an empty one.
-        let remove = ["--endpoints", &database.address, "admin", "etcd", "remove", &store.prefix];
+        let remove =
+            ["--endpoints", &database.address, "admin", "etcd", "remove", &store.prefix, "--yes"];
         wait::until("the store is removed", LIMIT, async || cli(&remove).await).await?;
     }
     let restore = ["restore", "--metadata", "--to", &version.to_string()];

@@ -86,7 +86,7 @@ pub async fn check_link(database: &Database, expected: &Expected) -> Result<()> 
 /// The keys of the link take writes once it is promoted.
 pub async fn promote_link(database: &Database, expected: &Expected) -> Result<()> {
     let Some(link) = &expected.link else { return Ok(()) };
-    let promote = ["admin", "replication", "promote", &link.name, "--timeout", "60s"];
+    let promote = ["admin", "replication", "promote", &link.name, "--yes", "--timeout", "60s"];
     cli(&[&["--endpoints", &database.address], &promote[..]].concat()).await?;
     let key = format!("{}own", link.prefix);
     let write = async || Ok(database.client.put(key.clone(), "accepted").await?);

@@ -229,7 +229,7 @@ def write_closed_store(db: Database, flags: list[str]) -> None:
     """A store on the prefix of a removed one that required a login. `dev` serves one store, so it runs for this one."""
     start_dev(db, 0, *(CLOSED_STORE if it == ETCD_STORE else it for it in flags))
     require_etcd_login()
-    db.run("admin", "etcd", "remove", CLOSED_STORE)
+    db.run("admin", "etcd", "remove", "--yes", CLOSED_STORE)
     db.run("admin", "etcd", "create", CLOSED_STORE)
     db.expected["closed_store"] = CLOSED_STORE
     db.processes["dev"].stop()

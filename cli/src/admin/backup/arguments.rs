@@ -127,7 +127,7 @@ pub struct RestoreArguments {
     #[command(flatten)]
     pub source: Source,
     /// The moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00 [default: the newest]
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse_plausible)]
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
     pub to: Option<Moment>,
     /// Restore only the keys with this prefix
     #[arg(long, value_name = "PREFIX")]
@@ -153,11 +153,14 @@ pub struct RestoreArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct RewindArguments {
-    /// '' stands for all keys
-    #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
-    pub prefix: OsString,
+    /// Prefix of the keys
+    #[arg(value_name = "PREFIX", allow_negative_numbers = true, required_unless_present = "all")]
+    pub prefix: Option<OsString>,
+    /// All keys, instead of a PREFIX
+    #[arg(long, conflicts_with = "prefix")]
+    pub all: bool,
     /// The moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00, within gc_retention or a hold
-    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse_plausible)]
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
     pub to: Moment,
     /// Change nothing; count the keys that would be deleted, restored and changed, and name the first ones
     #[arg(long, conflicts_with_all = ["wait", "no_wait"])]

@@ -100,7 +100,7 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Delete { source, backup, confirmation } => {
             let message =
                 DeleteBackupRequest { location: Some(source.location()?), version: backup };
-            if confirmation.is_needed(options) {
+            if confirmation.is_needed() {
                 let time = time_of(Version(backup));
                 confirm::ask(options, &format!("Delete the backup of {time} for good?")).await?;
             }
@@ -114,17 +114,16 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
 
 pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(), Failure> {
     let mut backups = Backups::new(options)?;
-    let prefix = arguments.prefix.into_vec();
+    let prefix = confirm::chosen_prefix(arguments.prefix)?;
     let to = arguments.to.version(&backups.database).await?;
     if arguments.dry_run {
         let plan = RewindPlan::read(&backups.database, &prefix, to).await?;
         return output::print(options.output, &plan, RewindPlan::text);
     }
-    if arguments.confirmation.is_needed(options) {
+    if arguments.confirmation.is_needed() {
         confirm_rewind(&backups, &prefix, to).await?;
     }
-    let message =
-        RewindRequest { all_keys: prefix.is_empty(), prefix: prefix.into(), version: to.0 };
+    let message = RewindRequest { all_keys: arguments.all, prefix: prefix.into(), version: to.0 };
     let job = written(during(STARTING, backups.rpc.rewind(request(options, message))).await)?;
     backups.follow(job, arguments.waiting.waits()).await
 }

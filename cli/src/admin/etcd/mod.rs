@@ -110,7 +110,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         }
         Command::Remove { prefix, confirmation } => {
             let prefix = Bytes::from(prefix.into_vec());
-            if confirmation.is_needed(&admin.options) {
+            if confirmation.is_needed() {
                 confirm_removal(&mut admin, &prefix).await?;
             }
             admin.timeout = admin.timeout.max(STORE_TIMEOUT);

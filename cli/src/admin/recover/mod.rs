@@ -163,7 +163,7 @@ async fn check_apply(
     }
     let gives_up =
         status.phase() == Phase::Planned || (status.phase() == Phase::Applying && create_empty);
-    if !gives_up || !confirmation.is_needed(&admin.options) {
+    if !gives_up || !confirmation.is_needed() {
         return Ok(());
     }
     let lost = &status.lost_node_ids;
@@ -327,7 +327,7 @@ fn rewind_advice(status: &RecoveryStatus) -> String {
         format!("afterwards all keys can be rewound to {}", moment(version))
     } else {
         let (scope, prefix) = match status.link_names[..] {
-            [] => ("", "''"),
+            [] => ("", "--all"),
             _ => (", for each prefix outside the links", "PREFIX"),
         };
         format!(
@@ -355,12 +355,12 @@ mod tests {
 
     #[test]
     fn no_rewind_is_advised_that_a_standby_refuses() {
-        assert!(text(&done()).contains("admin rewind '' --to 7"));
+        assert!(text(&done()).contains("admin rewind --all --to 7"));
         for is_all_linked in [true, false] {
             let link_names = vec!["east".to_owned()];
             let text = text(&RecoveryStatus { link_names, is_all_linked, ..done() });
             assert!(text.contains("admin replication resync east"), "{text}");
-            assert!(!text.contains("rewind ''"), "{text}");
+            assert!(!text.contains("rewind --all"), "{text}");
             assert_eq!(text.contains("admin rewind PREFIX --to 7"), !is_all_linked, "{text}");
         }
     }

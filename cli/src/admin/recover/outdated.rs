@@ -30,7 +30,7 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
             data_dir.display()
         )));
     }
-    if confirmation.is_needed(options) {
+    if confirmation.is_needed() {
         confirm::ask(options, "Give up all writes that only newer copies of this folder have?")
             .await?;
     }

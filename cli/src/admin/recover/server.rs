@@ -95,7 +95,7 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     }
     let mut lines = json.consequences();
     if source.newest_generation > source.state.generation().number {
-        lines.push("THIS STATE IS OLDER THAN THE LAST RECOVERY, whose rewind may be unfinished, so transactions may stay applied in part: afterwards, run `admin rewind '' --to MOMENT` with a moment before the first loss".to_owned());
+        lines.push("THIS STATE IS OLDER THAN THE LAST RECOVERY, whose rewind may be unfinished, so transactions may stay applied in part: afterwards, run `admin rewind --all --to MOMENT` with a moment before the first loss".to_owned());
     }
     let is_clock_doubtful = warn_of_clock(&source);
     // Unlike other commands, also in a script: this one is often run through `sudo` or `ssh`, which look like one.
@@ -105,9 +105,9 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
             return Err(refusal("nothing was changed; add --yes to give these servers up"));
         }
         if is_clock_doubtful {
-            confirm::ask(options, "Is this machine's clock right?").await?;
+            confirm::ask_on_terminal(options, "Is this machine's clock right?").await?;
         }
-        confirm::ask(
+        confirm::ask_on_terminal(
             options,
             "Give these servers up for good, with all writes that only they have?",
         )

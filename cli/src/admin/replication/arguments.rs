@@ -12,9 +12,17 @@ pub enum Command {
     Allow {
         /// The name of the export; the other cluster's link has the same
         name: String,
-        /// The keys to replicate; '' means all keys
-        #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
-        prefix: OsString,
+        /// The keys to replicate
+        #[arg(
+            long,
+            value_name = "PREFIX",
+            allow_hyphen_values = true,
+            required_unless_present = "all"
+        )]
+        prefix: Option<OsString>,
+        /// Replicate all keys, instead of a prefix
+        #[arg(long, conflicts_with = "prefix")]
+        all: bool,
         /// How long versions are kept while the link is down; 5s to 24h [default: 24h]
         #[arg(long, value_name = "TIME", value_parser = hold)]
         hold: Option<Duration>,

@@ -26,7 +26,6 @@ use rangedb_proto::v1::{
 };
 use rangedb_types::text::excerpt;
 use report::{ExportJson, LinkJson, RemovedJson, StatusJson};
-use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Request;
@@ -71,9 +70,9 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Switch(arguments) => {
             return Box::pin(switch::run(&arguments, this.rpc, options)).await;
         }
-        Command::Allow { name, prefix, hold } => {
-            let (all_keys, hold_ms) = (prefix.is_empty(), hold.map_or(0, milliseconds));
-            let prefix = prefix.into_vec().into();
+        Command::Allow { name, prefix, all: all_keys, hold } => {
+            let hold_ms = hold.map_or(0, milliseconds);
+            let prefix = confirm::chosen_prefix(prefix)?.into();
             let request =
                 request(options, AllowReplicationRequest { name, prefix, hold_ms, all_keys });
             let export = written(this.rpc.allow_replication(request).await)?;
@@ -133,7 +132,7 @@ impl Replication<'_> {
         name: &str,
         effect: &str,
     ) -> Result<(), Failure> {
-        if !confirmation.is_needed(self.options) {
+        if !confirmation.is_needed() {
             return Ok(());
         }
         if let Ok(link) = self.status(FIGURES_TIMEOUT).await.and_then(|it| find_link(&it, name)) {
@@ -155,7 +154,7 @@ impl Replication<'_> {
             two_way: arguments.two_way,
             ..CreateLinkRequest::default()
         };
-        if message.overwrite && arguments.confirmation.is_needed(self.options) {
+        if message.overwrite && arguments.confirmation.is_needed() {
             // Only the source knows the prefix.
             let trial =
                 request(self.options, CreateLinkRequest { dry_run: true, ..message.clone() });

@@ -19,9 +19,13 @@ use rangedb_client::proto::ClusterStatusRequest;
 use rangedb_client::{Client, Error};
 use rangedb_proto::v1::admin_client::AdminClient;
 use serde::Serialize;
+use std::time::Duration;
 use step::TransactionArgs;
 use store::Store;
 use tonic::Code;
+
+/// That of the gateway.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub struct TxnArguments {
@@ -86,9 +90,9 @@ struct Invocation<'a> {
 
 impl Invocation<'_> {
     async fn begin(&self, arguments: BeginArguments) -> Result<(), Failure> {
-        let timeout = self.options.timeout.unwrap_or_default();
+        let timeout = self.options.timeout.unwrap_or(DEFAULT_TIMEOUT);
         let begun = OpenTransaction::begin(&self.client, arguments, timeout).await?.save();
-        self.store.begin(&begun)?;
+        self.store.begin(&begun, timeout)?;
         let json = BegunJson { id: begun.id.0.to_string() };
         output::print(self.options.output, &json, |json| json.id.clone())
     }

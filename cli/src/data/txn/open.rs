@@ -59,7 +59,6 @@ pub enum OpenTransaction {
 }
 
 impl OpenTransaction {
-    /// A `timeout` of zero is the default of the gateway.
     pub async fn begin(
         client: &Client,
         arguments: BeginArguments,

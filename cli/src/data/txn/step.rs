@@ -1,7 +1,7 @@
 //! The reads and writes of a transaction, for `txn` and for the shell.
 
 use super::open::OpenTransaction;
-use crate::data::keys::{Encoding, Hint, Span, missing_key, write_entry};
+use crate::data::keys::{Encoding, Span, missing_key, write_entry};
 use crate::support::exit::Failure;
 use crate::support::options::{Options, ttl};
 use crate::support::output::{self, CountJson, EntryJson, Output, OutputFormat};
@@ -64,7 +64,7 @@ pub enum Step {
 /// The transaction to use, and the encoding of the arguments.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct TransactionArgs {
-    /// Transaction id [default: the last one begun in this shell on this cluster]
+    /// Transaction id [default: the only one that is open in this shell on this cluster]
     #[arg(long, value_name = "ID")]
     pub id: Option<u64>,
     #[command(flatten)]
@@ -75,8 +75,8 @@ pub struct TransactionArgs {
 pub enum StepResult {
     Written,
     Value { key: Bytes, value: Bytes },
-    Entries { entries: Vec<Entry>, keys_only: bool, hint: Hint },
-    Count(u64, Hint),
+    Entries { entries: Vec<Entry>, keys_only: bool },
+    Count(u64),
 }
 
 impl Step {
@@ -117,7 +117,6 @@ impl Step {
                 StepResult::Value { key, value }
             }
             Self::Range { span, limit, reverse, keys_only, count, args } => {
-                let hint = span.hint();
                 let mut query = span.query(args.encoding)?.limit(limit.unwrap_or(0));
                 if reverse {
                     query = query.reverse();
@@ -127,9 +126,9 @@ impl Step {
                 }
                 let entries = transaction.range(query).await?;
                 if count {
-                    StepResult::Count(entries.len() as u64, hint)
+                    StepResult::Count(entries.len() as u64)
                 } else {
-                    StepResult::Entries { entries, keys_only, hint }
+                    StepResult::Entries { entries, keys_only }
                 }
             }
         })
@@ -145,17 +144,14 @@ impl StepResult {
                 output.json(&EntryJson::new(&key, Some(&value), 0))?;
             }
             (Self::Value { value, .. }, OutputFormat::Table) => output.value(&value)?,
-            (Self::Entries { entries, keys_only, hint }, format) => {
+            (Self::Entries { entries, keys_only }, format) => {
                 for entry in &entries {
                     write_entry(&mut output, format, entry, keys_only)?;
                 }
-                output.flush()?;
-                hint.print();
             }
-            (Self::Count(count, hint), format) => {
+            (Self::Count(count), format) => {
                 let json = CountJson { count, version: None };
                 output::print(format, &json, |json| json.count.to_string())?;
-                hint.print();
             }
         }
         output.flush()

@@ -1,7 +1,7 @@
 //! Stores open transactions between invocations of this program, each in a file.
 //!
 //! Invariants: only their owner can read the files; the default is never a transaction of another cluster or of another
-//! shell.
+//! shell, nor one of two that were open at the same time. Scripts that one terminal has started share its shell.
 
 use super::open::IsolationLevel;
 use super::shell;
@@ -71,8 +71,8 @@ impl Store {
         Self { folder: all.join(cluster_id), all, shell }
     }
 
-    /// Stores a new transaction.
-    pub fn begin(&self, saved: &SavedTransaction) -> Result<(), Failure> {
+    /// Stores a new transaction, which may last for `timeout`.
+    pub fn begin(&self, saved: &SavedTransaction, timeout: Duration) -> Result<(), Failure> {
         let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
         for entry in entries {
             let modified = entry.metadata().and_then(|data| data.modified()).ok();
@@ -84,7 +84,8 @@ impl Store {
                 let _ = std::fs::remove_file(entry.path());
             }
         }
-        self.write(&self.folder.join(format!("{}.{}.json", saved.id.0, self.shell)), saved)
+        let name = format!("{}.{}.{}.json", saved.id.0, milliseconds(timeout), self.shell);
+        self.write(&self.folder.join(name), saved)
     }
 
     /// Updates the file of a transaction.
@@ -101,11 +102,11 @@ impl Store {
         write().map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
     }
 
-    /// Reads the transaction with this id, or the last one that was begun in this shell.
+    /// Reads the transaction with this id, or the one that is open in this shell.
     pub fn load(&self, id: Option<u64>) -> Result<SavedTransaction, Failure> {
         let id = match id {
             Some(id) => Version(id),
-            None => self.last()?,
+            None => self.only()?,
         };
         let path = self.path_of(id)?;
         let text = std::fs::read(&path)
@@ -152,11 +153,19 @@ impl Store {
         }))
     }
 
-    /// The last transaction begun in this shell. Ids increase.
-    fn last(&self) -> Result<Version, Failure> {
-        let own = files(&self.folder).filter(|file| file.shell == self.shell);
-        if let Some(id) = own.map(|file| file.id).max() {
-            return Ok(Version(id));
+    /// The last transaction begun in this shell, unless another one was still open then. Ids increase.
+    fn only(&self) -> Result<Version, Failure> {
+        let mut own: Vec<_> = files(&self.folder).filter(|file| file.shell == self.shell).collect();
+        own.sort_unstable_by_key(|file| file.id);
+        if let Some(last) = own.pop().map(|file| Version(file.id)) {
+            let Some(other) = own.iter().find(|it| last.since(Version(it.id)) <= it.timeout) else {
+                return Ok(last);
+            };
+            return Err(Failure::usage(format!(
+                "the transactions {} and {last} are both open in this shell; name one with --id, or end one with \
+                 `txn rollback --id ID`",
+                other.id
+            )));
         }
         let mut elsewhere: Vec<_> = files(&self.folder).map(|file| file.id).collect();
         elsewhere.sort_unstable();
@@ -172,6 +181,7 @@ impl Store {
 
 struct File {
     id: u64,
+    timeout: Duration,
     shell: String,
     path: PathBuf,
 }
@@ -181,8 +191,10 @@ fn files(folder: &Path) -> impl Iterator<Item = File> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| {
         let path = entry.path();
-        let (id, shell) = path.file_name()?.to_str()?.strip_suffix(".json")?.split_once('.')?;
-        Some(File { id: id.parse().ok()?, shell: shell.to_owned(), path })
+        let (id, rest) = path.file_name()?.to_str()?.strip_suffix(".json")?.split_once('.')?;
+        let (timeout_ms, shell) = rest.split_once('.')?;
+        let timeout = Duration::from_millis(timeout_ms.parse().ok()?);
+        Some(File { id: id.parse().ok()?, timeout, shell: shell.to_owned(), path })
     })
 }
 
@@ -254,6 +266,8 @@ mod tests {
     use rangedb_client::Isolation;
     use std::os::unix::fs::PermissionsExt as _;
 
+    const MINUTE: Duration = Duration::from_secs(60);
+
     fn saved(id: u64) -> SavedTransaction {
         SavedTransaction {
             token: Bytes::from_static(b"\x01token"),
@@ -278,9 +292,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::at(folder.path().join("rangedb"), "c", "1-1".to_owned());
         assert!(store.load(None).unwrap_err().message.contains("txn begin"));
-        store.begin(&saved(5)).unwrap();
-        store.begin(&saved(7)).unwrap();
-        assert_eq!(store.load(None).unwrap(), saved(7), "the one begun last");
+        store.begin(&saved(5), MINUTE).unwrap();
+        store.begin(&saved(7), MINUTE).unwrap();
+        assert!(store.load(None).unwrap_err().message.contains("5 and 7 are both open"));
+        assert_eq!(store.load(Some(7)).unwrap(), saved(7));
         assert_eq!(store.load(Some(5)).unwrap(), saved(5));
         let changed = SavedTransaction { writes: Vec::new(), ..saved(5) };
         store.store(&changed).unwrap();
@@ -288,6 +303,9 @@ mod tests {
         store.remove(Version(7)).unwrap();
         assert_eq!(store.load(None).unwrap().id, Version(5));
         assert!(store.load(Some(7)).unwrap_err().message.contains("txn begin"));
+        let later = Version::new(61_000, 0);
+        store.begin(&saved(later.0), MINUTE).unwrap();
+        assert_eq!(store.load(None).unwrap().id, later, "the first had expired when it began");
     }
 
     #[test]
@@ -298,8 +316,8 @@ mod tests {
         };
         let (own, other_shell) = (open("ours", "1-1"), open("ours", "2-1"));
         let other_cluster = open("theirs", "1-1");
-        own.begin(&saved(5)).unwrap();
-        other_shell.begin(&saved(6)).unwrap();
+        own.begin(&saved(5), MINUTE).unwrap();
+        other_shell.begin(&saved(6), MINUTE).unwrap();
         assert_eq!(own.load(None).unwrap().id, Version(5));
         assert_eq!(other_shell.load(None).unwrap().id, Version(6));
         let none = other_cluster.load(None).unwrap_err().message;
@@ -319,7 +337,7 @@ mod tests {
     fn only_the_owner_can_read_transaction_files() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::at(folder.path().join("transactions"), "c", "1-1".to_owned());
-        store.begin(&saved(5)).unwrap();
+        store.begin(&saved(5), MINUTE).unwrap();
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&store.all), mode(&store.folder)), (0o700, 0o700));
         assert_eq!(mode(&store.path_of(Version(5)).unwrap()), 0o600);

@@ -5,7 +5,7 @@
 use super::arranged::{Arranged, subcommand};
 use super::outline::{self, Outline, WORD_BYTES_MAX};
 use super::words::{Quoting, Word};
-use super::{batch_line, notes};
+use super::{batch_line, doubts};
 use crate::bench::CountedArguments;
 use crate::command::{self, Command};
 use crate::data::batch::{self, Write};
@@ -92,8 +92,6 @@ pub struct Statement {
     pub action: Action,
     /// Those of the shell, overridden by those on the line.
     pub options: Options,
-    /// How the line was understood, if the user may have meant something else.
-    pub notes: Vec<String>,
     pub reads_stdin: bool,
 }
 
@@ -126,24 +124,18 @@ impl Grammar {
             words.insert(0, Word { bytes: b"query".to_vec(), quoting: Quoting::Plain, span: 0..0 });
         }
         // A line from the manual can be pasted as it is.
-        words.drain(..usize::from(words.len() > 1 && words[0].is("rangedb-cli")));
+        let is_pasted = words.len() > 1 && words[0].is("rangedb-cli");
+        words.drain(..usize::from(is_pasted));
         if !words[0].is_option() && subcommand(&self.root, &words[0]).is_none() {
             return Err(unknown(&words[0]));
         }
         let words = prefix_flag::respelled(&self.root, words);
         let arranged = Arranged::new(&self.root, line, &words);
-        let semicolon = notes::on_semicolon(&self.root, line, &words, &arranged);
-        match (
-            CommandLine { text: line, outline, arranged }.statement(base, in_transaction),
-            semicolon,
-        ) {
-            (Ok(mut statement), semicolon) => {
-                statement.notes.extend(semicolon);
-                Ok(Some(statement))
-            }
-            (Err(failure), Some(note)) => Err(Failure::usage(format!("{failure}\nnote: {note}"))),
-            (Err(failure), None) => Err(failure),
+        if let Some(doubt) = doubts::on_semicolon(&self.root, line, &words, &arranged) {
+            return Err(Failure::usage(doubt));
         }
+        let line = CommandLine { text: line, outline, arranged, is_pasted };
+        line.statement(base, in_transaction).map(Some)
     }
 }
 
@@ -152,6 +144,8 @@ struct CommandLine<'a> {
     text: &'a str,
     outline: Outline,
     arranged: Arranged<'a>,
+    /// It begins with the name of the program, so it has the form of the CLI.
+    is_pasted: bool,
 }
 
 impl CommandLine<'_> {
@@ -181,8 +175,11 @@ impl CommandLine<'_> {
             }
             Err(error) => return Err(refusal(&error)),
         };
-        let notes = notes::on_words(arranged, &action).into_iter().collect();
-        Ok(Statement { action, options, notes, reads_stdin: reads_stdin(arranged) })
+        let pairs = doubts::on_pairs(arranged, &action).filter(|_| !self.is_pasted);
+        if let Some(doubt) = pairs.or_else(|| doubts::on_option(self.text, arranged)) {
+            return Err(Failure::usage(doubt));
+        }
+        Ok(Statement { action, options, reads_stdin: reads_stdin(arranged) })
     }
 
     fn is_batch(&self) -> bool {

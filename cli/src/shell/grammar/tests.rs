@@ -23,7 +23,7 @@ fn the_value_of_put_is_the_rest_of_the_line_before_its_options() {
         ("put k --ttl=5s v w", "put|--ttl=5s|--|k|v w"),
         ("put k --keep-value --ttl 5s", "put|--keep-value|--ttl|5s|--|k"),
         (r#"put k {"run": "x --ttl 5s"} --ttl 1h"#, r#"put|--ttl|1h|--|k|{"run": "x --ttl 5s"}"#),
-        ("put k curl --timeout 5 localhost", "put|--|k|curl --timeout 5 localhost"),
+        ("put k -- curl --timeout 5 localhost", "put|--|k|curl --timeout 5 localhost"),
         ("put k -- v --ttl 5s", "put|--|k|v --ttl 5s"),
         ("put k 'v --ttl 5s'", "put|--|k|v --ttl 5s"),
         (r#"put "a b" "\x00 ""#, r"put|--|a b|\x00 "),
@@ -38,9 +38,7 @@ fn the_value_of_put_is_the_rest_of_the_line_before_its_options() {
             "{line}"
         );
     }
-    let note = parsed(&grammar, "put k v --tll 5s", false).unwrap().notes.remove(0);
-    assert!(note.contains("`--tll`"), "{note}");
-    assert!(parsed(&grammar, "put k a - b --ttl 5s", false).unwrap().notes.is_empty());
+    parsed(&grammar, "put k a - b --ttl 5s", false).unwrap();
 }
 
 #[test]
@@ -61,8 +59,7 @@ fn a_query_is_the_rest_of_the_line_before_its_options() {
         );
         assert!(parsed(&grammar, line, true).unwrap_err().message.contains("transaction"));
     }
-    let note = parsed(&grammar, "SELECT a FROM 'b' --noindex", false).unwrap().notes.remove(0);
-    assert!(note.contains("`--noindex`") && note.contains("HELP QUERY"), "{note}");
+    parsed(&grammar, "SELECT a --the amount\nFROM 'b';", false).unwrap();
     assert!(parsed(&grammar, "query --file -", false).unwrap().reads_stdin);
 }
 
@@ -97,7 +94,7 @@ fn a_batch_has_the_form_of_the_shell_or_of_the_cli() {
     for (line, expected) in [
         ("BATCH PUT k1 v1 PUT k2 v2 DELETE k3", "k1=v1 k2=v2 k3"),
         (r#"batch delete a put b {"c": 1} del "put" --ttl 5s"#, r#"a b={"c": 1}/5 put"#),
-        ("batch put a 1 b 2", "a=1 b=2"),
+        ("rangedb-cli batch put a 1 b 2", "a=1 b=2"),
         ("batch delete a b", "a b"),
         ("batch put --base64 /w== YQ==", r"\xff=a"),
     ] {
@@ -111,8 +108,6 @@ fn a_batch_has_the_form_of_the_shell_or_of_the_cli() {
         };
         assert_eq!(writes.iter().map(text).collect::<Vec<_>>().join(" "), expected);
     }
-    let note = parsed(&grammar, "BATCH PUT k hello big world", false).unwrap().notes.remove(0);
-    assert!(note.contains("`big`"), "{note}");
 }
 
 #[test]
@@ -131,6 +126,9 @@ fn a_line_with_a_mistake_is_refused_with_its_cause() {
         ("BATCH PUT k1 v1 PUT k2 hello big world", false, "operation 2"),
         ("BATCH PUT k1 v1 DELETE", false, "operation 2"),
         ("BATCH PUT k v DELETE k", false, "twice"),
+        ("BATCH PUT k hello big world", false, "`big`"),
+        ("put k v --tll 5s", false, "`--tll`"),
+        ("SELECT a FROM 'b' --noindex", false, "`--noindex`"),
         ("BENCHMARK 0", false, "'0'"),
         ("PUT k v --if-absent", true, "PUT --if-absent does not run in a transaction"),
         ("DELETE --range a b", true, "DELETE --range does not run in a transaction"),
@@ -159,7 +157,7 @@ fn a_line_with_more_words_than_are_kept_has_the_same_meaning() {
     let grammar = Grammar::new();
     let pairs =
         |keys: std::ops::Range<u32>| keys.map(|key| format!(" k{key} v")).collect::<String>();
-    let line = format!("BATCH PUT{} --ttl 5s{}", pairs(0..6_000), pairs(6_000..7_000));
+    let line = format!("rangedb-cli BATCH PUT{} --ttl 5s{}", pairs(0..6_000), pairs(6_000..7_000));
     let Action::Batch(writes) = parsed(&grammar, &line, false).unwrap().action else {
         panic!("it is no batch");
     };

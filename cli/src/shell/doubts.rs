@@ -1,4 +1,4 @@
-//! What the shell says about a line that may not mean what its author thinks. Invariant: a note changes no meaning.
+//! Finds lines that have two readings, so that the shell can refuse them. Quotes decide between the readings.
 
 use super::arranged::{Arranged, subcommand};
 use super::grammar::{Action, begins_query, is_operation};
@@ -10,19 +10,30 @@ use rangedb_types::text::excerpt;
 const QUOTED_BYTES_MAX: usize = 48;
 const NO_END: &str = "a semicolon does not end a command";
 
-/// How the words of a batch, a value or a query were understood.
-pub fn on_words(arranged: &Arranged<'_>, action: &Action) -> Option<String> {
-    if let Action::Batch(writes) = action
-        && writes.len() > 1
-        && !arranged.positionals.iter().any(is_operation)
-    {
-        let (count, second) = (writes.len(), excerpt(&writes[1].key));
-        return Some(format!("the batch has {count} keys; the second is `{second}`"));
+/// Names a word in a value or a query that may be a misspelt option.
+pub fn on_option(line: &str, arranged: &Arranged<'_>) -> Option<String> {
+    let doubtful = arranged.doubtful.as_ref()?;
+    let word = excerpt(&doubtful.bytes);
+    if arranged.path != ["query"] {
+        return Some(format!(
+            "`{word}` is no option at the end of the line; `HELP PUT` lists them. If it is data, quote the value, or put `--` before it"
+        ));
     }
-    let word = excerpt(&arranged.doubtful.as_ref()?.bytes);
-    let (whole, help) =
-        if arranged.path == ["query"] { ("query", "QUERY") } else { ("value", "PUT") };
-    Some(format!("`{word}` was taken as a part of the {whole}; `HELP {help}` lists the options"))
+    // Options follow only in the last line.
+    let is_comment = line[doubtful.span.end..].trim_end().contains('\n');
+    (!is_comment).then(|| {
+        format!("`{word}` is no option at the end of the line; `HELP QUERY` lists them. Begin a comment with `-- `")
+    })
+}
+
+/// Names the second key of `BATCH PUT a b c d`, which may as well be a part of the first value.
+pub fn on_pairs(arranged: &Arranged<'_>, action: &Action) -> Option<String> {
+    let Action::Batch(writes) = action else { return None };
+    let second = writes.get(1).filter(|it| it.value.is_some())?;
+    (!arranged.positionals.iter().any(is_operation)).then(|| {
+        let word = excerpt(&second.key);
+        format!("`{word}` may be a key or a part of a value; write PUT before each key, and quote values that contain blanks")
+    })
 }
 
 /// Names a semicolon outside quotes that stands where it would end a statement of SQL.
@@ -55,5 +66,5 @@ pub fn on_semicolon(
     } else {
         format!("remove it, or quote the text if it is meant: {}", words::quoted(&data.bytes))
     };
-    Some(format!("{NO_END}, so it is a part of `{}`; {advice}", excerpt(&data.bytes)))
+    Some(format!("{NO_END}, so it would be a part of `{}`; {advice}", excerpt(&data.bytes)))
 }
