@@ -162,6 +162,7 @@ async fn limits_of_rest(checker: &mut Checker) {
     for (request, body) in [
         ("PUT /auth/users/a", json!({ "roles": vec!["reader"; 21] })),
         ("PUT /auth/roles/a", json!({ "grants": vec!["read:a"; 101] })),
+        ("PUT /auth/roles/a", json!({ "grants": ["write:"] })),
         ("POST /auth/api-keys", json!({ "roles": ["reader"], "description": "d".repeat(201) })),
     ] {
         checker.rest(request, None, &body.to_string(), 400).await;

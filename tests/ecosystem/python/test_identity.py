@@ -5,6 +5,7 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
+import grpc
 import pytest
 from databases import START_SECONDS, STOP_SECONDS, SecureDatabase
 from launcher import wait_until
