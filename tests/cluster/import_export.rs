@@ -180,6 +180,8 @@ async fn an_import_resumes_only_with_its_own_cluster_and_file() -> Result<()> {
     let mut shell = Shell::new(&cluster.endpoints())?;
     shell.write("a.tsv", lines.replace("k91\t", "k91 "))?;
     shell.refuses("cli import a.tsv", "line 91").await?;
+    ensure!(cluster.client().await?.count(RangeQuery::all()).await? == 0);
+    shell.refuses("cat a.tsv | cli import - --resume-file a.tsv.import-state", "line 91").await?;
     let state = std::fs::read(shell.path("a.tsv.import-state"))?;
 
     shell.write("a.tsv", lines.replace("k7\tv", "k7\tchanged"))?;

@@ -36,14 +36,14 @@ async fn what_is_above_the_header_is_skipped_as_with_the_name_of_a_column() -> R
             "Exported,today\n\n",
         ] {
             let output = dry_run(&format!("{above}{TABLE}"), numbers).await?;
-            // With `--header yes`, a row that can be a header is taken as one, with a message.
+            // With `--header yes`, a row that can be a header has two readings.
             let may_be_header = ["Details,,Values\n", "Person,Person,Health\n"].contains(&above);
             let is_right = if may_be_header && numbers.contains("--header yes") {
-                output.stderr.contains("use --skip-lines 1 if it is a title")
+                output.code == Some(2) && output.stderr.contains("--skip-lines 1 if it is a title")
             } else {
-                output.stdout == expected
+                output.code == Some(0) && output.stdout == expected
             };
-            if !is_right || output.code != Some(0) {
+            if !is_right {
                 wrong.push(format!("{above:?} {numbers}: {output:?}"));
             }
         }
@@ -53,18 +53,18 @@ async fn what_is_above_the_header_is_skipped_as_with_the_name_of_a_column() -> R
 }
 
 #[tokio::test]
-async fn a_doubtful_header_is_named_and_no_record_is_lost_silently() -> Result<()> {
+async fn a_doubtful_header_is_refused_with_the_flag_that_decides() -> Result<()> {
     let (confirmed, mut wrong) = (format!("{AS_JSON} --header yes"), Vec::new());
     // Without records, the file is refused.
     for (text, flags, records, words) in [
         ("1,Ada\n2,Grace\n", AS_JSON, 0, "`1`, `Ada` looks like a record"),
         ("user/1,Ada\nuser/2,Grace\n", AS_JSON, 0, "looks like a record"),
-        ("# Source: shop\n1,36\n2,85\n", AS_JSON, 0, "line 2: --row-as-json needs a header"),
+        ("# Source: shop\n1,36\n2,85\n", AS_JSON, 0, "line 2: the table needs a header"),
         ("Sales,,\n2019,2020,2021\n1,2,3\n4,5,6\n", AS_JSON, 0, "with --skip-lines 1"),
         ("Sales, by year\nland,2020,2021\nDE,83,84\nFR,67,68\n", AS_JSON, 0, "--skip-lines"),
-        ("ada,36\ngrace,85\n", AS_JSON, 1, "`ada`, `36` is taken as the header"),
-        ("ada,London\ngrace,Paris\n", AS_JSON, 1, "not imported: 1 header (`ada`, `London`)"),
-        ("Nummer,Kunde\nid,name\n1,Ada\n2,Grace\n", AS_JSON, 3, "--skip-lines 1"),
+        ("ada,36\ngrace,85\n", AS_JSON, 0, "`ada`, `36` looks like a record"),
+        ("ada,London\ngrace,Paris\n", AS_JSON, 0, "--header no"),
+        ("Nummer,Kunde\nid,name\n1,Ada\n2,Grace\n", AS_JSON, 0, "--skip-lines 1"),
         ("Nummer,Alter\nid,age\n1,36\n2,85\n", AS_JSON, 0, "--skip-lines 1"),
         ("id,weight\nu1,7\nu2,key\n", &confirmed, 2, "a header,"),
         ("2025,2026\n1,2\n", &confirmed, 1, "a header,"),
@@ -73,10 +73,10 @@ async fn a_doubtful_header_is_named_and_no_record_is_lost_silently() -> Result<(
         (
             "id,weight\nnumber,kg\n1,7\n2,9\n",
             "--row-as-json --key-column id",
-            3,
-            "`number`, `kg` is imported",
+            0,
+            "`number`, `kg` may be a part of the header",
         ),
-        ("id,name\n1,Ada\n2,Grace\n", PAIRS, 3, "`id`, `name` is imported as a record"),
+        ("id,name\n1,Ada\n2,Grace\n", PAIRS, 0, "`id`, `name` may be a header"),
         ("# a: b\n# c: d\n1,Ada\n2,Grace\n", PAIRS, 0, "--skip-lines 2"),
     ] {
         let output = dry_run(text, flags).await?;
@@ -150,19 +150,16 @@ async fn one_column_with_separators_in_its_values_loses_no_row() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_title_above_a_table_of_text_is_skipped_with_a_warning() -> Result<()> {
+async fn a_title_above_a_table_of_text_is_skipped() -> Result<()> {
     let table = "name,town\nAda,London\nGrace,York\n";
     for text in [
         format!("Staff\n{table}"),
         format!("Staff\n{}", table.replace(',', "|")),
         format!("Staff\n-----\nAs of last May\n{table}"),
-        // Nothing but its meaning tells this column from the first table.
-        "name\nLovelace, Ada\nHopper, Grace\nKnuth, Don\n".to_owned(),
     ] {
         for flags in [AS_JSON, "--key-column 1 --header yes", "--key-row-number --header yes"] {
             let read = dry_run(&text, flags).await?;
             ensure!(read.code == Some(0) && read.stdout.lines().count() == 2, "{read:?}");
-            ensure!(read.stderr.contains("--separator tab"), "{read:?}");
         }
     }
     Ok(())

@@ -2,25 +2,39 @@
 //!
 //! Invariant: a number keeps its digits. It is rewritten as text, and never passes through a double.
 
-use super::object::json_string;
+use super::amount::Amount;
+use super::object::push_string;
 use super::{BadRecord, excerpt};
 
 /// What programs write for a missing number or boolean. In a column of text they are text: `NA` is also Namibia.
-const MISSING: [&str; 9] = ["null", "na", "n/a", "#n/a", "nan", "none", "\\n", "-", "?"];
+const MISSING: [&str; 20] = [
+    "null",
+    "na",
+    "n/a",
+    "n.a.",
+    "nan",
+    "none",
+    "\\n",
+    "-",
+    "?",
+    "inf",
+    "-inf",
+    "infinity",
+    "-infinity",
+    "#n/a",
+    "#div/0!",
+    "#value!",
+    "#ref!",
+    "#num!",
+    "#name?",
+    "#null!",
+];
 /// Besides the point and the comma, these may separate thousands.
 const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 /// Programs that read JSON into doubles round larger whole numbers.
 const EXACT_MAX: u64 = 1 << 53;
 /// With so many digits after a plus, a cell may be a telephone number.
 const TELEPHONE_DIGITS_MIN: usize = 7;
-/// What may stand beside the number of an amount. It only decides whether a column of text gets a message.
-const UNIT_SIGNS: &str = "$€£¥₹₩₽₺₪฿¢%‰°";
-const CURRENCIES: [&str; 10] =
-    ["USD", "EUR", "GBP", "CHF", "JPY", "CNY", "INR", "CAD", "AUD", "kr"];
-const UNITS: [&str; 20] = [
-    "k", "K", "M", "bn", "mg", "g", "kg", "lb", "mm", "cm", "m", "km", "ml", "ms", "s", "min", "h",
-    "kB", "MB", "GB",
-];
 
 /// The type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -49,25 +63,29 @@ impl ColumnType {
         }
     }
 
-    pub(super) fn to_json(self, cell: &str) -> Result<Vec<u8>, BadRecord> {
+    /// Appends the cell as JSON.
+    pub(super) fn push_json(self, cell: &str, json: &mut Vec<u8>) -> Result<(), BadRecord> {
         let text = cell.trim();
-        let (json, expected) = match self {
-            Self::Text if !text.is_empty() => return Ok(json_string(cell)),
-            _ if text.is_empty() || is_missing(text) => return Ok(b"null".to_vec()),
-            Self::Number => (Numeral::parse(text, '.').map(|it| it.json), "a number like 1234.5"),
-            Self::DecimalComma => {
-                (Numeral::parse(text, ',').map(|it| it.json), "a number like 1234,5")
+        let number = |mark| Some(Numeral::parse(&Amount::of(text)?.number, mark)?.json);
+        let (found, expected) = match self {
+            Self::Text if !text.is_empty() => {
+                push_string(json, cell);
+                return Ok(());
             }
+            _ if text.is_empty() || is_missing(text) => (Some("null".to_owned()), "null"),
+            Self::Number => (number('.'), "a number like 1234.5"),
+            Self::DecimalComma => (number(','), "a number like 1234,5"),
             Self::Boolean => (boolean(text).map(|it| it.to_string()), "a boolean"),
             Self::Text | Self::Null => (None, "null"),
         };
-        json.map(String::into_bytes)
-            .ok_or_else(|| BadRecord::CellType { expected, found: excerpt(text.as_bytes()) })
+        let wrong = || BadRecord::CellType { expected, found: excerpt(text.as_bytes()) };
+        json.extend_from_slice(found.ok_or_else(wrong)?.as_bytes());
+        Ok(())
     }
 }
 
 pub fn is_missing(text: &str) -> bool {
-    is_among(text, &MISSING)
+    !text.ends_with(|it: char| it.is_ascii_digit()) && is_among(text, &MISSING)
 }
 
 pub fn is_among(text: &str, words: &[&str]) -> bool {
@@ -91,7 +109,7 @@ pub struct Numeral {
 impl Numeral {
     /// `decimal_mark` is a point or a comma. The other one may separate thousands.
     pub fn parse(text: &str, decimal_mark: char) -> Option<Self> {
-        let unsigned = text.strip_prefix(['-', '−', '+']).unwrap_or(text);
+        let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
         let (mantissa, exponent) =
             unsigned.split_at(unsigned.find(['e', 'E']).unwrap_or(unsigned.len()));
         let (whole, point, fraction) = match mantissa.split_once(decimal_mark) {
@@ -106,37 +124,15 @@ impl Numeral {
         }
         let digits: String = whole.chars().filter(char::is_ascii_digit).collect();
         let significant = &digits[digits.find(|it| it != '0').unwrap_or(digits.len() - 1)..];
-        let sign = if text.starts_with(['-', '−']) { "-" } else { "" };
+        let sign = if text.starts_with('-') { "-" } else { "" };
         let json = [sign, significant, point, fraction, exponent].concat();
         let is_long = !digits.parse::<u64>().is_ok_and(|number| number <= EXACT_MAX);
-        let is_telephone =
-            digits.len() >= TELEPHONE_DIGITS_MIN && (text.starts_with('+') || whole.contains(' '));
+        let is_telephone = digits.len() >= TELEPHONE_DIGITS_MIN && text.starts_with('+');
         let may_be_id = significant != digits || (fraction.is_empty() && (is_long || is_telephone));
         // This also checks the exponent.
         let size = json.parse().ok().filter(|size: &f64| size.is_finite())?;
         Some(Self { json, size, may_be_id })
     }
-}
-
-/// True for a number with a currency or a unit, such as `$5`, `EUR 5`, `(5.00)`, `5%` or `5 kg`.
-pub fn is_amount(text: &str) -> bool {
-    let is_digit = |it: char| it.is_ascii_digit();
-    let (Some(first), Some(last)) = (text.find(is_digit), text.rfind(is_digit)) else {
-        return false;
-    };
-    let is_unit = |affix: &str, words: &[&str]| {
-        let rest = affix.trim_matches(|it: char| it.is_whitespace() || "+-−.()".contains(it));
-        let letters = rest.trim_matches(|it: char| UNIT_SIGNS.contains(it));
-        let is_sign = letters.len() < rest.len() && letters.len() <= 2;
-        letters.is_empty() || is_sign || CURRENCIES.contains(&letters) || words.contains(&letters)
-    };
-    let (before, number, after) = (&text[..first], &text[first..=last], &text[last + 1..]);
-    // `5.` may be a rank, and `5+` a class.
-    let has_unit = [before, after].iter().any(|it| !it.trim_matches(['+', '.']).is_empty());
-    has_unit
-        && is_unit(before, &[])
-        && is_unit(after, &UNITS)
-        && ['.', ','].iter().any(|mark| Numeral::parse(number, *mark).is_some())
 }
 
 /// True for `12E3`, which is also a code. Programs write an exponent with a sign, or after a fraction.

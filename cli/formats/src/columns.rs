@@ -3,13 +3,14 @@
 //! Invariant: an apostrophe is removed only where the column [`MARKS`] of the same row says so.
 
 use super::key::{self, KeyPart};
-use super::object::{TTL_NAMES, decode_base64, json_object, json_string, ttl};
+use super::object::{TTL_NAMES, decode_base64, json_string, push_string, ttl};
 use super::rows::{Cell, Row};
-use super::{BadRecord, ColumnType, ReadOptions, Record, excerpt};
+use super::{BadRecord, ColumnType, ReadOptions, Record, excerpt, sheet};
 use bytes::Bytes;
 use std::collections::{HashMap, HashSet};
 
 /// The column in which `export` says how it changed the other cells: words like `key:base64` and `value:apostrophe`.
+/// The result of a query names its columns by their numbers.
 pub const MARKS: &str = "rangedb-escapes";
 /// Maximum number of columns that a message lists.
 const LISTED_MAX: usize = 6;
@@ -60,6 +61,8 @@ pub struct Columns {
     header: Vec<String>,
     /// The same, unless the value is the whole row. Then they are the names of its fields, which differ from each other.
     names: Vec<String>,
+    /// Each of these names as JSON, with its colon.
+    members: Vec<Vec<u8>>,
     /// Cells beyond this number must be blank, unless `names` has more: a header may end with empty names, whose
     /// fields only the rows that fill them get.
     width: usize,
@@ -67,7 +70,7 @@ pub struct Columns {
     keys: Vec<Field>,
     /// `None` if the value is the whole row.
     value: Option<Field>,
-    /// One for each column if the value is the whole row. Without a type, even an empty cell is a string.
+    /// One for each column if the value is the whole row. `None` is text whose type is not known yet.
     types: Vec<Option<ColumnType>>,
     ttl: [Option<usize>; 2],
     marks: Option<usize>,
@@ -129,8 +132,12 @@ impl Columns {
             false => first.width().max(2),
         };
         let header = first.cells.iter().take(if is_header { width } else { 0 }).map(name_of);
-        let header: Vec<_> = header.collect();
-        let mut columns = Self { names: header.clone(), header, width, ..Self::default() };
+        let mut header: Vec<_> = header.collect();
+        let marks = header.iter().position(|name| is_same_name(name, MARKS));
+        if marks.is_some() {
+            header = header.iter().map(|name| sheet::without_apostrophes(name)).collect();
+        }
+        let mut columns = Self { names: header.clone(), header, width, marks, ..Self::default() };
         if options.stores_rows() {
             columns.names.resize(first.cells.len(), String::new());
         }
@@ -164,7 +171,6 @@ impl Columns {
         for (at, name) in TTL_NAMES.into_iter().enumerate() {
             columns.ttl[at] = columns.position(name)?.filter(|&at| !columns.is_key_or_value(at));
         }
-        columns.marks = columns.position(MARKS)?;
         Ok(columns)
     }
 
@@ -178,8 +184,10 @@ impl Columns {
     }
 
     fn set_types(&mut self, options: &ReadOptions) -> Result<(), BadRecord> {
-        self.types = (0..self.names.len()).map(|at| options.inferred.get(at).copied()).collect();
-        for (column, given) in &options.types {
+        let for_all = options.types.iter().rfind(|(column, _)| column == "*").map(|it| it.1);
+        let inferred = |at: usize| options.inferred.as_ref()?.types.get(at).copied();
+        self.types = (0..self.names.len()).map(|at| for_all.or_else(|| inferred(at))).collect();
+        for (column, given) in options.types.iter().filter(|(column, _)| column != "*") {
             let at = self.selected_position(column)?;
             self.types[at] = Some(*given);
         }
@@ -239,16 +247,8 @@ impl Columns {
                 *name = format!("{stem}_{number}");
             }
         }
+        self.members = self.names.iter().map(|it| [json_string(it), vec![b':']].concat()).collect();
         Ok(())
-    }
-
-    /// Names the fields that got another name than the header has.
-    pub fn renamed(&self) -> Option<String> {
-        let pairs = self.header.iter().zip(&self.names);
-        let renamed = pairs.filter(|(written, name)| !written.is_empty() && written != name);
-        let names = list(renamed.map(|(_, name)| name.as_bytes()));
-        (!names.is_empty())
-            .then(|| format!("the header repeats names, so later columns are stored as {names}"))
     }
 
     fn is_key_or_value(&self, at: usize) -> bool {
@@ -274,9 +274,17 @@ impl Columns {
         self.width.max(self.names.len())
     }
 
-    /// The name of a field, if the value is the whole row.
-    pub fn name(&self, at: usize) -> &str {
-        &self.names[at]
+    /// True if a whole row has the column as a field.
+    pub fn is_field(&self, at: usize) -> bool {
+        self.marks != Some(at)
+    }
+
+    pub const fn is_numbered(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    pub fn has_ttl(&self) -> bool {
+        self.ttl.iter().any(Option::is_some)
     }
 
     pub fn shown_header(&self) -> String {
@@ -309,16 +317,36 @@ impl Columns {
         );
         let ignored = self.names.iter().enumerate().filter(|&(at, _)| !self.is_used(at));
         let ignored = list(ignored.map(|(_, name)| name.as_bytes()));
-        if ignored.is_empty() { form } else { format!("{form}, ignoring {ignored}") }
+        let pairs = self.header.iter().zip(&self.names);
+        let renamed = pairs.filter(|(written, name)| !written.is_empty() && written != name);
+        let renamed = list(renamed.map(|(_, name)| name.as_bytes()));
+        for (what, names) in [("ignoring", ignored), ("repeated names stored as", renamed)] {
+            if !names.is_empty() {
+                form += &format!(", {what} {names}");
+            }
+        }
+        form
     }
 
-    /// `number` counts the records from 1.
+    /// Undoes the marks of a query's result. Those of an export remain for [`Self::record`].
+    pub fn restore(&self, row: &mut Row) -> Result<(), BadRecord> {
+        let Some(cell) = self.marks.and_then(|at| row.cells.get_mut(at)) else { return Ok(()) };
+        if self.value.is_some() && !cell.text.first().is_some_and(u8::is_ascii_digit) {
+            return Ok(());
+        }
+        let marks = std::mem::take(&mut cell.text);
+        sheet::restore(&mut row.cells, &String::from_utf8_lossy(&marks))
+    }
+
+    /// `number` is that of the record, for its key.
     pub fn record(&self, row: &Row, number: u64) -> Result<Record, BadRecord> {
-        if row.width() > self.width_max() {
+        // Where all lines end with a separator, one too many moves a value below the empty name.
+        let is_shifted = row.cells.len() > self.width_max() && row.width() > self.width;
+        if is_shifted {
             return Err(BadRecord::Invalid(format!(
                 "the row has {} cells, but the table has {} columns; does a value contain the separator? \
                  Then quote it, or give another --separator. If the table begins with a title, use --skip-lines",
-                row.width(),
+                row.cells.len(),
                 self.width_max()
             )));
         }
@@ -351,26 +379,40 @@ impl Columns {
 
     fn key_part(&self, field: Field, row: &Row) -> Result<KeyPart, BadRecord> {
         let text = field.read("key", &row.cells, &[])?;
-        Ok(match field.text.filter(|&at| at < self.types.len()) {
-            Some(at) => KeyPart::new(text, &self.cell_as_json(row, at)?),
-            None => KeyPart::Text(text),
-        })
+        let Some(at) = field.text.filter(|&at| at < self.types.len()) else {
+            return Ok(KeyPart::Text(text));
+        };
+        let mut json = Vec::new();
+        self.push_cell(row, at, &mut json)?;
+        Ok(KeyPart::new(text, &json))
     }
 
-    fn cell_as_json(&self, row: &Row, at: usize) -> Result<Vec<u8>, BadRecord> {
-        let Some(cell) = row.cells.get(at) else { return Ok(b"null".to_vec()) };
+    fn push_cell(&self, row: &Row, at: usize, json: &mut Vec<u8>) -> Result<(), BadRecord> {
+        let Some(cell) = row.cells.get(at) else { return ColumnType::Null.push_json("", json) };
         let text = std::str::from_utf8(&cell.text);
         let text = text.map_err(|_| BadRecord::invalid("a cell is not UTF-8, which JSON needs"))?;
-        let Some(column_type) = self.types[at] else { return Ok(json_string(text)) };
-        column_type.to_json(text).map_err(|why| {
+        let column_type = self.types[at].unwrap_or(ColumnType::Text);
+        if column_type == ColumnType::Text && cell.is_never_null {
+            push_string(json, text);
+            return Ok(());
+        }
+        column_type.push_json(text, json).map_err(|why| {
             let name = excerpt(self.names[at].as_bytes());
             why.hint(format!("mend the cell, or give `{name}` another --type: text, number, decimal-comma or boolean"))
         })
     }
 
     fn row_as_json(&self, row: &Row) -> Result<Vec<u8>, BadRecord> {
-        let texts = (0..self.width.max(row.width())).map(|at| self.cell_as_json(row, at));
-        let texts = texts.collect::<Result<Vec<_>, _>>()?;
-        Ok(json_object(self.names.iter().map(String::as_str).zip(texts)))
+        let bytes = |(name, cell): (&Vec<u8>, &Cell)| name.len() + cell.text.len() + "\"\",".len();
+        let mut json =
+            Vec::with_capacity(self.members.iter().zip(&row.cells).map(bytes).sum::<usize>() + 1);
+        json.push(b'{');
+        for at in (0..self.width.max(row.width())).filter(|at| self.is_field(*at)) {
+            json.extend((json.len() > 1).then_some(b','));
+            json.extend_from_slice(&self.members[at]);
+            self.push_cell(row, at, &mut json)?;
+        }
+        json.push(b'}');
+        Ok(json)
     }
 }

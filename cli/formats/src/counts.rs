@@ -16,6 +16,8 @@ pub struct RowCounts {
     pub header_rows: u64,
     /// Rows in which no cell has content.
     pub empty_rows: u64,
+    /// Rows of units, totals and comments.
+    pub extra_rows: u64,
     /// Rows with fewer cells than the table has columns. They are imported.
     pub short_rows: u64,
     /// The first names of the header, for people.
@@ -39,6 +41,7 @@ impl fmt::Display for RowCounts {
             counted(self.title_lines, "title line"),
             counted(self.header_rows, "header").map(|it| format!("{it} ({})", self.header)),
             counted(self.empty_rows, "empty row"),
+            counted(self.extra_rows, "row").map(|rows| rows + " of units, totals or comments"),
         ];
         let reasons: Vec<_> = reasons.into_iter().flatten().collect();
         if reasons.is_empty() {

@@ -23,3 +23,8 @@ pub fn is_negative_number(part: &str) -> bool {
     };
     content(part).strip_prefix('-').is_some_and(is_number)
 }
+
+/// True for a whole cell like `-5` or `+49301234`, which a spreadsheet reads as a number.
+pub fn is_number(text: &str) -> bool {
+    text.ends_with(|it: char| it.is_ascii_digit()) && text.parse::<f64>().is_ok()
+}

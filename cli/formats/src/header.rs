@@ -1,13 +1,12 @@
 //! Finds a header whose names are not known, because the columns are selected by their numbers.
 //!
 //! Names are told from data by comparing a row with those below it. Invariants: a row that is skipped is a comment, or
-//! lacks names that the table needs; a table is refused only if its first row can hardly be its only header, because
-//! `country,2025,2026` is one; every other doubt is a note. A header gets one only if something in it looks like data,
-//! because the summary of an import shows it in any case.
+//! lacks names that the table needs; a row becomes the header only if something shows that it is no record.
 
+use super::amount::is_unit;
 use super::columns::list;
 use super::rows::{Cell, Row};
-use super::{ReadError, ReadOptions};
+use super::{ReadError, ReadOptions, names};
 
 /// Cells that stand for a missing value, in lower case.
 const MISSING: [&str; 8] = ["-", "?", "na", "n/a", "nan", "none", "null", "unknown"];
@@ -52,22 +51,22 @@ impl<'a> Head<'a> {
     /// Tells a header like `name,qty,` from a title that a spreadsheet has padded with separators.
     fn is_header_with_gaps(&self, at: usize, body: usize) -> bool {
         let row = &self.rows[at];
-        let names = row.filled().count();
+        let filled = row.filled().count();
         let is_remark =
-            row.is_comment() && (row.is_prose() || names == 1 || row.width() >= self.width);
+            row.is_comment() && (row.is_prose() || filled == 1 || row.width() >= self.width);
         if row.cells.len() < self.width || is_remark {
             return false;
         }
         let is_set_off = self.is_set_off(at, body);
         if self.options.header == Some(true) {
-            return names > 1 || !(is_set_off || self.looks_like_names(body));
+            return filled > 1 || !(is_set_off || self.looks_like_names(body));
         }
         let is_above_records = match self.look(body) {
             Look::Data => !self.names_years(body),
-            Look::Unknown => names > 1,
+            Look::Unknown => filled > 1 && (names::has_common(row) || !self.has_common(body)),
             Look::Names => false,
         };
-        is_above_records && !is_set_off && 2 * names >= self.width
+        is_above_records && !is_set_off && 2 * filled >= self.width
     }
 
     fn has_form_of_title(&self, at: usize) -> bool {
@@ -99,17 +98,20 @@ impl<'a> Head<'a> {
     pub fn title_or_only_column(&self, header: usize, separator: u8) -> Option<&Row> {
         let is_unsplit = |row: &Row| row.cells.len() == 1 && !row.is_comment();
         let title = self.rows[..header].iter().rposition(is_unsplit)?;
+        let is_named = names::has_common(&self.rows[header]);
+        let is_list = !is_named && names::has_only_common(&self.rows[title]);
+        let has_header =
+            self.look(header) == Look::Names || (!self.has_lone_words() && self.is_header(header));
         let is_table = separator == b'\t'
             || self.options.selects_later_column()
             || (separator != b'|' && self.is_set_off(title, header))
             || self.rows[header].cells.iter().any(|cell| cell.is_quoted)
-            || self.look(header) == Look::Names
-            || self.names_years(header);
+            || (has_header && !is_list);
         (!is_table).then_some(&self.rows[title])
     }
 
     /// True if several rows are a single word. A list has such rows, whereas a table has at most one, as its title.
-    pub fn has_lone_words(&self) -> bool {
+    fn has_lone_words(&self) -> bool {
         let is_word =
             |text: &[u8]| !text.contains(&b' ') && !text.iter().all(u8::is_ascii_punctuation);
         let unsplit = self.rows.iter().filter(|row| row.cells.len() == 1 && !row.is_comment());
@@ -121,62 +123,98 @@ impl<'a> Head<'a> {
         self.rows[upper..=lower].windows(2).any(|it| it[0].next_line < it[1].line)
     }
 
-    /// Checks the row that is about to become the header. Returns the doubt that is too small for an error.
-    pub fn check(&self, at: usize) -> Result<Option<String>, ReadError> {
-        let (row, names) = (&self.rows[at], self.shown(at));
-        let body = self.body();
-        let may_be_title = at < body
-            && self.options.skip_lines.is_none()
-            && (row.filled().count() == 1 || self.look(body) != Look::Data);
-        let as_title = may_be_title.then(|| {
+    /// Refuses the row that is about to become the header if it may be something else.
+    pub fn check(&self, at: usize) -> Result<(), ReadError> {
+        let (row, shown, body) = (&self.rows[at], self.shown(at), self.body());
+        let is_place_open = self.options.skip_lines.is_none();
+        let why = if is_place_open && at < body && self.looks_like_names(body) {
             format!(
-                "{names} is taken as the header; use --skip-lines {} if it is a title, or --skip-lines {} to confirm",
+                "{shown} may be the header or a title; use --skip-lines {} if it is a title, or --skip-lines {} if not",
                 self.rows[body].line - 1,
                 row.line - 1
             )
-        });
-        if self.options.header.is_some() {
-            return Ok(as_title);
-        }
-        // Alone, `--header yes` could make a title above this row the header.
-        let skip =
-            if at > 0 { format!(", with --skip-lines {}", row.line - 1) } else { String::new() };
-        let advice = format!(
-            "use --header no if it is a record, or --header yes if these are the names{skip}"
-        );
-        if self.is_surely_record(at) {
-            let why =
-                format!("--row-as-json needs a header, but {names} looks like a record; {advice}");
-            return Err(ReadError::bad(row.line, why));
-        }
-        if as_title.is_some() {
-            return Ok(as_title);
-        }
-        let next = self.rows.get(at + 1).filter(|_| self.options.skip_lines.is_none());
-        if let Some(next) = next.filter(|next| !has_groups(next)) {
-            let is_named = self.looks_like_names(at + 1);
-            let doubt = format!(
-                "both {names} and the next row, {}, may be the header; use --skip-lines {} for the second, \
+        } else if self.options.header.is_some() {
+            return Ok(());
+        } else if self.is_surely_record(at) || !self.is_header(at) {
+            // Alone, `--header yes` could make a title above this row the header.
+            let skip = if at > 0 {
+                format!(", with --skip-lines {}", row.line - 1)
+            } else {
+                String::new()
+            };
+            format!(
+                "the table needs a header, but {shown} looks like a record; use --header no if it is one, or \
+                 --header yes if these are the names{skip}"
+            )
+        } else if is_place_open && self.may_be_lower_header(at) {
+            format!(
+                "both {shown} and the next row, {}, may be the header; use --skip-lines {} for the second, \
                  or --header yes if the second is a record",
                 self.shown(at + 1),
-                next.line - 1
-            );
-            // One word above numbers may be a key like `root`.
-            let is_sure =
-                self.look_of_key(at + 1) == Look::Names && self.count(at + 1, Look::Names) > 1;
-            if is_named && is_sure {
-                return Err(ReadError::bad(row.line, doubt));
-            }
-            if is_named || (has_groups(row) && self.look(at + 1) == Look::Unknown) {
-                return Ok(Some(doubt));
-            }
+                self.rows[at + 1].line - 1
+            )
+        } else {
+            return Ok(());
+        };
+        Err(ReadError::bad(row.line, why))
+    }
+
+    /// True if something shows that a row has names.
+    fn is_header(&self, at: usize) -> bool {
+        let row = &self.rows[at];
+        let has_more_names = self.count(at, Look::Names) > self.count(at, Look::Data);
+        match self.look(at) {
+            _ if row.cells.iter().any(|cell| cell.text.starts_with(b"{")) => false,
+            _ if self.names_years(at) || is_numbered(row) || names::has_only_common(row) => true,
+            Look::Names => has_more_names || names::has_common(row),
+            Look::Data => false,
+            Look::Unknown => names::stands_out(row, &self.rows[at + 1..]),
         }
-        let is_below_title = self.rows[..at].iter().any(|it| !it.is_comment());
-        let is_doubtful = row.is_prose()
-            || (self.look(at) == Look::Data && !self.names_years(at))
-            || (is_below_title && self.look(at) == Look::Unknown);
-        let note = format!("{names} is taken as the header, and is not imported; {advice}");
-        Ok(is_doubtful.then_some(note))
+    }
+
+    /// True if a row can hardly be a record. One word above numbers may be a key like `root`.
+    pub fn is_surely_header(&self, at: usize) -> bool {
+        self.has_common(at) || self.count(at, Look::Names) > 1 || self.names_years(at)
+    }
+
+    fn has_common(&self, at: usize) -> bool {
+        self.rows.get(at).is_some_and(names::has_common)
+    }
+
+    /// True if the row below a header may be the real one.
+    fn may_be_lower_header(&self, header: usize) -> bool {
+        let (row, at) = (&self.rows[header], header + 1);
+        let is_more_usual = self.look(at) == Look::Unknown
+            && self.rows.get(at).is_some_and(names::has_only_common)
+            && (has_groups(row) || !names::has_common(row));
+        self.is_second_row_of_names(at) || is_more_usual
+    }
+
+    /// True if a row below the header has names too.
+    pub fn is_second_row_of_names(&self, at: usize) -> bool {
+        let has_named_key = self.look_of_key(at) == Look::Names;
+        self.looks_like_names(at)
+            && !self.has_only_units(at)
+            && ((has_named_key && self.count(at, Look::Names) > 1) || self.has_common(at))
+    }
+
+    /// True for a row with nothing but dashes, and units above numbers.
+    pub fn has_only_units(&self, at: usize) -> bool {
+        let is_unit_or_gap = |(cell, look): (&Cell, Look)| {
+            let text = String::from_utf8_lossy(&cell.text);
+            let text = text.trim_matches([' ', '(', ')', '[', ']']);
+            text.bytes().all(|byte| byte == b'-') || (look == Look::Names && is_unit(text))
+        };
+        at + 1 < self.rows.len()
+            && self.rows[at].cells.len() > 1
+            && self.rows[at].cells.iter().zip(self.looks(at)).all(is_unit_or_gap)
+    }
+
+    /// True if the first row of keys and values may be their header. Names have no path like `app/name`.
+    pub fn may_name_pairs(&self) -> bool {
+        let Some(row) = self.rows.first() else { return false };
+        let has_path = row.cells[0].text.iter().any(|byte| b"/:.".contains(byte));
+        (self.looks_like_names(0) && !has_path) || (row.width() > 1 && names::has_only_common(row))
     }
 
     /// True if all that looks like data in a row is a series of years, above columns that have other numbers. Two numbers
@@ -194,7 +232,8 @@ impl<'a> Head<'a> {
         let data = self.looks(at).enumerate().filter(|(_, look)| *look == Look::Data);
         let years: Option<Vec<_>> = data.map(|(column, _)| named_year(column)).collect();
         match years.as_deref() {
-            None | Some([] | [_]) => false,
+            None | Some([]) => false,
+            Some([_]) => names::has_common(row),
             Some([one, other]) => one.abs_diff(*other) == 1,
             Some(years) => years.is_sorted() || years.iter().rev().is_sorted(),
         }
@@ -204,10 +243,7 @@ impl<'a> Head<'a> {
     fn is_surely_record(&self, at: usize) -> bool {
         let mut keys = self.rows[at..].iter().map(|row| text_of(row.cells.get(self.key_column())?));
         let Some(key) = keys.next().flatten() else { return false };
-        // pandas numbers the columns that have no names.
-        let mut cells = self.rows[at].cells.iter().enumerate();
-        let is_numbered = cells.all(|(number, cell)| cell.text == number.to_string().as_bytes());
-        !is_numbered
+        !is_numbered(&self.rows[at])
             && self.look_of_key(at) == Look::Data
             && self.count(at, Look::Names) == 0
             && keys.flatten().any(|other| is_same_series(key, other))
@@ -260,8 +296,14 @@ impl<'a> Head<'a> {
     }
 }
 
+/// pandas numbers the columns that have no names.
+fn is_numbered(row: &Row) -> bool {
+    let mut cells = row.cells.iter().enumerate();
+    row.cells.len() > 1 && cells.all(|(number, cell)| cell.text == number.to_string().as_bytes())
+}
+
 /// True if cells are blank or repeated, as spreadsheets save merged ones. The first may be blank above an index.
-fn has_groups(row: &Row) -> bool {
+pub fn has_groups(row: &Row) -> bool {
     let cells = &row.cells[..row.width()];
     cells.windows(2).any(|pair| pair[1].is_blank() || pair[0].text == pair[1].text)
 }

@@ -4,8 +4,7 @@
 //! an error, never replaced.
 
 use super::ReadError;
-use encoding_rs::{Encoding, UTF_8};
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 use std::io::{self, BufRead, ErrorKind, Read};
 
 /// The size of one read.
@@ -143,7 +142,8 @@ pub fn open(
     let mut layers = Vec::new();
     if encoding != UTF_8 {
         layers.push(encoding.name().to_owned());
-        input = Input::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(input));
+        let decoder = encoding.new_decoder_without_bom_handling();
+        input = Input::new(Decoded { bytes: input, decoder, state: DecoderResult::OutputFull });
     } else if mark_bytes > 0 {
         layers.push("UTF-8 with a byte order mark".to_owned());
     }
@@ -178,8 +178,40 @@ impl Read for Decompressed {
     }
 }
 
-/// Fails at the first NUL, and at the first U+FFFD that a decoder has written, which is its only report of malformed
-/// bytes. The readers of the formats check UTF-8 themselves, record by record.
+/// Decodes to UTF-8, and fails at the first malformed bytes. `encoding_rs_io` would replace them by U+FFFD, which a text
+/// may also contain. Only [`Input`] reads it, whose buffer has room for any character.
+struct Decoded {
+    bytes: Input,
+    decoder: Decoder,
+    /// `InputEmpty` only after the end of the file.
+    state: DecoderResult,
+}
+
+impl Read for Decoded {
+    fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
+        while self.state == DecoderResult::OutputFull {
+            let bytes = self.bytes.fill_buf()?;
+            let is_last = bytes.is_empty();
+            let (state, read, written) =
+                self.decoder.decode_to_utf8_without_replacement(bytes, target, is_last);
+            self.bytes.consume(read);
+            if is_last || state != DecoderResult::InputEmpty {
+                self.state = state;
+            }
+            if written > 0 {
+                return Ok(written);
+            }
+        }
+        match self.state {
+            DecoderResult::Malformed(..) => {
+                Err(unreadable(self.decoder.encoding(), "is malformed"))
+            }
+            _ => Ok(0),
+        }
+    }
+}
+
+/// Fails at the first NUL. The readers of the formats check UTF-8 themselves, record by record.
 struct Checked {
     text: Input,
     encoding: &'static Encoding,
@@ -188,20 +220,21 @@ struct Checked {
 impl Read for Checked {
     fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
         let text = self.text.fill_buf()?;
-        let is_decoded = self.encoding != UTF_8;
-        let replaced = is_decoded.then(|| memchr::memmem::find(text, "\u{fffd}".as_bytes()));
-        let fault = memchr::memchr(0, text).into_iter().chain(replaced.flatten()).min();
+        let fault = memchr::memchr(0, text);
         if fault == Some(0) {
-            let what = if text[0] == 0 { "has a NUL byte" } else { "is malformed, or has U+FFFD" };
-            return Err(invalid(format!(
-                "read as {}, the text {what}; save it as UTF-8, or name its encoding for an import with --encoding",
-                self.encoding.name()
-            )));
+            return Err(unreadable(self.encoding, "has a NUL byte"));
         }
         let read = (&text[..fault.unwrap_or(text.len())]).read(target)?;
         self.text.consume(read);
         Ok(read)
     }
+}
+
+fn unreadable(encoding: &'static Encoding, what: &str) -> io::Error {
+    invalid(format!(
+        "read as {}, the text {what}; save it as UTF-8, or name its encoding for an import with --encoding",
+        encoding.name()
+    ))
 }
 
 fn invalid(why: String) -> io::Error {

@@ -25,8 +25,15 @@ impl KeyPart {
     }
 }
 
+/// The key of a row, without its prefix.
 pub fn of_row_number(number: u64) -> Bytes {
     sortable(&number.to_string()).into()
+}
+
+/// The number of a row whose key, without its prefix, is `key`.
+pub fn row_number(key: &[u8]) -> Option<u64> {
+    let is_number = key.len() == DIGITS && key.iter().all(u8::is_ascii_digit);
+    str::from_utf8(key).ok().filter(|_| is_number)?.parse().ok()
 }
 
 /// Joins the parts with slashes. Only the last one may contain further ones.

@@ -4,10 +4,12 @@
 //! decides; a single bad row does not change the layout, so it is reported when it is reached.
 
 use super::columns::{self, Columns};
-use super::header::Head;
+use super::header::{Head, has_groups};
 use super::lines::NOT_UTF_8;
+use super::options::ExtraRows;
 use super::rows::{Cell, Dialect, Row, Rows};
-use super::{Charset, Format, Lines, ReadError, ReadOptions, SAMPLE_BYTES, excerpt, tsv};
+use super::tab_dialect::{self, BackslashEvidence, Backslashes};
+use super::{Charset, Format, Lines, ReadError, ReadOptions, SAMPLE_BYTES, excerpt};
 
 /// The separators that are detected. A tab comes first, because it wins a tie.
 const SEPARATORS: [u8; 4] = [b'\t', b',', b';', b'|'];
@@ -18,19 +20,6 @@ const COMPARED_ROWS_MAX: usize = 100;
 /// Separators are counted in this many rows.
 const COUNTED_ROWS_MAX: usize = 1000;
 
-/// The error for [`Backslashes::Undecided`].
-pub const AMBIGUOUS_BACKSLASH: &str = "a backslash may begin an escape like \\t, or be text as in C:\\temp; \
-                                       use --escapes yes or --escapes no";
-
-/// What a backslash in a cell means.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backslashes {
-    Escapes,
-    Text,
-    /// The sample has none. A cell that is valid in both readings is refused.
-    Undecided,
-}
-
 pub struct Layout {
     pub dialect: Dialect,
     pub backslashes: Backslashes,
@@ -38,14 +27,18 @@ pub struct Layout {
     pub header_line: Option<u64>,
     /// The line from which on rows are records.
     pub data_line: u64,
-    /// What the user should check, each with its line.
-    pub doubts: Vec<String>,
+    /// A row of units lies between the header and that line.
+    pub has_units: bool,
+    /// No cell of the sample shows whether quotes are text, so a later one that may be quoted is refused.
+    pub is_quoting_undecided: bool,
 }
 
 /// The beginning of a table, and what is known about it.
 struct Sample<'a> {
     lines: &'a Lines,
     text: Vec<u8>,
+    /// The file goes on after `text`.
+    is_partial: bool,
     format: Option<Format>,
     is_separator_given: bool,
     options: &'a ReadOptions,
@@ -67,8 +60,16 @@ pub fn detect(
         separator = separator.or(Some(named));
         lines.skip(1)?;
     }
-    let text = whole_lines(lines.peek(SAMPLE_BYTES)?);
-    let sample = Sample { lines, text, format, is_separator_given: separator.is_some(), options };
+    let head = lines.peek(SAMPLE_BYTES)?;
+    let (text, is_partial) = (whole_lines(head), head.len() == SAMPLE_BYTES);
+    let sample = Sample {
+        lines,
+        text,
+        is_partial,
+        format,
+        is_separator_given: separator.is_some(),
+        options,
+    };
     sample.check_encoding()?;
     let separators = separator.map_or_else(|| sample.separators(), |separator| vec![separator]);
     let (dialect, header) = match sample.find_header(&separators)? {
@@ -225,22 +226,19 @@ impl Sample<'_> {
     fn layout(&self, mut dialect: Dialect, header: Option<Row>) -> Result<Layout, ReadError> {
         let options = self.options;
         let mut start = header.as_ref().map_or(self.lines.line(), |header| header.line);
-        if self.is_tsv(dialect.separator) && options.quoting.is_none() {
-            let is_literal = options.format == Some(Format::Tsv);
-            dialect.quoting = !is_literal && self.is_all_quoted(dialect, header.as_ref())?;
-        }
+        let quoting = self.quoting(dialect, header.as_ref())?;
+        dialect.quoting = quoting.unwrap_or(false);
         let needs_header = options.stores_rows() || !columns::selected_names(options).is_empty();
         let has_header = header.is_some() || options.header.unwrap_or(needs_header);
-        let mut doubts = Vec::new();
         if has_header && header.is_none() && columns::selected_names(options).is_empty() {
-            start = self.find_unnamed_header(dialect, &mut doubts)?.unwrap_or(start);
+            start = self.find_unnamed_header(dialect)?.unwrap_or(start);
         }
         let mut rows = self.rows(dialect).skip_while(|row| row.line < start).peekable();
         let Some(first) = rows.next() else { return self.layout_without_rows(dialect, start) };
         let mut widest = None;
         if has_header {
             let is_named = header.is_some_and(|it| !columns::has_other_key_column(&it, options));
-            doubts.extend(self.doubt_titles(dialect, &first, is_named)?);
+            self.check_titles(dialect, &first, is_named)?;
         } else if options.stores_rows() {
             widest = self.rows(dialect).max_by_key(|row| row.cells.len());
         } else {
@@ -248,14 +246,34 @@ impl Sample<'_> {
         }
         let columns = Columns::find(widest.as_ref().unwrap_or(&first), has_header, options);
         let columns = columns.map_err(|why| ReadError::bad(first.line, why))?;
-        doubts.extend(columns.renamed().map(|text| format!("line {}: {text}", first.line)));
-        let (header_line, data_line) =
-            if has_header { (Some(first.line), first.next_line) } else { (None, start) };
+        let header_line = has_header.then_some(first.line);
+        let data_line = if has_header { first.next_line } else { start };
+        let units = self.row_of_units(dialect, data_line).filter(|_| has_header);
+        let (has_units, data_line) = (units.is_some(), units.map_or(data_line, |it| it.next_line));
         let padded = rows.take(if has_header { 0 } else { usize::MAX });
         dialect.trim = options.trim.unwrap_or_else(|| is_padded([first].into_iter().chain(padded)));
         let backslashes = self.backslashes(dialect, &columns, has_header, data_line)?;
-        doubts.extend(self.doubt_first_record(dialect, data_line, has_header));
-        Ok(Layout { dialect, backslashes, columns, header_line, data_line, doubts })
+        self.check_first_record(dialect, data_line, has_header)?;
+        let is_quoting_undecided = quoting.is_none();
+        Ok(Layout {
+            dialect,
+            backslashes,
+            columns,
+            header_line,
+            data_line,
+            has_units,
+            is_quoting_undecided,
+        })
+    }
+
+    /// The row that begins in `line`, if it has the units of the columns.
+    fn row_of_units(&self, dialect: Dialect, line: u64) -> Option<Row> {
+        if !self.options.stores_rows() || self.options.extra_rows == Some(ExtraRows::Keep) {
+            return None;
+        }
+        let rows = self.head(dialect, line);
+        let has_units = Head::new(&rows, self.options).has_only_units(0);
+        rows.into_iter().next().filter(|row| has_units && row.line == line)
     }
 
     /// The table is empty, or its first row is invalid or longer than the sample.
@@ -269,25 +287,33 @@ impl Sample<'_> {
         })?;
         dialect.trim = self.options.trim.unwrap_or(false);
         let backslashes = self.backslashes(dialect, &columns, false, start)?;
-        let doubts = Vec::new();
-        Ok(Layout { dialect, backslashes, columns, header_line: None, data_line: start, doubts })
+        Ok(Layout {
+            dialect,
+            backslashes,
+            columns,
+            header_line: None,
+            data_line: start,
+            has_units: false,
+            is_quoting_undecided: false,
+        })
     }
 
-    /// Names the first row above the header that may belong to the table. `is_named`: the header has the names of the
-    /// columns that the import needs.
-    fn doubt_titles(
+    /// Refuses a row above the header that may belong to the table. `is_named`: the header has the names of the columns
+    /// that the import needs.
+    fn check_titles(
         &self,
         dialect: Dialect,
         header: &Row,
         is_named: bool,
-    ) -> Result<Option<String>, ReadError> {
-        let is_sure = is_named
-            || Head::new(&self.head(dialect, header.line), self.options).looks_like_names(0);
+    ) -> Result<(), ReadError> {
+        let below = self.head(dialect, header.line);
+        let is_sure = is_named || Head::new(&below, self.options).is_surely_header(0);
         let may_belong = |row: &Row| {
-            let has_several = row.filled().count() > 1;
-            let is_plain_title =
-                if row.is_comment() { is_sure || !has_several } else { is_sure && !has_several };
-            row.cells.len() >= header.width() && !is_plain_title
+            let has_number = row.filled().any(|cell| cell.text.iter().all(u8::is_ascii_digit));
+            let is_whole = row.width() >= header.width() && (!has_groups(row) || has_number);
+            let is_apart = row.is_comment() || row.next_line < header.line;
+            let has_all_cells = row.cells.len() >= header.width() && row.filled().count() > 1;
+            has_all_cells && !is_apart && (is_whole || !is_sure)
         };
         for row in self.rows_and_errors(dialect) {
             let (line, shown) = match row {
@@ -301,15 +327,16 @@ impl Sample<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            return Ok(Some(format!(
-                "line {line}: {shown} is skipped as a title, and line {} is taken as the header; use --skip-lines {} \
-                 if the table begins in line {line}, or --skip-lines {} to confirm",
+            let why = format!(
+                "{shown} may be a title or a part of the table; use --skip-lines {} if line {} is the header, or \
+                 --skip-lines {} if the table begins here",
+                header.line - 1,
                 header.line,
-                line - 1,
-                header.line - 1
-            )));
+                line - 1
+            );
+            return Err(ReadError::bad(line, why));
         }
-        Ok(None)
+        Ok(())
     }
 
     /// The rows that are compared with each other, from a line on.
@@ -318,11 +345,7 @@ impl Sample<'_> {
     }
 
     /// The line of a header that has none of the names that are looked for. `None` if there is no row.
-    fn find_unnamed_header(
-        &self,
-        dialect: Dialect,
-        doubts: &mut Vec<String>,
-    ) -> Result<Option<u64>, ReadError> {
+    fn find_unnamed_header(&self, dialect: Dialect) -> Result<Option<u64>, ReadError> {
         let rows = self.head(dialect, 0);
         let head = Head::new(&rows, self.options);
         let at = if self.options.skip_lines.is_some() { 0 } else { head.preamble() };
@@ -338,72 +361,63 @@ impl Sample<'_> {
                 row.line - 1,
                 head.shown(at)
             );
-            if head.has_lone_words() {
-                return Err(ReadError::bad(title.line, why));
-            }
-            doubts.push(format!("line {}: {why}", title.line));
+            return Err(ReadError::bad(title.line, why));
         }
-        doubts.extend(head.check(at)?.map(|doubt| format!("line {}: {doubt}", row.line)));
+        head.check(at)?;
         Ok(Some(row.line))
     }
 
-    /// Names a first record that may be a header, or a second row of one. Files as `export` and `range` write them
+    /// Refuses a first record that may be a header, or a second row of one. Files as `export` and `range` write them
     /// are left out: their rows need not be alike.
-    fn doubt_first_record(
+    fn check_first_record(
         &self,
         dialect: Dialect,
         data_line: u64,
         has_header: bool,
-    ) -> Option<String> {
+    ) -> Result<(), ReadError> {
         let options = self.options;
-        let rows = self.head(dialect, data_line);
-        let (head, line) = (Head::new(&rows, options), rows.first()?.line);
         let is_free = !options.selects_columns() && (has_header || self.is_tsv(dialect.separator));
-        (options.header.is_none() && !is_free && head.looks_like_names(0)).then(|| {
-            let advice = if has_header {
-                "remove it if it is a part of the header"
-            } else {
-                "use --header yes if it is the header"
-            };
-            format!("line {line}: {} is imported as a record; {advice}", head.shown(0))
-        })
+        if is_free || options.header.is_some() {
+            return Ok(());
+        }
+        let rows = self.head(dialect, data_line);
+        let head = Head::new(&rows, options);
+        let advice = match has_header {
+            true if head.is_second_row_of_names(0) => {
+                "may be a part of the header; remove it, or use --header yes if it is a record"
+            }
+            false if head.may_name_pairs() => {
+                "may be a header; use --header yes, or --header no if it is a record"
+            }
+            _ => return Ok(()),
+        };
+        Err(ReadError::bad(rows[0].line, format!("{} {advice}", head.shown(0))))
     }
 
-    /// True if every cell of a TSV file is quoted. `header` was read in `dialect`.
-    fn is_all_quoted(&self, dialect: Dialect, header: Option<&Row>) -> Result<bool, ReadError> {
-        let start = header.map_or(0, |header| header.next_line);
-        let rows =
-            |quoting| self.rows(Dialect { quoting, ..dialect }).skip_while(|it| it.line < start);
-        let is_quoted = |row: &Row| row.filled().all(|cell| cell.is_quoted);
-        let mut split = rows(true).filter(|row| row.cells.len() > 1).peekable();
-        let has_records = split.peek().is_some();
-        let are_quoted = split.all(|row| is_quoted(&row));
-        let ambiguous = |line, what: &str| {
-            let why =
-                format!("{what}, but not every cell is quoted; use --quoting yes or --quoting no");
-            Err(ReadError::bad(line, why))
-        };
-        match header {
-            Some(header) if !has_records => return Ok(is_quoted(header)),
-            Some(header) if is_quoted(header) != are_quoted || dialect.quoting != are_quoted => {
-                return ambiguous(header.line, "the header or the records are quoted");
-            }
-            _ if has_records && are_quoted => return Ok(true),
-            _ => {}
+    /// Whether quotes enclose cells; `None` if the sample does not show it. `header` was read in `dialect`.
+    fn quoting(&self, dialect: Dialect, header: Option<&Row>) -> Result<Option<bool>, ReadError> {
+        let options = self.options;
+        let is_literal = options.format == Some(Format::Tsv) && !options.selects_columns();
+        if dialect.quoting
+            || options.quoting.is_some()
+            || is_literal
+            || !self.is_tsv(dialect.separator)
+        {
+            return Ok(Some(dialect.quoting));
         }
-        // A spreadsheet quotes only the cells that need it, such as those with a line break.
-        let is_open = |cell: &Cell| {
-            cell.text.starts_with(b"\"")
-                && cell.text.iter().filter(|&&it| it == b'"').count() % 2 == 1
-        };
-        let mut open_in = None;
-        for row in rows(false) {
-            if let (Some(line), 1) = (open_in, row.cells.len()) {
-                return ambiguous(line, "a quoted cell seems to continue in the next line");
-            }
-            open_in = row.cells.iter().any(is_open).then_some(row.line);
+        let (quoted, literal) = (Dialect { quoting: true, ..dialect }, self.rows(dialect));
+        if !(header.is_some() || options.selects_columns() || options.header == Some(true)) {
+            return tab_dialect::quoting_of_pairs(self.rows(quoted), literal).map(Some);
         }
-        Ok(false)
+        if !self.text.contains(&b'"') {
+            return Ok(None);
+        }
+        let mut rows = self.rows_and_errors(quoted).peekable();
+        // The end of the sample may lie inside a quoted cell.
+        let whole = std::iter::from_fn(|| {
+            rows.next().filter(|row| row.is_ok() || !self.is_partial || rows.peek().is_some())
+        });
+        tab_dialect::quoting_of_table(whole, literal)
     }
 
     /// Without a header, a title cannot be told from a damaged record, so it is neither skipped nor stored.
@@ -461,7 +475,6 @@ impl Sample<'_> {
         Ok(())
     }
 
-    /// `range` prints escapes, and neither a header nor quotes. Spreadsheets write these, and no escapes.
     fn backslashes(
         &self,
         dialect: Dialect,
@@ -469,32 +482,23 @@ impl Sample<'_> {
         has_header: bool,
         data_line: u64,
     ) -> Result<Backslashes, ReadError> {
-        let is_literal = self.options.format == Some(Format::Tsv);
-        match self.options.escapes {
-            Some(true) => return Ok(Backslashes::Escapes),
-            None if is_literal => return Ok(Backslashes::Escapes),
-            None if self.is_tsv(dialect.separator) => {}
-            _ => return Ok(Backslashes::Text),
+        let options = self.options;
+        if !options.escapes.unwrap_or(self.is_tsv(dialect.separator)) {
+            return Ok(Backslashes::Text);
         }
-        let (mut valid_in, mut invalid_in) = (None, None);
+        let mut evidence = BackslashEvidence::default();
         let rows = self.text.contains(&b'\\').then(|| self.rows(dialect)).into_iter().flatten();
         for row in rows.skip_while(|row| row.line < data_line) {
-            let used = row.cells.iter().enumerate().filter(|&(at, _)| columns.is_used(at));
-            for (_, cell) in used.filter(|(_, cell)| cell.text.contains(&b'\\')) {
-                let is_valid = tsv::unescape(&cell.text).is_ok();
-                let first = if is_valid { &mut valid_in } else { &mut invalid_in };
-                first.get_or_insert(row.line);
+            for (_, cell) in row.cells.iter().enumerate().filter(|&(at, _)| columns.is_used(at)) {
+                evidence.add(row.line, &cell.text);
             }
         }
-        match (has_header || dialect.quoting, valid_in, invalid_in) {
-            (true, None, None) => Ok(Backslashes::Undecided),
-            (true, _, Some(_)) => Ok(Backslashes::Text),
-            (true, Some(line), None) => Err(ReadError::bad(line, AMBIGUOUS_BACKSLASH)),
-            (false, Some(valid), Some(line)) if valid < line => {
-                Err(ReadError::bad(line, format!("invalid escape: {AMBIGUOUS_BACKSLASH}")))
-            }
-            (false, ..) => Ok(Backslashes::Escapes),
+        let is_result = columns.is_exported() && options.stores_rows();
+        let is_literal = options.format == Some(Format::Tsv) && !dialect.quoting;
+        if options.escapes.is_some() || is_literal || is_result {
+            return Ok(evidence.escapes());
         }
+        evidence.choose(has_header || dialect.quoting)
     }
 }
 

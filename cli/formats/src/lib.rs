@@ -6,11 +6,15 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
+mod amount;
 mod bad_record;
 mod cell;
 mod columns;
+mod consul;
 mod counts;
 mod deb822;
+mod evidence;
+mod extra_rows;
 mod formula;
 mod header;
 mod inference;
@@ -19,12 +23,15 @@ mod json;
 mod key;
 mod layout;
 mod lines;
+mod names;
 mod object;
 mod options;
+mod own_export;
 mod rows;
 mod sheet;
 mod spellings;
 mod stores;
+mod tab_dialect;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -35,13 +42,14 @@ mod write;
 pub use bad_record::BadRecord;
 pub use cell::ColumnType;
 pub use counts::RowCounts;
-pub use inference::InferredTypes;
+pub use inference::Inferred;
 pub use input::Charset;
 pub use json::Objects;
+pub use key::{of_row_number, row_number};
 pub use lines::Lines;
 pub use object::Object;
-pub use options::{Compression, Format, ReadOptions};
-pub use sheet::SheetFormat;
+pub use options::{Compression, ExtraRows, Format, ReadOptions, yes_or_no};
+pub use sheet::{SheetFormat, SheetRow};
 pub use text::{escape, escape_except, excerpt, printable};
 pub use write::{WriteError, Writer};
 
@@ -118,6 +126,9 @@ pub fn read(
     let skipped_lines = lines.skip(options.skip_lines.unwrap_or(0))?;
     let mut counts = RowCounts { skipped_lines, ..RowCounts::default() };
     let format = choose_format(&mut lines, options)?;
+    let mut options = options.clone();
+    own_export::adjust(&mut lines, format, &mut options)?;
+    let options = &options;
     options.check(format)?;
     let parser = match format {
         Some(Format::Deb822) if options.row_as_json => Parser::Deb822AsJson(lines),
@@ -126,31 +137,25 @@ pub fn read(
         None | Some(Format::Tsv | Format::Csv) => {
             Parser::Table(Box::new(table::Table::open(lines, format, options, &mut counts)?))
         }
-        Some(json) => Parser::Json(Box::new(stores::JsonRecords::new(lines, json, options))),
+        Some(json) => Parser::Json(Box::new(stores::JsonRecords::new(lines, json, options)?)),
     };
     let prefix = options.prefix.clone().unwrap_or_default().into_encoded_bytes();
-    let mut records = Records {
-        parser,
-        layers,
-        prefix,
-        first: None,
-        ended: false,
-        notes: Notes::default(),
-        counts,
-    };
+    let kind = RecordKind::default();
+    let mut records = Records { parser, layers, prefix, first: None, ended: false, kind, counts };
     // The first object of a JSON file shows which program wrote it.
     records.first = records.next().transpose()?;
+    records.kind = records.parser.kind(options);
     Ok(records)
 }
 
-/// Reads a whole table, and chooses the types for [`ReadOptions::inferred`]. `options` must have `infer_types`.
+/// Reads a whole table, for [`ReadOptions::inferred`].
 pub fn infer_types(
     input: impl Read + Send + 'static,
     options: &ReadOptions,
-) -> Result<InferredTypes, ReadError> {
+) -> Result<Option<Inferred>, ReadError> {
     let mut records = read(input, options)?;
     records.try_for_each(|record| record.map(drop))?;
-    records.table().map_or_else(|| Ok(InferredTypes::default()), table::Table::inferred_types)
+    records.inferred()
 }
 
 /// The format by the options, the name and the content. `None` is a table of an unknown kind.
@@ -186,6 +191,44 @@ enum Parser {
     Tsv(Lines),
 }
 
+impl Parser {
+    fn kind(&self, options: &ReadOptions) -> RecordKind {
+        let selected = RecordKind {
+            are_rows: options.stores_rows() || options.key_row_number,
+            are_numbered: options.key_row_number,
+            have_chosen_keys: !options.key_columns.is_empty(),
+            ..RecordKind::default()
+        };
+        let is_dump = !options.selects_columns();
+        match self {
+            Self::Deb822(_) | Self::Deb822AsJson(_) | Self::Tsv(_) => RecordKind::default(),
+            Self::Json(json) => {
+                RecordKind { are_foreign: json.is_foreign(), state_expiry: is_dump, ..selected }
+            }
+            Self::Table(table) => RecordKind {
+                are_numbered: selected.are_rows && table.columns().is_numbered(),
+                state_expiry: is_dump && table.columns().has_ttl(),
+                ..selected
+            },
+        }
+    }
+}
+
+/// What the records of a file are.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecordKind {
+    /// The rows of a table, rather than keys with their values.
+    pub are_rows: bool,
+    /// The keys are the numbers of the rows.
+    pub are_numbered: bool,
+    /// The user has chosen the columns of the keys.
+    pub have_chosen_keys: bool,
+    /// They are from etcd or Consul, so the last one may show that the file cannot be imported.
+    pub are_foreign: bool,
+    /// The format can express expiry, so a record without a time to live is a permanent key.
+    pub state_expiry: bool,
+}
+
 /// The records of a file, in order. They end after the first error.
 pub struct Records {
     parser: Parser,
@@ -194,7 +237,7 @@ pub struct Records {
     prefix: Vec<u8>,
     first: Option<Record>,
     ended: bool,
-    notes: Notes,
+    kind: RecordKind,
     counts: RowCounts,
 }
 
@@ -211,14 +254,8 @@ impl Records {
         [&[format][..], &self.layers[..]].concat().join(", ")
     }
 
-    /// What may be wrong with the [form](Self::form).
-    pub fn doubts(&self) -> &[String] {
-        self.table().map(table::Table::doubts).unwrap_or_default()
-    }
-
-    /// The key of the first record, until that is taken.
-    pub fn first_key(&self) -> Option<Bytes> {
-        self.first.as_ref().map(|record| record.key.clone())
+    pub const fn kind(&self) -> RecordKind {
+        self.kind
     }
 
     /// The rows so far that did not become complete records.
@@ -226,19 +263,16 @@ impl Records {
         &self.counts
     }
 
-    /// What the records so far have lost or kept that the user may not expect.
-    pub fn notes(&self) -> Vec<String> {
-        let note = |Note { text, first_line, count, .. }: &Note| match count {
-            1 => format!("line {first_line}: {text}"),
-            _ => format!("line {first_line} and {} more: {text}", count - 1),
-        };
-        self.notes.0.iter().map(note).chain(self.table().and_then(table::Table::advice)).collect()
+    /// True if this is a first pass, whose cells are not typed yet.
+    pub fn infers_types(&self) -> bool {
+        matches!(&self.parser, Parser::Table(table) if table.infers_types())
     }
 
-    fn table(&self) -> Option<&table::Table> {
+    /// What the rows so far have shown, for [`ReadOptions::inferred`]. `None` if a second pass needs nothing of it.
+    pub fn inferred(&self) -> Result<Option<Inferred>, ReadError> {
         match &self.parser {
-            Parser::Table(table) => Some(table),
-            _ => None,
+            Parser::Table(table) => table.inferred(),
+            _ => Ok(None),
         }
     }
 
@@ -246,8 +280,8 @@ impl Records {
         let parsed = match &mut self.parser {
             Parser::Deb822(lines) => deb822::next(lines)?,
             Parser::Deb822AsJson(lines) => deb822::next_as_json(lines)?,
-            Parser::Json(json) => json.next_record(&mut self.notes)?,
-            Parser::Table(table) => table.next_record(&mut self.notes, &mut self.counts)?,
+            Parser::Json(json) => json.next_record()?,
+            Parser::Table(table) => table.next_record(&mut self.counts)?,
             Parser::Tsv(lines) => tsv::next(lines, &mut self.counts)?,
         };
         let Some((line, mut record)) = parsed else { return Ok(None) };
@@ -281,28 +315,3 @@ impl Iterator for Records {
 
 /// The next record of a parser with the number of its first line, or `None` at the end of the file.
 type Parsed = Result<Option<(u64, Record)>, ReadError>;
-
-/// One note for each kind of finding.
-#[derive(Default)]
-struct Notes(Vec<Note>);
-
-struct Note {
-    kind: &'static str,
-    text: String,
-    first_line: u64,
-    count: u64,
-}
-
-impl Notes {
-    fn add(&mut self, line: u64, text: &'static str) {
-        self.add_described(line, text, || text.to_owned());
-    }
-
-    /// `text` describes the first finding of its kind.
-    fn add_described(&mut self, line: u64, kind: &'static str, text: impl FnOnce() -> String) {
-        match self.0.iter_mut().find(|note| note.kind == kind) {
-            Some(note) => note.count += 1,
-            None => self.0.push(Note { kind, text: text(), first_line: line, count: 1 }),
-        }
-    }
-}

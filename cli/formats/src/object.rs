@@ -62,6 +62,10 @@ impl Object {
         }
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.members.iter().map(|member| member.0.as_str())
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.members.iter().any(|member| member.0.eq_ignore_ascii_case(name))
     }
@@ -150,6 +154,10 @@ pub fn json_object<'a>(members: impl Iterator<Item = (&'a str, Vec<u8>)>) -> Vec
 
 pub fn json_string(text: &str) -> Vec<u8> {
     serde_json::to_vec(text).expect("every string has a form in JSON")
+}
+
+pub fn push_string(json: &mut Vec<u8>, text: &str) {
+    serde_json::to_writer(json, text).expect("every string has a form in JSON");
 }
 
 pub fn decode_base64(name: &str, text: &[u8]) -> Result<Bytes, BadRecord> {

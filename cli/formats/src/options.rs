@@ -1,6 +1,6 @@
 //! What the user says about a file.
 
-use super::{Charset, ColumnType, ReadError};
+use super::{Charset, ColumnType, Inferred, ReadError};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -63,6 +63,13 @@ fn extension(path: &Path) -> Option<String> {
     Some(path.extension()?.to_str()?.to_ascii_lowercase())
 }
 
+/// What becomes of a row that may be no record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum ExtraRows {
+    Skip,
+    Keep,
+}
+
 /// How to read a file. What is `None` is detected.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ReadOptions {
@@ -98,21 +105,25 @@ pub struct ReadOptions {
     #[arg(long, value_name = "COLUMN")]
     pub value_column: Option<String>,
 
-    /// Store each whole row, or paragraph of a package index, as a JSON object
+    /// Store each whole row, or paragraph of a package index, as a JSON object. Columns get the types of their cells
     #[arg(long, conflicts_with = "value_column")]
     pub row_as_json: bool,
 
-    /// Store rows as JSON with numbers, booleans and nulls where a whole column has them. Without a key column, rows are numbered
+    /// Like --row-as-json for CSV and TSV; without a key column, rows are numbered
     #[arg(long, conflicts_with = "value_column")]
     pub infer_types: bool,
 
-    /// Store rows as JSON with this type for a column: text, number, decimal-comma or boolean. Can be repeated
+    /// Store rows as JSON with this type for a column: text, number, decimal-comma or boolean. Can be repeated; * means all other columns
     #[arg(long = "type", value_name = "COLUMN=TYPE", value_parser = column_type, conflicts_with = "value_column")]
     pub types: Vec<(String, ColumnType)>,
 
-    /// The types of all columns, from a first pass over the file.
+    /// The result of a first pass over the table. Without it, cells without a given type are text.
     #[arg(skip)]
-    pub inferred: Vec<ColumnType>,
+    pub inferred: Option<Inferred>,
+
+    /// Numbered rows begin after this number.
+    #[arg(skip)]
+    pub rows_before: u64,
 
     /// Separator of cells: one character, or tab
     #[arg(long, alias = "delimiter", value_name = "CHARACTER", value_parser = separator)]
@@ -133,6 +144,22 @@ pub struct ReadOptions {
     /// Whether to remove spaces around cells that are not quoted
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no(), ignore_case = true)]
     pub trim: Option<bool>,
+
+    /// What to do with rows that look like totals, units or comments [default: skip those that surely are, and refuse others]
+    #[arg(long, value_enum, ignore_case = true)]
+    pub extra_rows: Option<ExtraRows>,
+
+    /// Accept a table that ends inside a row, and the output of `etcdctl get` with --limit or --keys-only
+    #[arg(long)]
+    pub allow_incomplete: bool,
+
+    /// Accept keys that have a lease in etcd. They will not expire
+    #[arg(long)]
+    pub drop_leases: bool,
+
+    /// Accept keys that have flags in Consul. The flags are not stored
+    #[arg(long)]
+    pub drop_flags: bool,
 }
 
 impl ReadOptions {
@@ -154,7 +181,7 @@ impl ReadOptions {
     }
 
     /// True if each value is a whole row as JSON.
-    pub fn stores_rows(&self) -> bool {
+    pub(super) fn stores_rows(&self) -> bool {
         self.row_as_json || self.has_types() || (self.key_row_number && self.value_column.is_none())
     }
 
@@ -198,8 +225,8 @@ impl ReadOptions {
     }
 }
 
-/// The help lists only the first word of each kind.
-fn yes_or_no() -> impl TypedValueParser<Value = bool> {
+/// Parses the value of a switch. The help lists only the first word of each kind.
+pub fn yes_or_no() -> impl TypedValueParser<Value = bool> {
     let value = |name, aliases: [&'static str; 5]| PossibleValue::new(name).aliases(aliases);
     let yes = value("yes", ["y", "true", "t", "on", "1"]);
     let no = value("no", ["n", "false", "f", "off", "0"]);

@@ -21,6 +21,8 @@ pub struct Cell {
     pub is_quoted: bool,
     /// A space followed the separator, and was removed.
     pub was_padded: bool,
+    /// The file has another form for null, so an empty text is a string.
+    pub is_never_null: bool,
 }
 
 impl Cell {
@@ -83,6 +85,8 @@ pub struct Rows {
     last_line: u64,
     /// The rows so far that were skipped because all their cells are blank.
     pub blank_rows: u64,
+    /// False once the last line was read, if the file ends inside it.
+    pub has_line_end: bool,
 }
 
 impl Rows {
@@ -95,7 +99,15 @@ impl Rows {
             .terminator(csv::Terminator::Any(b'\n'))
             // After an empty line the parser does not take the start of a cell for a byte order mark.
             .from_reader(VecDeque::from([b'\n']));
-        Self { lines, dialect, parser, record: csv::ByteRecord::new(), last_line: 0, blank_rows: 0 }
+        Self {
+            lines,
+            dialect,
+            parser,
+            record: csv::ByteRecord::new(),
+            last_line: 0,
+            blank_rows: 0,
+            has_line_end: true,
+        }
     }
 
     /// Returns the next row that is not blank. After an error, reading continues with the next line.
@@ -150,6 +162,7 @@ impl Rows {
             }
             let end = text.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |at| at + 1);
             let (mut body, end) = text.split_at(end);
+            self.has_line_end = !end.is_empty();
             if state == State::Start {
                 // Files that were joined have a mark at the start of each part.
                 body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);

@@ -1,10 +1,16 @@
 //! The rows of a query's result as CSV or TSV.
 //!
 //! Invariants: no text begins like a formula, also if a spreadsheet splits the line at another separator; numbers are
-//! unchanged; no control character but tabs and line ends is written.
+//! unchanged; no control character but tabs and line ends is written; [`restore`] undoes what the marks of a row name.
 
-use super::formula::{begins_formula, is_negative_number};
-use super::{escape, escape_except};
+use super::columns::MARKS;
+use super::formula::{begins_formula, is_negative_number, is_number};
+use super::rows::Cell;
+use super::{BadRecord, escape, escape_except, excerpt, tsv};
+use rangedb_types::text::is_control;
+
+/// The places after which a marked cell has an added apostrophe, if it has any there.
+const BREAKS: [char; 4] = [',', ';', '\t', '\n'];
 
 /// The format of a result for spreadsheets and other programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -15,55 +21,139 @@ pub enum SheetFormat {
     Tsv,
 }
 
+/// A row without its marks, and these.
+pub struct SheetRow {
+    pub line: String,
+    /// Words like `2:apostrophe`, which name a column and how its cell was changed. Usually empty.
+    pub marks: String,
+}
+
 impl SheetFormat {
-    /// The line with the names of the columns.
-    pub fn header(self, names: &[String]) -> String {
-        self.line(names.iter().map(|name| self.text_cell(name)))
+    /// True if a name is changed in the header, which then needs the column of marks.
+    pub fn changes_names(self, names: &[String]) -> bool {
+        names.iter().any(|name| self.has_formula(name))
     }
 
-    /// The line for the JSON texts of a row.
-    pub fn row(self, cells: &[String]) -> String {
-        self.line(cells.iter().map(|json| match serde_json::from_str::<Option<String>>(json) {
-            Ok(Some(text)) => self.text_cell(&text),
-            Ok(None) => String::new(),
-            Err(_) if json.starts_with(['{', '[', '"']) => self.text_cell(json),
-            Err(_) => json.clone(),
-        }))
+    /// The line with the names of the columns. `has_marks`: the rows end with their marks.
+    pub fn header(self, names: &[String], has_marks: bool) -> String {
+        let cell = |name: &String| match has_marks {
+            true => self.written(&self.with_apostrophes(name)).0,
+            false => self.written(name).0,
+        };
+        self.line(names.iter().map(cell).chain(has_marks.then(|| MARKS.to_owned())).collect())
     }
 
-    fn line(self, cells: impl Iterator<Item = String>) -> String {
-        let cells: Vec<_> = cells.collect();
+    /// The row for the JSON texts of its cells.
+    pub fn row(self, cells: &[String]) -> SheetRow {
+        let mut marks = Vec::new();
+        let cells = (1..).zip(cells).map(|(column, json): (usize, _)| {
+            let mut text = match serde_json::from_str::<Option<String>>(json) {
+                Ok(Some(text)) => text,
+                Ok(None) => return String::new(),
+                Err(_) if json.starts_with(['{', '[', '"']) => json.clone(),
+                Err(_) => return json.clone(),
+            };
+            if self.has_formula(&text) {
+                marks.push(format!("{column}:apostrophe"));
+                text = self.with_apostrophes(&text);
+            }
+            let (cell, has_escapes) = self.written(&text);
+            marks.extend(has_escapes.then(|| format!("{column}:escapes")));
+            cell
+        });
+        let line = self.line(cells.collect());
+        SheetRow { line, marks: marks.join(" ") }
+    }
+
+    /// What precedes the marks of a row.
+    pub const fn separator(self) -> &'static str {
         match self {
-            // Readers skip an empty line.
-            Self::Csv if cells == [""] => "\"\"".to_owned(),
-            Self::Csv => cells.join(","),
-            Self::Tsv => cells.join("\t"),
+            Self::Csv => ",",
+            Self::Tsv => "\t",
         }
     }
 
-    fn text_cell(self, text: &str) -> String {
+    fn line(self, cells: Vec<String>) -> String {
+        // Readers skip an empty line.
+        if self == Self::Csv && cells == [""] {
+            return "\"\"".to_owned();
+        }
+        cells.join(self.separator())
+    }
+
+    /// The cell for a text, and whether it has escapes that the format does not imply.
+    fn written(self, text: &str) -> (String, bool) {
         if self == Self::Tsv {
-            return without_formulas(&escape(text.as_bytes()), &[';', ',']);
+            return (escape(text.as_bytes()), false);
         }
-        let lines = text.split("\r\n").map(|it| escape_except(it.as_bytes(), &['\\', '\t', '\n']));
-        let text = without_formulas(&lines.collect::<Vec<_>>().join("\r\n"), &[';', '\t', '\n']);
-        if text.is_empty() || text.trim() != text || text.contains([',', ';', '"', '\t', '\n']) {
-            return format!("\"{}\"", text.replace('"', "\"\""));
+        let is_hidden = |it: char| is_control(it) && it != '\t' && it != '\n';
+        let has_escapes = text.split("\r\n").any(|line| line.contains(is_hidden));
+        let text = match has_escapes {
+            true => escape_except(text.as_bytes(), &['\t', '\n']),
+            false => text.to_owned(),
+        };
+        let needs_quotes = text.is_empty()
+            || text.trim() != text
+            || text.starts_with('#')
+            || text.contains([',', ';', '"', '\t', '\n']);
+        (
+            if needs_quotes { format!("\"{}\"", text.replace('"', "\"\"")) } else { text },
+            has_escapes,
+        )
+    }
+
+    /// The parts of a text between [`BREAKS`], each with whether a spreadsheet may begin a formula there.
+    fn parts(self, text: &str) -> impl Iterator<Item = (&str, bool)> {
+        // Quotes protect the commas of CSV, and escapes the tabs and line ends of TSV.
+        let splits: &[char] = if self == Self::Csv { &[';', '\t', '\n'] } else { &[';', ','] };
+        let mut before: Option<&str> = None;
+        text.split_inclusive(BREAKS).map(move |part| {
+            let is_formula = match before.replace(part) {
+                None => part.starts_with(['\t', '\r', '\n']) || begins_formula(part),
+                Some(before) => {
+                    let is_whole = part.ends_with(splits) || !part.ends_with(BREAKS);
+                    let is_harmless = is_whole && is_negative_number(part);
+                    before.ends_with(splits) && begins_formula(part) && !is_harmless
+                }
+            };
+            (part, is_formula)
+        })
+    }
+
+    fn has_formula(self, text: &str) -> bool {
+        !is_number(text) && self.parts(text).any(|(_, is_formula)| is_formula)
+    }
+
+    /// Puts an apostrophe before each formula, and before each apostrophe that [`without_apostrophes`] would remove.
+    fn with_apostrophes(self, text: &str) -> String {
+        let mut safe = String::with_capacity(text.len() + 1);
+        for (part, is_formula) in self.parts(text) {
+            safe.extend((is_formula || part.starts_with('\'')).then_some('\''));
+            safe.push_str(part);
         }
-        text
+        safe
     }
 }
 
-/// Puts an apostrophe wherever a formula could begin: at the start, and after each of `separators`.
-fn without_formulas(text: &str, separators: &[char]) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for part in text.split_inclusive(separators) {
-        let is_harmless = !safe.is_empty() && is_negative_number(part);
-        let begins_with_break = safe.is_empty() && part.starts_with(['\t', '\r', '\n']);
-        if begins_with_break || (begins_formula(part) && !is_harmless) {
-            safe.push('\'');
+pub fn without_apostrophes(text: &str) -> String {
+    text.split_inclusive(BREAKS).map(|part| part.strip_prefix('\'').unwrap_or(part)).collect()
+}
+
+/// Undoes the changes that [`SheetRow::marks`] names.
+pub fn restore(cells: &mut [Cell], marks: &str) -> Result<(), BadRecord> {
+    for mark in marks.split_whitespace().rev() {
+        let (column, change) = mark.split_once(':').unwrap_or_default();
+        let at = column.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
+        match (at.and_then(|at| cells.get_mut(at)), change) {
+            (Some(cell), "escapes") => cell.text = tsv::unescape(&cell.text)?.into(),
+            (Some(cell), "apostrophe") => {
+                cell.text = without_apostrophes(str::from_utf8(&cell.text)?).into_bytes();
+            }
+            _ => {
+                let word = excerpt(mark.as_bytes());
+                return Err(BadRecord::Invalid(format!("unknown word `{word}` in {MARKS}")));
+            }
         }
-        safe.push_str(part);
     }
-    safe
+    Ok(())
 }

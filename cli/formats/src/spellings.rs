@@ -1,28 +1,29 @@
-//! Finds cells of a column that differ as text and are equal as numbers, such as the versions `3.1` and `3.10`.
+//! Finds cells of a column that differ in their digits and are equal as numbers, such as the versions `3.1` and `3.10`.
 //!
-//! Invariant: memory is limited by [`NUMBERS_MAX`]. Beyond it, the forms of the numbers decide, which may raise a
-//! doubt without cause.
+//! Invariant: memory is limited by [`NUMBERS_MAX`]. Beyond it, [`Fractions`] tells whether such cells are possible.
 
 use super::cell::Numeral;
 use std::collections::HashMap;
-use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-/// The different numbers of all columns whose spellings are kept. Each takes 16 bytes.
+/// The different numbers of all columns whose spellings are kept. Each takes 24 bytes.
 const NUMBERS_MAX: usize = 200_000;
+/// Fractions with more significant digits are not compared.
+const FRACTION_DIGITS_MAX: usize = 24;
 
-/// The hash of the first spelling, by the hash of a number and its column.
+/// The length of the first spelling, by the column and the bits of the number.
 #[derive(Default)]
-pub struct Spellings(HashMap<u64, u64>);
+pub struct Spellings(HashMap<(usize, u64), usize>);
 
 impl Spellings {
-    /// True if an earlier cell of the column is the same number, and is written differently.
-    pub fn add(&mut self, column: impl Hash, numeral: &Numeral, text: &str) -> bool {
-        // The sum makes 0 of -0.
-        let (number, spelling) = (hash((column, (numeral.size + 0.0).to_bits())), hash(text));
+    /// True if an earlier cell of the column is the same number with other digits.
+    pub fn add(&mut self, column: usize, numeral: &Numeral) -> bool {
+        // The sum makes 0 of -0, which rounding leaves in measurements.
+        let number = (column, (numeral.size + 0.0).to_bits());
+        let length = numeral.json.trim_start_matches('-').len();
         match self.0.get(&number) {
-            Some(first) => *first != spelling,
+            Some(first) => *first != length,
             None if self.is_full() => false,
-            None => self.0.insert(number, spelling).is_some(),
+            None => self.0.insert(number, length).is_some(),
         }
     }
 
@@ -31,30 +32,19 @@ impl Spellings {
     }
 }
 
-fn hash(value: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
-}
-
-/// The lengths of the fractions in a column.
+/// The first length of a fraction in a column, for each number of digits before its final zeros.
 #[derive(Clone, Copy, Default)]
-pub struct Fractions {
-    digits_min: Option<usize>,
-    /// Of those that end with a zero.
-    padded_digits_max: usize,
-}
+pub struct Fractions([Option<u8>; FRACTION_DIGITS_MAX]);
 
 impl Fractions {
-    /// True if one of the numbers so far has a zero at its end, and another one has fewer digits after its point.
+    /// True if an earlier fraction has as many significant digits and another number of zeros, as `2.5` has for `3.10`.
     pub fn add(&mut self, numeral: &Numeral) -> bool {
-        let mantissa = numeral.json.split(['e', 'E']).next().unwrap_or_default();
-        let fraction = mantissa.split_once('.').map_or("", |(_, fraction)| fraction);
-        if fraction.ends_with('0') {
-            self.padded_digits_max = self.padded_digits_max.max(fraction.len());
+        if numeral.json.contains(['e', 'E']) {
+            return false;
         }
-        let digits_min = self.digits_min.map_or(fraction.len(), |it| it.min(fraction.len()));
-        self.digits_min = Some(digits_min);
-        self.padded_digits_max > digits_min
+        let fraction = numeral.json.split_once('.').map_or("", |(_, fraction)| fraction);
+        let length = u8::try_from(fraction.len()).unwrap_or(u8::MAX);
+        let first = self.0.get_mut(fraction.trim_end_matches('0').len());
+        first.is_some_and(|first| *first.get_or_insert(length) != length)
     }
 }

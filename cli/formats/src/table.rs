@@ -2,26 +2,28 @@
 //!
 //! Invariant: a row that contradicts the layout is refused, never read in another way.
 
-use super::cell::is_among;
-use super::inference::{Inference, InferredTypes};
-use super::layout::{self, AMBIGUOUS_BACKSLASH, Backslashes, Layout, separator_name};
+use super::columns::Columns;
+use super::extra_rows::{self, Label};
+use super::inference::{Inference, Inferred};
+use super::layout::{self, Layout, separator_name};
+use super::options::ExtraRows;
 use super::rows::{Cell, Row, Rows};
-use super::{
-    BadRecord, Format, Lines, Notes, Parsed, ReadError, ReadOptions, Record, RowCounts, excerpt,
-    tsv,
+use super::tab_dialect::{
+    AMBIGUOUS_BACKSLASH, AMBIGUOUS_QUOTE, Backslashes, END_OF_COPY, NULL, may_be_quoted,
 };
-
-/// Without `--infer-types`, numbers are looked for in this many rows.
-const ADVICE_ROWS_MAX: u64 = 1000;
-/// The first cell of a row with which a spreadsheet sums up the others.
-const TOTALS: [&str; 5] = ["total", "totals", "subtotal", "grand total", "sum"];
+use super::{BadRecord, Format, Lines, Parsed, ReadError, ReadOptions, Record, RowCounts, tsv};
 
 pub struct Table {
     rows: Rows,
     layout: Layout,
     options: ReadOptions,
-    rows_read: u64,
-    inference: Inference,
+    records: u64,
+    /// The line after the last row.
+    next_line: u64,
+    /// The fewest cells of a row so far.
+    cells_min: usize,
+    /// Only in the first pass over rows that become JSON.
+    inference: Option<Inference>,
 }
 
 impl Table {
@@ -35,11 +37,19 @@ impl Table {
         let layout = layout::detect(&mut lines, format, options)?;
         counts.title_lines = layout.header_line.unwrap_or(layout.data_line) - first_line;
         counts.header_rows = u64::from(layout.header_line.is_some());
+        counts.extra_rows = u64::from(layout.has_units);
         counts.header = layout.columns.shown_header();
         lines.skip(layout.data_line - lines.line())?;
-        let rows = Rows::new(lines, layout.dialect);
-        let inference = Inference::new(&layout.columns);
-        Ok(Self { rows, layout, options: options.clone(), rows_read: 0, inference })
+        let infers = options.stores_rows() && options.inferred.is_none();
+        Ok(Self {
+            rows: Rows::new(lines, layout.dialect),
+            options: options.clone(),
+            records: 0,
+            next_line: layout.data_line,
+            cells_min: layout.columns.width(),
+            inference: infers.then(|| Inference::new(&layout.columns)),
+            layout,
+        })
     }
 
     pub fn form(&self) -> String {
@@ -57,121 +67,163 @@ impl Table {
             (dialect.quoting && dialect.separator == b'\t', "quoted cells"),
             (dialect.trim, "spaces around cells removed"),
             (*backslashes == Backslashes::Escapes, "backslash escapes"),
+            (*backslashes == Backslashes::Copy, "the escapes of COPY"),
         ];
         parts.extend(traits.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
         parts.push(columns.form());
         parts.join(", ")
     }
 
-    pub fn doubts(&self) -> &[String] {
-        &self.layout.doubts
+    pub const fn columns(&self) -> &Columns {
+        &self.layout.columns
     }
 
-    /// The types that fit the rows so far.
-    pub fn inferred_types(&self) -> Result<InferredTypes, ReadError> {
-        self.inference.choose(&self.layout.columns, self.layout.dialect.separator)
+    pub const fn infers_types(&self) -> bool {
+        self.inference.is_some()
     }
 
-    pub fn advice(&self) -> Option<String> {
-        self.inference.advice(&self.layout.columns)
+    /// What the rows so far have shown. `None` unless this is a first pass.
+    pub fn inferred(&self) -> Result<Option<Inferred>, ReadError> {
+        let Layout { columns, dialect, .. } = &self.layout;
+        self.inference.as_ref().map(|it| it.choose(columns, dialect.separator)).transpose()
     }
 
-    pub fn next_record(&mut self, notes: &mut Notes, counts: &mut RowCounts) -> Parsed {
-        let row = self.rows.next_row()?;
-        counts.empty_rows = self.rows.blank_rows;
-        let Some(row) = row else { return Ok(None) };
-        self.rows_read += 1;
-        if self.options.infer_types || self.rows_read <= ADVICE_ROWS_MAX {
-            self.inference.add(&row, &self.layout.columns);
+    pub fn next_record(&mut self, counts: &mut RowCounts) -> Parsed {
+        loop {
+            let row = self.rows.next_row()?;
+            counts.empty_rows = self.rows.blank_rows;
+            let Some(row) = row else { return Ok(None) };
+            let (line, is_short) = (row.line, row.cells.len() < self.layout.columns.width());
+            match self.record(row).map_err(|why| ReadError::bad(line, why))? {
+                Some(record) => {
+                    counts.short_rows += u64::from(is_short && self.options.stores_rows());
+                    return Ok(Some((line, record)));
+                }
+                None => counts.extra_rows += 1,
+            }
         }
-        self.add_notes(&row, notes);
-        let (line, cells, width) = (row.line, row.cells.len(), row.width());
-        let record = self.record(row).map_err(|why| ReadError::bad(line, why))?;
+    }
+
+    /// `None` for a row that is no record.
+    fn record(&mut self, mut row: Row) -> Result<Option<Record>, BadRecord> {
+        let is_set_off = std::mem::replace(&mut self.next_line, row.next_line) < row.line;
+        if self.is_comment(&row, is_set_off)? {
+            return Ok(None);
+        }
+        self.check_form(&row)?;
         let columns = &self.layout.columns;
-        let name = |at: usize| excerpt(columns.name(at).as_bytes());
-        if self.options.stores_rows() && cells < columns.width() {
-            counts.short_rows += 1;
-            notes.add_described(line, "short row", || {
-                format!("the row ends before `{}`, and its missing cells are null", name(cells))
-            });
+        for (_, cell) in row.cells.iter_mut().enumerate().filter(|(at, _)| columns.is_used(*at)) {
+            self.decode(cell)?;
         }
-        if width > columns.width() {
-            notes.add_described(line, "long row", || {
-                format!(
-                    "a cell has no name in the header, and is stored as `{}`; does a value contain the separator?",
-                    name(width - 1)
-                )
-            });
+        columns.restore(&mut row)?;
+        if self.options.stores_rows() && self.is_totals(&row)? {
+            return Ok(None);
         }
-        Ok(Some((line, record)))
+        if let Some(inference) = &mut self.inference {
+            inference.add(&row);
+        }
+        self.records += 1;
+        self.layout.columns.record(&row, self.options.rows_before + self.records).map(Some)
     }
 
-    fn record(&self, mut row: Row) -> Result<Record, BadRecord> {
-        let Layout { dialect, backslashes, columns, .. } = &self.layout;
-        if self.options.header.is_none() && columns.repeats_header(&row) {
+    fn is_comment(&self, row: &Row, is_set_off: bool) -> Result<bool, BadRecord> {
+        let Layout { dialect, columns, .. } = &self.layout;
+        let is_tsv = dialect.separator == b'\t';
+        if is_tsv && row.cells.len() == 1 && row.cells[0].text == END_OF_COPY {
+            return Ok(true);
+        }
+        // The keys that `range` and `export` write may begin with anything.
+        let has_any_keys = columns.is_exported() || (is_tsv && !self.options.selects_columns());
+        let is_comment =
+            !has_any_keys && columns.width() > 1 && extra_rows::is_comment(row, is_set_off);
+        if is_comment { self.is_skipped("a comment") } else { Ok(false) }
+    }
+
+    fn is_totals(&mut self, row: &Row) -> Result<bool, BadRecord> {
+        let label = extra_rows::label_of(row);
+        if label == Label::Record || self.options.extra_rows == Some(ExtraRows::Keep) {
+            return Ok(false);
+        }
+        let has_sums = match (&mut self.inference, &self.options.inferred) {
+            (Some(inference), _) => {
+                inference.add_if_totals(row, if label == Label::Totals { 1 } else { 2 })
+            }
+            (None, found) => {
+                found.as_ref().is_some_and(|it| it.total_lines.binary_search(&row.line).is_ok())
+            }
+        };
+        if has_sums || label == Label::MaybeTotals {
+            return Ok(has_sums);
+        }
+        self.is_skipped("totals, but its numbers are not the sums of the rows above")
+    }
+
+    /// Lets the user decide about a row that may be no record.
+    fn is_skipped(&self, what: &str) -> Result<bool, BadRecord> {
+        let choice = self.options.extra_rows.ok_or_else(|| {
+            BadRecord::Invalid(format!(
+                "the row looks like {what}; give --extra-rows skip, or --extra-rows keep if it is a record"
+            ))
+        })?;
+        Ok(choice == ExtraRows::Skip)
+    }
+
+    fn check_form(&mut self, row: &Row) -> Result<(), BadRecord> {
+        let Layout { dialect, columns, is_quoting_undecided, .. } = &self.layout;
+        if self.options.header.is_none() && columns.repeats_header(row) {
             return Err(BadRecord::invalid(
                 "the header is repeated; remove it, or use --header yes if this is a record",
-            ));
-        }
-        if row.is_comment() && row.cells.len() == 1 && columns.width() > 1 {
-            return Err(BadRecord::invalid(
-                "this looks like a comment; only those above a header are skipped",
             ));
         }
         if row.cells.len() == 1 && !self.options.stores_rows() {
             return Err(BadRecord::MissingSeparator(separator_name(dialect.separator)));
         }
-        for (_, cell) in row.cells.iter_mut().enumerate().filter(|(at, _)| columns.is_used(*at)) {
-            if layout::needs_utf_8(&self.options) {
-                std::str::from_utf8(&cell.text)?;
-            }
-            if *backslashes == Backslashes::Text || !cell.text.contains(&b'\\') {
-                continue;
-            }
-            match (backslashes, tsv::unescape(&cell.text)) {
-                (Backslashes::Escapes, Ok(bytes)) => cell.text = bytes.into(),
-                (Backslashes::Escapes, Err(why)) => {
-                    return Err(BadRecord::Invalid(format!("{why}, or --escapes no")));
-                }
-                (_, Ok(_)) => return Err(BadRecord::invalid(AMBIGUOUS_BACKSLASH)),
-                (_, Err(_)) => {}
-            }
+        if *is_quoting_undecided && row.cells.iter().any(may_be_quoted) {
+            return Err(BadRecord::invalid(AMBIGUOUS_QUOTE));
         }
-        columns.record(&row, self.rows_read)
+        let is_cut_off = !self.rows.has_line_end && row.cells.len() < self.cells_min;
+        if is_cut_off && !self.options.allow_incomplete {
+            return Err(BadRecord::invalid(
+                "the last row lacks cells and a line end, so the file seems cut off; get the whole file, or give \
+                 --allow-incomplete",
+            ));
+        }
+        self.cells_min = self.cells_min.min(row.cells.len());
+        Ok(())
     }
 
-    /// Notes what is stored as it is written, but may not be meant so.
-    fn add_notes(&self, row: &Row, notes: &mut Notes) {
-        let (options, Layout { dialect, columns, header_line, .. }) = (&self.options, &self.layout);
-        let is_detected = options.header.is_none() && options.skip_lines.is_none();
-        if self.rows_read == 1 && is_detected && header_line.is_none() && row.width() == 1 {
-            notes.add(row.line, "a key with an empty value; if it is a title, use --skip-lines");
+    /// Replaces a cell as it is written by what it means.
+    fn decode(&self, cell: &mut Cell) -> Result<(), BadRecord> {
+        let (options, Layout { dialect, backslashes, .. }) = (&self.options, &self.layout);
+        if layout::needs_utf_8(options) {
+            std::str::from_utf8(&cell.text)?;
         }
-        if row.is_prose() && !columns.is_exported() {
-            notes.add(
-                row.line,
-                "a row that begins with `# ` is imported; remove it if it is a comment",
-            );
+        let is_tsv = dialect.separator == b'\t';
+        if options.stores_rows() && options.trim.is_none() && !is_tsv && !cell.is_quoted {
+            let trimmed = cell.text.trim_ascii();
+            if trimmed.len() < cell.text.len() {
+                cell.text = trimmed.to_vec();
+            }
         }
-        let label = row.filled().next().filter(|_| options.stores_rows());
-        if label.is_some_and(|cell| is_among(String::from_utf8_lossy(&cell.text).trim(), &TOTALS)) {
-            notes.add(
-                row.line,
-                "a row of totals is imported, and counts in sums; remove it if it is no record",
-            );
+        let is_copy = *backslashes == Backslashes::Copy;
+        let has_nulls = is_copy || (is_tsv && options.stores_rows());
+        if has_nulls && cell.text == NULL {
+            cell.text.clear();
+            return Ok(());
         }
-        let has = |is_odd: fn(&Cell) -> bool| {
-            row.cells.iter().enumerate().any(|(at, cell)| columns.is_used(at) && is_odd(cell))
-        };
-        let is_padded = |cell: &Cell| {
-            !cell.is_quoted && (cell.text.starts_with(b" ") || cell.text.ends_with(b" "))
-        };
-        if options.trim.is_none() && !columns.is_exported() && has(is_padded) {
-            notes.add(row.line, "spaces around a cell are kept; --trim yes removes them");
+        cell.is_never_null = is_copy;
+        if *backslashes == Backslashes::Text || !cell.text.contains(&b'\\') {
+            return Ok(());
         }
-        let is_enclosed = |cell: &Cell| matches!(cell.text[..], [b'"', .., b'"']);
-        if options.quoting.is_none() && !dialect.quoting && has(is_enclosed) {
-            notes.add(row.line, "quotes around a cell are kept; --quoting yes removes them");
+        let unescape = if is_copy { tsv::unescape_copy } else { tsv::unescape };
+        match (backslashes, unescape(&cell.text)) {
+            (Backslashes::Undecided, Ok(_)) => Err(BadRecord::invalid(AMBIGUOUS_BACKSLASH)),
+            (Backslashes::Undecided, Err(_)) => Ok(()),
+            (_, Ok(bytes)) => {
+                cell.text = bytes.into();
+                Ok(())
+            }
+            (_, Err(why)) => Err(BadRecord::Invalid(format!("{why}, or --escapes no"))),
         }
     }
 }

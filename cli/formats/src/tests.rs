@@ -116,6 +116,7 @@ fn cells_and_fields_keep_their_text() {
         ("a.csv --header yes", b"id,name\n1,Ada", &["1=Ada"]),
         ("a.csv --encoding utf-16le", b"a\0,\0b\0", &["a=b"]),
         ("a.csv", b"a,\xef\xbf\xbd", &["a=\u{fffd}"]),
+        ("a.csv", b"\xff\xfea\0,\0\xfd\xff", &["a=\u{fffd}"]),
         ("a.csv --encoding cp1252", b"a,Zo\xeb \x80", &["a=Zoë €"]),
         ("a.csv", b"key,value,expires_in_ms\na,1,500.0\nb,2,", &["a=1@500", "b=2"]),
         ("a.csv --key-column ID --value-column name", b"Title\nname,x,id\nAda,,007", &["007=Ada"]),
@@ -124,7 +125,7 @@ fn cells_and_fields_keep_their_text() {
         ("a --key-column id --row-as-json", br#"[{"n": [1.10, " "], "id": 7}]"#, &[r#"7={"n":[1.10," "],"id":7}"#]),
         ("a --value-column value", br#"{"key":"k","flags":1,"value":{"a": "}"}}"#, &[r#"k={"a":"}"}"#]),
         ("a.json", br#"{"key":"a","value":"","ttl_ms":5}{"key_base64":"Yg==","value":"","expires_in_ms":6,"version":"7"}"#, &["a=@5", "b=@6"]),
-        ("a.json", br#"{"header":{"revision":1}} {"count":1,"kvs":[{"key":"ZQ==","lease":5}]}"#, &["e="]),
+        ("a.json --drop-leases --allow-incomplete", br#"{"header":{"revision":1}} {"count":1,"kvs":[{"key":"ZQ==","lease":5}]}"#, &["e="]),
         ("Packages", b"Package: a\r\nversion: 1\r\n", &["/packages/a/1=Package: a\nversion: 1\n"]),
     ];
     for (line, file, expected) in cases {
@@ -231,18 +232,9 @@ impl Read for Endless {
 fn arrays_are_read_without_their_end() {
     for start in [&b"["[..], b"{\"header\":{},\"kvs\":["] {
         let input = start.chain(Endless(b"{\"key\":\"aw==\",\"value\":\"\"},", 0));
-        let records = read(input, &options("a --format json")).unwrap();
+        let records = read(input, &options("a.json")).unwrap();
         assert_eq!(records.take(1000).map(Result::unwrap).count(), 1000);
     }
-}
-
-#[test]
-fn what_a_file_loses_is_noted() {
-    let etcd = br#"{"kvs":[{"key":"ZQ==","value":"dg==","lease":5}],"more":true,"count":4}"#;
-    let mut records = read(&etcd[..], &options("-")).unwrap();
-    assert_eq!(records.by_ref().count(), 1);
-    let notes = records.notes().join("\n");
-    assert!(notes.contains("lease") && notes.contains("--limit"), "{notes}");
 }
 
 #[test]
@@ -311,7 +303,7 @@ fn what_is_written_is_read_back_or_refused() {
             (Format::Csv, "-", true),
             (Format::Tsv, "a.tsv", lasts),
             (Format::Etcd, "-", lasts),
-            (Format::Consul, "-", lasts && is_text),
+            (Format::Consul, "a --format consul", lasts && is_text),
         ] {
             assert_eq!(write(format, &records).is_ok(), fits, "{format:?}: {records:?}");
             let Ok(writer) = write(format, &records) else { continue };
@@ -325,7 +317,8 @@ fn what_is_written_is_read_back_or_refused() {
             assert!(read_all(name, &part).is_err(), "{}", part.escape_ascii());
             if format == Format::Csv {
                 for row in csv::Reader::from_reader(&file[..]).records().map(Result::unwrap) {
-                    assert!(!row.iter().any(|it| it.starts_with(['=', '+', '-', '@', '\t', '\r'])));
+                    let mut texts = row.iter().filter(|it| !formula::is_number(it));
+                    assert!(!texts.any(|it| it.starts_with(['=', '+', '-', '@', '\t', '\r'])));
                 }
             }
         }

@@ -36,6 +36,15 @@ fn parse(line: &[u8]) -> Result<Record, BadRecord> {
 }
 
 pub fn unescape(text: &[u8]) -> Result<Bytes, BadRecord> {
+    unescape_with(text, false)
+}
+
+/// Also reads the control characters that PostgreSQL's COPY escapes.
+pub fn unescape_copy(text: &[u8]) -> Result<Bytes, BadRecord> {
+    unescape_with(text, true)
+}
+
+fn unescape_with(text: &[u8], is_copy: bool) -> Result<Bytes, BadRecord> {
     if !text.contains(&b'\\') {
         return Ok(Bytes::copy_from_slice(text));
     }
@@ -51,6 +60,9 @@ pub fn unescape(text: &[u8]) -> Result<Bytes, BadRecord> {
             Some(b't') => b'\t',
             Some(b'n') => b'\n',
             Some(b'r') => b'\r',
+            Some(b'b') if is_copy => 0x08,
+            Some(b'v') if is_copy => 0x0b,
+            Some(b'f') if is_copy => 0x0c,
             Some(b'x') => {
                 let digits = [rest.next(), rest.next()].map(Option::unwrap_or_default);
                 let [byte]: [u8; 1] = hex::FromHex::from_hex(digits)

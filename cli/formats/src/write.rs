@@ -1,11 +1,11 @@
 //! Writes records in a format.
 //!
 //! Invariants: `read` returns exactly the records that were written, and a record for which that cannot hold is
-//! refused; no cell of CSV begins like a formula, at whichever separator a spreadsheet splits it; in TSV such a cell
-//! is escaped or counted.
+//! refused; no cell of CSV or TSV begins like a formula, at whichever separator a spreadsheet splits it, unless the
+//! user asks for that.
 
 use super::columns::MARKS;
-use super::formula::{FORMULA_STARTS, begins_formula, content, is_negative_number};
+use super::formula::{FORMULA_STARTS, begins_formula, content, is_negative_number, is_number};
 use super::object::{TTL_NAMES, json_object, json_string};
 use super::{Format, Record, deb822, excerpt, printable};
 use base64::Engine as _;
@@ -43,7 +43,6 @@ pub struct Writer<W: Write> {
     format: Format,
     records: u64,
     escapes_formulas: bool,
-    formula_records: u64,
 }
 
 impl<W: Write> Writer<W> {
@@ -59,17 +58,12 @@ impl<W: Write> Writer<W> {
             Format::Csv => Sink::Csv(Box::new(csv::Writer::from_writer(output))),
             _ => Sink::Plain(output),
         };
-        Ok(Self { sink, format, records: 0, escapes_formulas: false, formula_records: 0 })
+        Ok(Self { sink, format, records: 0, escapes_formulas: true })
     }
 
-    /// Makes TSV begin formulas with an escape like `\x3d`. Otherwise its lines are those that `range` prints.
-    pub const fn escape_formulas(&mut self) {
-        self.escapes_formulas = true;
-    }
-
-    /// The number of records so far in which a spreadsheet may find a formula.
-    pub const fn formula_records(&self) -> u64 {
-        self.formula_records
+    /// Makes the lines of TSV those that `range` prints. Otherwise formulas begin with an escape like `\x3d`.
+    pub const fn keep_formulas(&mut self) {
+        self.escapes_formulas = false;
     }
 
     /// Writes a record.
@@ -86,13 +80,9 @@ impl<W: Write> Writer<W> {
                 let text = text_of(record, self.format, self.records == 0);
                 let unfit = |why| WriteError::Unfit { key: excerpt(&record.key), why };
                 let mut text = text.map_err(unfit)?;
-                if self.format == Format::Tsv {
+                if self.format == Format::Tsv && self.escapes_formulas {
                     let line = std::str::from_utf8(&text).expect("TSV escapes what is not UTF-8");
-                    if self.escapes_formulas {
-                        text = with_escaped_formulas(line).into_bytes();
-                    } else {
-                        self.formula_records += u64::from(has_formula(line));
-                    }
+                    text = with_escaped_formulas(line).into_bytes();
                 }
                 output.write_all(&text)?;
             }
@@ -187,13 +177,20 @@ fn push_tsv_line(text: &mut Vec<u8>, record: &Record, is_first: bool) {
     }
 }
 
-fn has_formula(line: &str) -> bool {
-    line.trim_end().split(SEPARATORS).any(|part| begins_formula(part) && !is_negative_number(part))
-}
-
+/// Numbers stay as they are in the value. The key is escaped in any case, because another separator joins it to the value.
 fn with_escaped_formulas(line: &str) -> String {
-    let mut safe = String::with_capacity(line.len());
+    let (mut safe, mut is_in_value) = (String::with_capacity(line.len()), false);
     for part in line.split_inclusive(SEPARATORS) {
+        let bare = part.trim_end_matches('\n');
+        let is_harmless = match safe.ends_with('\t') {
+            true => is_number(bare),
+            false => is_in_value && is_negative_number(bare),
+        };
+        is_in_value |= part.ends_with('\t');
+        if is_harmless {
+            safe.push_str(part);
+            continue;
+        }
         let start = content(part);
         let rest = start.strip_prefix(FORMULA_STARTS).unwrap_or(start);
         safe.push_str(&part[..part.len() - start.len()]);
@@ -242,7 +239,8 @@ fn csv_row(record: &Record) -> [String; 4] {
                 BASE64.encode(bytes)
             }
         };
-        if text.starts_with(['\t', '\r', '\n']) || begins_formula(&text) {
+        let is_formula = begins_formula(&text) && !(name == "value" && is_number(&text));
+        if text.starts_with(['\t', '\r', '\n']) || is_formula {
             marks.push(format!("{name}:apostrophe"));
             text.insert(0, '\'');
         }

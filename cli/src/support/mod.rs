@@ -15,4 +15,5 @@ pub mod password;
 pub mod prefix_flag;
 pub mod progress;
 pub mod signals;
+pub mod temporary;
 pub mod user_file;

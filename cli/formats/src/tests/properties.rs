@@ -1,6 +1,6 @@
 //! Seeded properties: no row of a table is lost, no cell changes unannounced, and no export begins a formula.
 
-use super::tables::{Imported, import};
+use super::tables::{Imported, import, import_named};
 use super::*;
 use serde_json::Value;
 
@@ -62,7 +62,7 @@ fn members(json: &str) -> Vec<(String, Value)> {
 
 /// Checks that the counts account for all rows that are no records. Returns those that must be records.
 fn check_counts<'a>(rows: &'a [Cells], flags: &str, imported: &Imported) -> Vec<&'a Cells> {
-    let Imported { counts, messages, .. } = imported;
+    let Imported { counts, .. } = imported;
     let (mut titles, mut lines) = (0, 0);
     while lines < counts.title_lines {
         lines += line_of(&rows[titles], ",").lines().count() as u64;
@@ -77,7 +77,6 @@ fn check_counts<'a>(rows: &'a [Cells], flags: &str, imported: &Imported) -> Vec<
         let has_all_cells = table.iter().all(|row| row.len() <= title.len());
         if has_all_cells && filled(title) > 1 && !title[0].starts_with('#') {
             assert!(!flags.contains("--header yes"), "{title:?} can be the header");
-            assert!(messages.iter().any(|it| it.contains("is skipped as a title")));
         }
     }
     let records: Vec<_> = body.iter().filter(|row| filled(row) > 0).collect();
@@ -108,7 +107,7 @@ fn check_cells(rows: &[&Cells], Imported { values, messages, counts }: &Imported
     assert_eq!(counts.short_rows, short_rows);
     for (name, number, cell) in &numbers {
         let is_merged = numbers.iter().any(|it| (&it.0, &it.1) == (name, number) && it.2 != *cell);
-        assert!(!is_merged || is_named(name), "{cell}");
+        assert!(!is_merged, "{cell}");
     }
 }
 
@@ -120,8 +119,11 @@ fn every_row_of_a_table_is_stored_counted_or_refused() {
         let separator = *[",", ";", "\t"].choose(&mut random).unwrap();
         let header = ["", "", " --header yes", " --header no", " --skip-lines 0"];
         let header = *header.choose(&mut random).unwrap();
-        let types = *["", " --infer-types"].choose(&mut random).unwrap();
-        let flags = format!("--separator {}{header}{types}", separator.replace('\t', "tab"));
+        let types = *["", " --type *=text"].choose(&mut random).unwrap();
+        let flags = format!(
+            "--extra-rows keep --separator {}{header}{types}",
+            separator.replace('\t', "tab")
+        );
         let text: String = rows.iter().map(|row| line_of(row, separator)).collect();
         let result = import(&flags, &text);
         println!("{flags:?} {text:?}: {result:?}");
@@ -129,14 +131,14 @@ fn every_row_of_a_table_is_stored_counted_or_refused() {
             Ok(imported) => check_cells(&check_counts(&rows, &flags, &imported), &imported),
             Err(error) => {
                 let why = error.to_string();
-                assert!(why.starts_with("line "));
-                let is_about_a_cell = why.contains("ambiguous") || why.contains("comment");
+                assert!(why.starts_with("line ") && why.contains(" --"), "{why}");
+                let is_about_a_cell = why.contains("--type") || why.contains("--quoting");
                 assert!(header != " --header no" || is_about_a_cell);
                 refused += 1;
             }
         }
     }
-    assert!(refused < TABLES / 3, "{refused} tables were refused");
+    assert!(refused < TABLES / 2, "{refused} tables were refused");
 }
 
 /// The cells of a file at each separator, for readers that respect quotes and for those that do not.
@@ -172,23 +174,35 @@ fn no_export_begins_a_formula_at_any_separator_and_each_imports_back() {
             Bytes::from(String::from_iter((0..count).map(|_| *pieces.choose(&mut random).unwrap())))
         };
         let records = [(); 2].map(|()| Record { key: text(1), value: text(0), ttl: None });
-        for (format, name, is_escaped) in [
-            (Format::Csv, "a.csv", false),
-            (Format::Tsv, "a.tsv", true),
-            (Format::Tsv, "a.tsv", false),
-        ] {
-            let mut writer = Writer::new(Vec::new(), format).unwrap();
-            if is_escaped {
-                writer.escape_formulas();
-            }
-            records.iter().for_each(|record| writer.write(record).unwrap());
-            let is_reported = writer.formula_records() > 0;
-            assert!(!is_reported || (format == Format::Tsv && !is_escaped));
-            let file = writer.finish().unwrap();
+        for (format, name) in [(Format::Csv, "a.csv"), (Format::Tsv, "a.tsv")] {
+            let file = write(format, &records).unwrap().finish().unwrap();
             let formula = cells_at_any_separator(&file).into_iter().find(|it| is_formula(it));
-            assert!(formula.is_none() || is_reported, "{formula:?} in {}", file.escape_ascii());
+            assert!(formula.is_none(), "{formula:?} in {}", file.escape_ascii());
             let again = read_all(name, &file).map_err(|error| error.to_string());
             assert_eq!(again, Ok(records.to_vec()), "{}", file.escape_ascii());
+        }
+    }
+}
+
+#[test]
+fn the_texts_of_a_result_begin_no_formula_and_import_back() {
+    let pieces = ["=1", "+", "-2", "@", "a", "'", ",", ";", "\t", "\n", "\r", "\\", "\x1b"];
+    let mut random = generator();
+    for _ in 0..EXPORTS {
+        let count = random.random_range(0..5);
+        let text =
+            String::from_iter((0..count).map(|_| *pieces.choose(&mut random).unwrap())) + "z";
+        for format in [SheetFormat::Csv, SheetFormat::Tsv] {
+            let header = format.header(&["id".to_owned(), "=x".to_owned()], true);
+            let SheetRow { line, marks } =
+                format.row(&["1".to_owned(), Value::from(&*text).to_string()]);
+            let cell = line[2..].trim_start_matches('"');
+            assert!(!cell.starts_with(['=', '+', '-', '@']) && !cell.contains(";="), "{line:?}");
+            let file = format!("{header}\n{line}{}{marks}\n", format.separator());
+            let imported =
+                import_named(if format == SheetFormat::Csv { "a.csv" } else { "a.tsv" }, "", &file);
+            let row: Value = serde_json::from_str(&imported.unwrap().values[0]).unwrap();
+            assert_eq!(row, serde_json::json!({"id": 1, "=x": text}), "{file:?}");
         }
     }
 }

@@ -12,32 +12,40 @@ pub(super) struct Imported {
 }
 
 pub(super) fn import(flags: &str, text: &str) -> Result<Imported, ReadError> {
-    let mut options = options(format!("a.csv --key-row-number {flags}").trim_end());
-    let mut messages = Vec::new();
-    if options.infer_types {
-        let inferred = infer_types(Cursor::new(text.to_owned()), &options)?;
-        messages.extend(inferred.report.into_iter().filter(|it| !it.starts_with("types: ")));
-        options.inferred = inferred.types;
-    }
+    import_named("a.csv", flags, text)
+}
+
+pub(super) fn import_named(name: &str, flags: &str, text: &str) -> Result<Imported, ReadError> {
+    let mut options = options(format!("{name} --key-row-number {flags}").trim_end());
+    options.inferred = infer_types(Cursor::new(text.to_owned()), &options)?;
+    let report = options.inferred.iter().flat_map(|it| it.report.clone());
+    let messages = report.filter(|it| !it.starts_with("types: ")).collect();
     let mut records = read(Cursor::new(text.to_owned()), &options)?;
     let values = records.by_ref().map(|it| Ok(String::from_utf8(it?.value.to_vec()).unwrap()));
     let values = values.collect::<Result<_, ReadError>>()?;
-    messages.extend(records.doubts().iter().cloned().chain(records.notes()));
     Ok(Imported { values, messages, counts: records.counts().clone() })
 }
 
-/// Each case has the text with `|` for a line end, flags, the number of records, the first one without its quotes,
-/// and a part of the messages, which is empty if there must be none.
-fn check(cases: &[(&str, &str, usize, &str, &str)]) {
+/// Each case has the text with `|` for a line end, flags, the number of records, and the first one without its quotes.
+fn check(cases: &[(&str, &str, usize, &str)]) {
     let mut wrong = Vec::new();
-    for &(text, flags, count, first, message) in cases {
-        let found = import(&format!("--infer-types {flags}"), &text.replace('|', "\n"));
-        let is_right = found.as_ref().is_ok_and(|Imported { values, messages, .. }| {
+    for &(text, flags, count, first) in cases {
+        let found = import(flags, &format!("{text}|").replace('|', "\n"));
+        let is_right = found.as_ref().is_ok_and(|Imported { values, .. }| {
             values.len() == count
                 && values.first().map_or_else(String::new, |it| it.replace('"', "")) == first
-                && messages.is_empty() == message.is_empty()
-                && messages.join("\n").contains(message)
         });
+        wrong.extend((!is_right).then(|| format!("{text} {flags}: {found:?}")));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Each case has the text, flags, and a part of the error.
+fn check_refused(cases: &[(&str, &str, &str)]) {
+    let mut wrong = Vec::new();
+    for &(text, flags, cause) in cases {
+        let found = import(flags, &format!("{text}|").replace('|', "\n"));
+        let is_right = found.as_ref().is_err_and(|error| error.to_string().contains(cause));
         wrong.extend((!is_right).then(|| format!("{text} {flags}: {found:?}")));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -48,137 +56,136 @@ fn a_header_that_ends_with_empty_names_is_no_title() {
     let (text, first) =
         ("name,qty,|Ann,3,paid|Bob,4,late|Cy,5,paid", "{name:Ann,qty:3,column_3:paid}");
     check(&[
-        (text, "", 3, first, "stored as `column_3`"),
-        (text, "--header yes", 3, first, "stored as `column_3`"),
-        (text, "--skip-lines 0", 3, first, "stored as `column_3`"),
-        ("name,|Ann,3|Bob,4", "", 2, "{name:Ann,column_2:3}", "--skip-lines 1 if it is a title"),
-        (
-            "name,town,|Ann,Ulm,a|Bob,Bonn,b",
-            "",
-            2,
-            "{name:Ann,town:Ulm,column_3:a}",
-            "--skip-lines 1",
-        ),
-        ("#,name,|1,Ann,a|2,Bob,b", "", 2, "{#:1,name:Ann,column_3:a}", "`column_3`"),
-        ("name,qty,|Ann,,|Bob,4,a|Cy,5,b", "", 3, "{name:Ann,qty:null}", "line 3 and 1 more"),
-        ("name,qty,|Ann,3,|Bob,4,", "", 2, "{name:Ann,qty:3}", ""),
+        (text, "", 3, first),
+        (text, "--header yes", 3, first),
+        (text, "--skip-lines 0", 3, first),
+        ("name,|Ann,3|Bob,4", "", 2, "{name:Ann,column_2:3}"),
+        ("name,town,|Ann,Ulm,a|Bob,Bonn,b", "", 2, "{name:Ann,town:Ulm,column_3:a}"),
+        ("#,name,|1,Ann,a|2,Bob,b", "", 2, "{#:1,name:Ann,column_3:a}"),
+        ("name,qty,|Ann,,|Bob,4,a|Cy,5,b", "", 3, "{name:Ann,qty:null}"),
+        ("name,qty,|Ann,3,|Bob,4,", "", 2, "{name:Ann,qty:3}"),
     ]);
+    check_refused(&[("name,qty,|Ann,3,|Doe, J,4,", "", "line 3: the row has 4 cells")]);
 }
 
 #[test]
-fn a_skipped_row_that_may_be_the_header_is_named_or_kept() {
-    let groups = "size,size|width,height|1,2|3,4";
+fn a_row_above_the_header_is_skipped_only_if_it_is_no_record() {
+    let (groups, titled) =
+        ("size,size|width,height|1,2|3,4", "Sales,,|name,qty,state|Ann,3,a|Bob,4,b");
     check(&[
-        ("Sales,,|name,qty,state|Ann,3,a|Bob,4,b", "", 2, "{name:Ann,qty:3,state:a}", ""),
-        (
-            "Sales,,|name,qty,state|Ann,3,a|Bob,4,b",
-            "--header yes",
-            2,
-            "{name:Ann,qty:3,state:a}",
-            "",
-        ),
-        ("# a, b|name,qty|Ann,3|Bob,4", "--skip-lines 1", 2, "{name:Ann,qty:3}", ""),
-        (
-            "Sales,,|name,town,state|Ann,Ulm,a",
-            "",
-            1,
-            "{name:Ann,town:Ulm,state:a}",
-            "--skip-lines 0",
-        ),
-        (groups, "", 2, "{width:1,height:2}", "line 1: `size`, `size` is skipped as a title"),
-        (
-            groups,
-            "--header yes",
-            3,
-            "{size:width,size_2:height}",
-            "--skip-lines 1 if it is a title",
-        ),
-        (groups, "--skip-lines 1", 2, "{width:1,height:2}", ""),
-        ("word|apple|key|pear", "", 3, "{word:apple}", ""),
-        ("name,qty|Ann,3||key,4", "", 2, "{name:Ann,qty:3}", ""),
-        ("\"a\"b,c|name,qty|Ann,3", "", 1, "{name:Ann,qty:3}", "line 1: an invalid row is skipped"),
+        (titled, "", 2, "{name:Ann,qty:3,state:a}"),
+        (titled, "--header yes", 2, "{name:Ann,qty:3,state:a}"),
+        ("# a, b|name,qty|Ann,3|Bob,4", "--skip-lines 1", 2, "{name:Ann,qty:3}"),
+        ("Sales,,|name,town,state|Ann,Ulm,a", "", 1, "{name:Ann,town:Ulm,state:a}"),
+        ("Sales,May,|name,town,state|Ann,Ulm,a", "", 1, "{name:Ann,town:Ulm,state:a}"),
+        ("Report,May,|land,2020,2021|DE,1,2|FR,3,4", "", 2, "{land:DE,2020:1,2021:2}"),
+        (groups, "", 2, "{width:1,height:2}"),
+        (groups, "--skip-lines 1", 2, "{width:1,height:2}"),
+        ("word|apple|key|pear", "", 3, "{word:apple}"),
+        ("name,qty|Ann,3||key,4", "", 2, "{name:Ann,qty:3}"),
     ]);
-    assert!(import("--skip-lines 0", "\"a\"b,c\nname,qty\nAnn,3").is_err());
+    check_refused(&[
+        (groups, "--header yes", "--skip-lines 1 if it is a title"),
+        ("\"a\"b,c|name,qty|Ann,3", "", "line 1: an invalid row"),
+        ("\"a\"b,c|name,qty|Ann,3", "--skip-lines 0", "line 1: "),
+    ]);
     let refused = found("a.csv --header yes", "a,b\n1,2\nkey,value\n3,4");
     assert!(refused[0].contains("--skip-lines 0"), "{refused:?}");
-    let sorted = read(&b"1,Ann\nid,name\n2,Bob"[..], &options("a.csv --key-column id")).unwrap();
-    assert!(sorted.doubts()[0].starts_with("line 1: `1`, `Ann` is skipped"));
+    let sorted = found("a.csv --key-column id", "1,Ann\nid,name\n2,Bob");
+    assert!(sorted[0].starts_with("line 1: `1`, `Ann` may be a title"), "{sorted:?}");
 }
 
 #[test]
-fn a_header_gets_a_warning_only_if_it_looks_like_data() {
+fn a_first_row_is_the_header_only_if_something_shows_it() {
     check(&[
-        ("name,town|Ann,Ulm|Bob,Bonn", "", 2, "{name:Ann,town:Ulm}", ""),
-        ("land,2020,2021|DE,1,2|FR,3,4", "", 2, "{land:DE,2020:1,2021:2}", ""),
-        ("Ann,3|Bob,4|Cy,5", "", 2, "{Ann:Bob,3:4}", "--header no"),
-        (
-            "Ann,2000,1950|Bob,1200,900|Cy,800,700",
-            "",
-            2,
-            "{Ann:Bob,2000:1200,1950:900}",
-            "--header no",
-        ),
-        (
-            "Report,May,|land,2020,2021|DE,1,2|FR,3,4",
-            "",
-            2,
-            "{land:DE,2020:1,2021:2}",
-            "--skip-lines",
-        ),
-        ("Ann,1990,2020|Bob,1985,2019", "", 1, "{Ann:Bob,1990:1985,2020:2019}", "--header no"),
+        ("Name,Town|Ann,Ulm|Bob,Bonn", "", 2, "{Name:Ann,Town:Ulm}"),
+        ("species,habitat|Lynx,Forest", "", 1, "{species:Lynx,habitat:Forest}"),
+        ("Isle,Flag|Java,ID|Crete,GR|Cuba,CU|Sicily,IT", "", 4, "{Isle:Java,Flag:ID}"),
+        ("land,2020,2021|DE,1,2|FR,3,4", "", 2, "{land:DE,2020:1,2021:2}"),
+        ("country,2020|DE,1|FR,3", "", 2, "{country:DE,2020:1}"),
+    ]);
+    check_refused(&[
+        ("Ann,3|Bob,4|Cy,5", "", "--header no"),
+        ("Ann,Ulm|Bob,Bonn", "", "--header no"),
+        ("Ann,owner|Bob,guest", "", "--header no"),
+        ("Kansas City,MO|Denver,CO", "", "--header no"),
+        ("root,31|user1,45|user2,50", "", "--header no"),
+        ("Ann,2000,1950|Bob,1200,900|Cy,800,700", "", "--header no"),
+        ("Ann,1990,2020|Bob,1985,2019", "", "--header no"),
     ]);
 }
 
 #[test]
 fn irregular_tables_are_imported_and_counted() {
     check(&[
-        (
-            "a,b,a,a_2,,column_5|1,2,3,4,5,6",
-            "",
-            1,
-            "{a:1,b:2,a_3:3,a_2:4,column_5_2:5,column_5:6}",
-            "`a_3`",
-        ),
-        ("a,b,a|1,2,3", "--type a_2=text", 1, "{a:1,b:2,a_2:3}", "`a_2`"),
-        ("a,b,c|1|2,3,4", "", 2, "{a:1,b:null,c:null}", "line 2: the row ends before `b`"),
-        ("1,2|3,4,5", "--header no", 2, "{column_1:1,column_2:2,column_3:null}", "`column_3`"),
-        ("1|2", "--header no", 2, "{column_1:1}", ""),
-        (",,|,,", "", 0, "", ""),
+        ("a,b,a,a_2,,column_5|1,2,3,4,5,6", "", 1, "{a:1,b:2,a_3:3,a_2:4,column_5_2:5,column_5:6}"),
+        ("a,b,a|1,2,3", "--type a_2=text", 1, "{a:1,b:2,a_2:3}"),
+        ("a,b,c|1|2,3,4", "", 2, "{a:1,b:null,c:null}"),
+        ("1,2|3,4,5", "--header no", 2, "{column_1:1,column_2:2,column_3:null}"),
+        ("1|2", "--header no", 2, "{column_1:1}"),
+        (",,|,,", "", 0, ""),
     ]);
-    let counts = import("--skip-lines 1", "x\nsep=,\na,b\n1\n,\n\n2,3\n").unwrap().counts;
+    let text = "x\nsep=,\na,b\n1\n,\n\n2,3\nTotal,3\n";
     assert_eq!(
-        counts.to_string(),
+        import("--skip-lines 1", text).unwrap().counts.to_string(),
         "; 1 short row filled with null; not imported: 1 line of --skip-lines, 1 title line, 1 header (`a`, `b`), \
-         2 empty rows"
+         2 empty rows, 1 row of units, totals or comments"
     );
     let mut literal = read(&b"a\t1\n\n \nb\t2\n"[..], &options("a --format tsv")).unwrap();
     assert_eq!((literal.by_ref().count(), literal.counts().empty_rows), (2, 2));
 }
 
 #[test]
-fn a_cell_that_may_lose_its_meaning_is_named_with_its_column() {
+fn totals_units_and_comments_are_no_records() {
+    let (first, company) = ("{n:a,x:1.5}", "n,x|a,1.5|b,2|Total,9");
     check(&[
-        ("n\tx|a\t331.885|b\t950", "", 2, "{n:a,x:331.885}", "--type 'x=decimal-comma'"),
-        ("n,x|a,331.885|b,9.5", "", 2, "{n:a,x:331.885}", ""),
-        ("n,x|a,$1200.50|b,$30.00", "", 2, "{n:a,x:$1200.50}", "`$1200.50` in `x` is no number"),
-        ("n,x|a,5 kg|b,12 kg", "", 2, "{n:a,x:5 kg}", "in `x` is no number"),
-        ("n,x|a,Route 66|b,Exit 7", "", 2, "{n:a,x:Route 66}", ""),
-        ("n,x|a,12E3|b,77", "", 2, "{n:a,x:12E3}", "`12E3` in `x` is read as a number"),
-        ("n,x|a,3.1|b,3.10", "", 2, "{n:a,x:3.1}", "`3.10` in `x` equals an earlier number"),
-        ("n;x|a;3,1|b;3,10", "", 2, "{n:a,x:3.1}", "--type 'x=text'"),
-        ("n,x|a,3.1|b,3.10", "--type x=text", 2, "{n:a,x:3.1}", ""),
-        ("n,x|a,12.50|b,0|c,12.50|d,1e-3", "", 4, "{n:a,x:12.50}", ""),
+        ("n,x|a,1.5|b,2|Subtotal,3.5|c,1|Subtotal,1|Grand Total:,4.5", "", 3, first),
+        ("n,x|a,1.5|b,2.25|Total sales,3.8", "", 2, first),
+        ("n;x|a;1,5|b;2|Summe;3,5", "", 2, first),
+        ("n,x|a,1.5|b,2|Total Recall,9", "", 3, first),
+        ("n,x|,[kg]|a,1.5|b,2", "", 2, first),
+        (company, "--extra-rows keep", 3, first),
+        (company, "--extra-rows skip", 2, first),
+        ("n,x|a,1.5|# checked, twice|b,2||Source: shop", "--extra-rows skip", 2, first),
+    ]);
+    check_refused(&[
+        (company, "", "line 4: the row looks like totals"),
+        ("n,x|a,1.5|b,2|# checked, twice", "", "--extra-rows"),
+        ("n,x|a,1.5|b,2||Source: shop", "", "--extra-rows"),
     ]);
 }
 
 #[test]
-fn equal_numbers_are_suspected_beyond_those_that_are_remembered() {
+fn a_column_with_two_readings_is_refused() {
+    check(&[
+        ("n,x|a,331.885|b,950", "", 2, "{n:a,x:331.885}"),
+        ("n;x;y|a;331.885;2,5", "", 1, "{n:a,x:331885,y:2.5}"),
+        ("n,x,y|a,\"331,885\",2.5", "", 1, "{n:a,x:331885,y:2.5}"),
+        ("n,x|a,($1200.50)|b,$30.00", "", 2, "{n:a,x:-1200.50}"),
+        ("n,x|a,5 kg|b,12 kg", "", 2, "{n:a,x:5}"),
+        ("n,x|a,5 kg|b,12 g", "", 2, "{n:a,x:5 kg}"),
+        ("n,x|a,1990s|b,2000s", "", 2, "{n:a,x:1990s}"),
+        ("n,x|a,CAD-12|b,CAD-13", "", 2, "{n:a,x:CAD-12}"),
+        ("n,x|a,12-|b,7", "", 2, "{n:a,x:-12}"),
+        ("n,x|a,１２|b,#DIV/0!", "", 2, "{n:a,x:12}"),
+        ("n,x|a,2 145 906|b,612 345 678", "", 2, "{n:a,x:2145906}"),
+        ("n,x|a,Route 66|b,Exit 7", "", 2, "{n:a,x:Route 66}"),
+        ("n;x|a;3,1|b;3,10", "", 2, "{n:a,x:3,1}"),
+    ]);
+    check_refused(&[
+        ("n\tx|a\t331.885|b\t950", "", "'x=decimal-comma'"),
+        ("n,x|a,12E3|b,77", "", "`12E3` in `x` may be a code"),
+        ("n,x|a,2-|b,1", "", "`2-` in `x` may be text"),
+        ("n,x|a,612 345 678", "", "may be a telephone number"),
+        ("n,x|a,9|b,250|c,about 5", "", "line 4: `about 5` in `x` is no number"),
+        ("n,x|a,5 kg|b,12 g", "--type x=number", "differs from other cells in its unit"),
+    ]);
+}
+
+#[test]
+fn equal_numbers_are_refused_beyond_those_that_are_remembered() {
     let rows = (0..2001).map(|row| format!("{row},").repeat(50) + "0\n");
     let last_rows = ["3.1", "3.10"].map(|it| format!("{}{it}\n", "0,".repeat(50)));
-    let found = import("--infer-types --header no", &String::from_iter(rows.chain(last_rows)));
-    let messages = found.unwrap().messages;
-    assert!(
-        matches!(&messages[..], [only] if only.contains("`3.10` in `column_51`")),
-        "{messages:?}"
-    );
+    let error = import("--header no", &String::from_iter(rows.chain(last_rows))).unwrap_err();
+    assert!(error.to_string().contains("`3.10` in `column_51`"), "{error}");
 }

@@ -1,6 +1,7 @@
 //! `query`. Runs SQL, and shows where in its text an error is.
 
 mod parameters;
+mod sheet;
 mod table;
 
 use crate::data::keys::Freshness;
@@ -80,7 +81,10 @@ pub async fn run(arguments: QueryArguments, options: &Options) -> Result<(), Fai
     }
     let opened = progress::during("running the query", client.query(query)).await;
     let mut rows = opened.map_err(|error| pointing_at_position(error, &sql))?;
-    let count = print_rows(&mut rows, options.output, arguments.format).await?;
+    let count = match arguments.format {
+        Some(format) => sheet::print(&mut rows, format).await?,
+        None => print_rows(&mut rows, options.output).await?,
+    };
     if let Some(statistics) = rows.statistics() {
         eprintln!("{}", printable(&summary(count, statistics)));
     }
@@ -105,14 +109,8 @@ fn read_query(path: &Path) -> Result<String, Failure> {
 }
 
 /// Returns the number of rows.
-async fn print_rows(
-    rows: &mut Rows,
-    format: OutputFormat,
-    sheet: Option<SheetFormat>,
-) -> Result<u64, Failure> {
-    let mut table =
-        (format == OutputFormat::Table && sheet.is_none()).then(|| Table::new(rows.columns()));
-    let mut header = sheet.map(|sheet| sheet.header(rows.columns()));
+async fn print_rows(rows: &mut Rows, format: OutputFormat) -> Result<u64, Failure> {
+    let mut table = (format == OutputFormat::Table).then(|| Table::new(rows.columns()));
     let mut progress = Some(Progress::spinner("running the query"));
     let (mut output, mut count) = (Output::default(), 0);
     loop {
@@ -125,12 +123,9 @@ async fn print_rows(
         };
         let Some(row) = next.transpose()? else { break };
         count += 1;
-        let lines = match (&mut table, sheet) {
-            (Some(table), _) => table.add(row.cells()),
-            (None, Some(sheet)) => {
-                header.take().into_iter().chain([sheet.row(row.cells())]).collect()
-            }
-            (None, None) => vec![printable_json(&row.to_json()).into_owned()],
+        let lines = match &mut table {
+            Some(table) => table.add(row.cells()),
+            None => vec![printable_json(&row.to_json()).into_owned()],
         };
         for line in lines {
             drop(progress.take());
@@ -138,7 +133,7 @@ async fn print_rows(
         }
     }
     drop(progress);
-    for line in table.iter_mut().flat_map(Table::finish).chain(header) {
+    for line in table.iter_mut().flat_map(Table::finish) {
         output.line(line.as_bytes())?;
     }
     output.flush()?;

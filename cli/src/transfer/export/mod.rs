@@ -16,7 +16,7 @@ use crate::support::user_file::try_blocking;
 use crate::support::{signals, user_file};
 use futures::FutureExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
-use rangedb_cli_formats::{Compression, Format};
+use rangedb_cli_formats::{Compression, Format, yes_or_no};
 use rangedb_client::{Client, Error, HeldVersion, Version};
 use read::Scan;
 use serde::Serialize;
@@ -68,9 +68,17 @@ pub struct ExportArguments {
     #[arg(long)]
     drop_ttl: bool,
 
-    /// Write TSV for a spreadsheet: escape = + - and @ wherever they could begin a formula. CSV is always safe
-    #[arg(long)]
-    escape_formulas: bool,
+    /// Whether TSV escapes = + - and @ where a spreadsheet could begin a formula. CSV always does [default: yes]
+    #[arg(
+        long,
+        value_name = "yes|no",
+        value_parser = yes_or_no(),
+        ignore_case = true,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "yes"
+    )]
+    escape_formulas: Option<bool>,
 
     #[command(flatten)]
     encoding: Encoding,
@@ -95,9 +103,9 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
     let format = format.or(is_stream.then_some(Format::Json)).ok_or_else(|| {
         Failure::usage("the file name has no known extension; use --format json, csv or tsv")
     })?;
-    let escapes_formulas = arguments.escape_formulas;
-    if escapes_formulas && !matches!(format, Format::Tsv | Format::Csv) {
-        return Err(Failure::usage("--escape-formulas applies only to TSV and CSV"));
+    let escapes_formulas = arguments.escape_formulas.unwrap_or(true);
+    if !escapes_formulas && format == Format::Csv {
+        return Err(Failure::usage("--escape-formulas=no applies only to TSV"));
     }
     let compression = arguments.compression.or_else(|| Compression::of_path(&path));
     let (at, mut scan) = (arguments.at, scan_of(arguments)?);
@@ -117,13 +125,7 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
         // If this fails, the hold expires within a minute.
         let _ = hold.release().await;
     }
-    let formula_records = result?;
-    if formula_records > 0 {
-        eprintln!(
-            "rangedb-cli: a spreadsheet may run text of {formula_records} of these records as a formula; for \
-             spreadsheets, export with --escape-formulas or as CSV"
-        );
-    }
+    result?;
     let Scan { records, bytes, version, .. } = scan;
     let seconds = started.elapsed().as_secs_f64();
     if options.output == OutputFormat::Json && !is_stream {
@@ -166,14 +168,14 @@ fn stop_request(options: &Options) -> Result<impl Future<Output = Failure>, Fail
     Ok(stopped.map(|()| Failure::other("the export was interrupted")))
 }
 
-/// Reads all records while a thread writes them. Returns the number of those with a formula.
+/// Reads all records while a thread writes them.
 async fn copy(
     client: &Client,
     scan: &mut Scan,
     target: ExportTarget,
     bar: &ProgressBar,
     stopped: impl Future<Output = Failure>,
-) -> Result<u64, Failure> {
+) -> Result<(), Failure> {
     let mut stopped = pin!(stopped);
     let (opened, partial) = tokio::select! {
         opened = try_blocking(move || target.open()) => opened?,
@@ -182,18 +184,18 @@ async fn copy(
     let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
     let read = async move { scan.read_all(client, &sender, bar).await };
     let mut write = pin!(try_blocking(move || opened.write_all(receiver)).fuse());
-    let formula_records = tokio::select! {
+    tokio::select! {
         (read, written) = futures::future::join(read, &mut write) => read.and(written)?,
         failure = stopped => {
             // The writer marks the output as incomplete, unless the pipe is not read.
             let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, write).await;
             return Err(failure);
         }
-    };
+    }
     if let Some(partial) = partial {
         try_blocking(move || partial.publish()).await?;
     }
-    Ok(formula_records)
+    Ok(())
 }
 
 fn scan_of(arguments: ExportArguments) -> Result<Scan, Failure> {

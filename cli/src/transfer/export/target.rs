@@ -61,7 +61,7 @@ fn open(path: &Path) -> io::Result<(File, Option<Partial>)> {
     }
     let path = written_file(path)?;
     let temporary = path.with_file_name(format!("export-{:016x}.partial", SystemRandom.next_u64()));
-    let mode = existing.map_or(0o666, |metadata| metadata.permissions().mode() & 0o777);
+    let mode = existing.map_or(0o600, |metadata| metadata.permissions().mode() & 0o777);
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     Ok((file, Some(Partial { temporary, path })))
 }
@@ -98,11 +98,11 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// Writes batches until the last one, and syncs a file. It blocks. Returns [`Writer::formula_records`].
-    pub fn write_all(self, batches: mpsc::Receiver<Batch>) -> Result<u64, Failure> {
+    /// Writes batches until the last one, and syncs a file. It blocks.
+    pub fn write_all(self, batches: mpsc::Receiver<Batch>) -> Result<(), Failure> {
         match self.compress(batches) {
-            Ok(Some(formula_records)) => Ok(formula_records),
-            Ok(None) => Err(Failure::other("the export is incomplete")),
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Failure::other("the export is incomplete")),
             Err(WriteError::Io(error)) if error.kind() == ErrorKind::BrokenPipe => {
                 Err(error.into())
             }
@@ -114,9 +114,9 @@ impl Opened {
     }
 
     /// Returns the same as [`write`].
-    fn compress(&self, batches: mpsc::Receiver<Batch>) -> Result<Option<u64>, WriteError> {
+    fn compress(&self, batches: mpsc::Receiver<Batch>) -> Result<bool, WriteError> {
         let (mut file, target) = (&self.file, &self.target);
-        let formula_records = match self.target.compression {
+        let is_whole = match self.target.compression {
             None => write(&mut file, target, batches)?,
             Some(Compression::Gzip) => {
                 let mut encoder = GzEncoder::new(file, flate2::Compression::default());
@@ -130,22 +130,22 @@ impl Opened {
                 encoder.finish().map_err(WriteError::Io).and(written)?
             }
         };
-        if formula_records.is_some() && self.is_file {
+        if is_whole && self.is_file {
             self.file.sync_all()?;
         }
-        Ok(formula_records)
+        Ok(is_whole)
     }
 }
 
-/// Returns [`Writer::formula_records`] if the last batch was written.
+/// True if the last batch was written.
 fn write(
     output: &mut dyn Write,
     target: &ExportTarget,
     mut batches: mpsc::Receiver<Batch>,
-) -> Result<Option<u64>, WriteError> {
+) -> Result<bool, WriteError> {
     let mut writer = Writer::new(BufWriter::with_capacity(BUFFER_BYTES, output), target.format)?;
-    if target.escapes_formulas {
-        writer.escape_formulas();
+    if !target.escapes_formulas {
+        writer.keep_formulas();
     }
     let mut result = Ok(false);
     while let Some(batch) = batches.blocking_recv() {
@@ -154,8 +154,7 @@ fn write(
             break;
         }
     }
-    let formula_records = writer.formula_records();
     let ended = if matches!(result, Ok(true)) { writer.finish() } else { writer.abandon() };
     let flushed = ended.and_then(|mut output| output.flush());
-    result.and_then(|is_whole| Ok(flushed.map(|()| is_whole.then_some(formula_records))?))
+    result.and_then(|is_whole| Ok(flushed.map(|()| is_whole)?))
 }

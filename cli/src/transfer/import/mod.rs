@@ -1,12 +1,13 @@
 //! `import`: writes all records of a file, or verifies that they are stored.
 
+mod checked;
 mod importer;
 mod preview;
 mod repeats;
 mod resume;
 mod sort_file;
 mod source;
-mod temporary;
+mod stored_rows;
 mod verify;
 mod window;
 mod write;
@@ -16,11 +17,11 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::{Output, OutputFormat};
 use crate::support::user_file::{self, shown, try_blocking};
-use bytes::Bytes;
+use checked::{CheckedFile, Checks, Opened};
 use importer::{Importer, SortSpace};
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
-use rangedb_cli_formats::{ReadOptions, excerpt};
+use rangedb_cli_formats::ReadOptions;
 use resume::{Progress, StateFile};
 use serde::Serialize;
 use source::{Source, Tally};
@@ -35,10 +36,11 @@ const SORTED_FILE_BYTES_MIN: u64 = 4 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "An interrupted import continues where it stopped if it is started again. The file \
+    after_help = "A file is checked as a whole before the first write, and so is a table in a pipe. An interrupted \
+                        import continues where it stopped if it is started again. The file \
                         FILE.import-state (or --resume-file) stores the progress \
-                        until the import is complete. A large file whose keys are out of order is sorted first, in \
-                        TMPDIR or /var/tmp."
+                        until the import is complete. A large file whose keys are out of order is sorted first, in an encrypted \
+                        file in TMPDIR or /var/tmp."
 )]
 pub struct ImportArguments {
     /// File or pipe to import, also compressed with gzip or zstd; - means stdin
@@ -47,6 +49,14 @@ pub struct ImportArguments {
 
     #[command(flatten)]
     read: ReadOptions,
+
+    /// Add to the stored rows and replace none: numbered rows begin after the highest stored number
+    #[arg(long, conflicts_with_all = ["replace", "verify"])]
+    append: bool,
+
+    /// Let a row replace a stored or earlier one with its key. Numbered rows replace all numbered rows of the --prefix
+    #[arg(long)]
+    replace: bool,
 
     /// Write nothing; check the whole file and show its first records. Needs no cluster
     #[arg(long, conflicts_with = "verify")]
@@ -97,14 +107,30 @@ pub async fn run(arguments: ImportArguments, options: &Options) -> Result<(), Fa
         return Err(Failure::usage(why));
     }
     let bar = progress_bar(arguments.file_bytes());
-    let result = match Source::open(&arguments.file, &arguments.read, &bar).await {
-        Ok(source) if arguments.dry_run => dry_run(source, options, &bar).await,
-        Ok(source) if arguments.verify => verify(source, options, &bar).await,
-        Ok(source) => write(source, &arguments, options, &bar).await,
-        Err(failure) => Err(failure),
-    };
+    let result = import(&arguments, options, &bar).await;
     bar.finish_and_clear();
     result
+}
+
+async fn import(
+    arguments: &ImportArguments,
+    options: &Options,
+    bar: &ProgressBar,
+) -> Result<(), Failure> {
+    let started = Instant::now();
+    let checks = Checks {
+        writes: !arguments.dry_run && !arguments.verify,
+        appends: arguments.append,
+        allows_repeats: arguments.replace || arguments.verify,
+    };
+    let opened = checked::open(&arguments.file, &arguments.read, checks, bar).await?;
+    if arguments.dry_run {
+        dry_run(opened.into_source().await?, options, bar).await
+    } else if arguments.verify {
+        verify(opened.into_source().await?, options, bar).await
+    } else {
+        print_summary(&write(opened, arguments, options, bar, started).await?, options)
+    }
 }
 
 async fn dry_run(source: Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {
@@ -137,30 +163,39 @@ async fn state_file(
 }
 
 async fn write(
-    source: Source,
+    mut opened: Opened,
     arguments: &ImportArguments,
     options: &Options,
     bar: &ProgressBar,
-) -> Result<(), Failure> {
-    let started = Instant::now();
+    started: Instant,
+) -> Result<ImportedJson, Failure> {
     let database = Database::open(options).await?;
+    let mut state = state_file(arguments, &database).await?;
+    let mut replaced_after = None;
+    if let Opened::Checked(file) = &mut opened {
+        replaced_after = prepare(file, arguments, state.as_mut(), &database).await?;
+    }
     let in_flight = arguments.in_flight.map(|count| count as usize);
     let may_sort = in_flight.is_none() && arguments.file_bytes() >= Some(SORTED_FILE_BYTES_MIN);
     let mut importer = Importer {
-        store: RunWriter { database: &database, in_flight, concurrent_runs: 1.into() },
-        state: state_file(arguments, &database).await?,
+        store: RunWriter {
+            database: &database,
+            in_flight,
+            concurrent_runs: 1.into(),
+            copies_expiry: opened.kind().state_expiry.into(),
+        },
+        state,
         bar: bar.clone(),
         window_bytes: if in_flight.is_some() { WINDOW_BYTES_MIN } else { WINDOW_BYTES_MAX },
         sort_space: may_sort.then(SortSpace::from_environment),
         done: Progress::default(),
         resumed: 0,
     };
-    let (first_key, tally) = (source.first_key(), source.tally.clone());
+    let source = opened.into_source().await?;
+    let tally = source.tally.clone();
     let windows = importer.resume(source).await?;
-    if let Some(key) =
-        first_key.filter(|_| arguments.read.stores_rows() && importer.done == Progress::default())
-    {
-        warn_if_stored(key, &database, bar).await;
+    if let Some((prefix, rows)) = replaced_after {
+        stored_rows::delete_after(&database, &prefix, rows).await?;
     }
     let result = importer.write_all(windows).await;
     bar.finish_and_clear();
@@ -171,19 +206,47 @@ async fn write(
     let (records, resumed_at) = (importer.done.records, importer.resumed);
     let seconds = started.elapsed().as_secs_f64();
     let tally = tally.get().cloned().unwrap_or_default();
-    print_summary(&ImportedJson { records, resumed_at, seconds, tally }, options)
+    Ok(ImportedJson { records, resumed_at, seconds, tally })
 }
 
-/// The keys of different tables are often the same numbers.
-async fn warn_if_stored(key: Bytes, database: &Database, bar: &ProgressBar) {
-    let warning = format!(
-        "the key `{}` exists already, and the import replaces such keys; each table needs its own --prefix",
-        excerpt(&key)
-    );
-    // The user may lack the permission to read.
-    if let Ok([Some(_)]) = database.get_many(vec![key]).await.as_deref() {
-        bar.suspend(|| eprintln!("rangedb-cli: {warning}"));
+/// Numbers the rows for `--append`, and refuses those that would replace others unasked. For `--replace`, returns the
+/// prefix and the number after which its rows must be deleted.
+async fn prepare(
+    file: &mut CheckedFile,
+    arguments: &ImportArguments,
+    state: Option<&mut StateFile>,
+    database: &Database,
+) -> Result<Option<(Vec<u8>, u64)>, Failure> {
+    let prefix = arguments.read.prefix.clone().unwrap_or_default().into_encoded_bytes();
+    if arguments.replace {
+        if file.kind.are_numbered && (prefix.is_empty() || file.records == 0) {
+            return Err(Failure::usage(
+                "--replace of numbered rows needs a --prefix and a file with rows; `delete --prefix` empties a table",
+            ));
+        }
+        return Ok(file.kind.are_numbered.then_some((prefix, file.records)));
     }
+    let mut unsaved = None;
+    if arguments.append && file.kind.are_numbered {
+        let earlier = state.as_deref().map_or(Ok(None), StateFile::load)?;
+        let rows_before = match &earlier {
+            Some(progress) => progress.rows_before.unwrap_or(0),
+            None => stored_rows::last_number(database, &prefix).await?,
+        };
+        file.number_after(&prefix, rows_before);
+        if let Some(state) = state {
+            state.rows_before = Some(rows_before);
+            unsaved = earlier.is_none().then(|| state.clone());
+        }
+    }
+    if arguments.append || file.kind.are_rows {
+        stored_rows::check_none_is_replaced(database, file).await?;
+    }
+    // A run that is interrupted in its first window must not be appended again.
+    if let Some(state) = unsaved {
+        try_blocking(move || state.save(Progress::default())).await?;
+    }
+    Ok(None)
 }
 
 fn print_summary(imported: &ImportedJson, options: &Options) -> Result<(), Failure> {

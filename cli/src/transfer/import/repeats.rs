@@ -1,12 +1,75 @@
-//! Counts the keys that occur more than once in a file, by their hashes.
+//! Finds the keys that occur more than once in a file: exactly for a refusal, and by their hashes for the summary.
 
-use indicatif::HumanCount;
+use super::sort_file::SortFile;
+use crate::support::exit::Failure;
+use crate::support::temporary;
+use bytes::Bytes;
+use indicatif::{HumanCount, ProgressBar};
+use rangedb_cli_formats::Record;
 use serde::Serialize;
 use std::fmt;
 use twox_hash::XxHash64;
 
 /// Later records are not counted. Each takes eight bytes.
 const COUNTED_RECORDS_MAX: usize = 4_000_000;
+
+/// Looks for a repeated key in bounded memory, by sorting the keys.
+pub struct RepeatSearch {
+    /// The keys that are not in the file, without values.
+    keys: Vec<Record>,
+    bytes: usize,
+    bytes_max: usize,
+    file: Option<SortFile>,
+}
+
+impl RepeatSearch {
+    /// Keys that take more memory than `bytes_max` go into a temporary file.
+    pub const fn new(bytes_max: usize) -> Self {
+        Self { keys: Vec::new(), bytes: 0, bytes_max, file: None }
+    }
+
+    /// May return a repeated key before [`Self::finish`] does. The search has then ended.
+    pub fn add(&mut self, key: Bytes) -> Result<Option<Bytes>, Failure> {
+        let record = Record { key, value: Bytes::new(), ttl: None };
+        self.bytes += record.memory_bytes();
+        self.keys.push(record);
+        if self.bytes < self.bytes_max {
+            return Ok(None);
+        }
+        let repeated = self.sort();
+        if repeated.is_none() {
+            self.move_to_file()?;
+        }
+        Ok(repeated)
+    }
+
+    pub fn finish(mut self) -> Result<Option<Bytes>, Failure> {
+        let repeated = self.sort();
+        if repeated.is_some() || self.file.is_none() {
+            return Ok(repeated);
+        }
+        let mut merge = self.move_to_file()?.merge(&ProgressBar::hidden());
+        while merge.repeated_key.is_none() && merge.next().transpose()?.is_some() {}
+        Ok(merge.repeated_key)
+    }
+
+    /// Returns a key that is twice in memory.
+    fn sort(&mut self) -> Option<Bytes> {
+        self.keys.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        self.keys.windows(2).find(|pair| pair[0].key == pair[1].key).map(|pair| pair[0].key.clone())
+    }
+
+    fn move_to_file(&mut self) -> Result<&SortFile, Failure> {
+        let folder = temporary::folder();
+        let failure = |error| Failure::other(temporary::failure_in(&folder, &error).to_string());
+        let file = self.file.take().map_or_else(|| SortFile::create(&folder, u64::MAX), Ok);
+        let mut file = file.map_err(failure)?;
+        file.append(&self.keys).map_err(failure)?;
+        self.keys.clear();
+        self.bytes = 0;
+        Ok(self.file.insert(file))
+    }
+}
 
 #[derive(Default)]
 pub struct KeyHashes(Vec<u64>);
@@ -57,8 +120,31 @@ impl fmt::Display for Repeats {
         write!(
             formatter,
             "; {keys} more than once{scope}, which leaves {} of {counted_records} records, because the last one \
-             of a key wins. To keep all rows of a table, use --key-row-number or a further --key-column",
+             of a key wins",
             counted_records - replaced_records
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn repeated(numbers: impl Iterator<Item = u32>) -> Option<Bytes> {
+        let mut search = RepeatSearch::new(1000);
+        for number in numbers {
+            if let Some(key) = search.add(number.to_string().into()).unwrap() {
+                return Some(key);
+            }
+        }
+        search.finish().unwrap()
+    }
+
+    #[test]
+    fn a_repeated_key_is_found_at_any_distance() {
+        assert_eq!(repeated(0..500), None);
+        assert_eq!(repeated((0..500).chain([7])), Some("7".into()));
+        assert_eq!(repeated([7].into_iter().chain(0..500)), Some("7".into()));
+        assert_eq!(repeated([7, 7].into_iter()), Some("7".into()));
     }
 }

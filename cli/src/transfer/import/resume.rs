@@ -45,7 +45,7 @@ impl Digest {
 pub struct Progress {
     /// Number of acknowledged records from the start of the file.
     pub records: u64,
-    /// The key of the last one.
+    /// The key of the last one. It is only read, because a key may be a user's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last_key: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,6 +59,9 @@ pub struct Progress {
     /// The name of the imported file, for people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     file: Option<String>,
+    /// The number after which `--append` has begun.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rows_before: Option<u64>,
     /// The records after these, while they are written in key order. The release `49b7c6a0` refuses a state with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub section: Option<Box<Section>>,
@@ -75,26 +78,20 @@ pub struct Section {
 }
 
 impl Progress {
-    pub fn new(records: u64, last_key: &[u8], digest: Digest) -> Self {
-        let (last_key, last_key_base64) = text_or_base64(last_key);
-        Self {
-            records,
-            last_key,
-            last_key_base64,
-            digest: Some(digest.to_hex()),
-            ..Self::default()
-        }
+    pub fn new(records: u64, digest: Digest) -> Self {
+        Self { records, digest: Some(digest.to_hex()), ..Self::default() }
     }
 
     pub fn with_section(&self, section: Option<Section>) -> Self {
         Self { section: section.map(Box::new), ..self.clone() }
     }
 
-    /// True if the last acknowledged record had this key, and all of them have this digest.
+    /// True if the acknowledged records have this digest. A state without one has the key of the last record.
     pub fn ends_with(&self, key: &[u8], digest: Digest) -> bool {
-        let (text, base64) = text_or_base64(key);
-        (text, base64) == (self.last_key.clone(), self.last_key_base64.clone())
-            && self.digest.as_ref().is_none_or(|stored| *stored == digest.to_hex())
+        match &self.digest {
+            Some(stored) => *stored == digest.to_hex(),
+            None => text_or_base64(key) == (self.last_key.clone(), self.last_key_base64.clone()),
+        }
     }
 }
 
@@ -106,13 +103,16 @@ pub struct StateFile {
     file: String,
     /// The id of the cluster that this run writes to.
     pub cluster: Option<String>,
+    /// The number after which this run appends rows.
+    pub rows_before: Option<u64>,
 }
 
 impl StateFile {
     /// The state file that the user names.
     pub fn at(path: &Path, imported: &Path) -> Result<Self, Failure> {
-        let state = Self { path: path.to_owned(), file: shown(imported), cluster: None };
-        let probe = files::create_temporary(path, Access::Everyone)
+        let state =
+            Self { path: path.to_owned(), file: shown(imported), cluster: None, rows_before: None };
+        let probe = files::create_temporary(path, Access::Owner)
             .and_then(|(_, path)| std::fs::remove_file(path));
         probe.map_err(|error| Failure::usage(state.failure("cannot write", &error).message))?;
         Ok(state)
@@ -173,10 +173,10 @@ impl StateFile {
     /// Replaces the state file atomically and syncs it.
     pub fn save(&self, progress: Progress) -> Result<(), Failure> {
         let (cluster, file) = (self.cluster.clone(), Some(self.file.clone()));
-        let progress = Progress { cluster, file, ..progress };
+        let progress = Progress { cluster, file, rows_before: self.rows_before, ..progress };
         let write = || {
             let line = serde_json::to_string(&progress)? + "\n";
-            files::replace(&self.path, line.as_bytes(), Access::Everyone)
+            files::replace(&self.path, line.as_bytes(), Access::Owner)
         };
         write().map_err(|error: std::io::Error| self.failure("cannot write", &error))
     }
@@ -209,13 +209,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (state, digest) = (state_in(&folder), Digest::of(b"records"));
         assert_eq!(state.load().unwrap(), None);
-        for key in [&b"k"[..], b"\xff"] {
-            state.save(Progress::new(12, key, digest)).unwrap();
-            let progress = state.load().unwrap().unwrap();
-            assert_eq!((progress.records, progress.file.as_deref()), (12, Some("a.tsv")));
-            assert!(progress.ends_with(key, digest) && !progress.ends_with(b"other", digest));
-            assert!(!progress.ends_with(key, Digest::default()));
-        }
+        state.save(Progress::new(12, digest)).unwrap();
+        let progress = state.load().unwrap().unwrap();
+        assert_eq!((progress.records, progress.file.as_deref()), (12, Some("a.tsv")));
+        assert!(progress.ends_with(b"k", digest) && !progress.ends_with(b"k", Digest::default()));
         state.remove().unwrap();
         state.remove().unwrap();
         assert_eq!(state.load().unwrap(), None);

@@ -1,22 +1,18 @@
 //! The temporary file of an external merge sort: sorted segments, one after the other, and their merge.
 //!
-//! Invariants: the file has no name while it has records, so it ends with the process; of the records of a key, the merge
-//! returns that of the last segment; it holds one buffer and one key of each segment.
+//! Invariants: of the records of a key, the merge returns that of the last segment; it holds one buffer and one key of each segment.
 
-use super::temporary;
 use crate::support::exit::Failure;
 use crate::support::output::milliseconds;
+use crate::support::temporary::{PartReader, TemporaryFile};
 use bytes::{Buf as _, Bytes};
-use indicatif::ProgressBar;
+use indicatif::{ProgressBar, ProgressBarIter};
 use rangedb_cli_formats::Record;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
@@ -30,17 +26,14 @@ const VALUE_HEADER_BYTES: usize = 13;
 /// Clones share the file.
 #[derive(Clone)]
 pub struct SortFile {
-    file: Arc<File>,
+    file: TemporaryFile,
     segments: Vec<Range<u64>>,
-    bytes_max: u64,
 }
 
 impl SortFile {
     /// The file takes at most `bytes_max`.
     pub fn create(folder: &Path, bytes_max: u64) -> io::Result<Self> {
-        let (file, space_bytes) = temporary::create(folder)?;
-        let bytes_max = bytes_max.min(space_bytes);
-        Ok(Self { file: Arc::new(file), segments: Vec::new(), bytes_max })
+        Ok(Self { file: TemporaryFile::create(folder, bytes_max)?, segments: Vec::new() })
     }
 
     pub const fn segments(&self) -> usize {
@@ -53,18 +46,11 @@ impl SortFile {
 
     /// Adds a segment of records with ascending keys. After an error, the file can only be merged.
     pub fn append(&mut self, records: &[Record]) -> io::Result<()> {
-        let bytes =
-            |it: &Record| size_of::<u32>() + it.key.len() + VALUE_HEADER_BYTES + it.value.len();
         let start = self.size_bytes();
-        let end = start + records.iter().map(bytes).sum::<usize>() as u64;
-        if end > self.bytes_max {
-            return Err(io::Error::other("the records need more than half of the free space"));
-        }
-        if let Err(error) = write_records(&self.file, records) {
+        let end = write_records(&self.file, start, records).inspect_err(|_| {
             // Only frees the space; no merge reads these bytes.
-            let _ = self.file.set_len(start);
-            return Err(error);
-        }
+            let _ = self.file.truncate(start);
+        })?;
         self.segments.push(start..end);
         Ok(())
     }
@@ -75,54 +61,43 @@ impl SortFile {
         bar.set_length(self.size_bytes());
         let buffer_bytes = (READ_BUFFERS_BYTES / self.segments().max(1)).min(READ_BUFFER_BYTES_MAX);
         let segments = self.segments.iter().cloned().map(|unread| {
-            let segment = Segment { file: Arc::clone(&self.file), unread, bar: bar.clone() };
-            BufReader::with_capacity(buffer_bytes, segment)
+            BufReader::with_capacity(buffer_bytes, bar.wrap_read(self.file.reader(unread)))
         });
         Merge {
             segments: segments.collect(),
             unopened: 0..self.segments(),
             keys: BinaryHeap::new(),
+            repeated_key: None,
         }
     }
 }
 
-fn write_records(file: &File, records: &[Record]) -> io::Result<()> {
+/// Returns the end of the records.
+fn write_records(file: &TemporaryFile, mut offset: u64, records: &[Record]) -> io::Result<u64> {
     let length = |bytes: &Bytes| u32::try_from(bytes.len()).map_err(io::Error::other);
-    let mut file = BufWriter::with_capacity(WRITE_BUFFER_BYTES, file);
+    let mut buffer = Vec::with_capacity(WRITE_BUFFER_BYTES);
     for Record { key, value, ttl } in records {
-        file.write_all(&length(key)?.to_be_bytes())?;
-        file.write_all(key)?;
-        file.write_all(&length(value)?.to_be_bytes())?;
-        file.write_all(&[ttl.is_some().into()])?;
-        file.write_all(&ttl.map_or(0, milliseconds).to_be_bytes())?;
-        file.write_all(value)?;
+        buffer.extend_from_slice(&length(key)?.to_be_bytes());
+        buffer.extend_from_slice(key);
+        buffer.extend_from_slice(&length(value)?.to_be_bytes());
+        buffer.push(ttl.is_some().into());
+        buffer.extend_from_slice(&ttl.map_or(0, milliseconds).to_be_bytes());
+        buffer.extend_from_slice(value);
+        if buffer.len() >= WRITE_BUFFER_BYTES {
+            offset = file.write_at(offset, &mut buffer)?;
+        }
     }
-    file.flush()
-}
-
-struct Segment {
-    file: Arc<File>,
-    unread: Range<u64>,
-    bar: ProgressBar,
-}
-
-impl Read for Segment {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.unread.end - self.unread.start).unwrap_or(usize::MAX);
-        let count = buffer.len().min(left);
-        self.file.read_exact_at(&mut buffer[..count], self.unread.start)?;
-        self.unread.start += count as u64;
-        self.bar.inc(count as u64);
-        Ok(count)
-    }
+    file.write_at(offset, &mut buffer)
 }
 
 pub struct Merge {
-    segments: Vec<BufReader<Segment>>,
+    segments: Vec<BufReader<ProgressBarIter<PartReader>>>,
     /// The segments whose first key has not been read.
     unopened: Range<usize>,
     /// The next key of each segment, with the segment's number. The smallest key is on top, that of the last segment first.
     keys: BinaryHeap<(Reverse<Bytes>, usize)>,
+    /// The last key so far that several segments have.
+    pub repeated_key: Option<Bytes>,
 }
 
 impl Merge {
@@ -130,7 +105,7 @@ impl Merge {
         std::mem::take(&mut self.unopened).try_for_each(|number| self.read_key(number))?;
         let Some(record) = self.pop()? else { return Ok(None) };
         while self.keys.peek().is_some_and(|(Reverse(key), _)| *key == record.key) {
-            self.pop()?;
+            self.repeated_key = self.pop()?.map(|earlier| earlier.key);
         }
         Ok(Some(record))
     }
@@ -175,7 +150,6 @@ fn read_bytes(segment: &mut impl Read, length: u32) -> io::Result<Bytes> {
 mod tests {
     use super::*;
     use std::collections::BTreeMap;
-    use std::os::unix::fs::MetadataExt as _;
 
     #[test]
     fn the_merge_has_the_last_record_of_each_key() {
@@ -195,13 +169,5 @@ mod tests {
         let bar = ProgressBar::hidden();
         assert!(file.merge(&bar).map(Result::unwrap).eq(expected.into_values()));
         assert_eq!(Some(bar.position()), bar.length());
-    }
-
-    #[test]
-    fn the_file_is_private_and_has_no_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = SortFile::create(folder.path(), u64::MAX).unwrap();
-        assert_eq!(file.file.metadata().unwrap().mode() & 0o077, 0);
-        assert_eq!(folder.path().read_dir().unwrap().count(), 0);
     }
 }

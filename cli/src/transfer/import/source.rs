@@ -1,20 +1,16 @@
 //! Reads the records of a file ahead on a separate thread.
 //!
-//! Invariants: a pipe is read once; at most [`BATCHES_AHEAD_MAX`] batches of about [`BATCH_BYTES`] are buffered.
+//! Invariant: at most [`BATCHES_AHEAD_MAX`] batches of about [`BATCH_BYTES`] are buffered.
 
 use super::repeats::{KeyHashes, Repeats};
 use super::resume::{Digest, Progress};
-use super::temporary;
 use crate::support::exit::Failure;
-use crate::support::user_file::{self, try_blocking};
+use crate::support::user_file::try_blocking;
 use bytes::Bytes;
-use indicatif::ProgressBar;
-use rangedb_cli_formats::{ReadError, ReadOptions, Record, Records, RowCounts};
+use rangedb_cli_formats::{ReadError, Record, Records, RowCounts};
 use serde::Serialize;
 use std::collections::HashMap;
 use std::fmt;
-use std::io::{Read, Seek as _};
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
 
@@ -57,42 +53,14 @@ impl fmt::Display for Tally {
 /// An open file whose form is known.
 pub struct Source {
     records: Records,
-    bar: ProgressBar,
     keys: KeyHashes,
     /// Set before the batches end.
     pub tally: Arc<OnceLock<Tally>>,
 }
 
 impl Source {
-    /// Opens a file, and says on stderr how it is read. `bar` counts its bytes.
-    pub async fn open(
-        path: &Path,
-        options: &ReadOptions,
-        bar: &ProgressBar,
-    ) -> Result<Self, Failure> {
-        let mut options = ReadOptions { name: Some(path.to_owned()), ..options.clone() };
-        let (path, bar) = (path.to_owned(), bar.clone());
-        try_blocking(move || {
-            let (input, report) = match options.infer_types {
-                true => infer_types(&path, &mut options, &bar)?,
-                false => (user_file::open(&path)?, Vec::new()),
-            };
-            let records = rangedb_cli_formats::read(bar.wrap_read(input), &options)?;
-            bar.suspend(|| eprintln!("rangedb-cli: reading {}", records.form()));
-            for message in records.doubts().iter().chain(&report) {
-                bar.suspend(|| eprintln!("rangedb-cli: {message}"));
-            }
-            Ok(Self::new(records, bar))
-        })
-        .await
-    }
-
-    fn new(records: Records, bar: ProgressBar) -> Self {
-        Self { records, bar, keys: KeyHashes::default(), tally: Arc::default() }
-    }
-
-    pub fn first_key(&self) -> Option<Bytes> {
-        self.records.first_key()
+    pub fn new(records: Records) -> Self {
+        Self { records, keys: KeyHashes::default(), tally: Arc::default() }
     }
 
     pub fn form(&self) -> String {
@@ -108,12 +76,9 @@ impl Source {
         .await
     }
 
-    /// Starts reading. At the end it prints the notes about the file.
+    /// Starts reading.
     pub fn read(self) -> Batches {
-        read(self, |Self { records, bar, keys, tally }| {
-            for note in records.notes() {
-                bar.suspend(|| eprintln!("rangedb-cli: {note}"));
-            }
+        read(self, |Self { records, keys, tally }| {
             tally.get_or_init(|| Tally { rows: records.counts().clone(), repeats: keys.count() });
         })
     }
@@ -125,31 +90,6 @@ impl Iterator for Source {
     fn next(&mut self) -> Option<Self::Item> {
         Some(self.records.next()?.inspect(|record| self.keys.add(&record.key)))
     }
-}
-
-/// Reads the whole input, and adds its types to `options`. Returns the input from its start again, and the report.
-fn infer_types(
-    path: &Path,
-    options: &mut ReadOptions,
-    bar: &ProgressBar,
-) -> Result<(Box<dyn Read + Send>, Vec<String>), Failure> {
-    let input = user_file::open(path)?;
-    let mut file = if path.is_file() && !user_file::is_descriptor(path) {
-        std::fs::File::open(path)?
-    } else {
-        temporary::copy_of(bar.wrap_read(input)).map_err(|error| {
-            Failure::other(format!(
-                "--infer-types cannot copy the input to {}: {error}; set TMPDIR, name a file, or use only --type",
-                user_file::shown(&temporary::folder())
-            ))
-        })?
-    };
-    bar.reset();
-    let inferred = rangedb_cli_formats::infer_types(bar.wrap_read(file.try_clone()?), options)?;
-    bar.reset();
-    file.rewind()?;
-    options.inferred = inferred.types;
-    Ok((Box::new(file), inferred.report))
 }
 
 /// Reads records on a thread, which ends when the receiver is dropped. It calls `finish` before the channel ends.
@@ -218,9 +158,9 @@ impl Source {
     pub fn of_text(text: &str) -> Self {
         let records = rangedb_cli_formats::read(
             std::io::Cursor::new(text.to_owned()),
-            &ReadOptions::default(),
+            &rangedb_cli_formats::ReadOptions::default(),
         );
-        Self::new(records.unwrap(), ProgressBar::hidden())
+        Self::new(records.unwrap())
     }
 }
 
@@ -244,7 +184,7 @@ mod tests {
     fn progress(count: usize) -> Progress {
         let records = Source::of_text(&lines(count)).records;
         let digest = records.fold(Digest::default(), |digest, it| digest.with(&it.unwrap()));
-        Progress::new(count as u64, format!("k{}", count - 1).as_bytes(), digest)
+        Progress::new(count as u64, digest)
     }
 
     #[tokio::test]

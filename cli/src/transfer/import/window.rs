@@ -101,7 +101,7 @@ impl Windows {
         })
         .await?;
         self.digest = digest;
-        let progress = Progress::new(self.records, &self.last_key, digest);
+        let progress = Progress::new(self.records, digest);
         self.ready.push_back(ImportWindow { records, progress, was_in_order });
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Writes the records of a window to the cluster.
 
 use crate::data::keys::Database;
-use crate::support::exit::Failure;
+use crate::support::exit::{Exit, Failure};
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
@@ -39,16 +39,42 @@ pub struct RunWriter<'a> {
     pub database: &'a Database,
     pub in_flight: Option<usize>,
     pub concurrent_runs: AtomicUsize,
+    /// A record without a time to live gets none from its key space either.
+    pub copies_expiry: AtomicBool,
 }
 
 impl RecordStore for RunWriter<'_> {
-    async fn write(&self, records: Vec<Record>) -> Result<(), Failure> {
-        let Self { database, in_flight, ref concurrent_runs } = *self;
+    async fn write(&self, mut records: Vec<Record>) -> Result<(), Failure> {
+        if self.copies_expiry.load(Ordering::Relaxed) {
+            for record in &mut records {
+                record.ttl.get_or_insert(Duration::MAX);
+            }
+            match self.write_window(&records).await {
+                // A gateway of the previous release takes "never" for a time that is too long.
+                Err(failure) if failure.exit == Exit::Usage => {}
+                result => return result,
+            }
+            self.copies_expiry.store(false, Ordering::Relaxed);
+            for record in &mut records {
+                record.ttl.take_if(|ttl| *ttl == Duration::MAX);
+            }
+        }
+        self.write_window(&records).await
+    }
+
+    async fn get(&self, key: Bytes) -> Result<Option<Bytes>, Failure> {
+        Ok(self.database.get_many(vec![key]).await?.pop().flatten())
+    }
+}
+
+impl RunWriter<'_> {
+    async fn write_window(&self, records: &[Record]) -> Result<(), Failure> {
+        let Self { database, in_flight, ref concurrent_runs, .. } = *self;
         if in_flight.is_some() || records.len() < RUN_RECORDS_MIN {
-            return write_singly(database, &records, in_flight.unwrap_or(IN_FLIGHT)).await;
+            return write_singly(database, records, in_flight.unwrap_or(IN_FLIGHT)).await;
         }
         let has_failed = &AtomicBool::new(false);
-        let mut unsent = runs(&records, RUN_BYTES_MAX).map(|run| async move {
+        let mut unsent = runs(records, RUN_BYTES_MAX).map(|run| async move {
             let began = Instant::now();
             write_run(database, run, has_failed).await.map(|()| began.elapsed())
         });
@@ -59,10 +85,6 @@ impl RecordStore for RunWriter<'_> {
             let Some(time) = sent.try_next().await? else { return Ok(()) };
             concurrent_runs.store(concurrency_after(limit, time), Ordering::Relaxed);
         }
-    }
-
-    async fn get(&self, key: Bytes) -> Result<Option<Bytes>, Failure> {
-        Ok(self.database.get_many(vec![key]).await?.pop().flatten())
     }
 }
 

@@ -90,7 +90,7 @@ fn check(input: &[u8]) {
 fn check_inferred_types(file: &[u8]) {
     let mut options = ReadOptions { infer_types: true, ..ReadOptions::default() };
     let Ok(inferred) = infer_types(Cursor::new(file.to_vec()), &options) else { return };
-    options.inferred = inferred.types;
+    options.inferred = inferred;
     let (records, is_whole) = imported(Cursor::new(file.to_vec()), &options);
     let is_json = |it: &Record| serde_json::from_slice::<serde_json::Value>(&it.value).is_ok();
     assert!(is_whole && records.iter().all(is_json), "{records:?}");

@@ -1,0 +1,111 @@
+//! The rows that are stored where a table is about to be imported.
+
+use super::checked::CheckedFile;
+use crate::data::keys::Database;
+use crate::support::exit::Failure;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rangedb_cli_formats::{Record, excerpt, of_row_number, row_number};
+use rangedb_client::{Error, RangeQuery};
+use std::pin::pin;
+
+const CONCURRENT_READS_MAX: usize = 4;
+/// The keys of one read, and of one deletion.
+const PAGE_KEYS_MAX: u32 = 10_000;
+
+/// Refuses a file that would change a stored value. An equal one is harmless, and is what an interrupted run leaves.
+pub async fn check_none_is_replaced(
+    database: &Database,
+    file: &CheckedFile,
+) -> Result<(), Failure> {
+    let Some((first, last)) = file.keys.clone() else { return Ok(()) };
+    if is_unused(database, first, last).await {
+        return Ok(());
+    }
+    let mut batches = file.source().await?.read();
+    let reads = stream::poll_fn(move |context| batches.poll_recv(context))
+        .map(|batch| replaced_key(database, batch))
+        .buffered(CONCURRENT_READS_MAX);
+    let mut reads = pin!(reads);
+    while let Some(found) = reads.try_next().await? {
+        let Some(key) = found else { continue };
+        let remedy = match file.kind.are_numbered {
+            true => {
+                "give --append to add the rows to the stored ones, --replace to put them in their place"
+            }
+            false => {
+                "give --replace to replace such rows, --append with --key-row-number to keep both"
+            }
+        };
+        return Err(Failure::usage(format!(
+            "the key `{}` is stored with another value; {remedy}, or another --prefix",
+            excerpt(&key)
+        )));
+    }
+    Ok(())
+}
+
+/// True if surely no key lies between two others. The user may lack the permission for the whole span.
+async fn is_unused(database: &Database, first: Bytes, last: Bytes) -> bool {
+    let span = RangeQuery::between(first, [&last[..], &[0]].concat()).keys_only().limit(1);
+    let Ok(mut entries) = database.client().range(span).await else { return false };
+    entries.next().await.is_none()
+}
+
+async fn replaced_key(
+    database: &Database,
+    batch: Result<Vec<Record>, Failure>,
+) -> Result<Option<Bytes>, Failure> {
+    let records = batch?;
+    let keys: Vec<_> = records.iter().map(|record| record.key.clone()).collect();
+    let stored = database.client().batch_get(keys).await.map_err(|error| {
+        let is_denied = matches!(error, Error::PermissionDenied { .. });
+        let mut failure = Failure::from(error);
+        if is_denied {
+            failure.message +=
+                "; an import reads the keys of a table first, unless --replace is given";
+        }
+        failure
+    })?;
+    let differs = |(record, stored): (Record, Option<Bytes>)| {
+        stored.is_some_and(|value| value != record.value).then_some(record.key)
+    };
+    let values = stored.into_iter().map(|found| found.map(|it| it.value));
+    Ok(records.into_iter().zip(values).find_map(differs))
+}
+
+/// The keys from the row after `number` to the last possible one. Other keys may lie between them.
+fn rows_after(prefix: &[u8], number: u64) -> (Bytes, Bytes) {
+    let key = |suffix: &[u8]| Bytes::from([prefix, suffix].concat());
+    // The colon follows the digit 9.
+    (key(&of_row_number(number + 1)), key(b":"))
+}
+
+/// The highest number of a stored row, or 0.
+pub async fn last_number(database: &Database, prefix: &[u8]) -> Result<u64, Failure> {
+    let (start, end) = rows_after(prefix, 0);
+    let rows = RangeQuery::between(start, end).keys_only().reverse();
+    let mut entries = database.client().range(rows).await?;
+    while let Some(entry) = entries.try_next().await? {
+        if let Some(number) = row_number(&entry.key[prefix.len()..]) {
+            return Ok(number);
+        }
+    }
+    Ok(0)
+}
+
+/// Deletes the rows with higher numbers, and no other key.
+pub async fn delete_after(database: &Database, prefix: &[u8], number: u64) -> Result<(), Failure> {
+    let (mut start, end) = rows_after(prefix, number);
+    loop {
+        let page = RangeQuery::between(start, end.clone()).keys_only().limit(PAGE_KEYS_MAX);
+        let entries = database.client().range(page).await?;
+        let mut keys: Vec<Bytes> = entries.map_ok(|entry| entry.key).try_collect().await?;
+        let Some(last) = keys.last() else { return Ok(()) };
+        start = [&last[..], &[0]].concat().into();
+        keys.retain(|key| row_number(&key[prefix.len()..]).is_some());
+        if !keys.is_empty() {
+            database.client().batch(keys.into_iter().map(|key| (key, None::<Bytes>))).await?;
+        }
+    }
+}
