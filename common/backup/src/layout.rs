@@ -58,6 +58,10 @@ pub(crate) fn trimmed(start: Timestamp) -> String {
     format!("{}/TRIMMED", log(start))
 }
 
+pub(crate) fn rewrites(start: Timestamp) -> String {
+    format!("{}/REWRITES", log(start))
+}
+
 pub(crate) fn checkpoint(start: Timestamp) -> String {
     format!("{}/CHECKPOINT", log(start))
 }

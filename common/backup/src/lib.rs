@@ -30,7 +30,9 @@ pub use layout::MetadataFile;
 pub use log::{ChangeLog, ChangeLogReader, LogFile};
 pub use merge::{LogMerger, MergeReport};
 pub use reader::{data_files, read_data, read_metadata, read_state};
-pub use records::{Checkpoint, DataFile, Entry, EntryKind, LogChanges, Manifest, MetadataChange};
+pub use records::{
+    Checkpoint, DataFile, Entry, EntryKind, LogChanges, Manifest, MetadataChange, Rewrite,
+};
 pub use store::Store;
 pub use verify::Verifier;
 pub use writer::{BackupWriter, FILE_BYTES};

@@ -6,7 +6,7 @@
 use crate::archive::Archive;
 use crate::error::{Error, Result};
 use crate::layout;
-use crate::records::{Checkpoint, Entry, LogChanges};
+use crate::records::{Checkpoint, Entry, LogChanges, Rewrite, Rewrites};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use object_store::PutMode;
 use rangedb_types::Timestamp;
@@ -69,6 +69,19 @@ impl ChangeLog {
 
     pub async fn checkpoint(&self) -> Result<Checkpoint> {
         self.archive.read(&layout::checkpoint(self.start)).await
+    }
+
+    /// Replaces the list of rewrites. It must have one before the checkpoint passes its beginning.
+    pub async fn set_rewrites(&self, all: Vec<Rewrite>) -> Result<()> {
+        let name = layout::rewrites(self.start);
+        self.archive.write(&name, Rewrites { all }, PutMode::Overwrite).await.map(|_| ())
+    }
+
+    pub async fn rewrites(&self) -> Result<Vec<Rewrite>> {
+        match self.archive.read::<Rewrites>(&layout::rewrites(self.start)).await {
+            Err(Error::Missing { .. }) => Ok(Vec::new()),
+            read => Ok(read?.all),
+        }
     }
 
     pub async fn read(&self, file: LogFile) -> Result<LogChanges> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};
-use rangedb_types::Span;
+use rangedb_types::{Span, Timestamp};
 
 /// A key of a backup, or a change.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -61,6 +61,7 @@ impl Record for Vec<u8> {}
 impl Record for Entries {}
 impl Record for Index {}
 impl Record for Manifest {}
+impl Record for Rewrites {}
 
 impl Record for LogChanges {
     fn format(&self) -> u8 {
@@ -133,6 +134,35 @@ pub struct Manifest {
     /// An administrator has made it, so no schedule deletes it.
     #[prost(bool, tag = "7")]
     pub is_manual: bool,
+    /// Those that were unfinished at its version.
+    #[prost(message, repeated, tag = "8")]
+    pub rewrites: Vec<Rewrite>,
+}
+
+/// A time in which a restore, a rewind or the copy of a link had replaced only a part of the keys with a prefix.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Rewrite {
+    #[prost(bytes = "vec", tag = "1")]
+    pub prefix: Vec<u8>,
+    /// The keys are whole up to this version,
+    #[prost(uint64, tag = "2")]
+    pub after: u64,
+    /// and from this one on. `u64::MAX`: the end is not known yet.
+    #[prost(uint64, tag = "3")]
+    pub until: u64,
+}
+
+impl Rewrite {
+    pub const fn contains(&self, version: Timestamp) -> bool {
+        self.after < version.0 && version.0 < self.until
+    }
+}
+
+/// Those that overlap a change log, oldest first.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Rewrites {
+    #[prost(message, repeated, tag = "1")]
+    pub all: Vec<Rewrite>,
 }
 
 impl Manifest {

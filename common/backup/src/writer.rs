@@ -7,7 +7,7 @@ use crate::archive::Archive;
 use crate::envelope::random_bytes;
 use crate::error::{Error, Result};
 use crate::layout::{self, MetadataFile};
-use crate::records::{DataFile, Entries, Entry, Index, Manifest};
+use crate::records::{DataFile, Entries, Entry, Index, Manifest, Rewrite};
 use futures::{Stream, TryStreamExt as _};
 use object_store::PutMode;
 use rangedb_types::key::next_key;
@@ -39,9 +39,9 @@ impl BackupWriter {
         Ok(Self { archive: archive.clone(), version, plan })
     }
 
-    /// Sets [`Manifest::is_manual`].
-    pub const fn set_manual(&mut self, is_manual: bool) {
-        self.plan.is_manual = is_manual;
+    /// Sets these fields of the manifest.
+    pub fn describe(&mut self, is_manual: bool, rewrites: Vec<Rewrite>) {
+        (self.plan.is_manual, self.plan.rewrites) = (is_manual, rewrites);
     }
 
     /// True if the backup of `version` has neither its manifest nor the complete metadata, which follows its data. So this

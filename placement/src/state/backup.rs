@@ -16,7 +16,7 @@ use rangedb_jobs::backup::{
     decide,
 };
 use rangedb_jobs::claims::ClaimKind;
-use rangedb_types::Timestamp;
+use rangedb_types::{FeatureLevel, Timestamp};
 
 /// The metadata that another cluster can import.
 const PORTABLE: [&str; 6] = [CONFIG, KEYSPACES, INDEXES, ETCD_STORES, AUTH_PREFIX, STORE_LOGINS];
@@ -61,7 +61,12 @@ impl State {
                 return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
             }
         };
-        let (id, job) = (decision.job.id, decision.job);
+        let (id, mut job) = (decision.job.id, decision.job);
+        let was_closed = self.backup_jobs.get(&id).is_some_and(|it| it.progress.closed);
+        let is_opened = was_closed && !job.progress.closed && job.progress.has_written;
+        if is_opened && self.levels.active >= FeatureLevel::SIXTH {
+            job.opened = Some(now);
+        }
         let mut changes = vec![put(format!("{BACKUP_JOBS}{id}"), &job)];
         changes.extend(self.history_start_of_job(&job, now));
         if let JobChange::Start { key, .. } = change

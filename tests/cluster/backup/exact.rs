@@ -1,6 +1,6 @@
 //! A copy has all keys as they were, or its command fails.
 
-use super::commands::{Administrator, JOB_ERRORS, folder_of, smallest};
+use super::commands::{Administrator, JOB_ERRORS, folder_of, smallest, version};
 use super::state::fill;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::RangeQuery;
@@ -85,4 +85,36 @@ async fn a_restore_without_flags_is_whole_or_fails() -> Result<()> {
     ensure!(admin.run("indexes list").await?[0]["name"] == "by-user", "{job}");
     target.finish(JOB_ERRORS).await?;
     source.finish(JOB_ERRORS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_moment_with_a_half_written_target_is_restored_only_on_request() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let url = folder_of(&cluster);
+    fill(&client, 400).await?;
+    admin.run(&format!("backup schedule {url} --log")).await?;
+    admin.wait_until_restorable(client.put("other", "before").await?).await?;
+    let slow =
+        format!("backup restore {url} --prefix bulk/ --into copy/ --bandwidth 100B --no-wait");
+    let slow = admin.run(&slow).await?;
+    admin
+        .wait_for_job(&slow, |job| job["message"] == "writing keys" && job["done_bytes"] != 0)
+        .await?;
+    let logged = client.put("other", "during").await?;
+    let backup = version(&admin.run(&format!("backup create {url} --wait")).await?["version"])?;
+    admin.run(&format!("backup cancel {}", slow["job_id"])).await?;
+    let later = client.put("other", "later").await?;
+    admin.wait_until_restorable(later).await?;
+
+    for moment in [logged.0, backup.0] {
+        let restore = format!("backup restore {url} --to {moment}");
+        admin.fails(&format!("{restore} --into a/"), 1, "only a part of the keys").await?;
+        admin.run(&format!("{restore} --prefix other --into {moment}")).await?;
+    }
+    admin
+        .run(&format!("backup restore {url} --to {} --into a/ --accept-unfinished", backup.0))
+        .await?;
+    admin.run(&format!("backup restore {url} --to {} --into b/", later.0)).await?;
+    cluster.finish(JOB_ERRORS).await
 }

@@ -100,13 +100,33 @@ pub fn decide(
             let (state, lease, progress) =
                 (JobState::Running, Lease::default(), Progress::default());
             let (id, started) = (next_id, now);
-            let job = Job { id, request, task, bytes_per_second, started, state, lease, progress };
+            let job = Job {
+                id,
+                request,
+                task,
+                bytes_per_second,
+                started,
+                state,
+                lease,
+                progress,
+                opened: None,
+            };
             return start(jobs, job);
         }
         Change::RecordFailure { request, task, error } => {
             let (state, lease, bytes_per_second) = (JobState::Failed, Lease::default(), 0);
             let (id, started, progress) = (next_id, now, Progress { error, ..Progress::default() });
-            let job = Job { id, request, task, bytes_per_second, started, state, lease, progress };
+            let job = Job {
+                id,
+                request,
+                task,
+                bytes_per_second,
+                started,
+                state,
+                lease,
+                progress,
+                opened: None,
+            };
             return start(jobs, job);
         }
         Change::Amend { id, state, progress } => {

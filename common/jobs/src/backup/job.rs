@@ -24,6 +24,9 @@ pub struct Job {
     pub state: JobState,
     pub lease: Lease,
     pub progress: Progress,
+    /// When a target that the job had written was opened again. Feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -191,6 +194,7 @@ impl Job {
             state: JobState::Running,
             lease: Lease { expires: NEVER, ..Lease::default() },
             progress: Progress { message, closed: true, has_written: true, ..Progress::default() },
+            opened: None,
         }
     }
 

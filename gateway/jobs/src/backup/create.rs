@@ -1,6 +1,7 @@
 //! Writes one full or incremental backup.
 
 use super::etcd_stores::numbered_entries;
+use super::rewrites;
 use super::run::{Activity, Run};
 use crate::runner::JobError;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -29,7 +30,9 @@ pub(super) async fn back_up(
     let ranges = run.jobs.range_sizes().await?;
     run.begin_phase("writing a backup", ranges.iter().map(|(_, bytes)| bytes).sum());
     let mut writer = BackupWriter::begin(&archive, version, parent, part_bounds(ranges)).await?;
-    writer.set_manual(matches!(run.job.task, Task::Backup { .. }));
+    let mut unfinished = rewrites::recent(&run.jobs).await?;
+    unfinished.retain(|rewrite| rewrite.contains(version));
+    writer.describe(matches!(run.job.task, Task::Backup { .. }), unfinished);
     // An incremental backup keeps a file of each earlier one in memory for every part.
     let concurrent = if chain.is_empty() { CONCURRENT_PARTS_MAX } else { 1 };
     let backup = Backup { run, archive: &archive, writer: &writer, chain, version };

@@ -17,6 +17,7 @@ mod restore;
 mod restore_checks;
 mod retention;
 mod rewind;
+mod rewrites;
 mod run;
 mod schedule;
 mod spread;

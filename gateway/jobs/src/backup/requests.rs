@@ -2,7 +2,7 @@
 
 use super::registry::{Jobs, location_of};
 use super::restore::{check_empty, is_empty};
-use super::{destination, etcd_stores};
+use super::{destination, etcd_stores, rewrites};
 use crate::runner::JobError;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, INCREMENTALS_MAX, Store};
 use rangedb_gateway_core::errors::Failure;
@@ -32,6 +32,17 @@ fn check_prefix(field: &'static str, prefix: &[u8]) -> Result<(), Failure> {
 
 fn refuse_for(fault: Option<String>) -> Result<(), JobError> {
     fault.map_or(Ok(()), |why| Err(JobError::Refused(why)))
+}
+
+/// A cluster that was installed again has its own backups beside those that are wanted.
+fn check_only_cluster(archive: &Archive) -> Result<(), JobError> {
+    let (url, own, others) =
+        (archive.url(), archive.cluster(), archive.other_clusters().join(", "));
+    refuse_for((!others.is_empty()).then(|| {
+        format!(
+            "{url} has backups of {others} and of this cluster, {own}; choose one with --cluster"
+        )
+    }))
 }
 
 fn check_schedule(request: &ScheduleBackupsRequest) -> Result<(), Failure> {
@@ -203,16 +214,7 @@ impl Jobs {
     }
 
     pub async fn restore(&self, request: RestoreRequest) -> Result<Job, JobError> {
-        let RestoreRequest {
-            location,
-            version,
-            prefix,
-            into,
-            metadata,
-            bytes_per_second,
-            keys_only,
-            ..
-        } = request;
+        let RestoreRequest { location, version, prefix, into, metadata, keys_only, .. } = request;
         let (given, into) = (location.unwrap_or_default(), into.unwrap_or_else(|| prefix.clone()));
         check_prefix("prefix", &prefix)?;
         check_prefix("into", &into)?;
@@ -228,14 +230,8 @@ impl Jobs {
         }
         let metadata = metadata || (is_whole && !keys_only);
         let archive = self.find_archive(&given).await?;
-        // A cluster that was installed again has its own backups beside those that are wanted.
-        if is_whole && given.cluster_id.is_empty() && !archive.other_clusters().is_empty() {
-            return Err(JobError::Refused(format!(
-                "{} has backups of {} and of this cluster, {}; choose one with --cluster",
-                archive.url(),
-                archive.other_clusters().join(", "),
-                archive.cluster()
-            )));
+        if is_whole && given.cluster_id.is_empty() {
+            check_only_cluster(&archive)?;
         }
         let catalog = self.catalog(&archive).await?;
         let (backup, to) = catalog.choose((version > 0).then_some(Timestamp(version)))?;
@@ -245,6 +241,9 @@ impl Jobs {
             return Err(JobError::Refused(format!(
                 "version {to} lies in a gap of the change log; restore a version up to {end}, or from {next} on"
             )));
+        }
+        if !request.accept_unfinished {
+            rewrites::check_moment(&catalog, (backup, to), &prefix).await?;
         }
         etcd_stores::check_restore_target(self, &into).await?;
         check_empty(self, &into).await?;
@@ -259,7 +258,7 @@ impl Jobs {
         }
         let (location, prefix, into) = (location_of(&archive), prefix.into(), into.into());
         let task = Task::Restore(Restore { location, backup, to, prefix, into, metadata });
-        self.start(task, bytes_per_second, &given.encryption_key).await
+        self.start(task, request.bytes_per_second, &given.encryption_key).await
     }
 
     pub async fn rewind(&self, request: RewindRequest) -> Result<Job, JobError> {

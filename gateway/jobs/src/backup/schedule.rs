@@ -9,6 +9,7 @@ use super::etcd_stores::{Numberings, ahead_of_log};
 use super::log_history::has_lost_changes;
 use super::metadata_log::MetadataLog;
 use super::retention::{before, delete_obsolete, make_space};
+use super::rewrites::LoggedRewrites;
 use super::run::{Activity, Run};
 use crate::runner::{ErrorStreak, JobError, Retries};
 use parking_lot::Mutex;
@@ -215,6 +216,7 @@ async fn write_log(
     let mut history =
         HistoryReader::new(dispatcher, Span::all(), position.until, HISTORY_PAGE_BYTES, true);
     let (mut stores, mut is_first_file) = (Numberings::default(), true);
+    let mut rewrites = LoggedRewrites::read(&log).await?;
     loop {
         let next_round = Instant::now() + LOG_INTERVAL;
         let until = before(run.jobs.now().await?, LOG_DELAY).min(metadata.known_until().await);
@@ -228,8 +230,9 @@ async fn write_log(
                 changes.splice(..0, metadata.last_change_within(position));
             }
             metadata.check_kept_after(position.until)?;
-            position.until = history.reached();
+            let logged = std::mem::replace(&mut position.until, history.reached());
             let stored = check_log(run, &archive, &log, position).await?;
+            rewrites.update(&run.jobs, &log, logged).await?;
             if !entries.is_empty() || !changes.is_empty() {
                 let file = LogFile { after: position.files_until, until: position.until };
                 log.append(file, LogChanges { entries, metadata: changes }).await?;
