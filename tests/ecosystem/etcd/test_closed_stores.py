@@ -105,7 +105,7 @@ class Creation(WithSecret):
 
     def test_a_restore_without_users_is_closed_without_the_certificates_of_a_cluster(self):
         source, url = self.start_with_secret(Dev(self.folder / "source")), f"file://{self.folder}/backup"
-        source.cli("admin", "backup", "create", url, "--wait")
+        source.cli("admin", "backup", "create", url, "--unencrypted")
         target = self.enter(Dev(self.folder / "target"))
         target.cli("admin", "etcd", "remove", "--yes", STORE)
         message = target.cli("admin", "backup", "restore", url, "--prefix", STORE)["message"]
@@ -115,7 +115,7 @@ class Creation(WithSecret):
     def test_a_recovery_of_placement_from_a_backup_without_users_is_closed(self):
         cluster = self.start_with_secret(Cluster(self.folder, nodes=1, gateways=1))
         url, file, address = f"file://{self.folder}/backup", self.folder / "metadata", cluster.placement.address
-        cluster.cli("admin", "backup", "create", url, "--wait")
+        cluster.cli("admin", "backup", "create", url, "--unencrypted")
         cluster.cli("admin", "backup", "metadata", url, file)
         for process in (cluster.placement, cluster.servers[0]):
             process.kill()

@@ -282,9 +282,10 @@ class Backups(WithFolder):
         self.encrypted = [f"file://{self.folder}/encrypted", "--key-file", self.folder / "key"]
 
     def restore(self, system, backup, into):
-        self.system.cli("admin", "backup", "create", *backup, "--wait")
+        choice = [] if "--key-file" in backup else ["--unencrypted"]
+        self.system.cli("admin", "backup", "create", *backup, *choice)
         system.cli("admin", "etcd", "remove", "--yes", into)
-        job = system.cli("admin", "backup", "restore", *backup, "--metadata", "--prefix", "a/", "--into", into)
+        job = system.cli("admin", "backup", "restore", *backup, "--prefix", "a/", "--into", into)
         system.wait_for_server(len(system.servers) - 1)
         return job["message"]
 
