@@ -326,7 +326,7 @@ async fn two_of_three_nodes_are_lost_and_transactions_are_whole_after_the_rewind
     admin::wait_until_replicated(&client, 3).await?;
 
     let mut offered = applied.lines().filter_map(|line| line.strip_prefix("  rangedb-cli admin "));
-    succeed(&cluster, offered.next().context("a rewind is offered")?).await?;
+    succeed(&cluster, &format!("{} --yes", offered.next().context("a rewind is offered")?)).await?;
     succeed(&cluster, offered.next().context("the hold is named")?).await?;
     let bank = read_bank(&client).await?;
     ensure!(!bank.is_empty() && torn(&bank).is_empty(), "not whole: {:?}", torn(&bank));

@@ -91,7 +91,7 @@ async fn wrong_commands_say_what_to_do_and_change_nothing() -> Result<()> {
         (format!("backup restore {place} --into b/ --to {early}"), 1, "older than the oldest"),
         (format!("backup restore {place} --into b/ --to {}", backup.0 + 1), 1, "no change log"),
         (format!("backup restore {place} --into b/ --cluster 7"), 1, "choose one"),
-        (format!("backup delete {place} {early}"), 1, "there is no backup"),
+        (format!("backup delete {place} {early} --yes"), 1, "there is no backup"),
         ("backup cancel 999".to_owned(), 1, "there is no job"),
         ("rewind --yes a/ --to yesterday".to_owned(), 2, "2026-01-31T12:00:30Z"),
         ("rewind --yes a/ --to 2999-01-01T00:00:00Z".to_owned(), 2, "in the past"),

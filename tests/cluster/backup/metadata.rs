@@ -32,7 +32,7 @@ async fn versions_go_on_above_those_of_a_source_whose_clock_was_ahead() -> Resul
 
     let mut target = ProcessCluster::start(smallest()).await?;
     Administrator::of(&target.endpoints()).run(&format!("backup restore {url}")).await?;
-    let delete = format!("backup delete {url} {}", old.0);
+    let delete = format!("backup delete {url} {} --yes", old.0);
     Administrator::of(&target.endpoints()).fails(&delete, 1, "--cluster").await?;
     // Once both clusters have backups there, the commands say whose they use.
     let admin = Administrator::of(&target.endpoints());

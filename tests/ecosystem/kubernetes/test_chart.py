@@ -245,8 +245,8 @@ def test_a_lost_majority_of_members_and_nodes_is_recovered(bed: Bed) -> None:
     follow(bed, commands("Recover placement", "docs/operate/kubernetes-recovery.md")[0])
     plan, apply, *_ = commands("Recover ranges", "docs/operate/recovery.md")[0].splitlines()
     follow(bed, plan.replace("2,3", ",".join(lost)))
-    rewind, release = re.findall(r"(?m)^  (rangedb-cli .*)", follow(bed, apply))
-    follow(bed, f"{rewind}\n{release}")
+    rewind, release = re.findall(r"(?m)^  (rangedb-cli .*)", follow(bed, apply.replace("apply", "apply --yes", 1)))
+    follow(bed, f"{rewind} --yes\n{release}")
 
     wait_until_replicated(bed, "db")
     wait_until_healthy(bed, "db")
