@@ -169,13 +169,16 @@ etcd:
   store: etcd/
 
 backup:
+  # These values replace the schedule of the cluster, which has only one.
   enabled: false
   # Either s3://BUCKET/PATH and a secret with the AWS_ variables, or a claim that all gateways can write.
   url: ""
   envSecret: ""
   claim: ""
-  # A secret whose key `key` holds 64 hexadecimal digits. Without it, backups are not encrypted and have no users.
+  # A secret whose key `key` holds 64 hexadecimal digits.
   keySecret: ""
+  # Accepts backups without that key, which have plain values and no users.
+  unencrypted: false
   full: 24h
   log: true
   keep: 7d

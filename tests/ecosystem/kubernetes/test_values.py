@@ -34,6 +34,8 @@ REFUSALS = {
     "tls.mode=off": "/tls/mode",
     "tls.hosts={db.example:8081}": "/tls/hosts",
     "backup.enabled=true": "either backup.url or backup.claim",
+    "backup.enabled=true,backup.claim=b": "set backup.keySecret",
+    "backup.enabled=true,backup.claim=b,tls.mode=none,encryption.keySecret=k": "set backup.keySecret",
     "gateway.memory=0.2Gi": "at least 256Mi",
     "storage.resources.limits.memory=1Gi": "set storage.memory",
     "storage.resources.limits.cpu=900m": "storage requests 1 of cpu, but its limit is 900m",
@@ -106,6 +108,14 @@ class Values(unittest.TestCase):
                 self.assertEqual((result.returncode, result.stdout), (1, ""))
                 self.assertIn(reason, result.stderr)
         self.assertIn("is part of host names", render(release="1.db").stderr)
+
+    def test_the_values_describe_the_whole_schedule_of_backups(self) -> None:
+        values = "backup.enabled=true,backup.claim=b,backup.unencrypted=true,backup.log=false,backup.keep="
+        for tag, flags in (("0.5.0", ["--replace", "--no-log", "--keep-all", "--unencrypted"]), ("0.4.0", [])):
+            result = render("--set", f"{values},image.tag={tag}", "--show-only", "templates/setup.yaml")
+            arguments = [json.loads(it) for it in re.findall(r"args: (.*schedule.*)", result.stdout)]
+            wanted = ["admin", "backup", "schedule", "/backups", "--full", "24h", *flags]
+            self.assertEqual(arguments, [wanted], result.stderr)
 
     def test_a_key_without_entries_is_an_empty_one(self) -> None:
         keys = [f"storage.{it}" for it in ("settings", "nodeSelector", "tolerations", "podAnnotations")]

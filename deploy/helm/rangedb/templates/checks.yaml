@@ -59,6 +59,10 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 {{- if or (and $values.backup.url $values.backup.claim) (and $values.backup.enabled (not $values.backup.url) (not $values.backup.claim)) }}
   {{- fail "backups need one location: set either backup.url or backup.claim" }}
 {{- end }}
+{{- $needsBackupKey := or (ne $values.tls.mode "none") $values.encryption.keySecret }}
+{{- if and $values.backup.enabled $needsBackupKey (not $values.backup.keySecret) (not $values.backup.unencrypted) }}
+  {{- fail "backups without a key have plain values and no users: set backup.keySecret, or accept that with backup.unencrypted=true" }}
+{{- end }}
 {{- if and $values.tls.issuerRef (or (ne $values.tls.mode "cert-manager") (not $values.tls.issuerRef.name)) }}
   {{- fail "tls.issuerRef needs a name, and tls.mode=cert-manager" }}
 {{- end }}

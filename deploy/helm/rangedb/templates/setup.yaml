@@ -6,6 +6,13 @@
   {{- if $backup.log }}{{ $schedule = append $schedule "--log" }}{{ end }}
   {{- if $backup.keep }}{{ $schedule = concat $schedule (list "--keep" $backup.keep) }}{{ end }}
   {{- if $backup.keySecret }}{{ $schedule = concat $schedule (list "--key-file" "/etc/rangedb/backup/key") }}{{ end }}
+  {{- /* From 0.5.0, a schedule keeps what is not given, but the values describe all of it. */}}
+  {{- if semverCompare ">=0.5.0" (include "rangedb.release" .) }}
+    {{- $schedule = append $schedule "--replace" }}
+    {{- if not $backup.log }}{{ $schedule = append $schedule "--no-log" }}{{ end }}
+    {{- if not $backup.keep }}{{ $schedule = append $schedule "--keep-all" }}{{ end }}
+    {{- if and $backup.unencrypted (not $backup.keySecret) }}{{ $schedule = append $schedule "--unencrypted" }}{{ end }}
+  {{- end }}
   {{- $_ := set $commands "backup" $schedule }}
 {{- end }}
 {{- if not .Values.maintenance }}
