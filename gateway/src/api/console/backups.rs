@@ -21,6 +21,7 @@ fn job_json(job: &BackupJob) -> Value {
         "state": job.state().as_str_name().to_lowercase(),
         "url": job.url,
         "moment_ms": Timestamp(job.version).physical_ms(),
+        "log_until_ms": Timestamp(job.log_until_version).physical_ms(),
         "message": job.message,
         "error": job.error,
         "done_bytes": job.done_bytes,

@@ -137,7 +137,9 @@ interface BackupJob {
   kind: string;
   state: "running" | "succeeded" | "failed" | "cancelled";
   url: string;
+  /** Of a schedule: its last full backup. 0 if there is none, as for `log_until_ms`. */
   moment_ms: number;
+  log_until_ms: number;
   message: string;
   error: string;
   done_bytes: number;

@@ -8,7 +8,7 @@ const TONES = { running: "info", succeeded: "good", failed: "bad", cancelled: "i
 
 /** @param {Backups} backups */
 export function showBackups({ restorable_age_ms: age, warnings, jobs }) {
-  fill(find("restorable"), age !== null && `restorable up to ${duration(age)} ago`);
+  fill(find("restorable"), age === null ? "no restorable backup is known" : `restorable up to ${duration(age)} ago`);
   const hint = sentence("No backup job has run. `rangedb-cli admin backup create` makes a backup.");
   fill(
     find("jobs"),
@@ -25,7 +25,8 @@ function jobRow(job) {
   const text = make(
     "div",
     make("p", make("b", `${job.kind} ${job.id} `), make("span.data", job.url)),
-    make("p.muted", [job.moment_ms && `as of ${moment(job.moment_ms)}`, job.message].filter(Boolean).join(" · ")),
+    make("p.muted.lines", [job.moment_ms && `as of ${moment(job.moment_ms)}`, job.message].filter(Boolean).join(" · ")),
+    job.log_until_ms > 0 && make("p.muted", `change log until ${moment(job.log_until_ms)}`),
     hasProgress && make("p.gauge", meter(done / total, "info"), `${size(done)} of about ${size(total)}`),
     closed !== null && make("p", "Closed to applications: ", closed ? make("code", keyText(atob(closed))) : "all keys"),
     job.error && make("p.error", job.error),
