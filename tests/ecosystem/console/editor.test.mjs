@@ -2,8 +2,8 @@
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { startDatabase } from "../../support/launcher.mjs";
-import { open, shows, startBrowser } from "./harness.mjs";
+import { cli, startDatabase } from "../../support/launcher.mjs";
+import { open, shows, startBrowser, until } from "./harness.mjs";
 
 const server = await startDatabase();
 after(() => server.kill("SIGTERM"));
@@ -50,6 +50,17 @@ for (const [name, before, meanwhile, typed, expires] of [
     assert.deepEqual(await stored(key), ["mine", expires]);
   });
 }
+
+test("an edited key stays permanent although its key space has a default expiry", async (t) => {
+  const page = await edit(t, "space/key", "old", "mine");
+  await cli("--endpoints", server.grpc, "admin", "keyspaces", "set", "space/", "--ttl-default", "1h");
+  await until("the default applies", async () => {
+    await send("PUT", "space/new", "");
+    return (await stored("space/new"))[1];
+  });
+  assert.equal(await write(page, "#editor-save"), 200);
+  assert.deepEqual(await stored("space/key"), ["mine", false]);
+});
 
 test("a key that is created again does not inherit the expiry of the deleted one", async (t) => {
   const page = await edit(t, "again", "old", "mine", "?ttl=1h");

@@ -23,7 +23,7 @@ use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{Consistency, DeleteRequest, GetRequest, PutRequest, RequestContext};
 use rangedb_service::Period;
 use rangedb_service::calls::ResponseReservation;
-use rangedb_types::limits::VALUE_BYTES_MAX;
+use rangedb_types::limits::{TTL_MS_NEVER, VALUE_BYTES_MAX};
 use std::sync::Arc;
 use tonic::Status;
 
@@ -147,11 +147,14 @@ fn is_failed_condition(status: &Status) -> bool {
     matches!(detail_of(status).and_then(|detail| detail.kind), Some(Kind::ConditionFailed(_)))
 }
 
-/// The time to live in the query; 0: the key does not expire.
+/// The time to live in the query; 0: none, or the default of the key space.
 pub fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
     let Some(text) = query.parse_value::<String>("ttl")? else { return Ok(None) };
     if text == "none" {
         return Ok(Some(0));
+    }
+    if text == "never" {
+        return Ok(Some(TTL_MS_NEVER));
     }
     let ttl_ms = text.parse::<Period>().map_or(0, |ttl| ttl.get().as_millis());
     if ttl_ms == 0 {
@@ -192,6 +195,7 @@ mod tests {
         for (text, expected) in [
             ("", None),
             ("ttl=none", Some(0)),
+            ("ttl=never", Some(TTL_MS_NEVER)),
             ("ttl=250ms", Some(250)),
             ("ttl=30s", Some(30_000)),
             ("ttl=1h", Some(3_600_000)),

@@ -9,6 +9,7 @@ use utoipa::openapi::{ObjectBuilder, Required, Type};
 
 /// One to three parts with a unit, as in `1h30m`, which together stay below the limit of ten years.
 const TTL_PATTERN: &str = "^(none|([1-9][0-9]{0,10}ms|[1-9][0-9]{0,7}s|[1-9][0-9]{0,5}m|[1-9][0-9]{0,3}h|[1-9][0-9]{0,2}d){1,3})$";
+const PUT_TTL_PATTERN: &str = "^(none|never|([1-9][0-9]{0,10}ms|[1-9][0-9]{0,7}s|[1-9][0-9]{0,5}m|[1-9][0-9]{0,3}h|[1-9][0-9]{0,2}d){1,3})$";
 const KINDS_PATTERN: &str =
     "^(put|delete|expire|delete_range)(,(put|delete|expire|delete_range))*$";
 
@@ -43,10 +44,10 @@ parameters! {
     At: Query "at", version(), "Read this version instead of the latest";
     MaxAgeMs: Query "max_age_ms", positive(),
         "Any replica may answer with a state that is at most this old. Not with `at`";
-    Ttl: Query "ttl", matching(TTL_PATTERN),
-        "The key expires after this time, such as `30s` or `1h`. Without it, an earlier time to live is removed";
-    NewTtl: RequiredQuery "ttl", matching(TTL_PATTERN),
-        "The time from now on, such as `30s` or `1h`; `none`: the key does not expire";
+    Ttl: Query "ttl", matching(PUT_TTL_PATTERN),
+        "The key expires after this time, such as `30s` or `1h`. Without it, an earlier time to live is removed. `never` also overrides the default of the key space";
+    NewTtl: RequiredQuery "ttl", matching(PUT_TTL_PATTERN),
+        "The time from now on, such as `30s` or `1h`; `none`: the default of the key space, if there is one; `never`: no expiry";
     By: Query "by", signed(), "The number to add, which may be negative; 1 by default";
     FirstTtl: Query "ttl", matching(TTL_PATTERN),
         "If the increment creates the key, it expires after this time, such as `30s`. A key that exists keeps its expiry";

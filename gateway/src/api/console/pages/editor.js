@@ -15,6 +15,7 @@ const NOT_AS_TEXT = /(?![\t\n])[\p{Cc}\p{Bidi_Control}\ufeff]/u;
 const TTL_MS_MIN = 1000;
 /** As a time to live: the expiry of the version that is replaced. */
 const KEEP = "keep";
+const NEVER = "never";
 
 const dialog = find("editor", HTMLDialogElement);
 const [keyInput, ttlInput] = ["editor-key", "editor-ttl"].map((id) => find(id, HTMLInputElement));
@@ -113,6 +114,7 @@ export class Editor {
     choose(encoding, text === null ? "hex" : "text");
     valueInput.value = text ?? hexText(value);
     ttlInput.value = unchangedTtl(original);
+    ttlInput.placeholder = `${original ? "None" : "None, or the default of its key space"}; for example 30s or 2h`;
     this.#opened = fields();
     this.#show("");
     dialog.showModal();
@@ -164,14 +166,14 @@ export class Editor {
     this.#show(message);
   }
 
-  /** The time to live to send; empty for none. */
+  /** The time to live to send. Only a new key without one gets the default of its key space. */
   #ttl() {
     const given = ttlInput.value.trim();
-    if (given !== KEEP) return given;
+    if (given !== KEEP) return given || (this.#original ? NEVER : "");
     if (!this.#replaced)
       throw new Error("Not saved: there is no expiry to keep. Give a time to live, or empty the field.");
     const { expiresAt } = this.#replaced;
-    return expiresAt === null ? "" : `${Math.max(TTL_MS_MIN, expiresAt - Date.now())}ms`;
+    return expiresAt === null ? NEVER : `${Math.max(TTL_MS_MIN, expiresAt - Date.now())}ms`;
   }
 
   /** Makes the stored version the one to replace, and returns the message about it. @param {string} key */
