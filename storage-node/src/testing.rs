@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
 use rangedb_multiraft::store::{
     IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, Sequence,
-    WrittenKeys,
+    SupportRound, WrittenKeys,
 };
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;
@@ -51,6 +51,7 @@ pub struct FakeReplica {
     engine: Arc<dyn Engine>,
     consensus: Mutex<Consensus>,
     has_lease: AtomicBool,
+    is_replaced_unawares: AtomicBool,
     read_index_succeeds: AtomicBool,
     metadata_generation: AtomicU64,
     largest_commit: AtomicU64,
@@ -87,6 +88,7 @@ impl FakeReplica {
             engine,
             consensus: Mutex::new(consensus),
             has_lease: AtomicBool::new(true),
+            is_replaced_unawares: AtomicBool::new(false),
             read_index_succeeds: AtomicBool::new(true),
             metadata_generation: AtomicU64::new(0),
             largest_commit: AtomicU64::new(0),
@@ -100,6 +102,12 @@ impl FakeReplica {
 
     pub fn set_lease(&self, has_lease: bool) {
         self.has_lease.store(has_lease, Ordering::SeqCst);
+    }
+
+    /// The lease goes on, as after a pause that the clock has missed, but no round confirms it.
+    pub fn replace_unawares(&self) {
+        self.is_replaced_unawares.store(true, Ordering::SeqCst);
+        self.set_read_index_succeeds(false);
     }
 
     /// Whether ReadIndex rounds succeed.
@@ -219,6 +227,14 @@ impl LocalReplica for FakeReplica {
     fn lease_holds(&self, term: u64) -> bool {
         self.has_lease.load(Ordering::SeqCst)
             && self.leadership().is_some_and(|leadership| leadership.term == term)
+    }
+
+    fn request_round(&self, _term: u64) -> Option<SupportRound> {
+        self.is_replaced_unawares.load(Ordering::SeqCst).then(SupportRound::default)
+    }
+
+    fn await_round(&self, _term: u64, _round: SupportRound) -> BoxFuture<'_, bool> {
+        async { false }.boxed()
     }
 
     fn read_index(&self) -> BoxFuture<'_, Result<(), ReadError>> {

@@ -1,21 +1,31 @@
-//! The stream of timestamps. The task of the call itself reads a request, allocates its batch and writes the response,
-//! one request at a time: clients have several in flight only while the lease serves them without a wait.
+//! The stream of timestamps. The task of the call itself reads a request, allocates its batch and writes the response.
+//! The quorum rounds of several requests overlap, but their batches are allocated in order.
 
 use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader};
+use crate::consensus::Term;
 use crate::leader::LeaderState;
 use crate::metrics::{OpenStream, TIMESTAMP_REQUESTS, TIMESTAMP_SECONDS, TIMESTAMPS};
-use crate::oracle::BATCH_MAX;
+use crate::oracle::{BATCH_MAX, TimestampError};
 use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::traces::{TraceContext, TraceSpan};
-use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 /// Maximum number of traces of one request.
 const TRACES_MAX: usize = 64;
+/// Maximum number of requests of one stream that wait for their rounds.
+const CONFIRMING_MAX: usize = 128;
+
+/// A request, with the term in which the leadership was confirmed after its arrival.
+struct ConfirmedRequest {
+    request: wire::TimestampRequest,
+    term: Result<Term, TimestampError>,
+    arrived: Instant,
+    _spans: Vec<TraceSpan>,
+}
 
 /// The responses to a stream of requests. They end with the first error, at the latest with the leadership term.
 pub(super) fn responses(
@@ -24,12 +34,13 @@ pub(super) fn responses(
     requests: Streaming<wire::TimestampRequest>,
 ) -> ResponseStream<wire::TimestampBatch> {
     let (open, consensus) = (OpenStream::new("timestamps"), Arc::clone(&services.consensus));
-    let batches = stream::unfold(Box::new((services, requests)), |mut state| async move {
-        // Without a request the caller has disconnected.
-        let request = state.1.next().await?.ok()?;
-        let response = respond(&state.0, request).await;
-        Some((response, state))
-    });
+    let services = Arc::new(services);
+    let confirming = Arc::clone(&services);
+    // Without a request the caller has disconnected.
+    let batches = tokio_stream::StreamExt::map_while(requests, Result::ok)
+        .map(move |request| confirm(Arc::clone(&confirming), request))
+        .buffered(CONFIRMING_MAX)
+        .then(move |confirmed| respond(Arc::clone(&services), confirmed));
     let ended = leader.ended().clone();
     let batches = batches.take_until(ended.clone().cancelled_owned());
     let refusal = stream::once(async move {
@@ -39,25 +50,36 @@ pub(super) fn responses(
     Box::pin(batches.chain(refusal.filter_map(std::future::ready)))
 }
 
+async fn confirm(services: Arc<Services>, request: wire::TimestampRequest) -> ConfirmedRequest {
+    let parents = request.traces.iter().take(TRACES_MAX).filter_map(|it| TraceContext::decode(it));
+    let _spans = parents.map(|parent| trace_span(parent, request.count)).collect();
+    let arrived = Instant::now();
+    let term = match services.consensus.leased_term() {
+        Some(term) => Ok(term),
+        None => Box::pin(services.timestamps.confirm(arrived + CALL_TIMEOUT)).await,
+    };
+    ConfirmedRequest { request, term, arrived, _spans }
+}
+
 async fn respond(
-    services: &Services,
-    request: wire::TimestampRequest,
+    services: Arc<Services>,
+    confirmed: ConfirmedRequest,
 ) -> Result<wire::TimestampBatch, Status> {
-    let wire::TimestampRequest { tag, count, traces } = request;
+    let ConfirmedRequest { request, term, arrived, _spans } = confirmed;
+    let (tag, count, oracle) = (request.tag, request.count, &services.timestamps);
     if !(1..=BATCH_MAX).contains(&count) {
         return Err(Status::invalid_argument(format!("`count` must be from 1 to {BATCH_MAX}")));
     }
-    let parents = traces.iter().take(TRACES_MAX).filter_map(|trace| TraceContext::decode(trace));
-    let _spans: Vec<_> = parents.map(|parent| trace_span(parent, count)).collect();
-    let started = Instant::now();
-    let leased = services.timestamps.batch_under_lease(count);
-    let first = match leased {
-        Some(first) => Ok(first),
+    let first = match term.map(|term| (term, oracle.batch_at_once(term, count))) {
+        Ok((_, Some(first))) => Ok(first),
         // Boxed, so that the usual case moves a small future.
-        None => Box::pin(after_round(services, count, started + CALL_TIMEOUT)).await,
+        Ok((term, None)) => {
+            Box::pin(oracle.batch_after(term, count, arrived + CALL_TIMEOUT)).await.map(|it| it.0)
+        }
+        Err(error) => Err(error),
     };
-    TIMESTAMP_SECONDS.observe(started.elapsed().as_secs_f64());
-    let first = first?.0;
+    TIMESTAMP_SECONDS.observe(arrived.elapsed().as_secs_f64());
+    let first = first.map_err(|error| timestamp_status(&services.consensus, &error))?.0;
     TIMESTAMP_REQUESTS.inc();
     rangedb_host::load::count_oracle_request();
     TIMESTAMPS.inc_by(u64::from(count));
@@ -66,20 +88,9 @@ async fn respond(
         first,
         count,
         guarded_job_ids: services.consensus.guarded_job_ids(),
-        is_under_lease: leased.is_some(),
+        allows_overlap: true,
         busy_percent: rangedb_host::busy_percent().into(),
     })
-}
-
-async fn after_round(
-    services: &Services,
-    count: u32,
-    deadline: Instant,
-) -> Result<Timestamp, Status> {
-    match services.timestamps.batch(count, deadline).await {
-        Ok((first, _count)) => Ok(first),
-        Err(error) => Err(timestamp_status(&services.consensus, &error)),
-    }
 }
 
 /// A span of the allocation, for a trace that waits for it.

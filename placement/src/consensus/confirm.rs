@@ -19,16 +19,19 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rangedb_host::SystemClock;
-use rangedb_types::MonotonicClock as _;
+use rangedb_types::{MonotonicClock as _, planted};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of callers that one round serves. Further ones wait for a place in the queue.
 const CALLERS_MAX: usize = 4_096;
-/// Maximum number of rounds at a time: those of a second.
-const ROUNDS_MAX: usize = 20;
+/// How long callers wait for a running round to end before another one begins for them.
+const OVERLAP_AFTER: Duration = Duration::from_millis(5);
+/// Maximum number of rounds at a time.
+const ROUNDS_MAX: usize = 128;
 
 /// `None` asks for a round that only renews the lease.
 type Caller = Option<oneshot::Sender<Result<Term, LeadershipError>>>;
@@ -95,6 +98,19 @@ impl Confirmer {
     }
 }
 
+/// A lease is wrong if the clock of its machine stops. That does no harm where no other member can be elected.
+pub(super) fn uses_lease(core: &Core) -> bool {
+    let is_sole_voter = || {
+        let metrics = core.raft.server_metrics();
+        let membership = &metrics.borrow().membership_config;
+        let mut voters = membership.membership().get_joint_config().iter().flatten();
+        voters.all(|id| *id == core.own.id)
+    };
+    core.shared.lease_reads.load(Ordering::Relaxed)
+        || planted!("oracle-trusts-lease")
+        || is_sole_voter()
+}
+
 struct Rounds {
     core: Arc<Core>,
     checker: VoteChecker,
@@ -106,10 +122,11 @@ struct Rounds {
 
 impl Rounds {
     async fn run(&self, mut queue: mpsc::Receiver<Caller>) {
-        let (mut running, mut next) = (FuturesUnordered::new(), Instant::now());
+        let (mut running, mut began) = (FuturesUnordered::new(), Instant::now());
         loop {
             let is_kept = self.lease.lock().is_kept(self.clock.now());
-            let renew_at = next + self.lease.lock().spare_time();
+            let next = began + OVERLAP_AFTER;
+            let renew_at = began + ROUND_INTERVAL + self.lease.lock().spare_time();
             let is_renewal_due = renew_at <= Instant::now();
             let (is_due, has_room) = (next <= Instant::now(), running.len() < ROUNDS_MAX);
             let may_begin = running.is_empty() || (is_due && has_room);
@@ -124,7 +141,7 @@ impl Rounds {
             }
             callers.retain(|caller| caller.as_ref().is_none_or(|caller| !caller.is_closed()));
             if !callers.is_empty() {
-                next = Instant::now() + ROUND_INTERVAL;
+                began = Instant::now();
                 running.push(self.serve(callers));
             }
         }
@@ -156,10 +173,15 @@ impl Rounds {
         if !core.newest_vote.is(&vote) {
             return Err(core.not_leader());
         }
+        let is_lease_used = uses_lease(core);
         let (mut lease, term) = (self.lease.lock(), Term(vote.leader_id.term));
         lease.record_round(term, stored, self.clock.now());
-        lease.set_busy_percent(rangedb_host::busy_percent());
-        lease.renew(term, began, self.clock.now());
+        if is_lease_used {
+            lease.set_busy_percent(rangedb_host::busy_percent());
+            lease.renew(term, began, self.clock.now());
+        } else {
+            lease.record_unused_round();
+        }
         Ok(term)
     }
 

@@ -1,6 +1,6 @@
 //! One running member of the quorum, as the rest of the process uses it: start, proposals, reads, shutdown.
 
-use super::confirm::Confirmer;
+use super::confirm::{Confirmer, uses_lease};
 use super::core::Core;
 use super::error::{Failure, LeadershipError, ProposeError, StartError};
 use super::identity::Identity;
@@ -210,9 +210,10 @@ impl Consensus {
     }
 
     /// The term of this member's lease, if it holds: no later leader has handed out a timestamp yet. One may have been
-    /// elected and have changed the state, so the lease says nothing about `read`.
+    /// elected and have changed the state, so the lease says nothing about `read`. Only a sole voter uses its lease,
+    /// unless the cluster has `lease_reads`.
     pub(crate) fn leased_term(&self) -> Option<Term> {
-        self.confirmer.leased_term()
+        uses_lease(&self.core).then(|| self.confirmer.leased_term())?
     }
 
     /// Reads the applied state. Keep it short: no command is applied meanwhile.

@@ -17,7 +17,7 @@ const LEASE_LENGTH: Duration = Duration::from_millis(160);
 const SUCCESSOR_WAIT: Duration = Duration::from_millis(200);
 /// A recovered placement does not know the length, and relies on this limit.
 pub(super) const LEASE_LENGTH_MAX: Duration = LEASE_LENGTH.saturating_mul(8);
-/// The time between the beginnings of two overlapping rounds.
+/// The time between the beginnings of two overlapping rounds that renew the lease.
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 /// The length changes when so many consecutive rounds all need a longer lease, or all a shorter one.
 const MEASURED_ROUNDS: usize = 16;
@@ -81,6 +81,12 @@ impl Lease {
             self.rounds.truncate(MEASURED_ROUNDS - 1);
             self.rounds.push_front(LEASE_LENGTH_MAX.min(length_for(now.since(began)) + self.extra));
         }
+    }
+
+    /// Records a round that renews nothing. Such rounds shorten the stored length, and with it the wait of a successor.
+    pub(super) fn record_unused_round(&mut self) {
+        self.rounds.truncate(MEASURED_ROUNDS - 1);
+        self.rounds.push_front(LEASE_LENGTH);
     }
 
     pub(super) const fn set_busy_percent(&mut self, percent: u8) {

@@ -24,7 +24,7 @@ use rangedb_types::{SupportedLevels, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::Cursor;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
@@ -61,6 +61,8 @@ pub(super) struct SharedState {
     revision: Arc<watch::Sender<u64>>,
     /// A copy of [`State::guarded_job_ids`], so that timestamps never wait for `applied`. It is never behind it.
     pub(super) guarded_job_ids: Arc<Mutex<Vec<u64>>>,
+    /// A copy of [`State::lease_reads`], for the same reason.
+    pub(super) lease_reads: Arc<AtomicBool>,
     halt_reason: Arc<OnceLock<String>>,
     unstored: Arc<Mutex<Unstored>>,
 }
@@ -119,6 +121,7 @@ impl StateMachine {
         let (revision, _) = watch::channel(applied.state.revision());
         let shared = SharedState {
             guarded_job_ids: Arc::new(Mutex::new(applied.state.guarded_job_ids())),
+            lease_reads: Arc::new(applied.state.lease_reads().into()),
             applied: Arc::new(RwLock::new(applied)),
             revision: Arc::new(revision),
             halt_reason: Arc::default(),
@@ -306,6 +309,7 @@ fn apply(
         let execute = |entry| applied.execute(entry, supported, &mut events);
         let responses: Result<Vec<_>, _> = entries.into_iter().map(execute).collect();
         *shared.guarded_job_ids.lock() = applied.state.guarded_job_ids();
+        shared.lease_reads.store(applied.state.lease_reads(), Ordering::Relaxed);
         (responses, applied.state.revision(), applied.last_applied != before)
     };
     let has_changed = !events.is_empty();
@@ -452,6 +456,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             *shared.unstored.lock() = Unstored::default();
             let revision = state.revision();
             *shared.guarded_job_ids.lock() = state.guarded_job_ids();
+            shared.lease_reads.store(state.lease_reads(), Ordering::Relaxed);
             *shared.applied.write() =
                 Applied { state, last_applied: meta.last_log_id, membership: meta.last_membership };
             shared.revision.send_replace(revision);

@@ -23,7 +23,9 @@ pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
             continue;
         };
         // Keeps the lease and the window, so that the first write after a pause does not wait for other regions.
-        let _unused = timestamps.batch_under_lease(1);
+        if timestamps.batch_under_lease(1).is_none() {
+            let _unused = timestamps.batch(1, tokio::time::Instant::now() + ROUND_INTERVAL).await;
+        }
         let (fit, now) = (successors(leader, &region).await, leader.now());
         fit_since.retain(|id, _| fit.contains(id));
         let is_steady =

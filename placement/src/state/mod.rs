@@ -347,6 +347,11 @@ impl State {
         Some(self.setting_text(settings::LEADER_REGION)).filter(|region| !region.is_empty())
     }
 
+    /// The setting `lease_reads`.
+    pub fn lease_reads(&self) -> bool {
+        self.setting_text(settings::LEASE_READS) == "true"
+    }
+
     /// One entry of the metadata.
     pub fn meta(&self, key: &str) -> Option<MetaEntry> {
         self.meta.get(key).map(|(value, revision)| MetaEntry {

@@ -29,6 +29,9 @@ pub const COLD_AFTER: &str = "cold_after";
 /// The region that is preferred for leaders; empty: none.
 pub const LEADER_REGION: &str = "leader_region";
 
+/// Whether reads and timestamps rest on leases alone.
+pub const LEASE_READS: &str = "lease_reads";
+
 /// How long versions are kept after they were replaced.
 pub const GC_RETENTION: &str = "gc_retention";
 /// The longest duration of a transaction.
@@ -39,6 +42,7 @@ enum Kind {
     Period { min: Duration, max: Duration },
     Bytes { min: u64, max: u64 },
     Text,
+    Switch,
 }
 
 struct Setting {
@@ -67,6 +71,12 @@ const SETTINGS: &[Setting] = &[
         default: "",
         kind: Kind::Text,
         description: "the region that leads placement and all ranges while it can; that of a storage node, or '' (none)",
+    },
+    Setting {
+        name: LEASE_READS,
+        default: "false",
+        kind: Kind::Switch,
+        description: "leaders serve reads and timestamps without asking a majority, which is stale if a clock misses a pause; true or false",
     },
     Setting {
         name: NODE_DEAD_AFTER,
@@ -118,10 +128,12 @@ const SETTINGS: &[Setting] = &[
     },
 ];
 
-/// Settings that need a feature level above the first. They keep their defaults, which match the behaviour of earlier
-/// releases, until that level is active.
-const LEVEL_GATED: &[(&str, FeatureLevel)] =
-    &[(COLD_AFTER, FeatureLevel::SECOND), (LEADER_REGION, FeatureLevel::THIRD)];
+/// Settings that need a feature level above the first. They keep their defaults until that level is active.
+const LEVEL_GATED: &[(&str, FeatureLevel)] = &[
+    (COLD_AFTER, FeatureLevel::SECOND),
+    (LEADER_REGION, FeatureLevel::THIRD),
+    (LEASE_READS, FeatureLevel::SIXTH),
+];
 
 /// Checks whether a setting may be changed while this feature level is active.
 pub(super) fn check_level(name: &str, active: FeatureLevel) -> Result<(), FeatureLevel> {
@@ -189,10 +201,12 @@ pub(super) fn validation_error(name: &str, value: &str) -> Option<String> {
         }
         Kind::Bytes { min, max } => parse_bytes(value).map(|bytes| (min..=max).contains(&bytes)),
         Kind::Text => Some(true),
+        Kind::Switch => value.parse::<bool>().ok().map(|_| true),
     };
     match (allowed, &setting.kind) {
         (Some(true), _) | (_, Kind::Text) => None,
         (Some(false), _) => Some(format!("out of bounds ({})", setting.description)),
+        (None, Kind::Switch) => Some("expected true or false".to_owned()),
         (None, Kind::Integer { .. }) => Some("expected a whole number".to_owned()),
         (None, Kind::Period { .. }) => Some("expected a duration such as 90s, 5m or 1h".to_owned()),
         (None, Kind::Bytes { .. }) => Some("expected a size such as 64MiB or 1GiB".to_owned()),

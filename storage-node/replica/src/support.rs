@@ -37,6 +37,10 @@ impl SupportEpoch {
     }
 }
 
+/// Identifies a support round of this node. A round that began later is greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SupportRound(u64);
+
 /// Identifies one of the streams of frames that a node receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamId(pub u64);
@@ -53,6 +57,8 @@ pub struct Support {
     /// The end time in microseconds. The top bit is `ENDED`, so that ending and extending exclude each other
     /// atomically.
     state: AtomicU64,
+    /// On the node that receives the promise: its newest round that the other node has acknowledged in this epoch.
+    round: AtomicU64,
 }
 
 /// The round trip is the shortest of so many rounds, so that stalls and busy processors do not count as distance.
@@ -62,7 +68,13 @@ const ENDED: u64 = 1 << 63;
 
 impl Support {
     fn new(epoch: SupportEpoch, process_id: u64, until: MonotonicTime) -> Arc<Self> {
-        Arc::new(Self { epoch, process_id, state: AtomicU64::new(micros(until)) })
+        let (state, round) = (AtomicU64::new(micros(until)), AtomicU64::new(0));
+        Arc::new(Self { epoch, process_id, state, round })
+    }
+
+    /// True if the promise still lasted when `round`, or a later one, reached the other node. This needs no clock.
+    pub fn covers(&self, round: SupportRound) -> bool {
+        self.round.load(Ordering::SeqCst) >= round.0
     }
 
     pub const fn epoch(&self) -> SupportEpoch {
@@ -113,7 +125,9 @@ struct Peer {
     support: Option<Arc<Support>>,
     /// The newest round of this node that the peer has acknowledged, and when the acknowledgement arrived.
     granted: Option<(u64, MonotonicTime)>,
-    /// The durations of the latest acknowledged rounds, and their minimum.
+    /// When the last round of `round_times` began. Of the frequent rounds for reads only few are measured.
+    measured: Option<MonotonicTime>,
+    /// The durations of the latest measured rounds, and their minimum.
     round_times: VecDeque<Duration>,
     round_trip: Duration,
     /// For how long the peer's Raft threads were blocked according to its last frame, and when that frame arrived.
@@ -159,7 +173,9 @@ pub struct ReceivedFrame {
     pub epoch: Option<SupportEpoch>,
     /// The frame carries a new support round of its sender, which this node should acknowledge at once.
     pub has_new_round: bool,
-    /// The round-trip time, if the frame is the first to acknowledge a round of this node.
+    /// The round of this node that the frame is the first to acknowledge.
+    pub acknowledged: Option<SupportRound>,
+    /// The round-trip time, if that round is measured.
     pub round_trip: Option<Duration>,
 }
 
@@ -217,9 +233,15 @@ impl SupportTable {
 
     /// Begins a support round, which asks the other nodes to extend their promises. The caller must then send a frame
     /// to each of [`Self::nodes`].
-    pub fn begin_round(&self, now: MonotonicTime) {
+    pub fn begin_round(&self, now: MonotonicTime) -> SupportRound {
         let mut state = self.state.lock();
-        state.round = state.round.max(micros(now));
+        state.round = (state.round + 1).max(micros(now));
+        SupportRound(state.round)
+    }
+
+    /// A bound that exactly those rounds reach which begin after this call.
+    pub fn next_round(&self) -> SupportRound {
+        SupportRound(self.state.lock().round + 1)
     }
 
     /// The nodes that get this node's support rounds: those that have sent a frame, or whose status was asked for.
@@ -267,42 +289,58 @@ impl SupportTable {
             promise(peer, last_epoch, timeout, now);
         }
         let is_ours = |it: &SupportGrant| it.process_id == self.process_id && it.round <= *round;
-        let round_trip = header
+        let acknowledged = header
             .grant
             .filter(is_ours)
             .and_then(|grant| self.count_support(peer, &grant, header.process_id, now));
+        let round_trip = acknowledged.and_then(|round| self.measure(peer, round, now));
         let epoch = peer.promise.as_ref().filter(|it| it.is_valid(now)).map(|it| it.epoch);
-        ReceivedFrame { epoch, has_new_round, round_trip }
+        ReceivedFrame { epoch, has_new_round, acknowledged, round_trip }
     }
 
+    /// Returns the round of the grant, unless it was acknowledged before.
     fn count_support(
         &self,
         peer: &mut Peer,
         grant: &SupportGrant,
         process_id: u64,
         now: MonotonicTime,
-    ) -> Option<Duration> {
+    ) -> Option<SupportRound> {
         let epoch = SupportEpoch::from_wire(grant.support_epoch)?;
         let known_round = peer.granted.map_or(0, |(round, _)| round);
         if grant.round < known_round {
             return None;
         }
-        let began = MonotonicTime(Duration::from_micros(grant.round));
-        let until = began + self.options.lease_length();
+        let until = MonotonicTime(Duration::from_micros(grant.round)) + self.options.lease_length();
         if !peer.support.as_ref().is_some_and(|it| it.epoch == epoch && it.extend(until)) {
             end_support(peer.support.replace(Support::new(epoch, process_id, until)));
         }
+        peer.support.as_ref()?.round.store(grant.round, Ordering::SeqCst);
         (grant.round > known_round).then(|| {
             peer.granted = Some((grant.round, now));
-            let took = now.since(began);
-            peer.round_times.truncate(MEASURED_ROUNDS - 1);
-            peer.round_times.push_front(took);
-            // The first round may have waited for its connection.
-            if peer.round_times.len() > 1 {
-                peer.round_trip = peer.round_times.iter().copied().fold(took, Duration::min);
-            }
-            took
+            SupportRound(grant.round)
         })
+    }
+
+    fn measure(
+        &self,
+        peer: &mut Peer,
+        round: SupportRound,
+        now: MonotonicTime,
+    ) -> Option<Duration> {
+        let began = MonotonicTime(Duration::from_micros(round.0));
+        if peer.measured.is_some_and(|last| began.since(last) < self.options.round_interval() / 2) {
+            return None;
+        }
+        let took = now.since(began);
+        peer.measured = Some(began);
+        peer.round_times.truncate(MEASURED_ROUNDS - 1);
+        peer.round_times.push_front(took);
+        // The first round may have waited for its connection.
+        if peer.round_times.len() > 1 {
+            peer.round_trip = peer.round_times.iter().copied().fold(took, Duration::min);
+        }
+        Some(took)
     }
 
     /// Stops extending this node's promise to `node_id`, so that all followers' bindings to that promise end when it

@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
     IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, ReplicaHandle,
-    Sequence, Store, WrittenKeys,
+    Sequence, Store, SupportRound, WrittenKeys,
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
@@ -42,6 +42,8 @@ pub trait LocalReplica: Send + Sync {
     fn leadership(&self) -> Option<Leadership>;
 
     fn lease_holds(&self, term: u64) -> bool;
+    fn request_round(&self, term: u64) -> Option<SupportRound>;
+    fn await_round(&self, term: u64, round: SupportRound) -> BoxFuture<'_, bool>;
 
     /// Runs a ReadIndex round. On success, the engine holds everything that was acknowledged before the call.
     fn read_index(&self) -> BoxFuture<'_, Result<(), ReadError>>;
@@ -132,6 +134,14 @@ impl LocalReplica for ReplicaHandle {
 
     fn lease_holds(&self, term: u64) -> bool {
         ReplicaHandle::lease_holds(self, term)
+    }
+
+    fn request_round(&self, term: u64) -> Option<SupportRound> {
+        ReplicaHandle::request_round(self, term)
+    }
+
+    fn await_round(&self, term: u64, round: SupportRound) -> BoxFuture<'_, bool> {
+        ReplicaHandle::await_round(self, term, round).boxed()
     }
 
     fn read_index(&self) -> BoxFuture<'_, Result<(), ReadError>> {

@@ -206,6 +206,11 @@ impl Target {
         self.epoch_mismatch(self.span())
     }
 
+    /// True if both are of the same replica and leadership.
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(self.state(), other.state()) && self.leadership == other.leadership
+    }
+
     /// True if this replica still leads in the same term and with the same bounds.
     pub fn is_current(&self) -> bool {
         self.replica().leadership().is_some_and(|now| {

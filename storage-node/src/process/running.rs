@@ -359,10 +359,7 @@ async fn start_store(
     .catch_panic();
     let store: Result<Store, StartError> =
         starting.await.map_err(|panic| StartError::Thread(std::io::Error::other(panic)))?;
-    store.inspect(|store| {
-        let mut rounds = store.rounds();
-        connections.outbox.start_rounds(move || rounds.begin());
-    })
+    store.inspect(|store| connections.outbox.start_rounds(store.rounds()))
 }
 
 impl RunningNode {

@@ -12,6 +12,8 @@ thread_local! {
     static TOTAL: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// The part of it that is from clocks that were set back.
     static BEHIND: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// For how long the clocks of gateways have stood still.
+    static GATEWAYS_STOPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// When the last jump of a member's clock is corrected.
     static JUMPED_UNTIL: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
@@ -24,6 +26,15 @@ pub fn total() -> Duration {
 /// How far the cluster's time can have been ahead of the true time.
 pub fn ahead() -> Duration {
     total() - BEHIND.get()
+}
+
+/// By how much reads may exceed their `max_age`, which the clock of their gateway measures.
+pub fn gateways_stopped() -> Duration {
+    GATEWAYS_STOPPED.get()
+}
+
+pub fn add_stopped_gateway(time: Duration) {
+    GATEWAYS_STOPPED.set(gateways_stopped() + time);
 }
 
 /// Clocks drift for this time, in both directions.

@@ -77,6 +77,7 @@ pub enum FaultKind {
     MovedFolder,
     CopiedFolder,
     StalledElection,
+    StoppedClocks,
 }
 
 /// Flags that replace choices of the seed.
@@ -100,6 +101,9 @@ pub struct Overrides {
     /// Run at least three whole servers, each with a member, a node and a gateway
     #[arg(long)]
     pub whole: bool,
+    /// Set `lease_reads`, which one seed in four does by itself unless it stops clocks. Also for scenarios
+    #[arg(long)]
+    pub lease_reads: bool,
     /// Request no changes of ranges, servers or the feature level
     #[arg(long)]
     pub no_administrator: bool,
@@ -171,6 +175,8 @@ pub struct Plan {
     pub regions: u64,
     /// See [`crate::proxy`].
     pub has_proxy: bool,
+    /// The cluster's setting of that name.
+    pub lease_reads: bool,
 }
 
 impl Plan {
@@ -194,7 +200,8 @@ impl Plan {
         } else {
             (*random::pick(&[1, 3, 3]), *random::pick(&[3, 3, 4, 5]))
         };
-        let is_upgraded = random::one_in(4) && !overrides.no_administrator;
+        let is_upgraded =
+            random::one_in(4) && !overrides.no_administrator && !overrides.lease_reads;
         Self {
             shape: Shape {
                 members: overrides.members.unwrap_or(members),
@@ -217,6 +224,7 @@ impl Plan {
             first_level: NEWEST_LEVEL - u16::from(is_upgraded),
             regions: *random::pick(&[0, 0, 0, 0, 0, 0, 2, 3, 4]),
             has_proxy: random::one_in(3) || overrides.proxy,
+            lease_reads: overrides.lease_reads,
         }
     }
 
@@ -241,6 +249,19 @@ impl Plan {
             let (members, replicas) = (members.max(3), replicas.max(3));
             self.shape = Shape { members, nodes: nodes.max(members), gateways: members, replicas };
             self.has_whole_servers = true;
+        }
+        self.choose_clocks(overrides)
+    }
+
+    /// Leases are only for clocks that count pauses, so the seed chooses at most one of the two.
+    fn choose_clocks(mut self, overrides: &Overrides) -> Self {
+        let may_stop = overrides.faults.is_empty() && !self.faults.is_empty() && !self.lease_reads;
+        let may_lease =
+            self.first_level == NEWEST_LEVEL && !self.faults.contains(&FaultKind::StoppedClocks);
+        match random::below(4) {
+            0 => self.lease_reads |= may_lease,
+            1 if may_stop => self.faults.push(FaultKind::StoppedClocks),
+            _ => {}
         }
         self
     }
@@ -288,7 +309,10 @@ fn choose_workloads() -> Vec<Workload> {
 
 fn choose_faults() -> Vec<FaultKind> {
     let (basic, odds) = (*random::pick(&BASIC_FAULTS), *random::pick(&[2, 2, 3, 6]));
-    FaultKind::iter().filter(|kind| *kind == basic || random::one_in(odds)).collect()
+    FaultKind::iter()
+        .filter(|kind| *kind != FaultKind::StoppedClocks)
+        .filter(|kind| *kind == basic || random::one_in(odds))
+        .collect()
 }
 
 fn names<T: Copy + Into<&'static str>>(kinds: &[T]) -> String {
@@ -306,7 +330,11 @@ impl fmt::Display for Plan {
         )?;
         let layout = if self.has_whole_servers { "whole servers" } else { "separate services" };
         writeln!(formatter, "sites: {layout}, {}", self.distances)?;
-        writeln!(formatter, "settings: level {first_level}, retention {retention:?}, {limits:?}")?;
+        let leases = if self.lease_reads { ", lease reads" } else { "" };
+        writeln!(
+            formatter,
+            "settings: level {first_level}{leases}, retention {retention:?}, {limits:?}"
+        )?;
         let proxy = if self.has_proxy { ", behind a proxy" } else { "" };
         writeln!(formatter, "workloads at load {}{proxy}: {}", self.load, names(&self.workloads))?;
         let lasting = if self.has_lasting_faults { ", then lasting ones" } else { "" };

@@ -252,6 +252,11 @@ fn a_distant_oracle_has_a_lease_that_its_successor_waits_out() {
     trace_of("1 --scenario=oracle-lease");
 }
 
+#[test]
+fn a_leader_whose_clocks_have_missed_a_pause_answers_nothing_stale() {
+    trace_of("1 --scenario=stopped-clocks");
+}
+
 /// The long tests run more seeds, and the scenario `restarts`.
 #[test]
 fn founders_with_one_command_line_form_one_cluster_and_never_a_second() {

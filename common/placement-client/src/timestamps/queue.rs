@@ -107,7 +107,7 @@ pub(crate) struct Queue {
     writer: Option<Waker>,
     /// Oldest first.
     fetches: VecDeque<Fetch>,
-    /// How many of the stream's last fetches took long, although the oracle answered at once.
+    /// How many of the stream's last fetches took long, although the oracle serves them side by side.
     long_round_trips: u8,
     is_oracle_busy: bool,
     last_tag: u64,
@@ -229,7 +229,7 @@ impl Queue {
     ) -> Option<Fetch> {
         let sent = self.fetches.front().filter(|fetch| fetch.tag == batch.tag)?.sent;
         self.is_oracle_busy = batch.busy_percent >= BUSY_PERCENT;
-        let is_long = batch.is_under_lease && now.since(sent) >= LONG_ROUND_TRIP;
+        let is_long = batch.allows_overlap && now.since(sent) >= LONG_ROUND_TRIP;
         self.long_round_trips = if is_long { self.long_round_trips.saturating_add(1) } else { 0 };
         if self.long_round_trips == DISTANT_AFTER {
             tracing::debug!("the oracle is distant; fetches of timestamps overlap");
@@ -262,12 +262,12 @@ mod tests {
         }
     }
 
-    fn after_round_trips(round_trips_ms: &[u64], is_under_lease: bool) -> Queue {
+    fn after_round_trips(round_trips_ms: &[u64], allows_overlap: bool) -> Queue {
         let mut queue = Queue::default();
         queue.open(None);
         for ms in round_trips_ms {
             let tag = send(&mut queue).unwrap();
-            let batch = TimestampBatch { tag, is_under_lease, ..TimestampBatch::default() };
+            let batch = TimestampBatch { tag, allows_overlap, ..TimestampBatch::default() };
             queue.take_fetch(&batch, MonotonicTime(Duration::from_millis(*ms))).unwrap();
         }
         queue

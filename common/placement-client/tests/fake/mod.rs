@@ -185,7 +185,7 @@ impl Placement for Member {
                     first,
                     count: fetch.count,
                     guarded_job_ids: Vec::new(),
-                    is_under_lease: true,
+                    allows_overlap: true,
                     busy_percent: 0,
                 };
                 if replies.send(Ok(batch)).await.is_err() {

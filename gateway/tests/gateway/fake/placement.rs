@@ -83,7 +83,7 @@ impl Placement for FakePlacement {
                     first,
                     count: request.count,
                     guarded_job_ids: Vec::new(),
-                    is_under_lease: false,
+                    allows_overlap: false,
                     busy_percent: 0,
                 })
             })

@@ -1,6 +1,6 @@
 //! Allocates batches of timestamps on the leader.
 //!
-//! A batch is allocated under the leader's lease, or after a quorum round, from the window that `window_keeper` commits.
+//! A batch is allocated after a quorum round, or under the leader's lease, from the window that `window_keeper` commits.
 //! A member allocates nothing before it has compared its clock with those of the other members, and repeats that
 //! regularly.
 
@@ -120,7 +120,11 @@ impl TimestampService {
     /// them are above every timestamp that any caller received before this call. `None` without a lease or a window:
     /// then [`Self::batch`] gets them.
     pub fn batch_under_lease(&self, count: u32) -> Option<Timestamp> {
-        let term = self.consensus.leased_term()?;
+        self.batch_at_once(self.consensus.leased_term()?, count)
+    }
+
+    /// As [`Self::batch_after`], if that need not wait.
+    pub(crate) fn batch_at_once(&self, term: Term, count: u32) -> Option<Timestamp> {
         if !*self.compared.borrow() {
             return None;
         }
@@ -137,9 +141,27 @@ impl TimestampService {
         count: u32,
         deadline: Instant,
     ) -> Result<(Timestamp, u32), TimestampError> {
-        let count = count.clamp(1, BATCH_MAX);
+        self.batch_after(self.confirm(deadline).await?, count, deadline).await
+    }
+
+    /// The first step of [`Self::batch`].
+    pub(crate) async fn confirm(&self, deadline: Instant) -> Result<Term, TimestampError> {
+        Ok(self.consensus.confirm_for_timestamps(deadline).await?)
+    }
+
+    /// The second step of [`Self::batch`]. A round or the lease has confirmed `term` after the caller's request.
+    pub(crate) async fn batch_after(
+        &self,
+        term: Term,
+        count: u32,
+        deadline: Instant,
+    ) -> Result<(Timestamp, u32), TimestampError> {
+        let (count, mut confirmed) = (count.clamp(1, BATCH_MAX), Some(term));
         loop {
-            let term = self.consensus.confirm_for_timestamps(deadline).await?;
+            let term = match confirmed.take() {
+                Some(term) => term,
+                None => self.confirm(deadline).await?,
+            };
             self.wait_for_comparison(deadline).await?;
             let mut extended = self.extended.subscribe();
             match self.attempt(term, count) {
@@ -151,6 +173,7 @@ impl TimestampService {
                 }
                 Attempt::TooEarly(pause) => {
                     tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
+                    confirmed = (pause <= LEAD_PAUSE).then_some(term);
                     continue;
                 }
                 Attempt::NeedsWindow => {}

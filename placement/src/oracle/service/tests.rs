@@ -101,6 +101,11 @@ async fn a_leader_whose_handover_has_failed_goes_on_and_voids_its_end() {
 /// Requests timestamps until one comes under the lease.
 async fn get_lease(service: &TimestampService) -> Timestamp {
     let deadline = soon();
+    service.batch(1, deadline).await.unwrap();
+    assert_eq!(service.batch_under_lease(1), None, "by default every batch takes a round");
+    let (name, value) = (crate::state::settings::LEASE_READS.to_owned(), "true".to_owned());
+    let command = crate::state::Command::SetConfig { name, value, expected_version: 0 };
+    service.consensus.propose(command, deadline).await.unwrap();
     loop {
         let (confirmed, _) = service.batch(1, deadline).await.unwrap();
         if let Some(leased) = service.batch_under_lease(1) {

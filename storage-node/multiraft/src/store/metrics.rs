@@ -13,6 +13,8 @@ rangedb_types::metrics! {
     pub static ROUND_TRIP: HistogramVec("rangedb_node_peer_round_trip_seconds",
         &["peer"], exponential_buckets(0.001, 4.0, 6).expect("valid buckets")),
         "Round trip of the rounds that support leases, to each other node";
+    pub static READ_ROUNDS: IntCounter("rangedb_node_read_rounds_total"),
+        "Rounds with other nodes that reads have requested to confirm their leaderships; concurrent reads share one";
     pub static HALTED: IntGauge("rangedb_store_halted_replicas_count"),
         "Replicas on this node that stopped at a log entry which this release cannot apply";
     pub static REJOINING: IntGauge("rangedb_store_rejoining_replicas_count"),

@@ -34,6 +34,7 @@ pub use faults::rejoining::mark_rejoining;
 pub use network::frames::Rounds;
 pub use network::neighbours::Neighbours;
 pub use rangedb_replica::proposals::Sequence;
+pub use rangedb_replica::support::SupportRound;
 pub use rangedb_replica::{ProposeError, ReadError, WrittenKeys};
 pub use replicas::change_feeds::ChangeFeed;
 pub use replicas::changed_ranges::ReplicaChanges;

@@ -6,6 +6,7 @@ use super::faults::halted::HaltedReplicas;
 use super::faults::recovery_task::RecoveryPoints;
 use super::network::closed_lists::ClosedLists;
 use super::network::peers::PeerStates;
+use super::network::read_rounds::ReadRounds;
 use super::placeholders::Placeholders;
 use super::raft_task::{RaftTask, RaftTaskSender, SplitReplica};
 use super::replicas::change_feeds::ChangeFeeds;
@@ -58,6 +59,7 @@ pub struct Shared {
     /// When each other node last sent a frame, and how full its disk is.
     pub peers: PeerStates,
     pub support: Arc<SupportTable>,
+    pub read_rounds: Arc<ReadRounds>,
     pub closed_lists: ClosedLists,
     pub logger: slog::Logger,
     /// The queues of all Raft threads. Set before the threads start.

@@ -11,6 +11,7 @@ use super::faults::recovery_task::RecoveryPoints;
 use super::metrics;
 use super::network::closed_lists::ClosedLists;
 use super::network::peers::PeerStates;
+use super::network::read_rounds::ReadRounds;
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::raft_thread::RaftThread;
 use super::replicas::change_feeds::ChangeFeeds;
@@ -108,6 +109,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         placeholders: Arc::default(),
         removal_candidates: Arc::default(),
         peers: PeerStates::default(),
+        read_rounds: ReadRounds::new(Arc::clone(&options.support)),
         support: options.support,
         closed_lists: ClosedLists::default(),
         logger: raft_logger::logger(),

@@ -155,6 +155,15 @@ pub trait RaftSender: Send + Sync {
     fn is_unreachable(&self, node_id: NodeId) -> bool;
 }
 
+/// Begins the support rounds, whose frames the [`Outbox`] sends.
+pub trait RoundSource: Send + Sync + 'static {
+    /// Called several times a second. False if no round has begun.
+    fn begin_periodic(&mut self, is_paused: bool) -> bool;
+
+    /// Waits until reads need a round, and begins it. Returns the nodes to ask. The future may be dropped at any time.
+    fn begin_requested(&self) -> impl Future<Output = Vec<NodeId>> + Send;
+}
+
 /// Receives the messages of other nodes. Never blocks; drops messages that do not fit.
 pub trait RaftReceiver: Send + Sync {
     /// Handles the messages of a frame.

@@ -5,7 +5,7 @@ use super::frames::OwnState;
 use super::metrics::{self, dropped};
 use super::queue::PeerQueue;
 use super::wire::may_be_sent;
-use super::{AddressBook, Attachment, NodeIdentity, Outbound, RaftSender};
+use super::{AddressBook, Attachment, NodeIdentity, Outbound, RaftSender, RoundSource};
 use parking_lot::RwLock;
 use rangedb_host::Tasks;
 use rangedb_replica::support::SupportTable;
@@ -76,17 +76,26 @@ impl Outbox {
         self.own.reaches_placement.store(reaches, Ordering::Relaxed);
     }
 
-    /// Starts the task for support rounds, which runs until [`Outbox::stop`]. Several times a second it calls
-    /// `begin_round`, and sends a frame to every peer in use if that returns true.
-    pub fn start_rounds(self: &Arc<Self>, mut begin_round: impl FnMut() -> bool + Send + 'static) {
+    /// Starts the task for support rounds, which runs until [`Outbox::stop`]. A periodic round goes to every peer in
+    /// use. Any round renews the promises, so reads get none while the periodic ones pause.
+    pub fn start_rounds(self: &Arc<Self>, mut source: impl RoundSource) {
         let outbox = Arc::clone(self);
         let rounds = async move {
             let support = &outbox.own.support;
             let mut ticks = tokio::time::interval(support.options().round_interval());
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let mut is_renewing = false;
             loop {
-                ticks.tick().await;
-                if !outbox.own.is_stalled.load(Ordering::Relaxed) && begin_round() {
+                tokio::select! {
+                    biased;
+                    _ = ticks.tick() => {}
+                    nodes = source.begin_requested(), if is_renewing => {
+                        nodes.into_iter().for_each(|node_id| outbox.request_frame(node_id));
+                        continue;
+                    }
+                }
+                is_renewing = source.begin_periodic(outbox.own.is_stalled.load(Ordering::Relaxed));
+                if is_renewing {
                     let mut nodes: BTreeSet<_> =
                         outbox.connections.read().keys().copied().collect();
                     nodes.extend(support.nodes());

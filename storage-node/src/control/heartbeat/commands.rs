@@ -47,6 +47,7 @@ pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
     fn record_measured_size(&self, range_id: RangeId, bytes: u64);
     /// Replicas that have stopped applying their logs.
     fn halted(&self) -> Vec<HaltedReplica>;
+    fn set_lease_reads(&self, _is_on: bool) {}
     /// What is or recently was damaged, as sentences.
     fn damage(&self) -> Vec<String> {
         Vec::new()
@@ -123,6 +124,10 @@ impl ManagedReplicas for ReplicaManager {
         self.merger.begin(command);
     }
 
+    fn set_lease_reads(&self, is_on: bool) {
+        self.store.set_lease_reads(is_on);
+    }
+
     fn abort_merge(&self, left: RangeId, version: u64) {
         self.merger.abort(left, version);
     }
@@ -183,6 +188,8 @@ impl CommandHandler {
             Command::Config(config) => {
                 metrics::COMMANDS.with_label_values(&["config"]).inc();
                 self.indexes.define(config.indexes.into_iter().filter_map(index_of).collect());
+                let lease_reads = config.settings.get("lease_reads");
+                self.replicas.set_lease_reads(lease_reads.is_some_and(|value| value == "true"));
                 self.settings.send_replace(Arc::new(config.settings.into_iter().collect()));
                 Ok(None)
             }

@@ -1,7 +1,8 @@
 //! Closes a timestamp of every led range once a second, and sends it to the other replicas.
 //!
 //! A round visits only the ranges that have changed or could not be listed. For all others, raising the node's floor
-//! closes the timestamp: no write can be at or below it, and the supports on which their leases rest are still valid.
+//! closes the timestamp: no write can be at or below it, and the supports on which their leases rest have been renewed
+//! since it was fetched.
 
 use super::lists::{Closed, Lists};
 use super::metrics::FollowerAges;
@@ -10,13 +11,13 @@ use crate::execution::state::ExecutionStates;
 use futures::{StreamExt as _, stream};
 use rangedb_host::fault_point;
 use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
-use rangedb_replica::support::Support;
+use rangedb_replica::support::{Support, SupportRound};
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::{NodeId, RangeId, Timestamp, invariant, planted};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 /// Pause between two rounds. A closed timestamp is up to two rounds old when it is sent.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,17 +80,23 @@ impl ClosedTimestampSender {
             let Ok(now) = self.timestamps.get(Instant::now() + TIMESTAMP_TIMEOUT).await else {
                 continue;
             };
-            if let Some(version) = before.replace(now) {
-                self.round(version).await;
+            let support = self.store.support();
+            // By then every lease that still holds has been renewed.
+            let renewed_at = Instant::now() + support.options().lease_length();
+            if let Some((version, since, at)) =
+                before.replace((now, support.next_round(), renewed_at))
+            {
+                sleep_until(at).await;
+                self.round(version, since).await;
             }
             ages.update(&self.store, now);
         }
     }
 
     /// Closes `version` in the ranges that this node leads, and tells the nodes of their replicas. `version` must have
-    /// been fetched before this call.
-    async fn round(&mut self, version: Timestamp) {
-        let visited = self.take_ranges_to_visit(version);
+    /// been fetched before the support round `since` began.
+    async fn round(&mut self, version: Timestamp, since: SupportRound) {
+        let visited = self.take_ranges_to_visit(version, since);
         visited.iter().for_each(|range_id| self.lists.unlist(*range_id));
         let epochs = self.supports.iter().map(|(node_id, it)| (*node_id, it.epoch().0.get()));
         self.lists.set_nodes(&epochs.chain([(self.node_id, 0)]).collect());
@@ -113,9 +120,15 @@ impl ClosedTimestampSender {
     /// The order matters: read the lease promises, raise the write floor, and then collect the changed ranges. So a
     /// listed range that is not returned had its lease when the promises were read, and its listed log index covers
     /// every write at or below `version`.
-    fn take_ranges_to_visit(&mut self, version: Timestamp) -> HashSet<RangeId> {
+    fn take_ranges_to_visit(
+        &mut self,
+        version: Timestamp,
+        since: SupportRound,
+    ) -> HashSet<RangeId> {
         let mut visited = std::mem::take(&mut self.unsettled);
-        let before = std::mem::replace(&mut self.supports, self.store.supports_in_use());
+        let mut supports = self.store.supports_in_use();
+        supports.retain(|_, support| support.covers(since));
+        let before = std::mem::replace(&mut self.supports, supports);
         if !before.values().all(|support| self.counts(support)) {
             visited.extend(self.lists.listed().map(|closed| closed.range.range_id));
         }

@@ -1,9 +1,10 @@
 //! Closes a version in many ranges at once, and proves which of them have no change up to it.
 //!
 //! The proof is that of an empty history: the range is closed at the version, no write at or below it is in flight, no
-//! intent may become a version, nothing newer than the caller's position is applied, and the lease holds afterwards.
-//! Nothing is awaited; the caller reads the history of the other ranges. The engine is read once for each applied index.
+//! intent may become a version, nothing newer than the caller's position is applied, and the lease holds and is confirmed.
+//! No write is awaited; the caller reads the history of the other ranges. The engine is read once for each applied index.
 
+use super::confirmation::Confirmation;
 use super::reader::Reader;
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
@@ -26,11 +27,26 @@ impl Reader {
         deadline: Instant,
     ) -> Result<Vec<u64>, RequestError> {
         self.check_not_in_future(version, deadline).await?;
-        self.run_job(deadline, move |engine| {
+        let request = |range: &Option<(Target, Timestamp)>| {
+            let (target, _) = range.as_ref()?;
+            Some(target)
+                .filter(|it| version > it.replica().largest_commit())
+                .and_then(Confirmation::request)
+        };
+        let confirmations: Vec<_> = ranges.iter().map(request).collect();
+        let close = move |engine: &dyn Engine| {
             let index = |(target, after)| unchanged_index(engine, &target, after, version);
             ranges.into_iter().map(|range| range.and_then(index).unwrap_or(0)).collect()
-        })
-        .await
+        };
+        let mut indexes: Vec<u64> = self.run_job(deadline, close).await?;
+        for (index, confirmation) in indexes.iter_mut().zip(confirmations) {
+            if let Some(confirmation) = confirmation.filter(|_| *index != 0)
+                && !confirmation.by_round(deadline).await
+            {
+                *index = 0;
+            }
+        }
+        Ok(indexes)
     }
 }
 

@@ -6,9 +6,10 @@
 //! (`docs/internals/consistency.md`).
 
 use super::cached::report_read;
+use super::confirmation::{GetConfirmations, confirm_by_quorum};
 use super::intent_wait::waiting_for_intents;
 use super::metrics;
-use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader, confirm_by_quorum};
+use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader};
 use super::source::ReadSource;
 use super::values::{GetResult, values};
 use super::view::RangeSnapshot;
@@ -16,8 +17,8 @@ use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
 use crate::execution::target::Target;
 use rangedb_host::{boxed, fault_point};
-use rangedb_mvcc::ReadContext;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
+use rangedb_mvcc::{ReadContext, Value};
 use rangedb_service::traces;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -31,6 +32,9 @@ const JOB_BYTES_MAX: usize = 8 << 20;
 /// ReadIndex round has confirmed that this node leads the range.
 type ConfirmedView = Option<Result<RangeSnapshot, RequestError>>;
 
+/// The value of each key of a get.
+type Found = Vec<Option<Value>>;
+
 /// Receives the results of gets, with their tags.
 pub trait AnswerGets: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static {}
 
@@ -39,7 +43,21 @@ impl<A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static> AnswerGets for A {}
 impl Reader {
     /// Executes many gets with as few jobs and snapshots as possible. `answer` receives the result of every tag once,
     /// in one or more calls.
-    pub fn get_batch(self: &Arc<Self>, mut gets: Vec<Get>, answer: impl AnswerGets) {
+    pub fn get_batch(self: &Arc<Self>, gets: Vec<Get>, answer: impl AnswerGets) {
+        let confirmations =
+            GetConfirmations::request(gets.iter().map(|get| (get.tag, &get.target, get.deadline)));
+        let waiting =
+            (!confirmations.is_empty()).then(|| (Arc::new(confirmations), Arc::clone(self)));
+        self.read_leased_gets(gets, move |results| {
+            let Some((confirmations, reader)) = &waiting else { return answer(results) };
+            let (confirmations, answer) = (Arc::clone(confirmations), answer.clone());
+            let release = async move { confirmations.release(results, answer).await };
+            reader.tasks.spawn_on(boxed(release), &reader.runtime);
+        });
+    }
+
+    /// Reads while the confirmations are under way.
+    fn read_leased_gets(self: &Arc<Self>, mut gets: Vec<Get>, answer: impl AnswerGets) {
         let cached = self.take_cached(&mut gets);
         if !cached.is_empty() {
             answer(cached);
@@ -117,7 +135,7 @@ impl Reader {
                 continue;
             }
             if has_expiring(&result) {
-                expiring.push(get);
+                expiring.push((get, result.ok()));
                 continue;
             }
             bytes += result.iter().flatten().flatten().map(|it| it.bytes.len()).sum::<usize>();
@@ -145,7 +163,7 @@ impl Reader {
         let mut ranges: Vec<(&Target, _, _, bool)> = Vec::new();
         let mut at = Vec::with_capacity(gets.len());
         for Get { target, .. } in gets {
-            let known = ranges.iter().position(|(known, ..)| is_same_target(known, target));
+            let known = ranges.iter().position(|(known, ..)| known.is_same(target));
             at.push(known.unwrap_or(ranges.len()));
             if known.is_none() {
                 let generation = target.replica().metadata_generation();
@@ -169,8 +187,12 @@ impl Reader {
             let read = || reader.read_after_writers(&get, writers);
             match waiting_for_intents(Some(&get.target), get.deadline, read).await {
                 // The safe point has passed the version that was chosen for the get, so a fresh timestamp is needed.
-                Err(RequestError::TooOld { .. }) => reader.get_at_present(vec![get], &answer),
-                result if has_expiring(&result) => reader.get_at_present(vec![get], &answer),
+                Err(RequestError::TooOld { .. }) => {
+                    reader.get_at_present(vec![(get, None)], &answer)
+                }
+                result if has_expiring(&result) => {
+                    reader.get_at_present(vec![(get, result.ok())], &answer)
+                }
                 result => answer(vec![(get.tag, result)]),
             }
         };
@@ -183,7 +205,7 @@ impl Reader {
         let (keys, range) = (get.keys.clone(), target.clone());
         let later = target.state().latches.writers(ReadKeys::Listed(&keys));
         let is_single = get.independent || keys.len() == 1;
-        let latest = self.read_confirmed(target, deadline, move |view| {
+        let latest = self.read_leased(target, deadline, move |view| {
             let is_ordered = is_single || range.state().latches.had_no_writers_since(later);
             // Read the values even if concurrent writes force a second read at a fixed version. This read fails at any
             // intent, whose commit may already be acknowledged above the version that is chosen below.
@@ -205,14 +227,18 @@ impl Reader {
         self.get_at_closed(&ReadSource::Leader(target.clone()), keys, bytes_max, at, deadline).await
     }
 
-    /// Repeats gets at a fresh timestamp, which decides whether their values have expired. The time must come from the
+    /// Repeats gets at a fresh timestamp, unless the values that they have found outlast it. The time must come from the
     /// oracle: a local clock that is late could bring back an expired value.
-    fn get_at_present(self: &Arc<Self>, gets: Vec<Get>, answer: &impl AnswerGets) {
-        for get in gets {
+    fn get_at_present(self: &Arc<Self>, gets: Vec<(Get, Option<Found>)>, answer: &impl AnswerGets) {
+        for (get, found) in gets {
             let (reader, answer, tag) = (Arc::clone(self), answer.clone(), get.tag);
             let read = async move {
                 let result = async {
                     let version = reader.timestamps.get(get.deadline).await?;
+                    let lasts = |it: &Value| it.expiry.is_none_or(|expiry| expiry > version);
+                    if let Some(found) = found.filter(|it| it.iter().flatten().all(lasts)) {
+                        return Ok(found);
+                    }
                     let at = ReadAt { version, independent: get.independent, ..ReadAt::default() };
                     let source = ReadSource::Leader(get.target);
                     reader.get_at(&source, get.keys, get.bytes_max, at, get.deadline).await
@@ -228,8 +254,7 @@ impl Reader {
     fn get_after_read_index(self: &Arc<Self>, mut gets: Vec<Get>, answer: &impl AnswerGets) {
         while let Some(first) = gets.first() {
             let target = first.target.clone();
-            let same: Vec<Get> =
-                gets.extract_if(.., |get| is_same_target(&get.target, &target)).collect();
+            let same: Vec<Get> = gets.extract_if(.., |get| get.target.is_same(&target)).collect();
             let (reader, answer) = (Arc::clone(self), answer.clone());
             let read = async move {
                 let deadline = same.iter().map(|get| get.deadline).max();
@@ -250,8 +275,4 @@ impl Reader {
 fn has_expiring(result: &GetResult) -> bool {
     let mut values = result.iter().flatten().flatten();
     values.any(|value| value.expiry.is_some())
-}
-
-fn is_same_target(a: &Target, b: &Target) -> bool {
-    Arc::ptr_eq(a.state(), b.state()) && a.leadership == b.leadership
 }

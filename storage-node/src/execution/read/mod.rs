@@ -4,6 +4,7 @@
 //!
 //! * A snapshot is used only if this replica was the leader after the snapshot was taken (the lease is checked again)
 //!   or after the request arrived (ReadIndex), and if the bounds were still those of the request.
+//! * What was read under the lease is answered only with a `confirmation`, which needs no clock.
 //! * Before a read at T is served, the range is closed at T: no write gets a timestamp at or below T any more, and
 //!   those in flight have ended. So every page at T shows the same state.
 //! * A read of the latest state waits for the writes that hold latches on its keys when it begins.
@@ -12,6 +13,7 @@
 
 mod cached;
 mod close_ranges;
+mod confirmation;
 mod history;
 mod intent_wait;
 mod latest;
@@ -23,6 +25,7 @@ mod source;
 mod values;
 mod view;
 
+pub use confirmation::confirm_lease;
 pub use history::{HistoryOptions, HistoryResult, LogCursor};
 pub use pool::ReadPool;
 pub use query::{KEY_INDEX, QueryOptions, QueryPage, QueryRead};

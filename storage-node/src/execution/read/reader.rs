@@ -2,6 +2,7 @@
 
 use super::ReadPool;
 use super::cached::{report_page, report_read};
+use super::confirmation::{confirm_by_quorum, confirm_lease};
 use super::intent_wait::waiting_for_intents;
 use super::metrics;
 use super::source::ReadSource;
@@ -10,13 +11,12 @@ use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
 use crate::execution::state::TimestampGateError;
-use crate::execution::target::{Target, not_leader};
+use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use rangedb_engine::Engine;
 use rangedb_host::Erased;
-use rangedb_multiraft::store::ReadError;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_mvcc::{Page, ReadContext, ScanOptions};
 use rangedb_types::{Span, Timestamp, TransactionId, planted};
@@ -103,8 +103,8 @@ pub type ScanResult = Result<(Page, Timestamp), RequestError>;
 /// A value that was read from the local state.
 pub struct LocalRead<T> {
     pub value: T,
-    /// True if the lease confirmed that this is the latest state.
-    pub is_confirmed: bool,
+    /// True if the lease held. [`confirm_lease`] then proves that this was the latest state.
+    pub is_leased: bool,
 }
 
 /// Executes reads on the engine.
@@ -182,7 +182,7 @@ impl Reader {
             let version = scan.at.version;
             return Ok((self.scan_at(scan, version).await?, version));
         };
-        let keys = ReadKeys::Span(&scan.span);
+        let (keys, confirmed) = (ReadKeys::Span(&scan.span), confirm_lease(target, scan.deadline));
         let writers = target.state().latches.writers(keys);
         self.await_writers(target, keys, writers, scan.deadline).await?;
         // No acknowledged write is above `version`. Later pages are read at the same version and must show the same
@@ -192,13 +192,13 @@ impl Reader {
         for attempt in 0..LATEST_ATTEMPTS_MAX {
             match self.scan_latest(target, scan, version, attempt == 0).await? {
                 Ok(page) if page.resume.is_none() || is_at_limit(&page) => {
-                    return Ok((page, version));
+                    return confirmed.await.map(|()| (page, version));
                 }
                 // More pages follow, whose values may have expired since `version`. So the scan starts again at a fresh
                 // timestamp, unless the oracle is unreachable.
                 Ok(page) => tokio::select! {
                     biased;
-                    () = self.timestamps.disconnected() => return Ok((page, version)),
+                    () = self.timestamps.disconnected() => return confirmed.await.map(|()| (page, version)),
                     now = self.timestamps.get(scan.deadline) => {
                         drop(page);
                         let now = now?;
@@ -249,7 +249,7 @@ impl Reader {
         let (span, options, at) = (span.clone(), *options, at.clone());
         let (engine, range) = (Arc::clone(&self.engine), target.clone());
         self.close_and_await(target, version, None, *deadline).await?;
-        self.read_confirmed(target, *deadline, move |view| {
+        self.read_leased(target, *deadline, move |view| {
             let snapshot = &*view.snapshot;
             // Later pages are read at the same version, which must therefore be readable in the whole span.
             let mut oldest = view.metadata.safe_points.of_span(&span);
@@ -372,8 +372,20 @@ impl Reader {
         }
     }
 
-    /// Runs `read` on the latest state of the range, confirmed by the lease or by a ReadIndex round.
+    /// Runs `read` on the latest state of the range, and confirms the leadership. The result may be answered.
     pub async fn read_confirmed<T: Send + 'static>(
+        &self,
+        target: &Target,
+        deadline: Instant,
+        read: impl FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let confirmed = confirm_lease(target, deadline);
+        let result = self.read_leased(target, deadline, move |view| Ok(read(view))).await?;
+        confirmed.await.and(result)
+    }
+
+    /// Runs `read` under the lease, or after a ReadIndex round. An answer also needs [`confirm_lease`].
+    pub async fn read_leased<T: Send + 'static>(
         &self,
         target: &Target,
         deadline: Instant,
@@ -397,8 +409,8 @@ impl Reader {
         self.run_job(deadline, move |engine| read(&RangeSnapshot::open(engine, &range)?)).await?
     }
 
-    /// Runs `read` on the local state and returns whether the lease confirmed it. An unconfirmed result may only be
-    /// used for a proposal, which confirms it. Everything else needs [`Self::read_confirmed`].
+    /// Runs `read` on the local state and returns whether the lease held. If not, the result may only be used for a
+    /// proposal, which confirms it.
     pub async fn read_local<T: Send + 'static>(
         &self,
         target: &Target,
@@ -408,9 +420,9 @@ impl Reader {
         let target = target.clone();
         self.run_job(deadline, move |engine| {
             let leased = RangeSnapshot::open_leased(engine, &target);
-            let is_confirmed = leased.is_some();
+            let is_leased = leased.is_some();
             let view = leased.unwrap_or_else(|| RangeSnapshot::open(engine, &target))?;
-            Ok(LocalRead { value: read(&view), is_confirmed })
+            Ok(LocalRead { value: read(&view), is_leased })
         })
         .await?
     }
@@ -425,17 +437,4 @@ impl Reader {
         let job = self.pool.run_erased(Box::new(move || Erased::new(job(&*engine))));
         timeout_at(deadline, job).await.unwrap_or(Err(DEADLINE_PASSED)).map(Erased::restore)
     }
-}
-
-/// Confirms the leadership by a ReadIndex round. On success, everything that was committed before the call is applied.
-pub(super) async fn confirm_by_quorum(
-    target: &Target,
-    deadline: Instant,
-) -> Result<(), RequestError> {
-    let confirmed = timeout_at(deadline, target.replica().read_index()).await;
-    confirmed.unwrap_or(Err(ReadError::NotReady)).map_err(|error| match error {
-        ReadError::NotLeader => not_leader(target.replica()),
-        ReadError::NotReady => RequestError::NotReady("the leadership could not be confirmed"),
-        ReadError::Stopping => RequestError::NotReady("the node is stopping"),
-    })
 }

@@ -3,12 +3,14 @@
 //! The two differ only in how they prove that their snapshot has every write up to the version. A leader closes the
 //! version and confirms its leadership. A follower relies on an index or a closed timestamp from its leader.
 
-use super::reader::{ReadAt, Reader, confirm_by_quorum};
+use super::confirmation::{confirm_by_quorum, confirm_lease};
+use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::replica::LocalReplica;
 use crate::execution::target::Target;
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use rangedb_host::Backoff;
 use rangedb_types::{Span, Timestamp, planted};
 use std::sync::Arc;
@@ -75,7 +77,8 @@ impl ReadSource {
 }
 
 impl Reader {
-    /// Waits for the writes that a read of `keys`, or else of a span, must show. Call it before [`Self::read_closed`].
+    /// Waits for the writes that a read of `keys`, or else of a span, must show, and confirms the leader's lease. Call
+    /// it before [`Self::read_closed`].
     pub(super) async fn await_version(
         &self,
         source: &ReadSource,
@@ -90,7 +93,14 @@ impl Reader {
                 if !skips_oracle && at.version > target.replica().largest_commit() {
                     self.check_not_in_future(at.version, deadline).await?;
                 }
-                self.close_and_await(target, at.version, keys, deadline).await
+                // A committed version shows that every later leader writes above it. But the own writes of a
+                // pessimistic transaction are visible at any version.
+                let is_final =
+                    at.version <= target.replica().largest_commit() && at.reader.is_zero();
+                let confirmed =
+                    OptionFuture::from((!is_final).then(|| confirm_lease(target, deadline)));
+                self.close_and_await(target, at.version, keys, deadline).await?;
+                confirmed.await.unwrap_or(Ok(()))
             }
             ReadSource::AnyReplica { replica, index, .. } => {
                 wait_until_applied(&**replica, *index, deadline).await
@@ -119,7 +129,7 @@ impl Reader {
                 let read = move |view: &RangeSnapshot| {
                     read(view, &own, own.leader().expect("a clone of the leader").span())
                 };
-                return self.read_confirmed(target, deadline, read).await;
+                return self.read_leased(target, deadline, read).await;
             }
         };
         self.run_job(deadline, move |engine| {

@@ -32,7 +32,7 @@ use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
-use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
+use crate::execution::read::{LocalRead, RangeSnapshot, Reader, confirm_lease};
 use crate::execution::state::{WaitGuard, WaitKind};
 use crate::execution::target::Target;
 use crate::execution::write_path::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
@@ -341,10 +341,10 @@ impl TransactionExecutor {
         let target = latched.target();
         let (mut must_confirm, mut is_closed) = (false, false);
         loop {
-            let LocalRead { value: evaluation, is_confirmed } = match from_memory.take() {
-                // An evaluation from memory needs no confirmation: it leads to a proposal unless a write guard refuses
-                // it.
-                Some(evaluation) => LocalRead { value: Ok(evaluation), is_confirmed: true },
+            // An evaluation from memory needs no confirmation: it leads to a proposal unless a write guard refuses it.
+            let is_confirmed = must_confirm || from_memory.is_some();
+            let LocalRead { value: evaluation, is_leased } = match from_memory.take() {
+                Some(evaluation) => LocalRead { value: Ok(evaluation), is_leased: false },
                 None => Box::pin(self.evaluate(target, step, must_confirm, deadline)).await?,
             };
             let (decision, timestamped) = self.decide(&latched, step, evaluation, deadline).await?;
@@ -356,8 +356,11 @@ impl TransactionExecutor {
                 }
             };
             if !is_confirmed && !planted!("woken-leader") {
-                must_confirm = true;
-                continue;
+                if !is_leased {
+                    must_confirm = true;
+                    continue;
+                }
+                confirm_lease(target, deadline).await?;
             }
             let result = answer?;
             let Some(read_ts) = step.undecided_read(&result).filter(|_| !is_closed) else {
@@ -411,17 +414,23 @@ impl TransactionExecutor {
         }
         let read = move |view: &RangeSnapshot| Ok(evaluate(view));
         let value = self.reader.read_confirmed(target, deadline, read).await?;
-        Ok(LocalRead { value, is_confirmed: true })
+        Ok(LocalRead { value, is_leased: true })
     }
 
-    /// Evaluates the step on a snapshot that the lease or a ReadIndex round has confirmed as the latest.
+    /// Evaluates the step on the latest snapshot. The leadership is confirmed unless the step has mutations.
     async fn evaluate_confirmed(
         &self,
         target: &Target,
         step: TransactionStep,
         deadline: Instant,
     ) -> Result<Evaluation, RequestError> {
-        self.reader.read_confirmed(target, deadline, move |view| step.evaluate(view)).await
+        let evaluate = move |view: &RangeSnapshot| Ok(step.evaluate(view));
+        let evaluation = self.reader.read_leased(target, deadline, evaluate).await?;
+        if !matches!(&evaluation, Ok(Evaluation::Ready { mutations, .. }) if !mutations.is_empty())
+        {
+            confirm_lease(target, deadline).await?;
+        }
+        evaluation
     }
 }
 

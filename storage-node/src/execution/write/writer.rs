@@ -4,7 +4,7 @@ use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME};
-use crate::execution::read::{RangeSnapshot, Reader};
+use crate::execution::read::{RangeSnapshot, Reader, confirm_lease};
 use crate::execution::state::RangeMetadata;
 use crate::execution::write_path::{Evaluated as _, Latched, Proposal, metrics};
 use bytes::Bytes;
@@ -162,19 +162,23 @@ impl Writer {
             }
             evaluate_preconditions(view, &operation, &identity, lookup, now)
         };
+        // A decision to propose may come from an unconfirmed state, because consensus confirms it. Any other result is
+        // returned to the client, and needs a confirmed leader.
+        let mut decision = None;
         if is_blind {
-            // A decision to propose may come from an unconfirmed state, because consensus confirms it. Any other result
-            // is returned to the client, and needs a confirmed leader.
             let local = self.reader.read_local(target, *deadline, evaluate.clone()).await?;
-            match local.value {
-                Ok(decision @ (WriteDecision::Propose | WriteDecision::ProposeRest(_))) => {
-                    return Ok(decision);
-                }
-                answer if local.is_confirmed => return answer,
-                _ => {}
-            }
+            let proposes =
+                matches!(local.value, Ok(WriteDecision::Propose | WriteDecision::ProposeRest(_)));
+            decision = Some(local.value).filter(|_| proposes || local.is_leased);
         }
-        self.reader.read_confirmed(target, *deadline, evaluate).await
+        let decision = match decision {
+            Some(decision) => decision,
+            None => self.reader.read_leased(target, *deadline, move |it| Ok(evaluate(it))).await?,
+        };
+        if matches!(decision, Err(_) | Ok(WriteDecision::AlreadyApplied(_))) {
+            confirm_lease(target, *deadline).await?;
+        }
+        decision
     }
 
     /// Refuses a write. A retry whose condition does not hold, or whose key is read-only, is fenced off first: a
@@ -215,12 +219,15 @@ impl Writer {
         expires: Option<Timestamp>,
     ) -> Result<Timestamp, RequestError> {
         let timestamped = latched.timestamp(&*self.reader.timestamps, &write, write.deadline).await;
-        let unexpired = timestamped.and_then(|it| match expires {
-            Some(expiry) if expiry <= it.version() => {
-                Err(RequestError::ConditionFailed { current: None })
+        let unexpired = match timestamped {
+            // A later leader may have renewed the value.
+            Ok(it) if expires.is_some_and(|expiry| expiry <= it.version()) => {
+                drop(it);
+                let confirmed = confirm_lease(&write.target, write.deadline).await;
+                confirmed.and(Err(RequestError::ConditionFailed { current: None }))
             }
-            _ => Ok(it),
-        });
+            timestamped => timestamped,
+        };
         let timestamped = match unexpired {
             Ok(timestamped) => timestamped,
             Err(error) => return self.refuse(write, latched, error).await,

@@ -84,7 +84,10 @@ impl Cluster {
         self.servers().iter().for_each(Server::start);
         until_started(async || self.check_ready()).await?;
         let (client, factor) = (self.client(), ("replication_factor", self.replicas.to_string()));
-        for (name, value) in [factor].into_iter().chain(self.installation.cluster_settings()) {
+        let leases = self.installation.plan.lease_reads.then(|| ("lease_reads", "true".to_owned()));
+        for (name, value) in
+            [factor].into_iter().chain(leases).chain(self.installation.cluster_settings())
+        {
             let request = SetConfigRequest { name: name.to_owned(), value, expected_version: 0 };
             client.admin().set_config(request).await.context(name)?;
         }

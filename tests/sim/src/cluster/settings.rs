@@ -19,7 +19,7 @@ const MEMORY_LIMIT: Option<Bytes> = Some(Bytes(8 << 30));
 
 /// What is installed on all machines of a cluster. A change takes effect at the next start of each server.
 pub struct Installation {
-    plan: Plan,
+    pub(super) plan: Plan,
     pub release: Cell<SupportedLevels>,
     /// The addresses for `--peers` and `--placement`, by id.
     pub members: RefCell<BTreeMap<u64, String>>,

@@ -6,7 +6,7 @@ use crate::cluster::{Claim, Role};
 use crate::excuses::Cause;
 use crate::plan::FaultKind;
 use futures::future::join_all;
-use rangedb_sim_world::{Machine, random};
+use rangedb_sim_world::{Machine, network, now, random};
 use std::time::UNIX_EPOCH;
 
 /// In either direction. Leases allow that two clocks differ in rate by a fifth.
@@ -57,6 +57,34 @@ pub async fn pause(fault: &Fault) {
         server.machine.resume();
     };
     inject(fault, fault.claim_victims(), pause).await;
+}
+
+/// A pause that the victim's clocks miss. Its links to other servers often return a little later than it does, so that it
+/// does not learn of a successor first. Its wall clock is corrected afterwards.
+pub async fn stop_clocks(fault: &Fault) {
+    let stop = async |server: Claim| {
+        let (machine, began) = (server.machine, now());
+        let mut others: Vec<_> = fault.cluster.servers().iter().map(|it| it.machine).collect();
+        others.retain(|other| *other != machine && !random::one_in(4));
+        let links = || others.iter().flat_map(|other| [(machine, *other), (*other, machine)]);
+        machine.stop_with_clocks();
+        links().for_each(|(from, to)| network::cut(from, to));
+        fault.outage().await;
+        let (missed, correction) = (now().saturating_sub(began), random::millis(0..=2000));
+        if server.role != Role::Node && server.role != Role::Member {
+            clock_errors::add_stopped_gateway(missed);
+        }
+        if server.role != Role::Node && server.role != Role::Gateway {
+            let members = fault.cluster.installation.members.borrow().len();
+            clock_errors::add_jump(-(missed.as_millis() as i64 + 1), correction, members);
+        }
+        machine.resume();
+        fault.wait(random::millis(0..=500)).await;
+        links().for_each(|(from, to)| network::repair(from, to));
+        fault.wait(correction).await;
+        set_clock_error(machine, 0);
+    };
+    inject(fault, fault.claim_victims(), stop).await;
 }
 
 /// Kills a member, mostly the leader, and slows the disk of another one at about the time of the election.

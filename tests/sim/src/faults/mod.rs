@@ -65,7 +65,7 @@ const fn weight(kind: FaultKind) -> usize {
     match kind {
         FaultKind::Cut => 8,
         FaultKind::OneWay | FaultKind::Stall => 6,
-        FaultKind::Crash | FaultKind::PowerCut | FaultKind::Pause => 4,
+        FaultKind::Crash | FaultKind::PowerCut | FaultKind::Pause | FaultKind::StoppedClocks => 4,
         FaultKind::LostFolder
         | FaultKind::MovedFolder
         | FaultKind::CopiedFolder
@@ -90,6 +90,7 @@ async fn inject(fault: Fault, overlap: Rc<RwLock<()>>) {
             machines::end_processes(&fault).await
         }
         FaultKind::Pause | FaultKind::Suspension => machines::pause(&fault).await,
+        FaultKind::StoppedClocks => machines::stop_clocks(&fault).await,
         FaultKind::Stall => points::stall(&fault).await,
         FaultKind::StalledElection => machines::stall_election(&fault).await,
         FaultKind::ClockDrift => machines::drift_clocks(&fault).await,

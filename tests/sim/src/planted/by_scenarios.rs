@@ -96,6 +96,20 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "--scenario=oracle-lease",
     },
     Bug {
+        name: "read-trusts-lease",
+        description: "a leader answers by its lease alone, although its clock may have stopped",
+        workload: Workload::Keys,
+        checkers: &["scenario"],
+        flags: "--scenario=stopped-clocks",
+    },
+    Bug {
+        name: "oracle-trusts-lease",
+        description: "the oracle answers by its lease alone, although its clock may have stopped",
+        workload: Workload::Keys,
+        checkers: &["scenario"],
+        flags: "--scenario=stopped-clocks",
+    },
+    Bug {
         name: "campaigns-overlap",
         description: "a member requests the votes of its next term while its election is open, and adopts them",
         workload: Workload::Pipelines,

@@ -56,7 +56,7 @@ pub(super) const BUGS: &[Bug] = &[
         description: "a leader keeps its lease after the promises of its followers have ended",
         workload: Workload::Keys,
         checkers: &["keys"],
-        flags: "--work=keys --faults=cut --nodes=3 --members=1 --no-administrator --load=6",
+        flags: "--lease-reads --work=keys --faults=cut --nodes=3 --members=1 --no-administrator --load=6",
     },
     Bug {
         name: "oracle-follows-clock-back",

@@ -22,6 +22,7 @@ mod pessimistic;
 mod regions;
 mod rest;
 mod setup;
+mod stopped_clocks;
 mod time;
 mod trio;
 mod unresolved;
@@ -78,6 +79,7 @@ pub enum Scenario {
     HungDisk,
     Elections,
     OracleLease,
+    StoppedClocks,
     Founders,
     Restarts,
 }
@@ -127,7 +129,8 @@ impl Parameters {
 
 impl Scenario {
     /// The process of the machine `driver`. It returns only if the scenario passes.
-    pub async fn run(self, parameters: &Parameters, distances: &Distances) {
+    pub async fn run(self, parameters: &Parameters, distances: &Distances, lease_reads: bool) {
+        setup::LEASE_READS.set(lease_reads || matches!(self, Self::OracleLease | Self::BusyOracle));
         let has_faults = !matches!(
             self,
             Self::RoundTrips
@@ -181,6 +184,7 @@ impl Scenario {
             }
             Self::Elections => elections::run(parameters.sweep, sync_time).await,
             Self::OracleLease => oracle_lease::run().await,
+            Self::StoppedClocks => Box::pin(stopped_clocks::run()).await,
             Self::Founders => Box::pin(founders::run()).await,
             Self::Restarts => Box::pin(founders::restarts::run()).await,
             Self::HungDisk => disks::hung(parameters.layout()).await,

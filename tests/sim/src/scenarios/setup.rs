@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rangedb_client::Client;
 use rangedb_client::proto::{SetConfigRequest, SplitRangeRequest, split_range_request::At};
 use rangedb_sim_world::{Machine, network, now};
+use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -16,6 +17,11 @@ pub const SAMPLES: usize = 15;
 pub const SETTLING_TIME: Duration = Duration::from_millis(400);
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
+thread_local! {
+    /// Whether the scenario's cluster has the setting of that name.
+    pub static LEASE_READS: Cell<bool> = const { Cell::new(false) };
+}
+
 /// Three members, three nodes and a gateway with an etcd port, at the newest feature level.
 pub fn plan() -> Plan {
     let overrides =
@@ -23,6 +29,7 @@ pub fn plan() -> Plan {
     let mut plan = Plan::choose(&overrides);
     plan.shape = Shape { members: 3, nodes: 3, gateways: 1, replicas: 3 };
     plan.regions = 0;
+    plan.lease_reads = LEASE_READS.get();
     plan.limits.raft_retain_entries = 10_000;
     plan.limits.page_bytes = 1 << 20;
     plan

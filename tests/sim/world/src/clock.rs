@@ -18,6 +18,7 @@ pub(crate) struct Clock {
     /// The true time and this clock's count when the drift last changed.
     anchor: Cell<(Duration, Duration)>,
     drift_ppm: Cell<i64>,
+    is_stopped: Cell<bool>,
     pub wall_offset_ms: Cell<i64>,
     /// What `Instant` has not counted because the machine was suspended.
     pub suspended: Cell<Duration>,
@@ -32,12 +33,22 @@ impl Clock {
 
     fn count(&self) -> Duration {
         let (since, count) = self.anchor.get();
+        if self.is_stopped.get() {
+            return count;
+        }
         count + scale(now() - since, MILLION + self.drift_ppm.get(), MILLION)
     }
 
     pub fn set_drift_ppm(&self, drift_ppm: i64) {
         self.anchor.set((now(), self.count()));
         self.drift_ppm.set(drift_ppm);
+    }
+
+    pub fn set_stopped(&self, is_stopped: bool) {
+        if is_stopped != self.is_stopped.get() {
+            self.anchor.set((now(), self.count()));
+            self.is_stopped.set(is_stopped);
+        }
     }
 
     pub fn uptime(&self) -> Duration {

@@ -170,8 +170,15 @@ impl Machine {
         self.pause();
     }
 
+    /// As [`Self::pause`], but no clock counts the time, as in some virtual machines. The wall clock stays behind.
+    pub fn stop_with_clocks(self) {
+        self.state().clock.set_stopped(true);
+        self.pause();
+    }
+
     pub fn resume(self) {
         let MachineState { clock, suspended_at, process, .. } = self.state();
+        clock.set_stopped(false);
         if let Some(began) = suspended_at.take() {
             clock.suspended.update(|time| time + (clock.uptime() - began));
         }

@@ -4,7 +4,7 @@ use crate::store::faults::progress::StepCounter;
 use crate::store::raft_task::RaftTask;
 use crate::store::shared::Shared;
 use crate::store::{Store, metrics, thread_index};
-use crate::transport::{FrameHeader, Inbound, RaftReceiver};
+use crate::transport::{FrameHeader, Inbound, RaftReceiver, RoundSource};
 use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
 use rangedb_replica::support::{Support, SupportEpoch, SupportTable};
 use rangedb_types::slow_disk::{RecentWaits, STALL_MAX};
@@ -97,6 +97,9 @@ impl Shared {
             self.sender.request_frame(from);
             self.warn_of_different_timeout(from, header.support.election_timeout_ms.into());
         }
+        if let Some(round) = frame.acknowledged {
+            self.read_rounds.record_acknowledgement(round);
+        }
         if let Some(round_trip) = frame.round_trip {
             let metric = metrics::ROUND_TRIP.with_label_values(&[&from.get().to_string()]);
             metric.observe(round_trip.as_secs_f64());
@@ -179,5 +182,17 @@ impl Rounds {
             support.begin_round(now);
         }
         works
+    }
+}
+
+impl RoundSource for Rounds {
+    fn begin_periodic(&mut self, is_paused: bool) -> bool {
+        self.shared.read_rounds.wake_all();
+        !is_paused && self.begin()
+    }
+
+    async fn begin_requested(&self) -> Vec<NodeId> {
+        let Shared { read_rounds, support, clock, .. } = &*self.shared;
+        read_rounds.next(|| support.begin_round(clock.now())).await
     }
 }

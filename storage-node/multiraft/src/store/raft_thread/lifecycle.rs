@@ -402,6 +402,6 @@ fn new_handle(
     let change_marker = ChangeMarker::new(Arc::clone(&shared.changed_ranges), descriptor.range_id);
     let clock = Arc::clone(&shared.clock);
     let log = Some(Arc::clone(&shared.log));
-    let raft_thread = sender.clone();
-    Arc::new(ReplicaHandle::new(replica_id, descriptor, raft_thread, clock, change_marker, log))
+    let (thread, rounds) = (sender.clone(), Arc::clone(&shared.read_rounds));
+    Arc::new(ReplicaHandle::new(replica_id, descriptor, thread, clock, rounds, change_marker, log))
 }

@@ -7,6 +7,7 @@ use super::consistency_checks::{ChecksumResult, ConsistencyChecks};
 use super::range_indexes::{IndexCursor, IndexVersions};
 use super::range_size::RangeSize;
 use crate::store::metrics::{self, WaitingProposal};
+use crate::store::network::read_rounds::ReadRounds;
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use parking_lot::RwLock;
 use prost::Message as _;
@@ -18,9 +19,11 @@ use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_replica::proposals::{CommitReply, Sequence, WriteProposal};
+use rangedb_replica::support::SupportRound;
 use rangedb_replica::{Input, ProposeError, ReadError, WrittenKeys};
 use rangedb_types::{
-    Epoch, MonotonicClock, RangeDescriptor, RangeId, Replica, ReplicaId, Timestamp,
+    Epoch, MonotonicClock, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Timestamp,
+    planted,
 };
 use std::future::Future;
 use std::sync::Arc;
@@ -81,6 +84,7 @@ pub struct ReplicaHandle {
     replica_id: ReplicaId,
     raft_thread: RaftTaskSender,
     clock: Arc<dyn MonotonicClock>,
+    read_rounds: Arc<ReadRounds>,
     published: RwLock<PublishedState>,
     applied_index: AtomicU64,
     /// True if the apply thread must wake the Raft thread after applying entries of this replica.
@@ -114,6 +118,7 @@ impl ReplicaHandle {
         descriptor: Arc<RangeDescriptor>,
         raft_thread: RaftTaskSender,
         clock: Arc<dyn MonotonicClock>,
+        read_rounds: Arc<ReadRounds>,
         change_marker: ChangeMarker,
         log: Option<Arc<dyn RaftLog>>,
     ) -> Self {
@@ -122,6 +127,7 @@ impl ReplicaHandle {
             replica_id,
             raft_thread,
             clock,
+            read_rounds,
             published: RwLock::new(PublishedState {
                 descriptor,
                 leader: None,
@@ -204,11 +210,44 @@ impl ReplicaHandle {
         published.leadership.filter(|leadership| leadership.epoch.version == version)
     }
 
-    /// True while no other replica can have been elected since `term` began. Check it again after taking the engine
-    /// snapshot.
+    /// True while no other replica can have been elected since `term` began, unless this machine's clock has stopped.
+    /// Check it again after taking the engine snapshot.
     pub fn lease_holds(&self, term: u64) -> bool {
         let published = self.published.read();
         published.lease.is_valid(term, self.clock.now())
+    }
+
+    /// Requests the round that confirms the lease of `term` as of now, without a clock. `None` if the lease needs
+    /// none: this replica is the only voter, or the cluster has `lease_reads`.
+    pub fn request_round(&self, term: u64) -> Option<SupportRound> {
+        if self.read_rounds.trusts_leases() || planted!("read-trusts-lease") {
+            return None;
+        }
+        let published = self.published.read();
+        if published.lease.lasts_with(term, |_| false) {
+            return None;
+        }
+        let others = published.descriptor.replicas.iter();
+        let voters =
+            others.filter(|it| it.replica_id != self.replica_id && it.role != ReplicaRole::Learner);
+        Some(self.read_rounds.request(voters.map(|it| it.node_id)))
+    }
+
+    /// Waits until a majority of the range was bound to `term` in `round`. False once the lease is gone or has a fixed
+    /// end, which only a clock could check. The caller must then compare the leadership with its own.
+    pub async fn await_round(&self, term: u64, round: SupportRound) -> bool {
+        let is_confirmed = || self.published.read().lease.lasts_with(term, |it| it.covers(round));
+        while !is_confirmed() {
+            let (changed, now) = (self.read_rounds.changed(round), self.clock.now());
+            if !self.published.read().lease.lasts_with(term, |it| it.is_valid(now)) {
+                return false;
+            }
+            // The acknowledgement may have arrived before `changed` was called.
+            if !is_confirmed() {
+                changed.await;
+            }
+        }
+        true
     }
 
     /// The lease that the Raft thread has last published, which may have expired.

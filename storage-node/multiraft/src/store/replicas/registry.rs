@@ -78,6 +78,7 @@ mod tests {
     use super::super::changed_ranges::ChangeMarker;
     use super::*;
     use crate::store::raft_task::RaftTaskSender;
+    use rangedb_replica::support::SupportTable;
     use rangedb_types::{Epoch, ManualClock, RangeDescriptor, ReplicaId};
 
     fn handle(range_id: u64, start: &str, end: &str) -> Arc<ReplicaHandle> {
@@ -93,7 +94,17 @@ mod tests {
         let raft_thread = RaftTaskSender::new(sender, 1 << 20);
         let id = ReplicaId(range_id);
         let descriptor = Arc::new(descriptor);
-        Arc::new(ReplicaHandle::new(id, descriptor, raft_thread, clock, change_marker, None))
+        let support = SupportTable::new(1, Default::default(), Default::default());
+        let rounds = crate::store::network::read_rounds::ReadRounds::new(Arc::new(support));
+        Arc::new(ReplicaHandle::new(
+            id,
+            descriptor,
+            raft_thread,
+            clock,
+            rounds,
+            change_marker,
+            None,
+        ))
     }
 
     #[test]

@@ -4,7 +4,7 @@ use super::request::{Increment, IncrementResult, Incremented};
 use super::sums::Sums;
 use crate::execution::error::RequestError;
 use crate::execution::latch::Scope;
-use crate::execution::read::RangeSnapshot;
+use crate::execution::read::{RangeSnapshot, confirm_lease};
 use crate::execution::state::{RangeMetadata, WriteGuards};
 use crate::execution::write::request::WriteIdentity;
 use crate::execution::write::writer::{Writer, check_intent, is_fenced};
@@ -75,7 +75,7 @@ impl<'a> Round<'a> {
         let mut round = Self { writer, latched, key, members };
         while let Some(deadline) = round.members.iter().map(|it| it.increment.deadline).min() {
             match round.prepare(deadline).await {
-                Ok(Some(prepared)) => return round.propose(prepared).await,
+                Ok(Some(prepared)) => return round.propose(prepared, deadline).await,
                 Ok(None) => {}
                 Err(error) => {
                     // If the earliest deadline has passed, only the increments that have timed out fail, and the others
@@ -108,7 +108,10 @@ impl<'a> Round<'a> {
         let key = self.key.clone();
         let read = move |view: &RangeSnapshot| read_stored(view, &key, &requests);
         let Stored { earlier, value, metadata } =
-            self.writer.reader.read_confirmed(self.latched.target(), deadline, read).await?;
+            self.writer.reader.read_leased(self.latched.target(), deadline, read).await?;
+        if value.is_err() || !earlier.is_empty() {
+            confirm_lease(self.latched.target(), deadline).await?;
+        }
         if !earlier.is_empty() {
             let safe_point = Scope::Key(self.key.clone()).safe_point(&metadata.safe_points);
             let (mut lookups, mut earlier) = (lookups.into_iter(), earlier.into_iter());
@@ -128,21 +131,22 @@ impl<'a> Round<'a> {
         Ok(Some(Prepared { value, metadata, timestamped }))
     }
 
-    async fn propose(self, prepared: Prepared) {
+    async fn propose(self, prepared: Prepared, deadline: Instant) {
         let Self { latched, key, members, .. } = self;
         let Prepared { value, metadata, timestamped } = prepared;
         let (target, version) = (latched.target(), timestamped.version());
         let mut sums = Sums::new(value.as_ref(), version);
         let results: Vec<_> =
             members.iter().map(|it| add(&mut sums, &it.increment, &metadata, version)).collect();
-        let mut outcome = Ok(());
-        if let Some(mutation) = sums.mutation(&key) {
+        let outcome = if let Some(mutation) = sums.mutation(&key) {
             target.state().timestamp_gate.init_lookup_floor(target.leadership, version);
             let proposal = Proposal::new(latched, timestamped, vec![mutation])
                 .expect("a key and the receipts of a round are far smaller than an entry");
             metrics::INCREMENT_ROUNDS.inc();
-            outcome = proposal.send().await.map(drop);
-        }
+            proposal.send().await.map(drop)
+        } else {
+            confirm_lease(target, deadline).await
+        };
         for (member, result) in members.into_iter().zip(results) {
             member.answer(match (result, &outcome) {
                 (Ok(value), Ok(())) => Ok(Incremented { value, version }),

@@ -46,6 +46,23 @@ fn found(result: GetResult) -> Vec<bool> {
     result.unwrap().iter().map(Option::is_some).collect()
 }
 
+#[tokio::test]
+async fn a_lease_that_no_round_confirms_answers_only_reads_at_committed_versions() {
+    let node = Arc::new(TestNode::start());
+    let version = node.put("a", "old").await;
+    node.replica.replace_unawares();
+    assert!(node.get_latest(&["a"], SOON).await.is_err());
+    assert!(node.scan_latest_state(SOON).await.is_err());
+    let refused = node.write(put("a", "new", Condition::Absent), first(77, version)).await;
+    assert!(matches!(refused, Err(RequestError::NotLeader { .. })), "{refused:?}");
+    let source = ReadSource::Leader(node.target());
+    for (version, is_answered) in [(version, true), (version.next(), false)] {
+        let at = ReadAt { version, is_past: true, ..ReadAt::default() };
+        let read = node.reader.get_at(&source, vec!["a".into()], 99, at, Instant::now() + SOON);
+        assert_eq!(read.await.is_ok(), is_answered);
+    }
+}
+
 /// Regression: the read missed a write whose version was below that of an acknowledged write in another range.
 #[tokio::test]
 async fn reads_wait_for_writes_of_their_keys_that_have_a_version() {

@@ -22,15 +22,24 @@ pub struct Row {
     call: Call,
     /// Over how many ranges its keys are spread.
     pub ranges: usize,
-    /// Near and far.
+    /// Near and far, with `lease_reads`.
     pub goals: [u32; 2],
+    /// What the rounds that replace leases add.
+    pub rounds: [u32; 2],
 }
 
 /// A row whose name ends with "16 ranges" must also equal the one with "2 ranges".
 pub fn all() -> Vec<Row> {
     use NativeCall::*;
-    let row = |name, call, ranges, goals| Row { name, call: Call::Native(call), ranges, goals };
-    let etcd = |name, call, goals| Row { name, call: Call::Etcd(call), ranges: 1, goals };
+    let row = |name, call, ranges, goals| Row {
+        name,
+        call: Call::Native(call),
+        ranges,
+        goals,
+        rounds: [0; 2],
+    };
+    let etcd =
+        |name, call, goals| Row { name, call: Call::Etcd(call), ranges: 1, goals, rounds: [0; 2] };
     let txn = |read, written| Optimistic { read, written };
     vec![
         row("get", Get, 1, [0, 1]),

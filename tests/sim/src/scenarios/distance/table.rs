@@ -71,7 +71,7 @@ pub async fn run(distances: &Distances, selection: &Selection) -> Result<()> {
         let cells: Vec<_> = counts.iter().map(|count| format!("{count:7.1}")).collect();
         println!("{name:40}  {near}, {far}{}", cells.concat());
     }
-    findings.extend(misses(&rows, &table));
+    findings.extend(misses(&rows, &table, plan.lease_reads));
     conclude(&findings, format!("{} calls with {}", rows.len(), plan.distances))
 }
 
@@ -107,12 +107,13 @@ async fn median(application: &Application, row: &Row) -> Result<Duration> {
     Ok(times[SAMPLES / 2])
 }
 
-fn misses(rows: &[Row], table: &[Vec<f64>]) -> Vec<String> {
+fn misses(rows: &[Row], table: &[Vec<f64>], lease_reads: bool) -> Vec<String> {
     let mut misses = Vec::new();
     for (row, counts) in rows.iter().zip(table) {
         let narrow = row.name.replace("16 ranges", "2 ranges");
         let narrow = rows.iter().position(|it| it.name == narrow).map_or(counts, |at| &table[at]);
         for (at, goal) in row.goals.into_iter().enumerate() {
+            let goal = goal + if lease_reads { 0 } else { row.rounds[at] };
             let most = f64::from(goal).min(narrow[at].round());
             if counts[at].round() > most {
                 misses.push(format!("{} {} exceeds {most}", row.name, COLUMNS[at].0));

@@ -223,6 +223,7 @@ impl History {
     fn stale_floor(&self, number: Number, max_age: Duration, order: &Order) -> Version {
         let Operation { begun, session, .. } = self.operations[number];
         let reach = (max_age + clock_errors::total()).min(max_age * 9 / 4 + Duration::from_secs(1));
+        let reach = reach + clock_errors::gateways_stopped();
         let older = self.operations.partition_point(|other| other.begun + reach < begun);
         let own = session.and_then(|it| order.sessions.get(&it)).map(|own| own.before(number));
         order.all.before(older.saturating_sub(1)).max(own.unwrap_or_default())
