@@ -21,9 +21,13 @@ async fn cli(endpoints: &[String], line: &str) -> Result<Output> {
     child::run("rangedb-cli", &words, READY_LIMIT).await
 }
 
+/// Each has a folder of its own, because a server founds no cluster beside the data of one that has not started yet.
 async fn two_clusters(folder: &Path) -> Result<[Server; 2]> {
-    let mut servers =
-        [Server::new(folder, "--cluster-init")?, Server::new(folder, "--cluster-init")?];
+    let server = |name: &str| {
+        std::fs::create_dir(folder.join(name))?;
+        Server::new(&folder.join(name), "--cluster-init")
+    };
+    let mut servers = [server("first")?, server("second")?];
     start_all(&mut servers).await?;
     Ok(servers)
 }
