@@ -41,7 +41,11 @@ impl PlacementBackups for Services {
                 })
         };
         // All gateways are answered together, so their next calls share the confirmations of the leadership.
-        self.wait_while(&leader, until_next_calls(), is_unchanged).await?;
+        tokio::select! {
+            biased;
+            waited = self.wait_while(&leader, until_next_calls(), is_unchanged) => { waited?; }
+            () = leader.folder_probes.next_probe() => {}
+        }
         let mut listed = self.consensus.read(|state| wire::ListJobsResponse {
             revision: state.revision(),
             jobs: state.meta_list(BACKUP_JOBS, "").map(|entry| entry.value).collect(),

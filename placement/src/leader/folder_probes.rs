@@ -11,8 +11,8 @@ use tokio::sync::watch;
 
 const PROBES_MAX: usize = 64;
 const PROBLEMS_NAMED_MAX: usize = 10;
-/// Gateways get a listing once a second. One that has not answered by this time is taken to be down.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// A gateway that has not answered by this time is taken to be down. The caller gives one attempt three seconds.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The probes that wait for answers, by the name of their file.
 #[derive(Default)]
@@ -36,6 +36,13 @@ impl Drop for Registration<'_> {
 impl FolderProbes {
     pub(crate) fn open(&self) -> Vec<FolderProbe> {
         self.0.borrow().values().map(|open| open.probe.clone()).collect()
+    }
+
+    /// Returns when the next probe begins.
+    pub(crate) async fn next_probe(&self) {
+        let known: Vec<String> = self.0.borrow().keys().cloned().collect();
+        let mut changes = self.0.subscribe();
+        drop(changes.wait_for(|probes| probes.keys().any(|file| !known.contains(file))).await);
     }
 
     pub(crate) fn answer(&self, FolderProbeAnswer { file, sender, problem }: FolderProbeAnswer) {
