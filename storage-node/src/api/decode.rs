@@ -421,6 +421,7 @@ fn scan_options(scan: &wire::NodeScan) -> ScanOptions {
         reverse: scan.reverse,
         keys_only: scan.keys_only,
         count_only: scan.count_only,
+        skips_lock_keys: scan.skips_lock_keys,
     }
 }
 

@@ -18,7 +18,7 @@ use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
-use rangedb_types::{RangeDescriptor, Timestamp, reaches};
+use rangedb_types::{FeatureLevel, RangeDescriptor, Timestamp, reaches};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -91,6 +91,8 @@ pub struct RangeReader {
     finished: bool,
     sent_any: bool,
     counted: u64,
+    /// The count leaves out the keys of the clients' locks.
+    skips_lock_keys: bool,
     /// When a node last answered.
     answered_at: Option<Instant>,
     /// True if a page had to wait for an unavailable range.
@@ -124,6 +126,7 @@ impl RangeReader {
             finished: false,
             sent_any: false,
             counted: 0,
+            skips_lock_keys: false,
             answered_at: None,
             was_interrupted: false,
             next_page_bytes,
@@ -143,6 +146,13 @@ impl RangeReader {
             ahead: None,
             ..*self
         }
+    }
+
+    /// For the counts of applications. Older nodes would count these keys, so it has no effect below feature level 6.
+    pub fn counting_no_locks(mut self) -> Self {
+        self.skips_lock_keys =
+            self.remaining.count_only && self.dispatcher.levels.is_active(FeatureLevel::SIXTH);
+        self
     }
 
     /// Makes the first page larger, for a caller that needs all entries before it answers.
@@ -312,7 +322,9 @@ impl RangeReader {
         let _window = self.widen_distant_start(&mut execution);
         let RangeQuery { start, end, reverse, keys_only, count_only, .. } = self.remaining.clone();
         let (limit, bytes_max) = (self.remaining.limit.unwrap_or(0), self.next_page_bytes);
-        let scan = NodeScan { start, end, limit, bytes_max, ..NodeScan::default() };
+        let skips_lock_keys = self.skips_lock_keys;
+        let scan =
+            NodeScan { start, end, limit, bytes_max, skips_lock_keys, ..NodeScan::default() };
         let scan =
             Operation::Scan(NodeScan { reverse, keys_only, count_only, ..scan }, self.at.clone());
         let answered = if self.ahead.is_some() {

@@ -8,7 +8,7 @@ use crate::record::{WriteKind, WriteRecord};
 use crate::{PageWork, Result, TombstoneSet};
 use bytes::{Bytes, BytesMut};
 use rangedb_engine::{Family, Iter, Snapshot};
-use rangedb_types::key::{is_system_key, next_key};
+use rangedb_types::key::{is_lock_key, is_system_key, next_key};
 use rangedb_types::{Span, Timestamp};
 
 /// The number of versions of one key that are stepped over before the iterator seeks instead.
@@ -327,14 +327,14 @@ impl PageBuilder<'_> {
         Ok(died.map(|died| Deaths { dead_from: died.max(newest), newest, by_expiry }))
     }
 
-    /// Adds the value of the current key to the page, unless it is a system key or the page is full.
+    /// Adds the value of the current key to the page, unless scans pass over it or the page is full.
     fn add(
         &mut self,
         encoded: &[u8],
         version: Timestamp,
         record: &WriteRecord<'_>,
     ) -> Result<PageState> {
-        if is_system_key(&self.key) {
+        if is_system_key(&self.key) || (self.options.skips_lock_keys && is_lock_key(&self.key)) {
             return Ok(PageState::Open);
         }
         let (mut short, mut long): (&[u8], Option<Bytes>) = (&[], None);

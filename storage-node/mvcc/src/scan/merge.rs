@@ -7,7 +7,7 @@ use crate::{PageWork, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
 use rangedb_types::Span;
-use rangedb_types::key::next_key;
+use rangedb_types::key::{is_lock_key, next_key};
 
 /// A count has to list the keys among which there are intents. Its page ends after so many in one window.
 const LISTED_KEYS_MAX: usize = 16_384;
@@ -20,14 +20,16 @@ pub(super) fn scan(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
     span: &Span,
-    intents: Intents,
+    mut intents: Intents,
     context: ReadContext<'_>,
     options: &ScanOptions,
     work: &mut PageWork,
 ) -> Result<Page> {
+    intents.retain(|(key, _)| !(options.skips_lock_keys && is_lock_key(key)));
     if options.count_only && !intents.is_empty() {
-        let (limit, reverse) = (LISTED_KEYS_MAX, options.reverse);
-        let listed = ScanOptions { limit, reverse, keys_only: true, ..ScanOptions::default() };
+        let (limit, bytes_max) = (LISTED_KEYS_MAX, ScanOptions::default().bytes_max);
+        let listed =
+            ScanOptions { limit, bytes_max, keys_only: true, count_only: false, ..*options };
         let page = scan(snapshot, tombstones, span, intents, context, &listed, work)?;
         return Ok(Page { entries: Vec::new(), ..page });
     }

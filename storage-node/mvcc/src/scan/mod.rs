@@ -34,6 +34,8 @@ pub struct ScanOptions {
     pub keys_only: bool,
     /// Returns only the number of entries. `limit` does not apply.
     pub count_only: bool,
+    /// Passes over the keys of the clients' locks.
+    pub skips_lock_keys: bool,
 }
 
 impl Default for ScanOptions {
@@ -44,6 +46,7 @@ impl Default for ScanOptions {
             reverse: false,
             keys_only: false,
             count_only: false,
+            skips_lock_keys: false,
         }
     }
 }

@@ -355,6 +355,7 @@ impl History {
             reverse: words.has("reverse"),
             keys_only: words.has("keys_only"),
             count_only: words.has("count_only"),
+            skips_lock_keys: false,
         };
         let line = |entry: &Entry| {
             let value = text(&entry.value);

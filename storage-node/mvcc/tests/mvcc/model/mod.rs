@@ -188,7 +188,7 @@ fn pages(
         bytes_max: query.bytes_max,
         reverse,
         keys_only: query.keys_only,
-        count_only: false,
+        ..ScanOptions::default()
     };
     let mut span = query.span.clone();
     let mut all = Vec::new();
