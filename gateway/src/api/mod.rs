@@ -5,6 +5,7 @@
 
 pub mod conditional;
 pub mod console;
+mod cursors;
 mod entrance;
 pub mod etcd_access;
 mod expected_cluster;

@@ -20,6 +20,8 @@ use tokio::time::Instant;
 
 const FORMAT: u8 = 1;
 const SIGNATURE_BYTES: usize = 32;
+/// The time for one attempt to fetch the key ahead of its use, and the pause after it.
+const KEY_FETCH_TIME: Duration = Duration::from_secs(2);
 
 /// The isolation level of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,8 +137,15 @@ impl TokenSigner {
         })
     }
 
+    /// Caches the key, so that reads with cursors continue while placement is down.
+    pub async fn fetch_key(self: Arc<Self>) {
+        while self.key(Instant::now() + KEY_FETCH_TIME).await.is_err() {
+            tokio::time::sleep(KEY_FETCH_TIME).await;
+        }
+    }
+
     /// The cluster's signing key. It never changes, so it is cached after the first fetch from placement.
-    async fn key(&self, deadline: Instant) -> Result<hmac::Key, Failure> {
+    pub async fn key(&self, deadline: Instant) -> Result<hmac::Key, Failure> {
         if let Some(key) = self.key.read().as_ref() {
             return Ok(key.clone());
         }

@@ -9,6 +9,7 @@ use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
 };
 use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, UnprovenStart, flag_of};
+use crate::api::cursors::Cursors;
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::{outside_copies, read_options, scan_outside_copies};
 use crate::api::transaction_buffers::WriteBuffer;
@@ -227,6 +228,11 @@ impl KeyValueService {
         Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
     }
 
+    pub(in crate::api) fn cursors(&self) -> Cursors {
+        let (tokens, levels) = (Arc::clone(&self.tokens), self.dispatcher.levels.clone());
+        Cursors { tokens, levels, timeout: self.limits.request_timeout }
+    }
+
     async fn open_range(
         &self,
         request: Authorized<RangeRequest>,
@@ -252,7 +258,7 @@ impl KeyValueService {
         let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
         let at = scan_outside_copies(&self.dispatcher, &caller, at, keys, deadline).await?;
         let reader = RangeReader::new(Arc::clone(&self.dispatcher), query, at, page_deadline);
-        Ok((reader, open))
+        Ok((reader.counting_no_locks(), open))
     }
 
     async fn open_watch(&self, request: Authorized<WatchRequest>) -> Result<OpenWatch, Failure> {

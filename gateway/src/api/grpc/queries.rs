@@ -6,6 +6,7 @@
 use super::KeyValueService;
 use super::call_timer::CallTimer;
 use super::watch::flag_of;
+use crate::api::cursors::Cursors;
 use crate::api::read_options::outside_copies;
 use crate::auth::{Authorized, OpenCall, authorized};
 use crate::query::{EXPLAIN_COLUMNS, QueryReader, QueryRows};
@@ -52,6 +53,7 @@ struct OpenQuery {
     /// Of `DESCRIBE`. It takes the rows of the reader.
     sample: Option<Sample>,
     extras: Extras,
+    cursors: Cursors,
     allowed: OpenCall<QueryRequest>,
     /// Until the first response.
     columns: Vec<String>,
@@ -95,8 +97,12 @@ impl QueryService {
     async fn open(
         &self,
         request: Authorized<QueryRequest>,
-        extras: Extras,
+        mut extras: Extras,
     ) -> Result<OpenQuery, Failure> {
+        let cursors = self.0.cursors();
+        if let Some(cursor) = extras.cursor.as_mut().filter(|cursor| !cursor.is_empty()) {
+            *cursor = cursors.open(cursor).await?;
+        }
         let deadline = self.0.page_deadline(request.metadata())?;
         let is_latest = flag_of(request.metadata().get(LATEST_METADATA), LATEST_METADATA)?;
         let (caller, request) = request.into_parts();
@@ -126,6 +132,7 @@ impl QueryService {
             reader,
             sample,
             extras,
+            cursors,
             allowed: OpenCall::new(caller, request),
             columns,
             has_stepped: false,
@@ -206,6 +213,9 @@ impl OpenQuery {
             let mut response = ExecuteResponse { part, ..ExecuteResponse::default() };
             if step.is_last {
                 self.add_extras(&mut response);
+            }
+            if let Some(plain) = response.cursor.take() {
+                response.cursor = Some(self.cursors.seal(plain).await?);
             }
             Ok(response)
         };

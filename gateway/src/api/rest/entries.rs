@@ -9,6 +9,7 @@ use super::answer;
 use super::decode::BASE64_URL;
 use super::json::entry_json;
 use super::problem::{Document, Problem};
+use crate::api::cursors::Cursors;
 use axum::Json;
 use axum::body::Body;
 use axum::http::header;
@@ -112,7 +113,11 @@ impl LineJson<'_> {
 impl Pages {
     /// One page with at most `entries_max` entries. The service must have been asked for one more, which shows whether
     /// there is another page.
-    pub async fn into_page(mut self, entries_max: usize) -> Result<Response, Problem> {
+    pub async fn into_page(
+        mut self,
+        entries_max: usize,
+        cursors: &Cursors,
+    ) -> Result<Response, Problem> {
         let (mut entries, mut version, mut bytes) = (Vec::new(), 0, 0);
         // The service ends after the entry that shows whether there is another page. A call whose end is not read counts
         // as cancelled.
@@ -125,7 +130,10 @@ impl Pages {
         let is_cut = entries.len() > entries_max || bytes >= PAGE_BYTES;
         entries.truncate(entries_max);
         let last = entries.last().filter(|last| is_cut && !self.is_last(&last.key));
-        let cursor = last.map(|last| Cursor { version, last_key: last.key.clone() }.encode());
+        let cursor = match last.map(|last| Cursor { version, last_key: last.key.clone() }) {
+            Some(cursor) => Some(cursors.seal(cursor.encode()).await?),
+            None => None,
+        };
         let length =
             ENTRY_BYTES + cursor.as_ref().map_or(0, String::len) + text_bytes_max(&entries);
         let page = PageJson {

@@ -59,6 +59,10 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
     let entries_max = limit.unwrap_or(ENTRIES).min(ENTRIES_MAX);
     let wanted = if is_stream { limit.unwrap_or(0) } else { entries_max + 1 };
     let mut range = range_request(&call.query)?;
+    let cursors = rest.key_value.cursors();
+    if let Some(sealed) = call.query.parse_value::<String>("cursor")? {
+        continue_at(&mut range, Cursor::decode(&cursors.open(&sealed).await?)?)?;
+    }
     let is_count = range.count_only;
     range.limit = if is_count { 0 } else { i64::try_from(wanted).unwrap_or(i64::MAX) };
     let span = Span { start: range.start.to_vec(), end: range.end.to_vec() };
@@ -81,7 +85,7 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
     match (is_count, is_stream) {
         (true, _) => pages.into_count().await,
         (false, true) => Ok(pages.into_lines()),
-        (false, false) => pages.into_page(entries_max).await,
+        (false, false) => pages.into_page(entries_max, &cursors).await,
     }
 }
 
@@ -91,9 +95,10 @@ pub fn accepts_lines(headers: &HeaderMap) -> bool {
     lines > 0.0 && lines >= accept::weight(headers, "application/json")
 }
 
+/// The read of the first page.
 pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
     let (start, end) = bounds(query)?;
-    let mut range = RangeRequest {
+    let range = RangeRequest {
         start,
         end,
         reverse: query.flag("reverse")?,
@@ -108,14 +113,11 @@ pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
         let message = "all keys are counted; leave `limit` and `cursor` out";
         return Err(Failure::invalid("count", message));
     }
-    if let Some(text) = cursor {
-        continue_at(&mut range, Cursor::decode(&text)?)?;
-    }
     Ok(range)
 }
 
 /// Narrows a read to what follows the cursor.
-fn continue_at(range: &mut RangeRequest, cursor: Cursor) -> Result<(), Failure> {
+pub fn continue_at(range: &mut RangeRequest, cursor: Cursor) -> Result<(), Failure> {
     let Cursor { version, last_key } = cursor;
     let is_inside = last_key >= range.start && is_before_end(&last_key, &range.end);
     let at_version = range.context.as_ref().map_or(0, |context| context.at_version);
@@ -180,8 +182,8 @@ mod tests {
 
     /// The query of the page after this key.
     fn after(text: &str, last_key: &'static str) -> Result<RangeRequest, Failure> {
-        let cursor = Cursor { version: 7, last_key: last_key.into() }.encode();
-        range_request(&query(&format!("{text}&cursor={cursor}")))
+        let mut range = range_request(&query(&format!("{text}&cursor=any")))?;
+        continue_at(&mut range, Cursor { version: 7, last_key: last_key.into() }).map(|()| range)
     }
 
     #[test]

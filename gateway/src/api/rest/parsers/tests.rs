@@ -79,7 +79,9 @@ fn any_cursor_survives_a_query() {
         let (version, last_key) = (random.random_range(1..=u64::MAX), random_bytes(&mut random));
         let text = Cursor { version, last_key: last_key.clone() }.encode();
         let query = Query::parse(&format!("reverse&cursor={text}"), &list::LIST).unwrap();
-        let range = list::range_request(&query).unwrap();
+        let mut range = list::range_request(&query).unwrap();
+        let sent: String = query.parse_value("cursor").unwrap().unwrap();
+        list::continue_at(&mut range, Cursor::decode(&sent).unwrap()).unwrap();
         assert_eq!((range.context.unwrap().at_version, range.end), (version, last_key));
     }
 }
