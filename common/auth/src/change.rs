@@ -14,6 +14,7 @@ use crate::token::TOKEN_LIFETIME_MAX;
 use crate::{
     ApiKeyRecord, BUILT_IN_ROLES, Grant, RoleRecord, Secret, SigningKeyRecord, UserRecord,
 };
+use rangedb_types::FeatureLevel;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -35,6 +36,21 @@ pub enum Change {
     },
     DeleteUser {
         name: String,
+        /// The Unix time up to which certificates with this name end. Feature level 6.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        at_ms: Option<u64>,
+    },
+    /// Restores what the deletion of a user has left. Feature level 6.
+    EndCertificates {
+        name: String,
+        at_ms: u64,
+    },
+    /// Makes one token of a user invalid. The times are in Unix seconds. Feature level 6.
+    LogOut {
+        name: String,
+        token_id: u64,
+        expires_at: u64,
+        now: u64,
     },
     /// Makes all tokens of a user invalid.
     RevokeTokens {
@@ -105,21 +121,34 @@ fn too_many(what: &str, limit: usize) -> Rejection {
     Rejection::TooMany { what: what.to_owned(), limit }
 }
 
-fn put(prefix: &str, name: &str, record: &impl Serialize) -> RecordChange {
+pub(crate) fn put(prefix: &str, name: &str, record: &impl Serialize) -> RecordChange {
     let json = serde_json::to_string(record).expect("plain records have a JSON form");
     (format!("{prefix}{name}"), Some(json))
 }
 
 impl Directory {
-    /// The new records after a change. `revision` is the one that the change gets; every change has its own.
-    pub fn decide(&self, change: &Change, revision: u64) -> Result<Vec<RecordChange>, Rejection> {
+    /// The new records after a change. `revision` is the one that the change gets; every change has its own. `level` is
+    /// the active one.
+    pub fn decide(
+        &self,
+        change: &Change,
+        revision: u64,
+        level: FeatureLevel,
+    ) -> Result<Vec<RecordChange>, Rejection> {
         let mut changes = match change {
-            Change::PutUser { name, .. } => {
-                vec![put(USERS, name, &self.user_after(change, revision)?)]
+            Change::PutUser { name, create, .. } => {
+                let user = put(USERS, name, &self.user_after(change, revision)?);
+                let ended = self.end_forgotten_certificates(name).filter(|_| *create);
+                ended.into_iter().chain([user]).collect()
             }
-            Change::DeleteUser { name } => {
+            Change::DeleteUser { name, at_ms } => {
                 self.user(name).ok_or_else(|| Rejection::UnknownUser(name.clone()))?;
-                vec![(format!("{USERS}{name}"), None)]
+                let ended = at_ms.iter().flat_map(|at_ms| self.end_certificates(name, *at_ms));
+                ended.chain([(format!("{USERS}{name}"), None)]).collect()
+            }
+            Change::EndCertificates { name, at_ms } => self.end_certificates(name, *at_ms),
+            Change::LogOut { name, token_id, expires_at, now } => {
+                self.log_out(name, (*token_id, *expires_at), *now, revision)?
             }
             Change::RevokeTokens { name } => {
                 let user = self.user(name).ok_or_else(|| Rejection::UnknownUser(name.clone()))?;
@@ -149,7 +178,7 @@ impl Directory {
                 return self.replace_store(prefix, &after);
             }
         };
-        self.keep_an_admin(&mut changes)?;
+        self.keep_an_admin(&mut changes, level)?;
         Ok(changes)
     }
 
@@ -248,6 +277,7 @@ impl Directory {
         }
         let mut user = known.cloned().unwrap_or(UserRecord {
             password_hash: Secret::default(),
+            etcd_hash: None,
             roles: Vec::new(),
             generation: revision,
             rate_limit: 0,
@@ -351,16 +381,21 @@ impl Directory {
     }
 
     /// Refuses changes after which nobody is an administrator, and removes the first admin key when it has served.
-    fn keep_an_admin(&self, changes: &mut Vec<RecordChange>) -> Result<(), Rejection> {
+    fn keep_an_admin(
+        &self,
+        changes: &mut Vec<RecordChange>,
+        level: FeatureLevel,
+    ) -> Result<(), Rejection> {
         let mut after = self.clone();
         for (key, json) in changes.iter() {
             after.update(key, json.as_deref()).map_err(|_| Rejection::InvalidGrant)?;
         }
-        if self.has_admin() && !after.has_admin() {
+        if self.has_admin(level) && !after.has_admin(level) {
             return Err(Rejection::LastAdmin);
         }
-        // Not after an API key: its secret may have been lost on the way to the administrator.
-        if after.has_admin_user() {
+        // Not after an API key: its secret may have been lost on the way to the administrator. A gateway deletes the
+        // first key when it sees that one in use.
+        if after.has_admin_user(level) {
             let first = after.api_keys.iter().filter(|(_, key)| key.first_admin.is_some());
             changes.extend(first.map(|(id, _)| (format!("{API_KEYS}{id}"), None)));
         }
@@ -373,8 +408,10 @@ mod tests {
     use super::*;
     use crate::{ADMIN_ROLE, ApiKey};
 
+    const LEVEL: FeatureLevel = FeatureLevel::SIXTH;
+
     fn apply(directory: &mut Directory, change: &Change) -> Result<(), Rejection> {
-        for (key, json) in directory.decide(change, 9)? {
+        for (key, json) in directory.decide(change, 9, LEVEL)? {
             directory.update(&key, json.as_deref()).unwrap();
         }
         Ok(())
@@ -413,10 +450,10 @@ mod tests {
         apply(&mut directory, &api_key(1, Some(1))).unwrap();
         for change in [user("reader", &["reader"], true), api_key(2, None), api_key(2, None)] {
             apply(&mut directory, &change).unwrap();
-            assert!(first(&directory) && directory.has_admin());
+            assert!(first(&directory) && directory.has_admin(LEVEL));
         }
         apply(&mut directory, &user("root", &[ADMIN_ROLE], true)).unwrap();
-        assert!(!first(&directory) && directory.has_admin());
+        assert!(!first(&directory) && directory.has_admin(LEVEL));
     }
 
     #[test]
@@ -444,7 +481,7 @@ mod tests {
     fn the_last_administrator_stays() {
         let mut directory = Directory::default();
         apply(&mut directory, &user("root", &[ADMIN_ROLE], true)).unwrap();
-        let delete = |name: &str| Change::DeleteUser { name: name.to_owned() };
+        let delete = |name: &str| Change::DeleteUser { name: name.to_owned(), at_ms: None };
         assert_eq!(apply(&mut directory, &delete("root")), Err(Rejection::LastAdmin));
         assert_eq!(apply(&mut directory, &user("root", &[], false)), Err(Rejection::LastAdmin));
         apply(&mut directory, &user("other", &[ADMIN_ROLE], true)).unwrap();

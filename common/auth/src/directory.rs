@@ -1,8 +1,11 @@
 //! All users, roles, API keys and signing keys of a cluster, as an index of the stored records.
 
-use crate::records::{API_KEYS, BUILT_IN_ROLES, ROLES, SIGNING_KEYS, USERS, set_record};
+use crate::records::{
+    API_KEYS, BUILT_IN_ROLES, DELETED_USERS, LOGOUTS, ROLES, SIGNING_KEYS, USERS, set_record,
+};
 use crate::store::{StoreUsers, split_key, store_name};
 use crate::{ADMIN_ROLE, Action, ApiKeyRecord, Grant, RoleRecord, SigningKeyRecord, UserRecord};
+use rangedb_types::FeatureLevel;
 use std::collections::BTreeMap;
 
 /// The new value of a record as JSON; `None` removes it.
@@ -23,6 +26,10 @@ pub struct Directory {
     pub(crate) roles: BTreeMap<String, RoleRecord>,
     pub(crate) api_keys: BTreeMap<String, ApiKeyRecord>,
     pub(crate) signing_keys: BTreeMap<String, SigningKeyRecord>,
+    /// The Unix time in milliseconds at which a user with this name was last deleted.
+    pub(crate) deleted_users: BTreeMap<String, u64>,
+    /// The tokens that were logged out, with the Unix time in seconds at which they expire.
+    pub(crate) logouts: BTreeMap<String, u64>,
     /// The etcd stores that have records.
     pub(crate) stores: BTreeMap<String, StoreUsers>,
 }
@@ -50,6 +57,10 @@ impl Directory {
             set_record(&mut self.api_keys, id, json)
         } else if let Some(id) = key.strip_prefix(SIGNING_KEYS) {
             set_record(&mut self.signing_keys, id, json)
+        } else if let Some(name) = key.strip_prefix(DELETED_USERS) {
+            set_record(&mut self.deleted_users, name, json)
+        } else if let Some(name) = key.strip_prefix(LOGOUTS) {
+            set_record(&mut self.logouts, name, json)
         } else if let Some((store, rest)) = split_key(key) {
             let updated = self.stores.entry(store.to_owned()).or_default().update(rest, json);
             if self.stores[store] == StoreUsers::default() {
@@ -137,16 +148,21 @@ impl Directory {
         roles.iter().any(|role| role == ADMIN_ROLE || self.grants_of(role).iter().any(allows_all))
     }
 
-    /// True if a user can administer the cluster with a password.
-    pub fn has_admin_user(&self) -> bool {
-        let is_admin =
-            |user: &UserRecord| !user.password_hash.0.is_empty() && self.is_admin(&user.roles);
-        self.users.values().any(is_admin)
+    /// The id of the key that creates the first administrator, while it exists.
+    pub fn first_admin_key(&self) -> Option<&str> {
+        self.api_keys().find(|(_, key)| key.first_admin.is_some()).map(|(id, _)| id)
     }
 
-    /// True if somebody can administer the cluster with a password, or with an API key that does not expire.
-    pub fn has_admin(&self) -> bool {
+    /// True if a user can administer the cluster. One without a password counts from feature level 6 on.
+    pub fn has_admin_user(&self, level: FeatureLevel) -> bool {
+        let counts =
+            |user: &UserRecord| level >= FeatureLevel::SIXTH || !user.password_hash.0.is_empty();
+        self.users.values().any(|user| counts(user) && self.is_admin(&user.roles))
+    }
+
+    /// True if a user can administer the cluster, or an API key that does not expire.
+    pub fn has_admin(&self, level: FeatureLevel) -> bool {
         let is_admin = |key: &ApiKeyRecord| key.expires_at == 0 && self.is_admin(&key.roles);
-        self.has_admin_user() || self.api_keys.values().any(is_admin)
+        self.has_admin_user(level) || self.api_keys.values().any(is_admin)
     }
 }

@@ -8,6 +8,7 @@ mod action;
 mod api_key;
 mod change;
 mod directory;
+mod endings;
 mod identity;
 mod password;
 mod permissions;
@@ -23,8 +24,8 @@ pub use change::{Change, Rejection};
 pub use directory::{CorruptRecord, Directory, RecordChange};
 pub use identity::{Identity, InvalidIdentity};
 pub use password::{
-    InvalidPassword, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, hash_password, hash_store_password,
-    verify_password,
+    InvalidPassword, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, hash_for_etcd, hash_password,
+    hash_store_password, verify_password,
 };
 pub use permissions::Permissions;
 pub use principals::{Principals, Session};
@@ -34,7 +35,7 @@ pub use records::{
     UserRecord, is_valid_name,
 };
 pub use store::{
-    Author, GrantedKeys, STORE_LOGINS, StoreChange, StoreGrant, StoreRejection, StoreUsers,
+    Author, GrantedKeys, ROOT, STORE_LOGINS, StoreChange, StoreGrant, StoreRejection, StoreUsers,
 };
 pub use store_principals::{ServedStore, StorePrincipals};
 pub use token::{CredentialError, TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};

@@ -13,6 +13,9 @@ pub const PASSWORD_BYTES_MAX: usize = 1024;
 const MEMORY_KIB: u32 = 19 << 10;
 const PASSES: u32 = 2;
 
+/// The default of etcd.
+const BCRYPT_COST: u32 = 10;
+
 /// The password cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a password has {PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes")]
@@ -39,6 +42,12 @@ pub fn hash_store_password(password: &str, salt: u128) -> Result<String, Invalid
     let salt = SaltString::encode_b64(&salt.to_be_bytes()).map_err(|_| InvalidPassword)?;
     let hash = argon2().hash_password(password.as_bytes(), &salt).map_err(|_| InvalidPassword)?;
     Ok(hash.to_string())
+}
+
+/// The hash of a store user's password that etcd can check, for snapshots.
+pub fn hash_for_etcd(password: &str, salt: u128) -> Result<String, InvalidPassword> {
+    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, salt.to_be_bytes());
+    Ok(hash.map_err(|_| InvalidPassword)?.to_string())
 }
 
 /// True if the password belongs to the stored text. Without one the same work is done, so that the time of a login does

@@ -21,9 +21,9 @@ pub(crate) struct Principal {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Credential {
-    Token { generation: u64 },
+    Token { generation: u64, id: u64 },
     ApiKey,
-    Certificate,
+    Certificate { issued_at_ms: u64 },
     None,
 }
 
@@ -83,6 +83,14 @@ impl Session {
         self.principal.generation
     }
 
+    /// `None` for other credentials than a token.
+    pub const fn token_id(&self) -> Option<u64> {
+        match self.credential {
+            Credential::Token { id, .. } => Some(id),
+            _ => None,
+        }
+    }
+
     /// Units a second; 0 means no limit.
     pub fn rate_limit(&self) -> u32 {
         self.principal.rate_limit
@@ -102,6 +110,7 @@ pub struct Principals {
     tokens: Tokens,
     users: HashMap<String, Arc<Principal>>,
     api_keys: HashMap<String, Arc<Principal>>,
+    first_admin_key: Option<String>,
 }
 
 impl fmt::Debug for Principals {
@@ -127,7 +136,8 @@ impl Principals {
             .map(|(id, key)| (id.to_owned(), principal(&key.roles, key.rate_limit, 0)));
         let (users, api_keys) = (users.collect(), api_keys.collect());
         let tokens = Tokens::new(cluster, directory.signing_keys());
-        Self { directory, revision, tokens, users, api_keys }
+        let first_admin_key = directory.first_admin_key().map(str::to_owned);
+        Self { directory, revision, tokens, users, api_keys, first_admin_key }
     }
 
     pub const fn directory(&self) -> &Directory {
@@ -138,7 +148,7 @@ impl Principals {
     pub fn bearer(&self, text: &str, now: u64) -> Result<Session, CredentialError> {
         if !text.starts_with(API_KEY_PREFIX) {
             let claims = self.tokens.verify(text, now)?;
-            let credential = Credential::Token { generation: claims.generation };
+            let credential = Credential::Token { generation: claims.generation, id: claims.id };
             return self.session(Identity::User(claims.sub), credential, claims.exp, now);
         }
         let key = ApiKey::parse(text).ok_or(CredentialError::Invalid)?;
@@ -153,8 +163,21 @@ impl Principals {
 
     /// The session of a user with a client certificate, which the TLS layer has verified. Fails with `Invalid` if the
     /// user does not exist.
-    pub fn certificate(&self, user: &str) -> Result<Session, CredentialError> {
-        self.session(Identity::User(user.to_owned()), Credential::Certificate, 0, 0)
+    pub fn certificate(&self, user: &str, issued_at_ms: u64) -> Result<Session, CredentialError> {
+        self.session(
+            Identity::User(user.to_owned()),
+            Credential::Certificate { issued_at_ms },
+            0,
+            0,
+        )
+    }
+
+    /// True if the first admin key still exists, and this caller has another key that administers the cluster for good.
+    pub fn replaces_first_key(&self, session: &Session) -> bool {
+        let (Some(first), Identity::ApiKey(id)) = (&self.first_admin_key, &session.identity) else {
+            return false;
+        };
+        id != first && session.expires_at == 0 && self.directory.is_admin(session.roles())
     }
 
     /// The same session by the present records, for calls that last longer than these stay the same. Fails with
@@ -179,13 +202,24 @@ impl Principals {
             Identity::Anonymous | Identity::OfStore { .. } => None,
         };
         // The user may have been created or changed since the records were made.
-        if matches!(credential, Credential::Token { generation } if generation > self.revision) {
+        if matches!(credential, Credential::Token { generation, .. } if generation > self.revision)
+        {
             return Err(CredentialError::TooNew);
         }
         let principal = Arc::clone(principal.ok_or(CredentialError::Invalid)?);
-        if matches!(credential, Credential::Token { generation } if generation != principal.generation)
-        {
-            return Err(CredentialError::Invalid);
+        match (credential, &identity) {
+            (Credential::Token { generation, id }, Identity::User(name))
+                if generation != principal.generation
+                    || self.directory.is_logged_out(name, id, expires_at) =>
+            {
+                return Err(CredentialError::Invalid);
+            }
+            (Credential::Certificate { issued_at_ms }, Identity::User(name))
+                if self.directory.is_of_deleted_user(name, issued_at_ms) =>
+            {
+                return Err(CredentialError::OfDeletedUser);
+            }
+            _ => {}
         }
         if expires_at != 0 && expires_at <= now {
             return Err(CredentialError::Expired);
@@ -194,11 +228,17 @@ impl Principals {
     }
 
     /// A token for a user whose password was verified, and when it expires. `None` if the user does not exist, or the
-    /// cluster has no signing key yet.
-    pub fn issue_token(&self, user: &str, lifetime: Duration, now: u64) -> Option<(String, u64)> {
+    /// cluster has no signing key yet. `id` is random.
+    pub fn issue_token(
+        &self,
+        user: &str,
+        id: u64,
+        lifetime: Duration,
+        now: u64,
+    ) -> Option<(String, u64)> {
         let generation = self.users.get(user)?.generation;
         let expires_at = now + lifetime.min(crate::TOKEN_LIFETIME_MAX).as_secs().max(1);
-        let token = self.tokens.issue(user, generation, now, expires_at)?;
+        let token = self.tokens.issue(user, generation, id, now, expires_at)?;
         Some((token, expires_at))
     }
 }
@@ -207,13 +247,14 @@ impl Principals {
 mod tests {
     use super::*;
     use crate::{ApiKeyRecord, Change, Secret};
+    use rangedb_types::FeatureLevel;
 
     const NOW: u64 = 1_000_000;
 
     fn directory(changes: &[Change]) -> Directory {
         let mut directory = Directory::default();
         for (revision, change) in (1..).zip(changes) {
-            for (key, json) in directory.decide(change, revision).unwrap() {
+            for (key, json) in directory.decide(change, revision, FeatureLevel::SIXTH).unwrap() {
                 directory.update(&key, json.as_deref()).unwrap();
             }
         }
@@ -240,7 +281,7 @@ mod tests {
         let changes = [signing_key("1", "secret", 0), put_user("alice")];
         let principals = Principals::new(directory(&changes), 9, "7");
         let (token, expires_at) =
-            principals.issue_token("alice", Duration::from_secs(60), NOW).unwrap();
+            principals.issue_token("alice", 1, Duration::from_secs(60), NOW).unwrap();
         assert_eq!(expires_at, NOW + 60);
         let session = principals.bearer(&token, NOW + 59).unwrap();
         assert_eq!(session.identity().to_string(), "user:alice");
@@ -253,7 +294,7 @@ mod tests {
         let revoked = Principals::new(directory(&again), 9, "7");
         assert_eq!(revoked.bearer(&token, NOW).unwrap_err(), CredentialError::Invalid);
         assert_eq!(revoked.renew(&session, NOW).unwrap_err(), CredentialError::Invalid);
-        let delete = Change::DeleteUser { name: "alice".to_owned() };
+        let delete = Change::DeleteUser { name: "alice".to_owned(), at_ms: None };
         let again = [changes.as_slice(), &[delete, put_user("alice")]].concat();
         let recreated = Principals::new(directory(&again), 9, "7");
         assert_eq!(recreated.bearer(&token, NOW).unwrap_err(), CredentialError::Invalid);
@@ -263,7 +304,7 @@ mod tests {
     fn forged_and_foreign_tokens_are_refused() {
         let records = |secret| directory(&[signing_key("1", secret, 0), put_user("alice")]);
         let own = Principals::new(records("secret"), 9, "7");
-        let issue = |from: &Principals| from.issue_token("alice", Duration::MAX, NOW).unwrap().0;
+        let issue = |from: &Principals| from.issue_token("alice", 1, Duration::MAX, NOW).unwrap().0;
         let token = issue(&own);
         assert!(own.bearer(&token, NOW).is_ok());
         let refused = |token: &str| own.bearer(token, NOW).unwrap_err() == CredentialError::Invalid;
@@ -281,7 +322,7 @@ mod tests {
         let behind = Principals::new(records("secret"), 1, "7");
         assert_eq!(behind.bearer(&token, NOW).unwrap_err(), CredentialError::TooNew);
         assert!(refused("") && refused("a.b.c") && refused(&token[..token.len() - 1]));
-        assert!(own.issue_token("bob", Duration::MAX, NOW).is_none());
+        assert!(own.issue_token("bob", 1, Duration::MAX, NOW).is_none());
     }
 
     #[test]
@@ -303,6 +344,8 @@ mod tests {
         assert_eq!(principals.bearer(key.reveal(), NOW).unwrap_err(), CredentialError::Expired);
         let forged = ApiKey::new(1, [2, 4]);
         assert_eq!(principals.bearer(forged.reveal(), 1).unwrap_err(), CredentialError::Invalid);
-        assert!(principals.certificate("alice").is_ok() && principals.certificate("bob").is_err());
+        assert!(
+            principals.certificate("alice", 0).is_ok() && principals.certificate("bob", 0).is_err()
+        );
     }
 }

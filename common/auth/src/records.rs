@@ -15,6 +15,8 @@ pub(crate) const USERS: &str = "_/auth/users/";
 pub(crate) const ROLES: &str = "_/auth/roles/";
 pub(crate) const API_KEYS: &str = "_/auth/api_keys/";
 pub(crate) const SIGNING_KEYS: &str = "_/auth/signing_keys/";
+pub(crate) const DELETED_USERS: &str = "_/auth/deleted_users/";
+pub(crate) const LOGOUTS: &str = "_/auth/logouts/";
 
 /// Maximum length of the names of users and roles.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -128,6 +130,9 @@ impl Grant {
 pub struct UserRecord {
     /// Empty: the user cannot log in with a password.
     pub password_hash: Secret,
+    /// For the user of an etcd store: the same password as etcd stores it. Feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd_hash: Option<Secret>,
     pub roles: Vec<String>,
     /// Tokens name the generation for which they were issued; those of another one are invalid.
     pub generation: u64,

@@ -99,7 +99,9 @@ impl StorePrincipals {
             (true, "") => return Err(CredentialError::Invalid),
             (true, name) => self.principal(name).unwrap_or_default(),
         };
-        let (identity, credential) = (self.identity(common_name), Credential::Certificate);
+        // As in etcd, the common name alone decides.
+        let credential = Credential::Certificate { issued_at_ms: 0 };
+        let identity = self.identity(common_name);
         Ok(Session { identity, credential, expires_at: 0, principal })
     }
 
@@ -117,7 +119,7 @@ impl StorePrincipals {
         let user = session.identity.store_user().ok_or(CredentialError::Invalid)?;
         match session.credential {
             Credential::Token { .. } if session.expires_at <= now => Err(CredentialError::Expired),
-            Credential::Token { generation } => {
+            Credential::Token { generation, .. } => {
                 self.with_token(user, generation, session.expires_at)
             }
             _ => self.without_token(user),
@@ -128,7 +130,7 @@ impl StorePrincipals {
     /// so it has the longest lifetime.
     pub fn issue_token(&self, user: &str, now: u64) -> Option<String> {
         let generation = self.records.users.get(user)?.generation;
-        self.tokens.issue(user, generation, now, now + TOKEN_LIFETIME_MAX.as_secs())
+        self.tokens.issue(user, generation, 0, now, now + TOKEN_LIFETIME_MAX.as_secs())
     }
 
     /// As whom a caller may administer the store; `None` if it may not.
@@ -136,7 +138,7 @@ impl StorePrincipals {
         let Some(name) = session.identity.store_user() else {
             return session.permissions().allows_all(Action::Admin).then_some(Author::Cluster);
         };
-        if !self.requires_login() && session.credential == Credential::Certificate {
+        if !self.requires_login() && matches!(session.credential, Credential::Certificate { .. }) {
             return Some(Author::Guest);
         }
         let is_root = session.roles().iter().any(|role| role == ROOT);
@@ -154,7 +156,7 @@ impl StorePrincipals {
         }
         let principal = self.principal(user).filter(|it| it.generation == generation);
         let principal = principal.ok_or(CredentialError::Invalid)?;
-        let (identity, credential) = (self.identity(user), Credential::Token { generation });
+        let (identity, credential) = (self.identity(user), Credential::Token { generation, id: 0 });
         Ok(Session { identity, credential, expires_at, principal })
     }
 
@@ -177,6 +179,9 @@ impl StorePrincipals {
 mod tests {
     use super::*;
     use crate::{Change, Directory, Principals, Rejection, Secret, StoreChange, StoreRejection};
+    use rangedb_types::FeatureLevel;
+
+    const LEVEL: FeatureLevel = FeatureLevel::SIXTH;
 
     fn apply(
         directory: &mut Directory,
@@ -184,7 +189,7 @@ mod tests {
         change: StoreChange,
     ) -> Result<(), Rejection> {
         let change = Change::OfStore { prefix: b"e/".to_vec(), author, change };
-        for (key, json) in directory.decide(&change, 5)? {
+        for (key, json) in directory.decide(&change, 5, LEVEL)? {
             directory.update(&key, json.as_deref()).unwrap();
         }
         Ok(())
@@ -193,7 +198,11 @@ mod tests {
     fn with_root() -> Directory {
         let mut directory = Directory::default();
         for change in [
-            StoreChange::AddUser { name: ROOT.into(), password_hash: Secret("hash".into()) },
+            StoreChange::AddUser {
+                name: ROOT.into(),
+                password_hash: Secret("hash".into()),
+                etcd_hash: None,
+            },
             StoreChange::GrantRole { user: ROOT.into(), role: ROOT.into() },
             StoreChange::Enable { signing_key: Secret("key".into()) },
         ] {
@@ -214,7 +223,7 @@ mod tests {
         assert_eq!(store.renew(&root, root.expires_at()).unwrap_err(), CredentialError::Expired);
         let cluster = Principals::new(directory.clone(), 5, "e/");
         assert!(cluster.bearer(&token, 2).is_err() && cluster.renew(&root, 2).is_err());
-        assert!(!directory.has_admin() && Directory::default().imports(&directory).is_empty());
+        assert!(!directory.has_admin(LEVEL) && Directory::default().imports(&directory).is_empty());
         for (key, json) in directory.store_removal(b"e/") {
             directory.update(&key, json.as_deref()).unwrap();
         }
@@ -236,8 +245,12 @@ mod tests {
         let mut directory = with_root();
         let refusal = (0..10).find_map(|number| {
             let (name, password_hash) = (format!("{number}"), Secret("x".repeat(50_000)));
-            apply(&mut directory, Author::Cluster, StoreChange::AddUser { name, password_hash })
-                .err()
+            apply(
+                &mut directory,
+                Author::Cluster,
+                StoreChange::AddUser { name, password_hash, etcd_hash: None },
+            )
+            .err()
         });
         assert!(matches!(refusal, Some(Rejection::TooMany { .. })));
         apply(&mut directory, Author::Cluster, StoreChange::DeleteUser { name: "0".into() })

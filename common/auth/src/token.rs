@@ -1,7 +1,7 @@
 //! The tokens of users: JSON Web Tokens (RFC 7519) signed with HMAC-SHA256.
 //!
 //! Invariants: only tokens of this cluster with this one algorithm are accepted. A token names the generation of its
-//! user, so that revoking it needs no list.
+//! user, so that revoking all of them needs no list.
 
 use crate::SigningKeyRecord;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
@@ -23,6 +23,10 @@ pub enum CredentialError {
     Invalid,
     #[error("the credentials have expired; log in again")]
     Expired,
+    #[error(
+        "the certificate may be that of a deleted user with the same name; create a new one with `rangedb-cli cert create-client`"
+    )]
+    OfDeletedUser,
     /// The records are older than the credentials.
     #[error("this gateway does not know these new credentials yet; try again")]
     TooNew,
@@ -36,6 +40,9 @@ pub struct Claims {
     /// The generation of the user.
     #[serde(rename = "gen")]
     pub generation: u64,
+    /// Tells the tokens of a user apart; 0 in those of etcd stores, and of 0.4.0.
+    #[serde(default)]
+    pub id: u64,
     iat: u64,
     /// Unix time in seconds.
     pub exp: u64,
@@ -76,13 +83,26 @@ impl Tokens {
     }
 
     /// A token; `None` if the cluster has no signing key yet.
-    pub fn issue(&self, user: &str, generation: u64, now: u64, exp: u64) -> Option<String> {
+    pub fn issue(
+        &self,
+        user: &str,
+        generation: u64,
+        id: u64,
+        now: u64,
+        exp: u64,
+    ) -> Option<String> {
         let is_known = |created_at: u64| created_at + KEY_DELAY.as_secs() <= now;
         let newest = self.signing.iter().rfind(|(created_at, ..)| is_known(*created_at));
-        let (_, id, key) = newest.or_else(|| self.signing.first())?;
-        let claims =
-            Claims { iss: self.cluster.clone(), sub: user.to_owned(), generation, iat: now, exp };
-        let header = Header { kid: Some(id.clone()), ..Header::new(Algorithm::HS256) };
+        let (_, key_id, key) = newest.or_else(|| self.signing.first())?;
+        let claims = Claims {
+            iss: self.cluster.clone(),
+            sub: user.to_owned(),
+            generation,
+            id,
+            iat: now,
+            exp,
+        };
+        let header = Header { kid: Some(key_id.clone()), ..Header::new(Algorithm::HS256) };
         jsonwebtoken::encode(&header, &claims, key).ok()
     }
 

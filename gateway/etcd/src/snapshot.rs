@@ -15,7 +15,7 @@ use crate::store::Store;
 use crate::wire::{self, SnapshotResponse};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, TryStreamExt as _};
-use rangedb_etcd_snapshot::{HASH_BYTES, KeyValue, Lease, PAGE_BYTES, Writer};
+use rangedb_etcd_snapshot::{HASH_BYTES, KeyValue, Lease, Logins, PAGE_BYTES, Writer};
 use rangedb_service::calls::CallReservation;
 use rangedb_types::Timestamp;
 use rangedb_types::key::next_key;
@@ -36,18 +36,18 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Store {
-    /// The file tells whether the store `requires_login`, so that an import of it is closed.
+    /// `logins` are those of a store that requires a login.
     pub fn snapshot(
         self: &Arc<Self>,
         call: &Call,
-        requires_login: bool,
+        logins: Option<Logins>,
         options: StreamOptions,
     ) -> BoxStream<'static, Result<SnapshotResponse, Error>> {
         let open = OpenCall::new(self, call, options.requires_leader);
         let next = |mut transfer: Transfer| async move {
             Ok::<_, Error>(transfer.next_response().await?.map(|response| (response, transfer)))
         };
-        let transfer = stream::once(Transfer::begin(open.clone(), requires_login));
+        let transfer = stream::once(Transfer::begin(open.clone(), logins));
         open.guard(transfer.map_ok(move |it| stream::try_unfold(it, next)).try_flatten(), None)
     }
 }
@@ -83,7 +83,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    async fn begin(open: OpenCall, requires_login: bool) -> Result<Self, Error> {
+    async fn begin(open: OpenCall, logins: Option<Logins>) -> Result<Self, Error> {
         let store = Arc::clone(&open.store);
         let mut view = View::of_present(open).await?;
         let leases = view.list(store.keys.all_leases(), View::lease).await?;
@@ -93,7 +93,7 @@ impl Transfer {
         let plan = || {
             entries.sort_unstable();
             let sizes = entries.iter().map(|it| it.record_bytes);
-            Writer::new(PAGE_BYTES, revision, requires_login, leases, sizes)
+            Writer::new(PAGE_BYTES, revision, logins.as_ref(), leases, sizes)
         };
         let writer = store.computations.run(steps, plan).await;
         Ok(Self {
@@ -267,7 +267,7 @@ mod tests {
     use rangedb_etcd_snapshot::Snapshot;
 
     fn begin(store: &Arc<Store>) -> BoxStream<'static, Result<SnapshotResponse, Error>> {
-        store.snapshot(&Call::new(None, Instant::now()), false, StreamOptions::default())
+        store.snapshot(&Call::new(None, Instant::now()), None, StreamOptions::default())
     }
 
     #[tokio::test]

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use rangedb_auth::{
-    Action, Author, Change, Secret, StoreChange, StorePrincipals, hash_store_password,
+    Action, Author, Change, Secret, StoreChange, StorePrincipals, UserRecord, hash_for_etcd,
+    hash_store_password,
 };
 use rangedb_etcd::api::{AccessControl, Client, Handler, STREAMS};
 use rangedb_etcd::{Access, Error, KeySpan};
@@ -23,9 +24,13 @@ use rangedb_proto::internal::v1::ForwardedCaller;
 use rangedb_proto::v1::{LoginRequest, LoginResponse};
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::ConnectionInfo;
+use rangedb_types::FeatureLevel;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
+
+const ETCD_HASH_TIME_MAX: Duration = Duration::from_secs(3);
 
 pub struct EtcdAccess {
     entrance: Entrance,
@@ -46,6 +51,24 @@ impl EtcdAccess {
         let store = auth.store.clone().expect("a gateway with an etcd port follows its users");
         let entrance = calls.entrance.of_etcd_port(store.clone(), &STREAMS);
         Self { entrance, auth, store, logins, calls, cors_origins }
+    }
+
+    /// Gives a password from before feature level 6 the hash that a snapshot needs. A login is the only time at which
+    /// the password is known.
+    async fn add_etcd_hash(
+        &self,
+        (name, password): (&str, &str),
+        user: &UserRecord,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if user.etcd_hash.is_some() || !self.logins.levels.is_active(FeatureLevel::SIXTH) {
+            return Ok(());
+        }
+        let etcd_hash =
+            self.auth.hash_password(deadline, password.to_owned(), hash_for_etcd).await?;
+        let (name, password_hash) = (name.to_owned(), user.password_hash.clone());
+        let change = StoreChange::AddEtcdHash { name, password_hash, etcd_hash };
+        self.change_users(Author::Cluster, change, deadline).await
     }
 }
 
@@ -84,10 +107,13 @@ impl AccessControl for EtcdAccess {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            let change =
-                Change::OfStore { prefix: self.store.users()?.prefix().to_vec(), author, change };
+            let prefix = self.store.users()?.prefix().to_vec();
+            let change = Change::OfStore { prefix: prefix.clone(), author, change };
             let revision = self.logins.propose(&change, None, deadline).await?;
             self.store.records.wait_for(revision, deadline).await;
+            // The native ports learn of a login on another stream.
+            let is_required = self.store.users()?.requires_login();
+            self.auth.cluster.closed.wait_for_login(&prefix, is_required, deadline).await;
             Ok(())
         })
     }
@@ -96,8 +122,15 @@ impl AccessControl for EtcdAccess {
         &self,
         password: String,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Secret, Failure>> {
-        Box::pin(self.auth.hash_password(deadline, password, hash_store_password))
+    ) -> BoxFuture<'_, Result<(Secret, Option<Secret>), Failure>> {
+        Box::pin(async move {
+            let own =
+                self.auth.hash_password(deadline, password.clone(), hash_store_password).await?;
+            if !self.logins.levels.is_active(FeatureLevel::SIXTH) {
+                return Ok((own, None));
+            }
+            Ok((own, Some(self.auth.hash_password(deadline, password, hash_for_etcd).await?)))
+        })
     }
 
     fn log_in_to_store<'a>(
@@ -130,6 +163,15 @@ impl AccessControl for EtcdAccess {
                     outcome,
                     &from,
                 ));
+            }
+            if let Some(user) = user.filter(|_| matches) {
+                // The login must not fail for it, and the next one tries again.
+                let now = Instant::now();
+                let until =
+                    now + (deadline.saturating_duration_since(now) / 2).min(ETCD_HASH_TIME_MAX);
+                if let Err(error) = self.add_etcd_hash((name, password), user, until).await {
+                    tracing::debug!(%error, "a password has not got its hash for etcd");
+                }
             }
             Ok(token)
         })
@@ -186,6 +228,10 @@ impl Client for EtcdCaller {
         self.0.write().renew()?;
         let author = self.0.read().may_administer_store();
         author.map_err(|failure| self.refuse(failure))
+    }
+
+    fn administers(&self) -> bool {
+        self.0.read().may_administer_store().is_ok()
     }
 
     fn charge(&self, units: u32) -> Result<(), Failure> {

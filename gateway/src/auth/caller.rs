@@ -9,7 +9,7 @@ use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity};
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::LimitError;
-use rangedb_types::{invariant, planted};
+use rangedb_types::{Span, invariant, is_before_end, planted};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
@@ -56,7 +56,7 @@ impl fmt::Debug for Caller {
 
 fn refused(error: CredentialError) -> Failure {
     let reason = match error {
-        CredentialError::Invalid => Reason::Invalid,
+        CredentialError::Invalid | CredentialError::OfDeletedUser => Reason::Invalid,
         CredentialError::Expired => Reason::Expired,
         CredentialError::TooNew => {
             return Failure::PlacementUnavailable { why: error.to_string() };
@@ -94,7 +94,9 @@ impl Caller {
         let (principals, generation) = records.current()?;
         let session = match (bearer(headers), connection.and_then(|it| it.peer.as_ref())) {
             (Some(credentials), _) => principals.bearer(credentials?, records.now()),
-            (None, Some(PeerIdentity::Client(user))) => principals.certificate(user),
+            (None, Some(PeerIdentity::Client(user))) => {
+                principals.certificate(user, connection.map_or(0, |it| it.certified_at_ms))
+            }
             (None, _) => {
                 return Err(Failure::NotAuthenticated {
                     reason: Reason::Missing,
@@ -105,6 +107,9 @@ impl Caller {
         };
         let session = Arc::new(session.map_err(refused)?);
         records.record_use(&session);
+        if principals.replaces_first_key(&session) {
+            records.first_key_replaced.notify_one();
+        }
         Ok(Self::new(auth, session, generation))
     }
 
@@ -163,9 +168,8 @@ impl Caller {
         }
         let readable = readable.into_iter().map(|span| (Action::Read, span));
         let allowed = readable.chain(writable.into_iter().map(|span| (Action::Write, span)));
-        let allowed = allowed.map(|(action, it)| {
-            (action, rangedb_types::Span { start: it.start.into(), end: it.end.into() })
-        });
+        let allowed = allowed
+            .map(|(action, it)| (action, Span { start: it.start.into(), end: it.end.into() }));
         let session = Arc::new(Session::forwarded(owner.clone(), allowed));
         let origin = Some(Arc::new(FirstGateway { owner, has_refusal: false.into() }));
         Self { origin, ..Self::new(Arc::clone(auth), session, 0) }
@@ -353,7 +357,43 @@ impl Caller {
     /// Checks the permission for a key. Also refuses closed prefixes, reserved keys, and native writes to etcd stores.
     pub fn may(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
         self.may_even_if_closed(action, key)?;
-        self.auth.cluster.closed.check(self.writes_natively(action), |closed| closed.contains(key))
+        self.auth
+            .cluster
+            .closed
+            .check(self.writes_natively(action), |closed| closed.contains(key))?;
+        self.check_store_logins(|store| store.contains(key))
+    }
+
+    /// A gateway that requires no identity must not show what the etcd port shows only after a login.
+    fn check_store_logins(&self, overlaps: impl Fn(&Span) -> bool) -> Result<(), Failure> {
+        if *self.session.identity() != Identity::Anonymous {
+            return Ok(());
+        }
+        let store = self.auth.cluster.closed.store_with_login(|span, _| overlaps(span));
+        store.map_or(Ok(()), |store| {
+            Err(Failure::SystemKey(format!(
+                "keys that begin with `{}` belong to an etcd store that requires a login; leave them out, or read them through its etcd port",
+                store.prefix.escape_ascii()
+            )))
+        })
+    }
+
+    /// For removing or rewinding the etcd stores at a prefix. A store that has its own users is left to them, unless the
+    /// caller has an identity.
+    pub(super) fn may_replace_stores(&self, prefix: &[u8]) -> Result<(), Failure> {
+        self.may_administer()?;
+        if *self.session.identity() != Identity::Anonymous {
+            return Ok(());
+        }
+        let (closed, replaced) = (&self.auth.cluster.closed, Span::of_prefix(prefix));
+        let store =
+            closed.store_with_login(|span, it| !it.awaits_users && span.overlaps(&replaced));
+        store.map_or(Ok(()), |store| {
+            Err(Failure::SystemKey(format!(
+                "the etcd store `{}` requires a login, and this call has none; its root must run `etcdctl auth disable` first",
+                store.prefix.escape_ascii()
+            )))
+        })
     }
 
     const fn writes_natively(&self, action: Action) -> bool {
@@ -367,10 +407,7 @@ impl Caller {
     }
 
     /// The last copy of a link that is wanted, among those that have ended. `is_wanted` also gets its keys.
-    pub fn last_copy(
-        &self,
-        is_wanted: impl Fn(&rangedb_types::Span, CopyTime) -> bool,
-    ) -> Option<CopyTime> {
+    pub fn last_copy(&self, is_wanted: impl Fn(&Span, CopyTime) -> bool) -> Option<CopyTime> {
         self.auth.cluster.closed.last_copy(is_wanted)
     }
 
@@ -387,7 +424,10 @@ impl Caller {
         match action {
             Action::Admin => Ok(()),
             Action::Read | Action::Write => {
-                self.auth.cluster.closed.check_span(self.writes_natively(action), start, end)
+                self.auth.cluster.closed.check_span(self.writes_natively(action), start, end)?;
+                self.check_store_logins(|store| {
+                    is_before_end(&store.start, end) && is_before_end(start, &store.end)
+                })
             }
         }
     }

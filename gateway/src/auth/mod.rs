@@ -40,7 +40,7 @@ pub struct Auth {
     /// `None` without an etcd port.
     pub store: Option<StoreAccess>,
     pub audit: AuditLog,
-    cluster: Arc<Cluster>,
+    pub cluster: Arc<Cluster>,
     /// The session of all callers of a gateway that requires no identity.
     anonymous: Arc<Session>,
     limiter: RateLimiter,

@@ -175,7 +175,7 @@ fn check_user(caller: &Caller, user: Option<&str>) -> Result<(), Failure> {
 
 needs! {
     // Every recognised caller may make these. Those with a token belong to its owner.
-    BeginRequest, TakeSnapshotRequest, RenewRequest, WhoAmIRequest => |_, _| Ok(()), |_| 0;
+    BeginRequest, TakeSnapshotRequest, RenewRequest, WhoAmIRequest, LogOutRequest => |_, _| Ok(()), |_| 0;
     // Spans that the caller may not write are left out of the reservation.
     BeginAgainRequest => |_, _| Ok(()), |begin| u32::from(!begin.reserve.is_empty());
     // They name an export. `ExportCall` checks the permission to read its prefix, before and after each read.
@@ -228,7 +228,6 @@ needs! {
     ScheduleBackupsRequest,
     VerifyBackupsRequest,
     RestoreRequest,
-    RewindRequest,
     CancelBackupJobRequest,
     GetBackupStatusRequest,
     ListBackupsRequest,
@@ -253,7 +252,6 @@ needs! {
     DropIndexRequest,
     CreateEtcdStoreRequest,
     ListEtcdStoresRequest,
-    RemoveEtcdStoreRequest,
     ListPlacementRequest,
     AddPlacementRequest,
     RemovePlacementRequest,
@@ -269,6 +267,7 @@ needs! {
     CreateApiKeyRequest,
     DeleteApiKeyRequest,
     ListApiKeysRequest => |_, caller| caller.may_administer(), |_| 1;
+    RemoveEtcdStoreRequest, RewindRequest => |it, caller| caller.may_replace_stores(&it.prefix), |_| 1;
 }
 
 impl Protected for ReclaimRequest {

@@ -16,7 +16,7 @@ use rangedb_types::{MonotonicClock as _, MonotonicTime, WallClock as _};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status, Streaming};
 
@@ -39,6 +39,8 @@ pub struct AuthRecords {
     store: Option<ServedStore>,
     /// The last use of API keys that expire, by their ids. Deleted keys are removed.
     key_uses: Mutex<BTreeMap<String, MonotonicTime>>,
+    /// Notified when a caller shows that the first admin key is not needed any more.
+    pub first_key_replaced: Notify,
     age_max: Duration,
     clock: SystemClock,
     timestamps: Arc<TimestampClient>,
@@ -62,6 +64,7 @@ impl AuthRecords {
             revision: watch::Sender::new(0),
             store,
             key_uses: Mutex::default(),
+            first_key_replaced: Notify::new(),
             age_max,
             clock,
             timestamps,

@@ -222,6 +222,7 @@ async fn start_server(
     let request_timeout = settings.request_timeout.get();
     let forwarder = Forwarder::new(Arc::clone(&dispatcher));
     let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
+    background.run(Arc::clone(&tokens).fetch_key());
     let transactions = TransactionsService::new(
         Arc::clone(&dispatcher),
         Arc::clone(&tokens),
@@ -250,8 +251,10 @@ async fn start_server(
         health: health.clone(),
         open: open_http_calls.clone(),
     };
-    let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), request_timeout);
+    let gate = levels.clone();
+    let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), gate, request_timeout);
     let users = Arc::new(users);
+    background.run(Arc::clone(&users).end_first_key());
     let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
     let rest = Rest {
         key_value: Arc::clone(&key_value),

@@ -6,7 +6,7 @@ use crate::state::{Command, Response, State};
 use rangedb_auth::{Author, Change, Secret, StoreChange, StoreUsers};
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::{ChangeAuthRequest, ImportStoreUsersRequest};
-use rangedb_types::SupportedLevels;
+use rangedb_types::{FeatureLevel, SupportedLevels};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -40,6 +40,10 @@ pub(super) async fn import_store_users(
     restore(StoreUsers { requires_login, awaits_users: requires_login, ..StoreUsers::default() })
         .await?;
     users.awaits_users = requires_login && users.signing_key.is_none();
+    if services.consensus.read(|it| it.levels().active < FeatureLevel::SIXTH) {
+        // Older members would drop it, and their state would differ.
+        users.users.values_mut().for_each(|user| user.etcd_hash = None);
+    }
     // Tokens of the source must not be valid here.
     users.signing_key = users.signing_key.map(|_| Secret::random(&mut SystemRandom));
     let refusal = if request.with_secrets {
@@ -47,12 +51,7 @@ pub(super) async fn import_store_users(
     } else {
         Some("they need an encrypted backup".to_owned())
     };
-    let risk = if requires_login {
-        ""
-    } else {
-        "; add them, and run `etcdctl auth enable`, as an administrator; until then, the store is open to every client if the cluster has no --certs-dir"
-    };
-    Ok(refusal.map(|why| format!("{subject}, because {why}{risk}")))
+    Ok(refusal.map(|why| format!("{subject}, because {why}")))
 }
 
 /// Returns why that was refused.

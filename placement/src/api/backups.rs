@@ -35,10 +35,12 @@ impl PlacementBackups for Services {
         let after = request.into_inner().after_revision;
         let is_unchanged = |state: &State| {
             after > 0
-                && [BACKUP_JOBS, HISTORY_START, ETCD_STORES, LINKS].into_iter().all(|prefix| {
-                    let events = state.meta_events(prefix, after.saturating_add(1));
-                    events.is_ok_and(|events| events.is_empty())
-                })
+                && [BACKUP_JOBS, HISTORY_START, ETCD_STORES, rangedb_auth::STORE_LOGINS, LINKS]
+                    .into_iter()
+                    .all(|prefix| {
+                        let events = state.meta_events(prefix, after.saturating_add(1));
+                        events.is_ok_and(|events| events.is_empty())
+                    })
         };
         // All gateways are answered together, so their next calls share the confirmations of the leadership.
         tokio::select! {

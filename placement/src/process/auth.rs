@@ -105,7 +105,11 @@ fn missing_changes(state: &State) -> Vec<Change> {
             now,
         });
     }
-    if !state.auth().has_admin() {
+    let level = state.levels().active;
+    // An administrator without a password may be older than the level at which it counts.
+    let served = state.auth().first_admin_key().filter(|_| state.auth().has_admin_user(level));
+    changes.extend(served.map(|id| Change::DeleteApiKey { id: id.to_owned() }));
+    if !state.auth().has_admin(level) {
         let number = SystemRandom.next_u64();
         let key = ApiKey::derived(secret, number);
         let record = ApiKeyRecord {
@@ -146,7 +150,7 @@ fn write_file(data_dir: &Path, key: Option<&ApiKey>) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::state::Response;
-    use rangedb_types::Timestamp;
+    use rangedb_types::{FeatureLevel, Timestamp};
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
@@ -192,13 +196,30 @@ mod tests {
         let changes = [
             missing_user(&state, "ann").unwrap(),
             Change::CreateApiKey { id: ApiKey::derived(b"other", 1).id().to_owned(), key },
-            Change::DeleteUser { name: "ann".to_owned() },
+            Change::DeleteUser { name: "ann".to_owned(), at_ms: None },
         ];
         for change in changes {
             let (response, _) = state.apply(&Command::ChangeAuth(change));
             assert!(matches!(response, Response::Done { .. }), "{response:?}");
         }
         assert_eq!(missing_user(&state, "ann"), None);
+    }
+
+    #[test]
+    fn level_6_ends_the_first_key_of_a_cluster_whose_administrator_has_no_password() {
+        let mut state = State::default();
+        state.apply(&Command::SetTokenKey { key: "a1".repeat(32) });
+        state.apply(&Command::ExtendTimestamps { until: Timestamp::new(1_000_000, 0) });
+        state.apply(&Command::ChangeAuth(missing_user(&state, "ann").unwrap()));
+        for (level, has_key) in [(FeatureLevel::FIFTH, true), (FeatureLevel::SIXTH, false)] {
+            state.apply(&Command::SetTargetLevel { level });
+            state.apply(&Command::ActivateLevel { level });
+            for change in missing_changes(&state) {
+                state.apply(&Command::ChangeAuth(change));
+            }
+            assert_eq!(first_admin_key(&state).is_some(), has_key);
+            assert!(missing_changes(&state).is_empty());
+        }
     }
 
     #[test]

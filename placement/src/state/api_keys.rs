@@ -9,8 +9,8 @@ use rangedb_types::FeatureLevel;
 impl State {
     /// Decides a change of the directory. At the limit, a new API key replaces the one that expired first.
     pub(super) fn decide_auth(&self, change: &Change) -> Result<Vec<RecordChange>, Rejection> {
-        let revision = self.revision() + 1;
-        let decided = self.auth.decide(change, revision);
+        let (revision, level) = (self.revision() + 1, self.levels.active);
+        let decided = self.auth.decide(change, revision, level);
         let (Change::CreateApiKey { key, .. }, Err(Rejection::TooMany { .. })) = (change, &decided)
         else {
             return decided;
@@ -18,16 +18,16 @@ impl State {
         let expired =
             self.auth.api_keys().filter(|(_, it)| (1..=key.created_at).contains(&it.expires_at));
         let first = expired.min_by_key(|(_, it)| it.expires_at);
-        let Some((id, _)) = first.filter(|_| self.levels.active >= FeatureLevel::FIFTH) else {
+        let Some((id, _)) = first.filter(|_| level >= FeatureLevel::FIFTH) else {
             return decided;
         };
         let mut changes =
-            self.auth.decide(&Change::DeleteApiKey { id: id.to_owned() }, revision)?;
+            self.auth.decide(&Change::DeleteApiKey { id: id.to_owned() }, revision, level)?;
         let mut rest = self.auth.clone();
         for (name, record) in &changes {
             rest.update(name, record.as_deref()).expect("the directory can read what it wrote");
         }
-        changes.extend(rest.decide(change, revision)?);
+        changes.extend(rest.decide(change, revision, level)?);
         Ok(changes)
     }
 }

@@ -151,7 +151,7 @@ impl State {
     ) -> Result<Vec<Change>, Rejection> {
         let (prefix, change) = (prefix.to_vec(), StoreChange::Restore(users));
         let change = rangedb_auth::Change::OfStore { prefix, author: Author::Cluster, change };
-        self.auth.decide(&change, self.revision() + 1).map_err(Rejection::Auth)
+        self.auth.decide(&change, self.revision() + 1, self.levels.active).map_err(Rejection::Auth)
     }
 
     /// Only a store that exists has users, so a later one with its prefix inherits none.

@@ -427,7 +427,8 @@ fn any_command() -> impl Strategy<Value = Command> {
             name: name.to_string()
         })),
         (0..3u8).prop_map(|name| Command::ChangeAuth(rangedb_auth::Change::DeleteUser {
-            name: name.to_string()
+            name: name.to_string(),
+            at_ms: Some(7)
         })),
         Just(Command::SetTargetLevel { level: FeatureLevel::FIRST }),
         Just(Command::ActivateLevel { level: FeatureLevel::FIRST }),

@@ -32,7 +32,7 @@ fn foreign_token(cluster: &str, key_id: &str, user: &str, generation: &Value) ->
     let records = [(key_path.as_str(), key.as_str()), (user_path.as_str(), record.as_str())];
     let principals = Principals::new(Directory::new(records)?, 1, cluster);
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    let issued = principals.issue_token(user, Duration::from_secs(600), now);
+    let issued = principals.issue_token(user, 1, Duration::from_secs(600), now);
     Ok(issued.context("there is a key and a user")?.0)
 }
 

@@ -120,6 +120,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("Auth/WhoAmI", Identity),
     ("Auth/CheckPermission", Identity),
     ("Auth/RevokeTokens", Identity),
+    ("Auth/LogOut", Identity),
     ("Auth/PutUser", Admin),
     ("Auth/DeleteUser", Admin),
     ("Auth/ListUsers", Admin),

@@ -54,6 +54,7 @@ const ROWS: &[Row] = &[
     Row("get /watch", Read, "GET /watch?prefix=vault/&timeout_ms=300", ""),
     Row("get /openapi.json", Nothing, "GET /openapi.json", ""),
     Row("post /auth/login", Nothing, "POST /auth/login", "{}"),
+    Row("post /auth/logout", Identity, "POST /auth/logout", ""),
     Row("get /auth/whoami", Identity, "GET /auth/whoami", ""),
     Row("get /auth/users", Admin, "GET /auth/users", ""),
     Row("put /auth/users/{name}", Admin, "PUT /auth/users/nobody", r#"{"roles":["admin"]}"#),

@@ -95,24 +95,14 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
         }
     };
     let (revision, written) = (target.revision(), target.written);
-    let mut is_closed = source_requires_login;
     if finish {
         let request = CreateEtcdStoreRequest {
             imported_revision: revision,
             source_requires_login,
             ..options.to_request(prefix.clone())
         };
-        is_closed = super::create(&mut admin, request).await?.awaits_users;
+        super::create(&mut admin, request).await?;
     }
-    let risk = if is_closed {
-        "The store requires a login meanwhile"
-    } else {
-        "If the etcd port asks for the cluster's logins, those work instead. Otherwise every client can read and change all keys until `etcdctl auth enable`"
-    };
-    eprintln!(
-        "rangedb-cli: warning: users and roles are not copied; create them {}. {risk}",
-        if finish { "now" } else { "after --finish" }
-    );
     let json =
         ImportedJson { revision: revision.to_string(), keys, leases, written, finished: finish };
     output::print(admin.output, &json, |_| {

@@ -5,12 +5,14 @@ use crate::support::exit::{Effect, Exit, Failure};
 use crate::support::login_file::{Login, LoginFile};
 use crate::support::options::Options;
 use crate::support::{connect, password};
+use rangedb_client::FailoverChannel;
 use rangedb_proto::v1::auth_client::AuthClient;
-use rangedb_proto::v1::{LoginRequest, LoginResponse, RevokeTokensRequest};
+use rangedb_proto::v1::{LogOutRequest, LoginRequest, LoginResponse, RevokeTokensRequest};
 use tonic::Code;
 
 /// The longest time that gateways permit.
 const LIFETIME_SECONDS: u32 = 12 * 3600;
+const NEEDS_TLS: &str = "a login needs TLS: set --certs-dir or RANGEDB_CERTS_DIR";
 
 #[derive(Debug, clap::Args)]
 pub struct LoginArguments {
@@ -31,8 +33,7 @@ pub async fn login(arguments: LoginArguments, options: &Options) -> Result<(), F
     let username = arguments.user;
     let credentials = connect::certificates(options)?;
     if !credentials.security().is_enabled() {
-        let message = "a login needs TLS: set --certs-dir or RANGEDB_CERTS_DIR";
-        return Err(Failure::usage(message));
+        return Err(Failure::usage(NEEDS_TLS));
     }
     let mut file = LoginFile::open()?;
     let mut client = AuthClient::new(connect::lazy_as(options, &credentials)?.channel());
@@ -61,14 +62,42 @@ pub async fn logout(arguments: LogoutArguments, options: &Options) -> Result<(),
         return Err(Failure::not_met("nobody is logged in at these gateways"));
     };
     if arguments.everywhere {
-        // Also if the environment has other credentials.
         file.token(&gateways, unix_now())?;
-        let credentials = connect::certificates(options)?.with_api_key(&login.token)?;
-        let mut client = AuthClient::new(connect::lazy_as(options, &credentials)?.channel());
         let request = RevokeTokensRequest { username: login.user.clone() };
         let request = connect::request(request, options.timeout());
-        connect::written(client.revoke_tokens(request).await)?;
+        connect::written(client_of(&login, options)?.revoke_tokens(request).await)?;
     }
     file.logins.retain(|_, other| *other != login);
-    file.save()
+    file.save()?;
+    if arguments.everywhere || login.expires_at <= unix_now() {
+        return Ok(());
+    }
+    end_token(&login, options).await.map_err(|failure| {
+        let (user, until) = (&login.user, date(login.expires_at));
+        let message = format!(
+            "the token is deleted here, but a copy may work until {until}; end it with `auth user revoke {user}`: {}",
+            failure.message
+        );
+        Failure::new(failure.exit, message)
+    })
+}
+
+async fn end_token(login: &Login, options: &Options) -> Result<(), Failure> {
+    let request = connect::request(LogOutRequest {}, options.timeout());
+    match client_of(login, options)?.log_out(request).await {
+        // It has ended already.
+        Err(status) if status.code() == Code::Unauthenticated => Ok(()),
+        answer => connect::written(answer).map(drop),
+    }
+}
+
+/// Uses the token of the login, also if the environment has other credentials.
+fn client_of(login: &Login, options: &Options) -> Result<AuthClient<FailoverChannel>, Failure> {
+    let credentials = connect::certificates(options)?;
+    if !credentials.security().is_enabled() {
+        return Err(Failure::usage(NEEDS_TLS));
+    }
+    Ok(AuthClient::new(
+        connect::lazy_as(options, &credentials.with_api_key(&login.token)?)?.channel(),
+    ))
 }

@@ -25,18 +25,54 @@ pub enum Author {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum StoreChange {
-    Enable { signing_key: Secret },
+    Enable {
+        signing_key: Secret,
+    },
     Disable,
-    AddUser { name: String, password_hash: Secret },
-    DeleteUser { name: String },
-    SetPassword { name: String, password_hash: Secret },
-    GrantRole { user: String, role: String },
-    RevokeRole { user: String, role: String },
-    AddRole { name: String },
-    DeleteRole { name: String },
-    Grant { role: String, grant: StoreGrant },
-    Revoke { role: String, keys: GrantedKeys },
+    AddUser {
+        name: String,
+        password_hash: Secret,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        etcd_hash: Option<Secret>,
+    },
+    DeleteUser {
+        name: String,
+    },
+    SetPassword {
+        name: String,
+        password_hash: Secret,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        etcd_hash: Option<Secret>,
+    },
+    GrantRole {
+        user: String,
+        role: String,
+    },
+    RevokeRole {
+        user: String,
+        role: String,
+    },
+    AddRole {
+        name: String,
+    },
+    DeleteRole {
+        name: String,
+    },
+    Grant {
+        role: String,
+        grant: StoreGrant,
+    },
+    Revoke {
+        role: String,
+        keys: GrantedKeys,
+    },
     Restore(StoreUsers),
+    /// Adds the hash for etcd to a password that lacks it, unless that was replaced meanwhile. Feature level 6.
+    AddEtcdHash {
+        name: String,
+        password_hash: Secret,
+        etcd_hash: Secret,
+    },
 }
 
 /// Why a change was refused. Clients recognise etcd's texts.
@@ -116,17 +152,28 @@ impl StoreUsers {
                 (self.requires_login, self.awaits_users, self.signing_key) = (false, false, None);
                 self.end_sessions(revision);
             }
-            StoreChange::AddUser { name, password_hash } => {
-                self.add_user(name, password_hash, revision)?
+            StoreChange::AddUser { name, password_hash, etcd_hash } => {
+                let (roles, generation) = (Vec::new(), revision);
+                self.add_user(
+                    name,
+                    UserRecord { password_hash, etcd_hash, roles, generation, rate_limit: 0 },
+                )?
             }
             StoreChange::DeleteUser { name } => {
                 self.users.remove(&name).ok_or(StoreRejection::UnknownUser)?;
             }
-            StoreChange::SetPassword { name, password_hash } => {
+            StoreChange::SetPassword { name, password_hash, etcd_hash } => {
                 let user = self.user(&name)?;
                 // A user who was added without a password never gets one.
                 if !user.password_hash.0.is_empty() {
                     (user.password_hash, user.generation) = (password_hash, revision);
+                    user.etcd_hash = etcd_hash;
+                }
+            }
+            StoreChange::AddEtcdHash { name, password_hash, etcd_hash } => {
+                let user = self.user(&name)?;
+                if user.password_hash == password_hash {
+                    user.etcd_hash = Some(etcd_hash);
                 }
             }
             StoreChange::GrantRole { user, role } => self.grant_role(&user, role)?,
@@ -167,14 +214,8 @@ impl StoreUsers {
         self.users.values_mut().for_each(|user| user.generation = revision);
     }
 
-    fn add_user(
-        &mut self,
-        name: String,
-        password_hash: Secret,
-        generation: u64,
-    ) -> Result<(), StoreRejection> {
+    fn add_user(&mut self, name: String, user: UserRecord) -> Result<(), StoreRejection> {
         check_name(&name, StoreRejection::UserEmpty)?;
-        let user = UserRecord { password_hash, roles: Vec::new(), generation, rate_limit: 0 };
         require(self.users.insert(name, user).is_none(), StoreRejection::UserExists)
     }
 

@@ -20,7 +20,7 @@ pub const STORE_LOGINS: &str = "_/auth/store_logins/";
 /// The value of such a record for a closed store; otherwise it is `true`. Older releases ignore the value.
 const AWAITS_USERS: &str = "\"awaits_users\"";
 /// The role that administers a store, and the user who must have it.
-pub(crate) const ROOT: &str = "root";
+pub const ROOT: &str = "root";
 
 /// The prefix of a store as it appears in the keys of records.
 pub(crate) fn store_name(prefix: &[u8]) -> String {

@@ -20,7 +20,7 @@ use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 #[cfg(feature = "server")]
 use {
-    super::identity::{CommonName, PeerIdentity},
+    super::identity::{CertifiedNames, CommonName, PeerIdentity},
     super::used::CertificateExpiry,
     crate::connections::{COUNTS, ConnectionSlot},
     rangedb_types::text::excerpt,
@@ -85,6 +85,8 @@ impl Security {
             }
         };
         let chain = io.get_ref().1.peer_certificates().map(<[_]>::to_vec);
+        let names = chain.as_ref().and_then(|chain| CertifiedNames::read(chain.first()?));
+        let certified_at_ms = names.map_or(0, |names| names.issued_at_ms);
         let (peer, common_name, end) = match chain {
             None => (None, None, None),
             Some(chain) => {
@@ -112,7 +114,7 @@ impl Security {
                 (peer, common_name, Some(Box::pin(end) as super::stream::EndSignal))
             }
         };
-        let info = ConnectionInfo { address, peer, is_encrypted: true };
+        let info = ConnectionInfo { address, peer, is_encrypted: true, certified_at_ms };
         Some(Stream::encrypted(io.into(), info, common_name, end))
     }
 
@@ -156,7 +158,7 @@ impl Security {
                 () = security.keep_reading() => {}
             }
         };
-        let info = ConnectionInfo { address, peer: None, is_encrypted: true };
+        let info = ConnectionInfo { address, is_encrypted: true, ..ConnectionInfo::default() };
         Ok(Stream::encrypted(io.into(), info, None, Some(Box::pin(end))))
     }
 }

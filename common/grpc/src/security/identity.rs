@@ -1,5 +1,5 @@
 //! Names in certificates: URIs such as `rangedb://CLUSTER/gateway` for processes, and `rangedb://CLUSTER/client/USER`
-//! for clients.
+//! for clients. A client's may also have `rangedb://CLUSTER/issued/UNIX_MS`.
 //!
 //! Invariant: a certificate with names of several clusters has no valid name.
 
@@ -11,6 +11,7 @@ use x509_parser::extensions::GeneralName;
 
 const SCHEME: &str = "rangedb://";
 const CLIENT: &str = "client/";
+const ISSUED: &str = "issued/";
 
 /// A kind of process. The values are bits of [`ProcessKinds`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +113,8 @@ pub struct ConnectionInfo {
     /// `None` without a certificate.
     pub peer: Option<PeerIdentity>,
     pub is_encrypted: bool,
+    /// The Unix time before which the certificate of a client was not issued; 0 without one.
+    pub certified_at_ms: u64,
 }
 
 /// The names in one certificate.
@@ -120,6 +123,8 @@ pub(super) struct CertifiedNames {
     pub(super) cluster: String,
     pub(super) processes: ProcessKinds,
     pub(super) client: Option<String>,
+    /// Unix time. The start of the validity stands in for a missing name, and may be earlier.
+    pub(super) issued_at_ms: u64,
 }
 
 impl CertifiedNames {
@@ -136,7 +141,10 @@ impl CertifiedNames {
             GeneralName::URI(uri) => uri.strip_prefix(SCHEME),
             _ => None,
         });
-        Self::parse(uris)
+        let mut names = Self::parse(uris)?;
+        let valid_from = u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0);
+        names.issued_at_ms = names.issued_at_ms.max(valid_from.saturating_mul(1000));
+        Some(names)
     }
 
     fn parse<'a>(uris: impl Iterator<Item = &'a str>) -> Option<Self> {
@@ -149,6 +157,9 @@ impl CertifiedNames {
             cluster.clone_into(&mut names.cluster);
             if let Some(user) = name.strip_prefix(CLIENT).filter(|user| !user.is_empty()) {
                 names.client = Some(user.to_owned());
+            }
+            if let Some(time) = name.strip_prefix(ISSUED) {
+                names.issued_at_ms = time.parse().ok()?;
             }
             // Later releases may have other kinds.
             if let Some(kind) = ProcessKind::ALL.into_iter().find(|kind| kind.name() == name) {

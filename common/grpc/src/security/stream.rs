@@ -25,7 +25,7 @@ pub struct Stream {
 
 impl Stream {
     pub(crate) fn plain(io: Socket) -> Self {
-        let info = ConnectionInfo { address: io.peer_addr().ok(), peer: None, is_encrypted: false };
+        let info = ConnectionInfo { address: io.peer_addr().ok(), ..ConnectionInfo::default() };
         Self { io: Either::Left(io), info, common_name: None, end: None }
     }
 

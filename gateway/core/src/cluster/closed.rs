@@ -1,5 +1,6 @@
 //! The prefixes whose use is restricted, as placement last reported them:
 //!
+//! * No caller without an identity may use an etcd store that requires a login.
 //! * No caller may use a prefix whose keys a restore, a rewind or the copy of a link is replacing.
 //! * Calls of the native API may read the stores of the etcd API, but not write them.
 //! * No caller may read the prefix of a link at a version at which the link was still copying that prefix.
@@ -88,6 +89,30 @@ impl ClosedPrefixes {
         let known = listed.wait_for(|it| store_of(it.as_ref(), prefix).is_some() == exists);
         // A timeout is ignored: the store has been created or removed even if this gateway has not heard of it yet.
         let _is_late = timeout_at(deadline, known).await.is_err();
+    }
+
+    /// Waits until this gateway knows that a store requires a login, or that it does not, at most until the deadline.
+    pub async fn wait_for_login(&self, prefix: &[u8], is_required: bool, deadline: Instant) {
+        let mut listed = self.listed.subscribe();
+        let known = listed.wait_for(|it| {
+            store_of(it.as_ref(), prefix).is_none_or(|store| store.requires_login == is_required)
+        });
+        // A timeout is ignored, as above.
+        let _is_late = timeout_at(deadline, known).await.is_err();
+    }
+
+    /// The first store that requires a login, and for which `is_wanted` is true. That also gets its keys.
+    pub fn store_with_login(
+        &self,
+        is_wanted: impl Fn(&Span, &EtcdStore) -> bool,
+    ) -> Option<Arc<EtcdStore>> {
+        if self.is_empty() {
+            return None;
+        }
+        let listed = self.listed.borrow();
+        let mut stores = listed.as_ref()?.stores.iter();
+        let found = stores.find(|(span, store)| store.requires_login && is_wanted(span, store));
+        found.map(|(_, store)| Arc::clone(store))
     }
 
     pub fn is_empty(&self) -> bool {

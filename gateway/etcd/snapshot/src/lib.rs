@@ -14,5 +14,5 @@ mod write;
 
 pub use error::Error;
 pub use read::Snapshot;
-pub use records::{HASH_BYTES, KeyValue, Lease};
+pub use records::{HASH_BYTES, KeyValue, Lease, Logins, Permission, Role, User, UserOptions};
 pub use write::{PAGE_BYTES, Writer};

@@ -62,9 +62,10 @@ impl<R: Read + Seek> Snapshot<R> {
         self.index.revision
     }
 
-    /// True if the etcd or the store required a login when the file was saved.
+    /// True if the etcd or the store required a login when the file was saved, or the file does not tell. No file of
+    /// 0.2.0 does, and those of open stores of 0.3.0 and 0.4.0 look the same.
     pub const fn requires_login(&self) -> bool {
-        self.index.requires_login
+        self.index.requires_login || !self.index.has_auth_records
     }
 
     /// As in etcd, a key may name a lease that is not among them.
@@ -106,6 +107,7 @@ struct RecordLocation {
 struct Index {
     revision: i64,
     requires_login: bool,
+    has_auth_records: bool,
     keys: BTreeMap<Box<[u8]>, RecordLocation>,
     leases: Vec<Lease>,
     memory_bytes: u64,
@@ -117,6 +119,7 @@ impl Index {
         let Element { key, payload: Payload::Value(value) } = *element else {
             return Err(Error::Damaged("a bucket is nested"));
         };
+        self.has_auth_records |= bucket == AUTH;
         if bucket == KEYS {
             self.add_change(key, value, offset)?;
         } else if bucket == LEASES {

@@ -3,10 +3,12 @@
 //! | bucket | key | value |
 //! |---|---|---|
 //! | `auth` | `authEnabled` | 1 after `auth enable` |
+//! | `auth` | `authRevision` | counts the changes of users and roles; every etcd has it |
+//! | `authRoles`, `authUsers` | name | [`Role`], [`User`] |
 //! | `key` | revision, `_`, number of the change within the revision, and `t` for a deletion | [`KeyValue`] |
 //! | `lease` | id | [`Lease`] |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | the compacted revision, as in a key of `key` |
-//! | `meta` | `rangedbRequiresLogin` | 1 if a store required a login. etcd ignores it; with `authEnabled` and no users it would refuse everybody |
+//! | `meta` | `rangedbRequiresLogin` | in files of 0.3.0 and 0.4.0, whose `auth` is empty: 1 if the store required a login |
 
 use crate::error::{Error, require};
 use bytes::{Buf as _, Bytes};
@@ -15,11 +17,14 @@ use bytes::{Buf as _, Bytes};
 pub const HASH_BYTES: usize = 32;
 
 pub const AUTH: &[u8] = b"auth";
+pub const ROLES: &[u8] = b"authRoles";
+pub const USERS: &[u8] = b"authUsers";
 pub const KEYS: &[u8] = b"key";
 pub const LEASES: &[u8] = b"lease";
 pub const META: &[u8] = b"meta";
 pub const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
 pub const AUTH_ENABLED: &[u8] = b"authEnabled";
+pub const AUTH_REVISION: &[u8] = b"authRevision";
 pub const REQUIRES_LOGIN: &[u8] = b"rangedbRequiresLogin";
 pub const TRUE: &[u8] = &[1];
 pub const REVISION_BYTES: usize = 17;
@@ -56,6 +61,61 @@ pub struct Lease {
     pub id: i64,
     #[prost(int64, tag = "2")]
     pub ttl_seconds: i64,
+}
+
+/// The users and roles of an etcd that requires a login, each ordered by name.
+#[derive(Clone, Default)]
+pub struct Logins {
+    pub users: Vec<User>,
+    pub roles: Vec<Role>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[prost(skip_debug)]
+pub struct User {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// By bcrypt. No password matches an empty one.
+    #[prost(string, tag = "2")]
+    pub password_hash: String,
+    /// In ascending order.
+    #[prost(string, repeated, tag = "3")]
+    pub roles: Vec<String>,
+    #[prost(message, required, tag = "4")]
+    pub options: UserOptions,
+}
+
+impl std::fmt::Debug for User {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct UserOptions {
+    /// The user can never get a password.
+    #[prost(bool, tag = "1")]
+    pub no_password: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Role {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Ordered by their keys.
+    #[prost(message, repeated, tag = "2")]
+    pub permissions: Vec<Permission>,
+}
+
+/// With the fields of the message in etcd's API.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Permission {
+    #[prost(int32, tag = "1")]
+    pub perm_type: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub range_end: Bytes,
 }
 
 pub fn encode_revision(revision: i64, change: u64) -> Vec<u8> {

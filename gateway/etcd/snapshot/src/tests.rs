@@ -1,7 +1,7 @@
 //! Files with small pages. `tests/ecosystem/etcd/test_snapshots.py` exchanges files with etcd.
 
 use crate::page::{ELEMENT_BYTES, HEADER_BYTES, META_PAGES};
-use crate::{Error, HASH_BYTES, KeyValue, Lease, Snapshot, Writer};
+use crate::{Error, HASH_BYTES, KeyValue, Lease, Logins, Snapshot, Writer};
 use ring::digest::{SHA256, digest};
 use std::io::Cursor;
 
@@ -22,7 +22,8 @@ fn keys(count: i64) -> Vec<KeyValue> {
 
 fn write(keys: &[KeyValue], leases: &[Lease]) -> Vec<u8> {
     let sizes = keys.iter().map(KeyValue::record_bytes);
-    let mut writer = Writer::new(PAGE_BYTES, 1 << 40, keys.len() % 2 == 1, leases.to_vec(), sizes);
+    let logins = (keys.len() % 2 == 1).then(Logins::default);
+    let mut writer = Writer::new(PAGE_BYTES, 1 << 40, logins.as_ref(), leases.to_vec(), sizes);
     let (mut file, bytes) = (Vec::new(), writer.file_bytes());
     for key in keys {
         writer.push(key);

@@ -6,8 +6,8 @@ use crate::page::{
     Element, META_PAGES, Meta, Payload, encode_bucket, encode_inline_bucket, node_bytes,
 };
 use crate::records::{
-    AUTH, COMPACTIONS, HASH_BYTES, KEYS, KeyValue, LEASE_ID_BYTES, LEASES, Lease, META,
-    REQUIRES_LOGIN, REVISION_BYTES, TRUE, encode_revision,
+    AUTH, AUTH_ENABLED, AUTH_REVISION, COMPACTIONS, HASH_BYTES, KEYS, KeyValue, LEASE_ID_BYTES,
+    LEASES, Lease, Logins, META, REVISION_BYTES, ROLES, USERS, encode_revision,
 };
 use crate::tree::{Pages, Tree};
 use prost::Message as _;
@@ -17,23 +17,12 @@ use ring::digest::{Context, SHA256};
 pub const PAGE_BYTES: usize = 4096;
 
 /// All buckets of an etcd, in ascending order.
-const BUCKETS: [&[u8]; 10] = [
-    b"alarm",
-    AUTH,
-    b"authRoles",
-    b"authUsers",
-    b"cluster",
-    KEYS,
-    LEASES,
-    b"members",
-    b"members_removed",
-    META,
-];
+const BUCKETS: [&[u8]; 10] =
+    [b"alarm", AUTH, ROLES, USERS, b"cluster", KEYS, LEASES, b"members", b"members_removed", META];
 
 /// Writes the keys and leases of one revision, up to which the history is marked as compacted.
 pub struct Writer {
-    /// The value of the bucket `meta`.
-    meta_bucket: Vec<u8>,
+    inline: InlineBuckets,
     pages: Pages,
     /// The number of pages that the meta pages name.
     pages_planned: u64,
@@ -45,11 +34,12 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// `key_sizes` has [`KeyValue::record_bytes`] of all keys, in the order in which they will be pushed.
+    /// `key_sizes` has [`KeyValue::record_bytes`] of all keys, in the order in which they will be pushed. With
+    /// `logins`, an etcd that is restored from the file requires a login.
     pub fn new(
         page_bytes: usize,
         revision: i64,
-        requires_login: bool,
+        logins: Option<&Logins>,
         mut leases: Vec<Lease>,
         key_sizes: impl Iterator<Item = usize>,
     ) -> Self {
@@ -57,8 +47,8 @@ impl Writer {
         let [keys, mut tree] = [REVISION_BYTES, LEASE_ID_BYTES].map(|it| Tree::new(page_bytes, it));
         let lease_sizes = leases.iter().map(Lease::encoded_len);
         let root = META_PAGES + tree.count_pages(lease_sizes) + keys.count_pages(key_sizes);
-        let meta_bucket = meta_bucket(revision, requires_login);
-        let root_bytes = node_bytes(&root_elements(&buckets(&meta_bucket, root, root)));
+        let inline = InlineBuckets::new(revision, logins);
+        let root_bytes = node_bytes(&root_elements(&inline.with_trees(root, root)));
         let pages_planned = root + root_bytes.div_ceil(page_bytes) as u64;
         let meta = |id| {
             Meta { page_bytes: page_bytes as u64, root, pages: pages_planned, transaction: id }
@@ -70,15 +60,7 @@ impl Writer {
             tree.push(&mut pages, lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
         }
         let (leases_root, hash) = (tree.finish(&mut pages), Context::new(&SHA256));
-        Self {
-            meta_bucket,
-            pages,
-            pages_planned,
-            keys,
-            leases_root,
-            last_change: (i64::MIN, 0),
-            hash,
-        }
+        Self { inline, pages, pages_planned, keys, leases_root, last_change: (i64::MIN, 0), hash }
     }
 
     /// The size of the whole file, with its hash.
@@ -108,7 +90,7 @@ impl Writer {
     /// If the keys did not have the announced sizes.
     pub fn finish(mut self) -> Vec<u8> {
         let keys_root = self.keys.finish(&mut self.pages);
-        self.pages.append(&root_elements(&buckets(&self.meta_bucket, keys_root, self.leases_root)));
+        self.pages.append(&root_elements(&self.inline.with_trees(keys_root, self.leases_root)));
         assert_eq!(self.pages.next_id, self.pages_planned, "the file has the planned size");
         let mut rest = self.take_output();
         rest.extend_from_slice(self.hash.finish().as_ref());
@@ -116,26 +98,50 @@ impl Writer {
     }
 }
 
-/// etcd continues at the compacted revision, since no key has a higher one.
-fn meta_bucket(revision: i64, requires_login: bool) -> Vec<u8> {
-    let compacted = encode_revision(revision, 0);
-    let mut meta =
-        Vec::from(COMPACTIONS.map(|key| Element { key, payload: Payload::Value(&compacted) }));
-    meta.extend(
-        requires_login.then_some(Element { key: REQUIRES_LOGIN, payload: Payload::Value(TRUE) }),
-    );
-    meta.sort_unstable_by_key(|element| element.key);
-    encode_inline_bucket(&meta)
+/// The values of the small buckets, which lie inside the root.
+struct InlineBuckets {
+    auth: Vec<u8>,
+    roles: Vec<u8>,
+    users: Vec<u8>,
+    meta: Vec<u8>,
 }
 
-/// The values of [`BUCKETS`].
-fn buckets(meta: &[u8], keys_root: u64, leases_root: u64) -> [Vec<u8>; BUCKETS.len()] {
-    BUCKETS.map(|name| match name {
-        KEYS => encode_bucket(keys_root),
-        LEASES => encode_bucket(leases_root),
-        META => meta.to_vec(),
-        _ => encode_inline_bucket(&[]),
-    })
+impl InlineBuckets {
+    /// etcd continues at the compacted revision, since no key has a higher one.
+    fn new(revision: i64, logins: Option<&Logins>) -> Self {
+        let roles = logins.iter().flat_map(|it| &it.roles);
+        let users = logins.iter().flat_map(|it| &it.users);
+        Self {
+            auth: inline_bucket([
+                (AUTH_ENABLED, vec![u8::from(logins.is_some())]),
+                (AUTH_REVISION, 1_u64.to_be_bytes().to_vec()),
+            ]),
+            roles: inline_bucket(roles.map(|it| (it.name.as_bytes(), it.encode_to_vec()))),
+            users: inline_bucket(users.map(|it| (it.name.as_bytes(), it.encode_to_vec()))),
+            meta: inline_bucket(COMPACTIONS.map(|key| (key, encode_revision(revision, 0)))),
+        }
+    }
+
+    /// The values of [`BUCKETS`].
+    fn with_trees(&self, keys_root: u64, leases_root: u64) -> [Vec<u8>; BUCKETS.len()] {
+        BUCKETS.map(|name| match name {
+            AUTH => self.auth.clone(),
+            ROLES => self.roles.clone(),
+            USERS => self.users.clone(),
+            KEYS => encode_bucket(keys_root),
+            LEASES => encode_bucket(leases_root),
+            META => self.meta.clone(),
+            _ => encode_inline_bucket(&[]),
+        })
+    }
+}
+
+/// The records are ordered by their keys.
+fn inline_bucket<'a>(records: impl IntoIterator<Item = (&'a [u8], Vec<u8>)>) -> Vec<u8> {
+    let records: Vec<_> = records.into_iter().collect();
+    let elements =
+        records.iter().map(|(key, value)| Element { key, payload: Payload::Value(value) });
+    encode_inline_bucket(&elements.collect::<Vec<_>>())
 }
 
 fn root_elements(buckets: &[Vec<u8>]) -> Vec<Element<'_>> {

@@ -48,11 +48,12 @@ pub trait AccessControl: Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), Failure>>;
 
+    /// From feature level 6 on, also returns the hash that etcd can check.
     fn hash_password(
         &self,
         password: String,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Secret, Failure>>;
+    ) -> BoxFuture<'_, Result<(Secret, Option<Secret>), Failure>>;
 
     /// A token, if the store has a user with this name and password.
     fn log_in_to_store<'a>(
@@ -82,6 +83,9 @@ pub trait Client: Caller {
 
     /// Fails with `PermissionDenied` unless the caller administers the store or the cluster.
     fn may_administer(&self) -> Result<Author, Error>;
+
+    /// The same as a question, whose answer is not audited.
+    fn administers(&self) -> bool;
 
     /// Fails with `QuotaExceeded` while the rate limit is used up.
     fn charge(&self, units: u32) -> Result<(), Failure>;

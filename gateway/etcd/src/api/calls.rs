@@ -257,8 +257,7 @@ impl Port {
                 encode_all(store.lease_keep_alive(call, requests.decoded(), options))
             }
             (Method::Snapshot, None) => {
-                let requires_login = self.parts.access.store_users()?.requires_login();
-                encode_all(store.snapshot(call, requires_login, options))
+                encode_all(store.snapshot(call, self.snapshot_logins(&**caller)?, options))
             }
             (_, None) => encode_all(store.observe(call, decode(request)?, options)),
         };

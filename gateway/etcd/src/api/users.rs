@@ -6,8 +6,10 @@ use crate::wire::permission::Type;
 use crate::{Call, Error, wire};
 use bytes::Bytes;
 use rangedb_auth::{
-    GrantedKeys, PASSWORD_BYTES_MAX, Secret, StoreChange, StoreGrant, StoreRejection,
+    GrantedKeys, PASSWORD_BYTES_MAX, ROOT, Secret, StoreChange, StoreGrant, StoreRejection,
+    UserRecord,
 };
+use rangedb_etcd_snapshot::{Logins, Permission, Role, User, UserOptions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use tonic::Code;
@@ -31,17 +33,18 @@ impl Port {
             Method::UserAdd => {
                 let wire::AuthUserAddRequest { name, password, options, hashed_password } =
                     decode(request)?;
-                let password_hash = match options {
-                    Some(options) if options.no_password => Secret::default(),
+                let (password_hash, etcd_hash) = match options {
+                    Some(options) if options.no_password => (Secret::default(), None),
                     _ => self.hash_password(call, password, &hashed_password).await?,
                 };
-                StoreChange::AddUser { name, password_hash }
+                StoreChange::AddUser { name, password_hash, etcd_hash }
             }
             Method::UserChangePassword => {
                 let wire::AuthUserChangePasswordRequest { name, password, hashed_password } =
                     decode(request)?;
-                let password_hash = self.hash_password(call, password, &hashed_password).await?;
-                StoreChange::SetPassword { name, password_hash }
+                let (password_hash, etcd_hash) =
+                    self.hash_password(call, password, &hashed_password).await?;
+                StoreChange::SetPassword { name, password_hash, etcd_hash }
             }
             _ => to_change(method, request)?,
         };
@@ -57,7 +60,7 @@ impl Port {
         call: &Call,
         password: String,
         hashed: &str,
-    ) -> Result<Secret, Error> {
+    ) -> Result<(Secret, Option<Secret>), Error> {
         if !hashed.is_empty() {
             return Err(Error::other(
                 Code::InvalidArgument,
@@ -86,6 +89,40 @@ impl Port {
         caller.may_administer()?;
         let roles = self.parts.access.store_users()?.records().roles.keys().cloned().collect();
         Ok(wire::AuthRolesResponse { header: Some(self.store.header(0)), roles })
+    }
+
+    /// The users and roles for a snapshot; `None` if the store requires no login. A caller that only reads the store gets
+    /// no hashes of passwords, which it could try to guess.
+    pub(super) fn snapshot_logins(&self, caller: &dyn Client) -> Result<Option<Logins>, Error> {
+        let store = self.parts.access.store_users()?;
+        if !store.requires_login() {
+            return Ok(None);
+        }
+        let gets_hashes = caller.administers();
+        let mut records = store.records().users.clone();
+        // A closed store has no root, without which nobody could administer the etcd.
+        let root = UserRecord {
+            password_hash: Secret("unknown".to_owned()),
+            etcd_hash: None,
+            roles: vec![ROOT.to_owned()],
+            generation: 0,
+            rate_limit: 0,
+        };
+        records.entry(ROOT.to_owned()).or_insert(root);
+        let users = records.into_iter().map(|(name, user)| {
+            let options = UserOptions { no_password: user.password_hash.0.is_empty() };
+            let password_hash = user.etcd_hash.filter(|_| gets_hashes).unwrap_or_default().0;
+            User { name, password_hash, roles: user.roles, options }
+        });
+        let roles = store.records().roles.iter().map(|(name, grants)| {
+            let permissions = grants.iter().map(from_grant).map(|it| Permission {
+                perm_type: it.perm_type,
+                key: it.key,
+                range_end: it.range_end,
+            });
+            Role { name: name.clone(), permissions: permissions.collect() }
+        });
+        Ok(Some(Logins { users: users.collect(), roles: roles.collect() }))
     }
 
     /// Users may ask about themselves.
@@ -194,6 +231,7 @@ fn target_of(change: &StoreChange) -> String {
             String::new()
         }
         StoreChange::AddUser { name, .. }
+        | StoreChange::AddEtcdHash { name, .. }
         | StoreChange::DeleteUser { name }
         | StoreChange::SetPassword { name, .. }
         | StoreChange::AddRole { name }

@@ -9,13 +9,13 @@ use rangedb_auth::{
 };
 use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemClock, SystemRandom};
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::ChangeAuthRequest;
 use rangedb_proto::v1;
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::ConnectionInfo;
-use rangedb_types::Random as _;
+use rangedb_types::{FeatureGate, FeatureLevel, Random as _, WallClock as _};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,7 @@ use tonic::{Code, Request, Response, Status};
 pub struct AuthService {
     auth: Arc<Auth>,
     placement: Arc<PlacementClient>,
+    pub(crate) levels: FeatureGate,
     request_timeout: Duration,
 }
 
@@ -93,9 +94,24 @@ impl AuthService {
     pub const fn new(
         auth: Arc<Auth>,
         placement: Arc<PlacementClient>,
+        levels: FeatureGate,
         request_timeout: Duration,
     ) -> Self {
-        Self { auth, placement, request_timeout }
+        Self { auth, placement, levels, request_timeout }
+    }
+
+    /// Deletes the first admin key once another administrator's API key has been used.
+    pub async fn end_first_key(self: Arc<Self>) {
+        while let Ok(records) = self.records() {
+            records.first_key_replaced.notified().await;
+            let first = |it: Arc<Principals>| it.directory().first_admin_key().map(str::to_owned);
+            let Some(id) = self.principals().ok().and_then(first) else { continue };
+            let deadline = Instant::now() + self.request_timeout;
+            // After a failure, the next use of that key repeats the attempt.
+            if let Ok(revision) = self.propose(&Change::DeleteApiKey { id }, None, deadline).await {
+                records.wait_for(revision, deadline).await;
+            }
+        }
     }
 
     fn records(&self) -> Result<&Arc<AuthRecords>, Failure> {
@@ -133,7 +149,8 @@ impl AuthService {
         if !matches {
             return Err(login_refused());
         }
-        let issued = principals.issue_token(&username, lifetime, records.now());
+        let issued =
+            principals.issue_token(&username, SystemRandom.next_u64(), lifetime, records.now());
         let (token, expires_at) = issued.ok_or_else(|| Failure::PlacementUnavailable {
             why: "the cluster has no key for tokens yet".to_owned(),
         })?;
@@ -256,7 +273,9 @@ fn target_of(change: &Change) -> String {
             let roles = roles.as_ref().map(|roles| format!(" roles {}", roles.join(",")));
             format!("{name}{}", roles.unwrap_or_default())
         }
-        Change::DeleteUser { name }
+        Change::DeleteUser { name, .. }
+        | Change::EndCertificates { name, .. }
+        | Change::LogOut { name, .. }
         | Change::RevokeTokens { name }
         | Change::DeleteRole { name } => name.clone(),
         Change::PutRole { name, grants, .. } => {
@@ -338,6 +357,28 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         Ok(Response::new(v1::RevokeTokensResponse {}))
     }
 
+    async fn log_out(
+        &self,
+        request: Request<v1::LogOutRequest>,
+    ) -> Result<Response<v1::LogOutResponse>, Status> {
+        let (call, _) = self.begin(request)?;
+        let session = call.caller.session();
+        let (Identity::User(name), Some(token_id)) = (session.identity(), session.token_id())
+        else {
+            let message = "only the token of a login can be logged out; delete an API key instead";
+            return Err(Failure::invalid("authorization", message).into());
+        };
+        let (name, expires_at) = (name.clone(), session.expires_at());
+        // Older gateways know no single tokens.
+        let change = if self.levels.is_active(FeatureLevel::SIXTH) {
+            Change::LogOut { name, token_id, expires_at, now: self.records()?.now() }
+        } else {
+            Change::RevokeTokens { name }
+        };
+        self.make(call, change).await?;
+        Ok(Response::new(v1::LogOutResponse {}))
+    }
+
     async fn put_user(
         &self,
         request: Request<v1::PutUserRequest>,
@@ -374,7 +415,9 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         request: Request<v1::DeleteUserRequest>,
     ) -> Result<Response<v1::DeleteUserResponse>, Status> {
         let (call, v1::DeleteUserRequest { name }) = self.begin(request)?;
-        self.make(call, Change::DeleteUser { name }).await?;
+        // Not the oracle's time, which may be ahead of the clocks that date certificates.
+        let at_ms = self.levels.is_active(FeatureLevel::SIXTH).then(|| SystemClock::new().now_ms());
+        self.make(call, Change::DeleteUser { name, at_ms }).await?;
         Ok(Response::new(v1::DeleteUserResponse {}))
     }
 

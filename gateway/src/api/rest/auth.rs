@@ -193,6 +193,15 @@ pub async fn log_in(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
     Ok(Json(TokenJson { token, expires_at }).into_response())
 }
 
+/// Invalidates the token with which it is called.
+#[utoipa::path(post, path = "/auth/logout", operation_id = "logOut",
+    responses((status = 204, description = "Logged out")))]
+pub async fn log_out(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    rest.auth.log_out(call.request(v1::LogOutRequest {})).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
 /// Returns the caller's identity and permissions.
 #[utoipa::path(get, path = "/auth/whoami", operation_id = "whoAmI",
     responses((status = 200, description = "The caller", body = WhoAmIJson)))]

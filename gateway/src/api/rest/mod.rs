@@ -152,7 +152,7 @@ pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
         .layer(from_fn_with_state(receivers, unread::receive_rest))
 }
 
-fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 18] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 19] {
     [
         ("/keys", get(list::list).delete(list::delete)),
         ("/keys/{*key}", key_methods()),
@@ -164,6 +164,7 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 18] {
         ("/transactions/rollback", post(transactions::roll_back)),
         ("/watch", get(watch::watch)),
         ("/auth/login", post(auth::log_in)),
+        ("/auth/logout", post(auth::log_out)),
         ("/auth/whoami", get(auth::who_am_i)),
         ("/auth/users", get(auth::list_users)),
         ("/auth/users/{name}", put(auth::put_user).delete(auth::delete_user)),

@@ -30,6 +30,7 @@ static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document()));
     transactions::roll_back,
     watch::watch,
     auth::log_in,
+    auth::log_out,
     auth::who_am_i,
     auth::list_users,
     auth::put_user,

@@ -74,7 +74,7 @@ fn read(file: &[u8]) -> Option<(i64, Vec<Lease>, Vec<KeyValue>)> {
 fn write(revision: i64, leases: Vec<Lease>, mut keys: Vec<KeyValue>) -> Vec<u8> {
     keys.sort_by_key(|key| key.mod_revision);
     let mut writer =
-        Writer::new(PAGE_BYTES, revision, false, leases, keys.iter().map(KeyValue::record_bytes));
+        Writer::new(PAGE_BYTES, revision, None, leases, keys.iter().map(KeyValue::record_bytes));
     keys.iter().for_each(|key| writer.push(key));
     writer.finish()
 }

@@ -45,7 +45,7 @@ static CLUSTER: LazyLock<(Principals, String, ApiKey)> = LazyLock::new(|| {
     .map(|(name, record)| (format!("_/auth/{name}"), record.to_string()));
     let directory = Directory::new(records.iter().map(|(name, json)| (&**name, &**json)));
     let principals = Principals::new(directory.expect("valid records"), 5, "c");
-    let (token, _) = principals.issue_token("ada", Duration::from_secs(60), NOW).expect("a key");
+    let (token, _) = principals.issue_token("ada", 1, Duration::from_secs(60), NOW).expect("a key");
     (principals, token, key)
 });
 

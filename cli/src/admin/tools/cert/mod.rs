@@ -11,13 +11,17 @@ use crate::support::exit::Failure;
 use crate::support::files::{self, Access};
 use crate::support::options::Options;
 use authority::{Authority, Subject, cluster_name};
+use rangedb_host::SystemClock;
 use rangedb_service::grpc::text_file;
+use rangedb_types::WallClock as _;
 use std::path::{Path, PathBuf};
 
 /// Signs the certificates of processes.
 const PROCESSES: &str = "ca";
 /// Signs the certificates of clients.
 const CLIENTS: &str = "client-ca";
+/// Begins the name that has the time at which a certificate was issued.
+const ISSUED: &str = "issued/";
 /// Names of a process that only this machine can reach.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -209,7 +213,9 @@ fn create_node(dir: &Path, arguments: NodeArguments) -> Result<(), Failure> {
 
 fn create_client(dir: &Path, user: String, issuance: &Issuance) -> Result<(), Failure> {
     let authority = Authority::load(dir, CLIENTS)?;
-    let uris = vec![format!("rangedb://{}/client/{user}", authority.cluster)];
+    // The time tells this certificate from those of a deleted user with the same name.
+    let names = [format!("client/{user}"), format!("{ISSUED}{}", SystemClock::new().now_ms())];
+    let uris = names.map(|name| format!("rangedb://{}/{name}", authority.cluster)).to_vec();
     let subject = Subject { name: user, uris, hosts: Vec::new() };
     write_signed(&authority, &subject, "client", dir, issuance)?;
     copy(dir, issuance, &[PROCESSES])

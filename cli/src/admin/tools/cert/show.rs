@@ -1,6 +1,6 @@
 //! `cert show`. Lists the names and the expiry of the certificates in a folder.
 
-use super::pem;
+use super::{ISSUED, pem};
 use crate::support::clock::{date, unix_now};
 use crate::support::exit::Failure;
 use crate::support::output::{self, OutputFormat};
@@ -61,6 +61,7 @@ fn describe(file: &str, certificate: &X509Certificate<'_>) -> CertificateJson {
         .iter()
         .flat_map(|extension| &extension.value.general_names)
         .filter_map(name_text)
+        .filter(|name| !name.splitn(4, '/').nth(3).is_some_and(|path| path.starts_with(ISSUED)))
         .collect();
     if names.is_empty() {
         names.push(certificate.subject().to_string());

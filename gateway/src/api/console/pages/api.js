@@ -6,6 +6,7 @@ const ANSWER_MARGIN_MS = 1500;
 const LOGIN_SECONDS = 8 * 3600;
 /** In the storage of the tab. Unlike a cookie, the token is never sent with a request of another site. */
 const TOKEN = "rangedb-token";
+const API_KEY_PREFIX = "rdb_";
 
 /** Sends `expired` when the gateway asks for a login. */
 export const session = new EventTarget();
@@ -88,7 +89,14 @@ export async function logIn(username, password) {
 
 export const hasToken = () => sessionStorage.getItem(TOKEN) !== null;
 
-export function logOut() {
+/** Ends the token in the cluster. An API key is only forgotten, because applications may use it. @throws {Problem} */
+export async function logOut() {
+  if (!sessionStorage.getItem(TOKEN)?.startsWith(API_KEY_PREFIX)) {
+    await request("auth/logout", { method: "POST" }).catch((error) => {
+      // With 401 the token has ended already.
+      if (error.status !== 401) throw error;
+    });
+  }
   sessionStorage.removeItem(TOKEN);
   location.reload();
 }

@@ -191,7 +191,9 @@ session.addEventListener("expired", () => login.open || login.showModal());
 // Nothing works without a login, so Escape does not dismiss the dialog.
 login.addEventListener("close", () => hasToken() || login.showModal());
 find("login-form").addEventListener("submit", submitLogin);
-find("log-out").addEventListener("click", logOut);
+find("log-out").addEventListener("click", () =>
+  logOut().catch((error) => notify(find("connecting"), `You are still logged in: ${explain(error)}`)),
+);
 find("theme").addEventListener("click", switchTheme);
 find("show-help").addEventListener("click", () => help.showModal());
 find("close-help").addEventListener("click", () => help.close());
