@@ -128,7 +128,7 @@ case $part in
     load) run_steps load-clients load-cache load-backups ;;
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console nginx go ;;
-    etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
+    etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-kept-logins etcd-watches etcd-connections etcd-patroni etcd-clients ;;
     kubernetes) run_steps operator-unit etcd-kubernetes helm-small helm operator ;;
     upgrade) run_steps upgrade-servers upgrade-archives released-clients released-operations released-planted ;;
     packages) run_steps packages-use release install without-rocksdb ;;
@@ -255,7 +255,7 @@ case $part in
         build_tests dev
         tests/cluster/queries/run.sh long "$programs"
         ;;
-    etcd-port | etcd-certificates | etcd-maintenance | etcd-snapshots | etcd-stores | etcd-users | etcd-closed | etcd-watches | etcd-connections | etcd-patroni | etcd-clients | etcd-kubernetes)
+    etcd-port | etcd-certificates | etcd-maintenance | etcd-snapshots | etcd-stores | etcd-users | etcd-closed | etcd-kept-logins | etcd-watches | etcd-connections | etcd-patroni | etcd-clients | etcd-kubernetes)
         build_tests dev
         tests/ecosystem/etcd/run.sh "${part#etcd-}" "$programs"
         ;;

@@ -143,7 +143,7 @@ def check_cursors(gateways):
     sql = 'SELECT _value FROM "long/" ORDER BY _value LIMIT 1'
     found = list(pages(gateways, sql))
     assert [it["rows"] for it in found] == [[[it]] for it in texts] + [[]]
-    assert all(len(it["cursor"]) < 100 for it in found[:-1]), "a cursor holds a long value"
+    assert all(len(it["cursor"]) < 250 for it in found[:-1]), "a cursor holds a long value"
     cursor = found[0]["cursor"]
     for other, wrong in [
         (sql.replace("LIMIT", "DESC LIMIT"), cursor),

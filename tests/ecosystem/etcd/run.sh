@@ -23,6 +23,7 @@ case $part in
     port) python3 "$here/test_port.py" "$@" ;;
     certificates | connections | maintenance) python3 "$here/test_$part.py" "$@" ;;
     closed) python3 "$here/test_closed_stores.py" "$@" ;;
+    kept-logins) python3 "$here/test_kept_logins.py" "$@" ;;
     users) python3 "$here/test_users.py" "$@" ;;
     compare) python3 "$here/compare.py" "$@" ;;
     transactions) python3 "$here/test_transactions.py" "$@" ;;

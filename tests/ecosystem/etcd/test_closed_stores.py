@@ -71,8 +71,18 @@ class Removal(WithSecret):
 
 
 class Creation(WithSecret):
+    def start_closed(self, folder):
+        """Without the certificates of a cluster, a store that requires a login can be removed only while it is closed."""
+        dev, file = self.start_with_secret(Dev(folder)), self.folder / "snapshot"
+        root = client(dev, "root:pw")
+        root("snapshot", "save", file)
+        root("auth", "disable")
+        dev.cli("admin", "etcd", "remove", STORE, "--yes")
+        dev.cli("admin", "etcd", "import", STORE, "--from-snapshot", file)
+        return dev
+
     def test_a_store_that_a_restart_creates_again_is_closed_until_it_is_opened(self):
-        dev = self.start_with_secret(Dev(self.folder))
+        dev = self.start_closed(self.folder)
         moment = self.moment(dev)
         dev.cli("admin", "etcd", "remove", "--yes", STORE)
         dev.servers[0].kill()
@@ -89,7 +99,7 @@ class Creation(WithSecret):
         self.assertIn("user name is empty", dev.etcdctl.refusal("get", "a"))
 
     def test_records_that_were_copied_as_plain_keys_make_a_closed_store(self):
-        source, url = self.start_with_secret(Dev(self.folder / "source")), f"file://{self.folder}/backup"
+        source, url = self.start_closed(self.folder / "source"), f"file://{self.folder}/backup"
         moment = self.moment(source)
         source.cli("admin", "etcd", "remove", "--yes", STORE)
         source.cli("admin", "rewind", "--yes", STORE, "--to", moment)

@@ -330,10 +330,7 @@ class Import(WithDev):
             wait_until("the command has ended", lambda: write(self.etcd, ("busy", "")) and finish.done())
             finish.result()
         self.assertEqual(self.cli("admin", "etcd", "list"), [])
-        command = self.command(*self.copy, "--finish")
-        result = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=WAIT_SECONDS)
-        self.assertEqual(result.returncode, 0, result.stderr)
-        self.assertIn("users and roles are not copied", result.stderr)
+        self.cli(*self.copy, "--finish")
         self.assert_refused("did not exist", "admin", "rewind", "--yes", STORE, "--to", int(moment) - 1)
         self.assertEqual(contents(self.dev), contents(self.etcd))
 

@@ -184,6 +184,7 @@ class Borders(WithFolder):
         for maintenance in (["defrag"], ["endpoint", "hashkv"], ["snapshot", "save", self.folder / "snapshot"]):
             self.assertIn("permission denied", reader.refusal(*maintenance))
             root(*maintenance)
+        root("auth", "disable")
         system.cli("admin", "etcd", "remove", "--yes", "etcd/")
         system.cli("admin", "etcd", "create", "etcd/", "--open")
         self.assertEqual(system.etcdctl("user", "list"), "")
@@ -316,6 +317,14 @@ class Backups(WithFolder):
         old.servers[0].command[0] = os.path.join(os.environ["RANGEDB_BIN_DIR"], "rangedb-cli")
         old.restart_server(0)
         self.assertEqual(client(old, "root:store password")("get", "a"), "a\n1\n")
+        # The previous release has kept no hash that etcd can check. A login adds it.
+        wait_until("the upgrade is finalised", lambda: old.cli("admin", "upgrade", "finalise", check=False) is not None)
+
+        def has_hash_for_etcd():
+            client(old, "root:store password")("snapshot", "save", self.folder / "snapshot")
+            return b"$2b$" in (self.folder / "snapshot").read_bytes()
+
+        wait_until("a snapshot has the password", has_hash_for_etcd)
 
 
 if __name__ == "__main__":
