@@ -72,7 +72,7 @@ class Removal(WithSecret):
 
 class Creation(WithSecret):
     def start_closed(self, folder):
-        """Without the certificates of a cluster, a store that requires a login can be removed only while it is closed."""
+        """Without `--certs-dir`, a store that requires a login can be removed only while it is closed."""
         dev, file = self.start_with_secret(Dev(folder)), self.folder / "snapshot"
         root = client(dev, "root:pw")
         root("snapshot", "save", file)
