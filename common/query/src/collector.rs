@@ -17,6 +17,7 @@ use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape, Sort};
 use crate::types::FieldTypes;
 use crate::value::Value;
+use rangedb_types::key::is_lock_key;
 
 /// What has become of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,9 +67,12 @@ impl<'q> Collector<'q> {
         }
     }
 
-    /// Adds the next row. Their order matters only to a query in key order.
+    /// Adds the next row. Their order matters only to a query in key order. The keys of locks are no rows.
     pub fn add(&mut self, key: &[u8], value: &[u8], version: u64) -> Result<Progress, ResultError> {
         let query = self.query;
+        if query.dialect() == Dialect::Sixth && is_lock_key(key) {
+            return Ok(Progress::Taken);
+        }
         let input = query.input(key, value, version);
         self.types.add_row(&input.fields, query.fields.paths().len());
         match self.evaluate(query, &input).map_err(|stop| stop.into_error(query, Some(key))) {

@@ -7,7 +7,7 @@ use crate::state::{Command, IndexDefinition, Keyspace, Response, State, StoredKe
 use rangedb_auth::Change as AuthChange;
 use rangedb_host::blocking;
 use rangedb_proto::internal::v1::{ImportMetadataRequest, ImportMetadataResponse};
-use rangedb_types::SupportedLevels;
+use rangedb_types::{FeatureLevel, SupportedLevels};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -159,11 +159,16 @@ impl Plan {
                 self.kept.push(format!("the user `{name}`"));
             }
         }
-        for change in own.auth().imports(source.auth()) {
+        let deletions = own.auth().missing_deletions(source.auth()).into_iter();
+        let deletions = deletions.filter(|_| own.levels().active >= FeatureLevel::SIXTH);
+        for change in deletions.chain(own.auth().imports(source.auth())) {
             let name = match &change {
                 AuthChange::PutRole { name, .. } => format!("the role `{name}`"),
                 AuthChange::PutUser { name, .. } => format!("the user `{name}`"),
                 AuthChange::CreateApiKey { id, .. } => format!("the API key {id}"),
+                AuthChange::EndCertificates { name, .. } => {
+                    format!("the end of the certificates of a deleted user `{name}`")
+                }
                 _ => "a record of the users".to_owned(),
             };
             self.additions.push((name, Command::ChangeAuth(change)));
