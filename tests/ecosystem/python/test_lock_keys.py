@@ -20,10 +20,10 @@ def command(database: Process, *words: str) -> str:
 
 @pytest.fixture
 def orders(client: Client, prefix: str) -> Iterator[str]:
-    """Three orders, and a lock with a waiter. The holder's value looks like an order."""
+    """Three orders, and a lock with a waiter. The holder's value looks like an order with a wrong type."""
     client.batch({f"{prefix}{n}": json.dumps({"total": n}) for n in (1, 2, 3)})
     with ThreadPoolExecutor(1) as pool:
-        with client.elect(prefix + "1").campaign('{"total": 50}'):
+        with client.elect(prefix + "1").campaign('{"total": "50"}'):
             waiter = pool.submit(lambda: client.lock(prefix + "1", timeout=WAIT_SECONDS).release())
             wait_until("the waiter has its place", lambda: list(client.range(prefix=f"{prefix}1/.lock/lease/line/")))
             client.put(f"{prefix}1/.lock/lease/next", "")

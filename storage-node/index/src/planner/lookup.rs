@@ -9,6 +9,7 @@ use crate::table::Piece;
 use bytes::Bytes;
 use rangedb_mvcc::Result;
 use rangedb_mvcc::key::{KEY_SPACE_END, decode_key, encode_key};
+use rangedb_types::key::is_lock_key;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -94,13 +95,14 @@ impl Lookup {
     }
 }
 
-/// True if a key of the piece has an entry in the interval that may be current.
+/// True if a key of the piece has an entry in the interval that may be current. The keys of locks are no rows.
 pub(crate) fn has_entries(
     source: PageSource<'_>,
     piece: &Piece,
     interval: &Interval,
 ) -> Result<bool> {
-    Ok(!visit_keys(&mut EntrySkipper::new(source), piece, interval, true, &mut |_| false)?)
+    let mut goes_on = |key: Vec<u8>| is_lock_key(&key);
+    Ok(!visit_keys(&mut EntrySkipper::new(source), piece, interval, true, &mut goes_on)?)
 }
 
 /// Calls `visit` with the key of each entry of the piece that may be current. False as soon as `visit` returns false.
