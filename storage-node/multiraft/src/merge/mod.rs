@@ -1,8 +1,10 @@
 //! Executes merge commands of placement on the node that leads both ranges: freezes the right range, waits for its
 //! replicas, and proposes the merge in the left range's log. See docs/internals/ranges.md.
 //!
-//! A range whose merge is no longer possible is thawed. Invariant: a range is thawed only after a replica on this node
-//! has shown that the left range has a later version than the freeze names, without containing the frozen range.
+//! A range whose merge was aborted is thawed. Invariant: that happens only on a proof that the merge was never applied
+//! and never will be (`thaw`).
+
+pub(crate) mod thaw;
 
 use crate::store::{ProposeError, ReplicaHandle, ReplicaStatus, Store};
 use MergeFailure::Abandoned;
@@ -12,9 +14,10 @@ use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
 use rangedb_replica::merge::{MergeError, merge};
 use rangedb_types::{DiskState, Epoch, RangeDescriptor, RangeId, Replica};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use thaw::{AppliedProbe, PROBE, ThawStep, next_thaw_step};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -128,52 +131,53 @@ impl Merger {
         Ok(left.change_bounds(command.left_epoch, BoundaryChange::Merge(plan)).await?)
     }
 
-    /// Thaws ranges whose merge is no longer possible, until `stop` is cancelled.
+    /// Thaws ranges whose merge was aborted, until `stop` is cancelled.
     pub fn thaw_abandoned(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (changes, mut frozen) = (self.store.replica_changes(), Vec::new());
+            let (changes, mut frozen) = (self.store.replica_changes(), BTreeMap::new());
             let mut ticks = interval(THAW_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-                let candidates: BTreeSet<RangeId> =
-                    frozen.drain(..).chain(changes.take()).collect();
-                for handle in candidates.into_iter().filter_map(|it| self.store.replica(it)) {
-                    let Some(freeze) = handle.frozen().filter(|_| handle.is_leader()) else {
-                        continue;
-                    };
-                    frozen.push(handle.range_id());
-                    let (range, mut here) =
-                        (handle.descriptor(), self.store.replicas().into_iter());
-                    if here.any(|it| is_merge_impossible(&it.descriptor(), &range, freeze.merge_id))
+                for range_id in changes.take() {
+                    frozen.entry(range_id).or_insert(None);
+                }
+                for (range_id, probe) in std::mem::take(&mut frozen) {
+                    if let Some(right) = self.store.replica(range_id)
+                        && let Some(freeze) = right.frozen().filter(|_| right.is_leader())
                     {
-                        self.thaw(&range, freeze).await;
+                        frozen.insert(range_id, self.advance_thaw(&right, freeze, probe).await);
                     }
                 }
             }
         })
     }
 
-    async fn thaw(&self, range: &RangeDescriptor, freeze: Freeze) {
-        let range_id = range.range_id;
-        let Some(handle) = self.store.replica(range_id) else { return };
-        match handle.change_bounds(range.epoch, BoundaryChange::Thaw(freeze.merge_id)).await {
-            Ok(()) => tracing::info!(%range_id, "thawed a range whose merge was aborted"),
-            Err(error) => tracing::debug!(%range_id, %error, "cannot thaw a range yet"),
+    /// Takes the next step towards a thaw. Returns the range's newest probe.
+    async fn advance_thaw(
+        &self,
+        right: &ReplicaHandle,
+        freeze: Freeze,
+        probe: Option<AppliedProbe>,
+    ) -> Option<AppliedProbe> {
+        let (range_id, status) = (right.range_id(), right.status());
+        let epoch = status.descriptor.epoch;
+        match next_thaw_step(&status, freeze, self.store.replicas(), probe) {
+            ThawStep::Wait => {}
+            ThawStep::Probe => {
+                if right.change_bounds(epoch, PROBE).await == Err(ProposeError::EpochMismatch) {
+                    tracing::info!(%range_id, "the range is thawed if all its replicas respond");
+                    return Some(AppliedProbe { freeze, index: right.applied_index() });
+                }
+            }
+            ThawStep::Thaw => {
+                match right.change_bounds(epoch, BoundaryChange::Thaw(freeze.merge_id)).await {
+                    Ok(()) => tracing::info!(%range_id, "thawed a range whose merge was aborted"),
+                    Err(error) => tracing::debug!(%range_id, %error, "cannot thaw a range yet"),
+                }
+            }
         }
+        probe
     }
-}
-
-/// True if `other` shows that the merge for which `right` is frozen can never be applied: `other` is the left range, or
-/// the range that now contains the left range's last keys, it has a later version, and it does not contain `right`.
-/// (The left range may have been split or merged since. A later version alone is not sufficient: the merge itself
-/// raises the version, and the frozen replica exists for a moment longer.)
-pub(crate) fn is_merge_impossible(
-    other: &RangeDescriptor,
-    right: &RangeDescriptor,
-    merge_id: MergeId,
-) -> bool {
-    let left = other.range_id == merge_id.left_range_id || other.span.end == right.span.start;
-    left && other.epoch.version > merge_id.left_version && !other.span.overlaps(&right.span)
 }
 
 /// Whether every replica of the right range has its log up to the freeze.
@@ -215,51 +219,5 @@ async fn wait_for_replicas(right: &ReplicaHandle, freeze: Freeze) -> Result<(), 
             return Err(Abandoned("a replica of the right range is too far behind"));
         }
         sleep(POLL_INTERVAL).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use rangedb_types::Span;
-
-    const MERGE_ID: MergeId = MergeId { left_range_id: RangeId(1), left_version: 4 };
-
-    fn range(id: u64, start: &str, end: &str, version: u64) -> RangeDescriptor {
-        RangeDescriptor {
-            range_id: RangeId(id),
-            span: Span { start: start.into(), end: end.into() },
-            epoch: Epoch { version, conf_version: 1 },
-            replicas: Vec::new(),
-        }
-    }
-
-    /// The merge raises the version too: a thaw right after it would allow writes to a range that no longer exists, on
-    /// nodes that have not applied the merge yet.
-    #[test]
-    fn a_range_that_was_just_merged_is_not_thawed() {
-        let right = range(2, "m", "x", 7);
-        assert!(!is_merge_impossible(&range(1, "b", "x", 8), &right, MERGE_ID));
-        assert!(is_merge_impossible(&range(1, "b", "m", 5), &right, MERGE_ID));
-        assert!(!is_merge_impossible(&range(1, "b", "m", 4), &right, MERGE_ID));
-        assert!(!is_merge_impossible(&range(3, "a", "b", 9), &right, MERGE_ID));
-    }
-
-    /// The range that the freeze names may no longer exist, and the frozen range must be thawed all the same.
-    #[test]
-    fn a_range_whose_left_neighbour_was_itself_merged_or_split_is_thawed() {
-        let right = range(2, "m", "x", 7);
-        assert!(
-            is_merge_impossible(&range(5, "a", "m", 6), &right, MERGE_ID),
-            "the neighbour was merged"
-        );
-        assert!(
-            is_merge_impossible(&range(6, "g", "m", 5), &right, MERGE_ID),
-            "the neighbour was split"
-        );
-        assert!(
-            is_merge_impossible(&range(1, "b", "g", 5), &right, MERGE_ID),
-            "the neighbour was split"
-        );
     }
 }

@@ -3,7 +3,8 @@
 
 use super::SimCluster;
 use super::placement::replica_nodes;
-use crate::merge::{is_freeze_replicated, is_merge_impossible};
+use crate::merge::is_freeze_replicated;
+use crate::merge::thaw::{AppliedProbe, PROBE, ThawStep, is_past_merge, next_thaw_step};
 use crate::store::handle::ReplicaHandle;
 use parking_lot::Mutex;
 use rangedb_replica::apply::Freeze;
@@ -15,6 +16,7 @@ use rangedb_types::{
     Epoch, MonotonicClock as _, MonotonicTime, Random as _, RangeDescriptor, RangeId,
     Replica as Member, ReplicaRole,
 };
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +48,8 @@ enum Step {
 #[derive(Default)]
 pub struct OngoingMerges {
     merges: Vec<OngoingMerge>,
+    /// By node, its incarnation and frozen range.
+    probes: BTreeMap<(usize, u64, RangeId), Arc<Mutex<Option<AppliedProbe>>>>,
 }
 
 impl SimCluster {
@@ -92,7 +96,7 @@ impl SimCluster {
             // As the real placement does: chains of frozen ranges are merged from the left, and ranges of aborted
             // merges are thawed first. Otherwise two merges could keep moving the same leader back and forth.
             let must_wait = right.frozen().is_some_and(|freeze| {
-                left.frozen().is_some() || is_merge_impossible(&left_range, &range, freeze.merge_id)
+                left.frozen().is_some() || is_past_merge(&left_range, &range, freeze.merge_id)
             });
             if must_wait || replica_nodes(&left_range) != replica_nodes(&range) {
                 continue;
@@ -214,7 +218,7 @@ impl SimCluster {
             let range = right.descriptor();
             let Some((left_at, left)) = self.left_of(&range) else { continue };
             let left = left.descriptor();
-            if !is_merge_impossible(&left, &range, freeze.merge_id) {
+            if !is_past_merge(&left, &range, freeze.merge_id) {
                 continue;
             }
             let node_id = self.nodes[at].id;
@@ -236,16 +240,12 @@ impl SimCluster {
         }
     }
 
-    /// Aborts merges that make no progress, and thaws ranges whose merge is no longer possible.
+    /// Aborts merges that make no progress, and thaws ranges whose merge was aborted.
     fn abort_merges(&mut self) {
         for (at, right) in self.leaders() {
             let Some(freeze) = right.frozen() else { continue };
-            let (merge_id, range) = (freeze.merge_id, right.descriptor());
-            let mut here = self.handles().into_iter().filter(|(other_at, _)| *other_at == at);
-            if here.any(|(_, other)| is_merge_impossible(&other.descriptor(), &range, merge_id)) {
-                let thaw = BoundaryChange::Thaw(merge_id);
-                self.propose_boundary(at, range.range_id, range.epoch, thaw);
-            } else if self.random.below(8) == 0 {
+            let merge_id = freeze.merge_id;
+            if self.advance_thaw(at, &right) == ThawStep::Wait && self.random.below(8) == 0 {
                 for (left_at, left) in self.leaders() {
                     if left.range_id() == merge_id.left_range_id {
                         self.raise_version(left_at, merge_id.left_range_id, merge_id.left_version);
@@ -253,5 +253,36 @@ impl SimCluster {
                 }
             }
         }
+    }
+
+    /// Takes the next step towards the thaw of a range that a node leads, and returns it.
+    pub(super) fn advance_thaw(&mut self, at: usize, right: &Arc<ReplicaHandle>) -> ThawStep {
+        let (range_id, status) = (right.range_id(), right.status());
+        let (Some(freeze), epoch) = (status.frozen, status.descriptor.epoch) else {
+            return ThawStep::Wait;
+        };
+        let key = (at, self.nodes[at].incarnation, range_id);
+        let probe = Arc::clone(self.merging.probes.entry(key).or_default());
+        let here = self.handles().into_iter().filter(|it| it.0 == at).map(|it| it.1);
+        let step = next_thaw_step(&status, freeze, here, *probe.lock());
+        match (step, &self.nodes[at].running) {
+            (ThawStep::Thaw, _) => {
+                self.propose_boundary(at, range_id, epoch, BoundaryChange::Thaw(freeze.merge_id));
+            }
+            (ThawStep::Probe, Some(running)) => {
+                let right = Arc::downgrade(right);
+                let reply = Box::new(move |result| {
+                    if result == Err(ProposeError::EpochMismatch)
+                        && let Some(right) = right.upgrade()
+                    {
+                        *probe.lock() = Some(AppliedProbe { freeze, index: right.applied_index() });
+                    }
+                });
+                let input = Input::ChangeBoundary { epoch, change: PROBE, reply };
+                running.store.input(range_id, input);
+            }
+            _ => {}
+        }
+        step
     }
 }

@@ -3,9 +3,10 @@
 use super::SimCluster;
 use super::network::{Packet, SnapshotTransfer};
 use super::regressions::{LEFT, RIGHT};
+use crate::merge::thaw::ThawStep;
 use crate::transport::Inbound;
 use rangedb_replica::command::{BoundaryChange, MergePlan};
-use rangedb_types::{Epoch, ReplicaId, Span};
+use rangedb_types::{Epoch, RangeId, ReplicaId, Span};
 
 impl SimCluster {
     /// Freezes the right range, and lets a node that has applied the freeze need a snapshot. Returns the merge, the
@@ -23,6 +24,58 @@ impl SimCluster {
         self.until_without_snapshots(|cluster| !cluster.transfers.is_empty());
         assert!(self.frozen(behind).is_some());
         (merge, behind, self.transfers.remove(0))
+    }
+
+    /// Freezes the right range. Returns the merge, the node that leads the left range, and another one that leads the right.
+    fn freeze_with_separate_leaders(&mut self) -> (MergePlan, usize, usize) {
+        let (at, _) = self.leader(LEFT).expect("it has a leader");
+        let other = (at + 1) % 3;
+        let to = self.handle(other, RIGHT).expect("the replica exists").replica_id();
+        self.rounds(20);
+        self.transfer_to(self.leader(RIGHT).expect("it has a leader").0, RIGHT, to);
+        self.until("the transfer", |it| it.leader(RIGHT).is_some_and(|(at, _)| at == other));
+        let merge = self.freeze_for(LEFT, RIGHT);
+        self.rounds(20);
+        (merge, at, other)
+    }
+
+    /// Applies changes of the left range's bounds on its leader `at`. The node `other` learns of them only by a snapshot.
+    /// The third node has the entries, but applies nothing, and new ranges reach no other node.
+    fn change_left_range_unnoticed(
+        &mut self,
+        at: usize,
+        other: usize,
+        changes: [BoundaryChange; 2],
+    ) {
+        let (third, other_id) = (3 - at - other, self.nodes[other].id);
+        for change in changes {
+            let answer = self.propose_boundary(at, LEFT, self.epoch(LEFT), change);
+            for _ in 0..6 {
+                self.packets.retain(|it| it.to != other_id || it.inbound.range_id != LEFT);
+                self.round_of_old_ranges(third);
+            }
+            assert_eq!(*answer.lock(), Some(Ok(())));
+        }
+        let (_, left) = self.leader(LEFT).expect("it has a leader");
+        let node = &mut self.nodes[at];
+        node.log.request_purge(left.replica_id());
+        node.running.as_mut().expect("the node runs").store.compact_logs().expect("the disks work");
+        self.packets.retain(|it| it.to != other_id || it.inbound.range_id != LEFT);
+        let copy = self.handle(other, LEFT).expect("the replica exists");
+        for _ in 0..100 {
+            if copy.descriptor() != left.descriptor() {
+                self.round_of_old_ranges(third);
+            }
+        }
+        assert_eq!(copy.unmerged_since(), left.descriptor().epoch.version, "it got a snapshot");
+    }
+
+    /// A round in which `stalled` applies nothing, and only the first two ranges exchange messages.
+    fn round_of_old_ranges(&mut self, stalled: usize) {
+        let is_old = |range_id: RangeId| [LEFT, RIGHT].contains(&range_id);
+        self.packets.retain(|it| is_old(it.inbound.range_id));
+        self.deliver_all_frames(None);
+        self.rounds_without_applying(stalled, 1);
     }
 }
 
@@ -150,4 +203,42 @@ fn a_split_that_overtakes_the_removal_of_an_empty_replica_keeps_its_replica() {
     store.run_apply_thread(0, 64).expect("the store works");
     store.run_raft_thread(0, 64).expect("the store works");
     assert!(cluster.handle(behind, new).is_some());
+}
+
+/// Regression: the left range had a later version and its old bounds, which was taken for an aborted merge. The thawed
+/// range then covered the keys of another one, and the left replica that had yet to apply the merge halted.
+#[test]
+fn a_merged_range_is_not_thawed_after_a_split_at_its_old_bound() {
+    let mut cluster = SimCluster::healthy();
+    let (merge, at, other) = cluster.freeze_with_separate_leaders();
+    let (split, third) = (cluster.split_plan(12), 3 - at - other);
+    let changes = [BoundaryChange::Merge(merge), BoundaryChange::Split(split)];
+    cluster.change_left_range_unnoticed(at, other, changes);
+    let right = cluster.handle(other, RIGHT).expect("the replica exists");
+    let mut steps = Vec::new();
+    for _ in 0..10 {
+        steps.push(cluster.advance_thaw(other, &right));
+        cluster.round_of_old_ranges(third);
+    }
+    assert!(right.is_leader() && right.frozen().is_some());
+    assert!(steps.contains(&ThawStep::Probe) && !steps.contains(&ThawStep::Thaw), "{steps:?}");
+    cluster.until("its end", |it| (0..3).all(|at| it.handle(at, RIGHT).is_none()));
+    let left = cluster.handle(third, LEFT).expect("the replica exists");
+    cluster.until("the split", |it| left.descriptor().epoch == it.epoch(LEFT));
+}
+
+/// The left replica on the leader's node looks as in the test above.
+#[test]
+fn a_range_whose_replicas_all_respond_is_thawed_after_an_abort_that_its_node_has_missed() {
+    let mut cluster = SimCluster::healthy();
+    let (_, at, other) = cluster.freeze_with_separate_leaders();
+    let version = cluster.epoch(LEFT).version;
+    let changes = [version, version + 1].map(BoundaryChange::RaiseVersion);
+    cluster.change_left_range_unnoticed(at, other, changes);
+    let right = cluster.handle(other, RIGHT).expect("the replica exists");
+    for step in [ThawStep::Probe, ThawStep::Thaw] {
+        assert_eq!(cluster.advance_thaw(other, &right), step);
+        cluster.rounds(4);
+    }
+    assert_eq!(right.frozen(), None);
 }

@@ -191,6 +191,7 @@ impl ApplyThread {
             return self.halt(left, &halt);
         }
         let handle = Arc::clone(&range.handle);
+        handle.set_unmerged_since(&range.applier.descriptor);
         let merged = (left, range.applier.level);
         range_state::apply_merge(self.engine.as_ref(), &mut self.batch, merged, right)?;
         self.effects.entry(left).or_default().bounds_changed = true;

@@ -129,6 +129,7 @@ impl RaftThread {
         let replica_id = driver.core.replica_id;
         let loaded = range_state::load(self.shared.engine.snapshot().as_ref(), range_id)?;
         let applier = loaded.ok_or(StoreError::LostState(range_id))?;
+        driver.handle.set_unmerged_since(&applier.descriptor);
         let changes = driver.core.snapshot_installed(Arc::clone(&applier.descriptor));
         // The replica may have been frozen before, and thawed by an entry that the snapshot covers.
         driver.core.set_frozen(applier.frozen.is_some());

@@ -99,6 +99,7 @@ pub struct ReplicaHandle {
     pub(crate) indexes: IndexVersions,
     size: RangeSize,
     frozen: RwLock<Option<Freeze>>,
+    unmerged_since: AtomicU64,
     checks: ConsistencyChecks,
     closed_timestamps: ClosedTimestampTracker,
     change_marker: ChangeMarker,
@@ -124,6 +125,7 @@ impl ReplicaHandle {
     ) -> Self {
         Self {
             range_id: descriptor.range_id,
+            unmerged_since: AtomicU64::new(descriptor.epoch.version),
             replica_id,
             raft_thread,
             clock,
@@ -491,6 +493,16 @@ impl ReplicaHandle {
     pub(crate) fn set_frozen(&self, frozen: Option<Freeze>) {
         *self.frozen.write() = frozen;
         self.change_marker.mark();
+    }
+
+    /// The `epoch.version` since which this replica has applied every change of its bounds itself, none of them a merge.
+    pub(crate) fn unmerged_since(&self) -> u64 {
+        self.unmerged_since.load(Ordering::Acquire)
+    }
+
+    /// Call with the result of a merge or a snapshot, before its bounds are published.
+    pub(crate) fn set_unmerged_since(&self, range: &RangeDescriptor) {
+        self.unmerged_since.store(range.epoch.version, Ordering::Release);
     }
 
     pub fn is_leader(&self) -> bool {
