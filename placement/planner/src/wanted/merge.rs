@@ -55,6 +55,13 @@ fn colocate(left: &RangeView, right: &RangeView, planner: &JobPlanner<'_>) -> Ne
         return NextStep::Run { range_id: right_id, step: Step::LeaveJoint };
     }
     if let Some((from, to)) = misplaced_replica(left, right) {
+        // The drain moves the right range away from that node, and this job would remove each replacement.
+        let mut nodes = left.descriptor.replicas.iter().map(|replica| replica.node_id);
+        if let Some(node_id) = nodes.find(|it| planner.cluster.is_draining(*it)) {
+            return NextStep::Failed(format!(
+                "node {node_id} has a replica of the left range and is draining; merge the ranges after the drain"
+            ));
+        }
         return match move_replica::next_step(right, from, to, planner) {
             NextStep::Failed(why) => NextStep::Failed(format!(
                 "range {right_id} cannot move to the left range's nodes: {why}"

@@ -26,6 +26,10 @@ pub(super) fn next_step(
         (Some(old), Some(_)) if old.role == ReplicaRole::Learner => {
             run(Step::Remove { replica: *old })
         }
+        // The drain would demote the new replica as often as this job promotes it.
+        (Some(_), Some(_)) if planner.cluster.is_draining(to) => {
+            NextStep::Failed(MoveRefusal::NotAccepting(to).to_string())
+        }
         (Some(old), Some(new)) => transfer_vote(range, old, new, planner),
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 const SEED: u64 = 7;
 use ReplicaRole::{IncomingVoter, Learner, Voter};
 
-fn node(id: u64) -> NodeView {
+pub(crate) fn node(id: u64) -> NodeView {
     NodeView::new(NodeId(id))
 }
 
@@ -21,7 +21,7 @@ fn in_zone(id: u64, zone: &str) -> NodeView {
 }
 
 /// A range led from the node of the first replica. The replica on node n has the id 100 + n.
-fn range(replicas: &[(u64, ReplicaRole)], caught_up: &[u64]) -> RangeView {
+pub(crate) fn range(replicas: &[(u64, ReplicaRole)], caught_up: &[u64]) -> RangeView {
     let replicas: Vec<_> = replicas
         .iter()
         .map(|(node, role)| Replica {
@@ -42,7 +42,7 @@ fn range(replicas: &[(u64, ReplicaRole)], caught_up: &[u64]) -> RangeView {
     }
 }
 
-fn policy(replication_factor: usize) -> Policy {
+pub(crate) fn policy(replication_factor: usize) -> Policy {
     Policy { replication_factor, moves_per_node_max: 2, ..Policy::default() }
 }
 

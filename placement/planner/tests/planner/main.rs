@@ -2,4 +2,5 @@
 
 mod changed;
 mod decisions;
+mod jobs;
 mod simulation;
