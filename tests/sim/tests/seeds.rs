@@ -187,6 +187,11 @@ fn gets_and_watches_over_long_links_miss_no_write() {
 }
 
 #[test]
+fn a_leader_that_has_yet_to_apply_a_split_answers_nothing_stale() {
+    trace_of("1 --scenario=late-split");
+}
+
+#[test]
 fn reads_return_all_of_an_unresolved_batch_and_none_of_it_below_its_version() {
     trace_of("1 --scenario=unresolved");
 }

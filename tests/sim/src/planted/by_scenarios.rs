@@ -12,6 +12,13 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "--scenario=narrow",
     },
     Bug {
+        name: "lease-ignores-fixed-end",
+        description: "a lease is renewed while a change of the bounds waits to be applied",
+        workload: Workload::Keys,
+        checkers: &["scenario"],
+        flags: "--scenario=late-split",
+    },
+    Bug {
         name: "folder-forgets-counters",
         description: "a restarted process ignores the counters that it has overwritten in place",
         workload: Workload::Keys,

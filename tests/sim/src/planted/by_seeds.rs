@@ -221,13 +221,6 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
-        name: "lease-ignores-fixed-end",
-        description: "a lease is renewed while a change of the bounds waits to be applied",
-        workload: Workload::Keys,
-        checkers: ALL_DATA,
-        flags: "",
-    },
-    Bug {
         name: "lease-before-own-entry",
         description: "a new leader serves before it has applied an entry of its term",
         workload: Workload::Keys,

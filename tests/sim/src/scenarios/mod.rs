@@ -11,6 +11,7 @@ mod elections;
 mod founders;
 mod holders;
 mod idle;
+mod late_split;
 pub mod links;
 mod load;
 mod lost_answers;
@@ -66,6 +67,7 @@ pub enum Scenario {
     Pessimistic,
     MixedTokens,
     Unresolved,
+    LateSplit,
     LostAnswers,
     Forwarding,
     Hop,
@@ -169,6 +171,7 @@ impl Scenario {
             Self::Pessimistic => pessimistic::run().await,
             Self::MixedTokens => mixed_tokens::run().await,
             Self::Unresolved => unresolved::run().await,
+            Self::LateSplit => Box::pin(late_split::run()).await,
             Self::DistantReads => distant_reads::run().await,
             Self::LostAnswers => lost_answers::run().await,
             Self::Forwarding => distance::forwarding::run().await,
