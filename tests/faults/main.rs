@@ -6,8 +6,10 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
+mod broken_log;
 mod catch_up;
 mod clocks;
+mod closed_target;
 mod copied_folders;
 mod damage;
 mod damage_cluster;

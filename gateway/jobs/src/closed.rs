@@ -18,7 +18,9 @@ pub async fn publish(cluster: LocalCluster) {
         let restores = jobs.iter().filter_map(|job| restored(job, own_id.as_deref()?));
         let takeovers = links.iter().filter_map(promoted).chain(restores).collect();
         cluster.dispatcher.cluster.history_start.replace_takeovers(takeovers);
-        closed.replace_copies(links.iter().flat_map(copies).collect());
+        closed.replace_copies(
+            links.iter().flat_map(copies).chain(jobs.iter().filter_map(written)).collect(),
+        );
         closed.replace(closed_prefixes(&jobs, &links), stores);
     };
     cluster.follow_listings(replace).await;
@@ -47,6 +49,12 @@ fn restored(job: &Job, own_id: &str) -> Option<Takeover> {
 fn copies(link: &Link) -> impl Iterator<Item = (Span, CopyTime)> {
     let times = link.copies.iter().map(|copy| CopyTime { began: copy.began, ended: copy.ended });
     times.map(|time| (Span::of_prefix(&link.prefix), time))
+}
+
+/// The target that a restore or a rewind has written and opened again.
+fn written(job: &Job) -> Option<(Span, CopyTime)> {
+    let time = CopyTime { began: job.started, ended: job.opened? };
+    Some((Span::of_prefix(job.task.target()?), time))
 }
 
 /// The closed prefixes, each with the text for callers.

@@ -53,7 +53,7 @@ pub async fn read_options(
     Ok(ReadOptions { version, policy, accepts_newer, is_estimated, ..ReadOptions::default() })
 }
 
-/// Keeps a read away from the versions at which a link was copying its keys, which were no state of the source then.
+/// Keeps a read away from the versions at which a link, a restore or a rewind had written only some of its keys.
 /// `reads` tells whether it has keys of a span.
 /// A read that cannot take a newer version fails with `VersionTooOld`, or with `Expired` in a transaction.
 pub fn outside_copies(

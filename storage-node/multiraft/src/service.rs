@@ -3,6 +3,7 @@
 use crate::snapshot::SnapshotInbox;
 use crate::transport::{NodeIdentity, PresentationReceiver, RaftInbox, RaftReceiver, check_hello};
 use futures::stream::{BoxStream, StreamExt as _};
+use rangedb_placement_client::GuardedJobs;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_server::{RaftTransport, RaftTransportServer};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -23,10 +24,11 @@ pub fn raft_transport_service(
     identity: NodeIdentity,
     receiver: Arc<dyn RaftReceiver>,
     presentations: PresentationReceiver,
+    guarded_jobs: Arc<GuardedJobs>,
     snapshots: Arc<SnapshotInbox>,
     cancel: CancellationToken,
 ) -> RaftTransportServer<RaftTransportService> {
-    let messages = RaftInbox::new(identity, receiver, presentations);
+    let messages = RaftInbox::new(identity, receiver, presentations, guarded_jobs);
     let service = RaftTransportService { identity, messages, snapshots, cancel };
     RaftTransportServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }

@@ -19,6 +19,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::transaction_step;
 use rangedb_proto::internal::v1::write_condition::Predicate;
+use rangedb_types::key::is_system_key;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Epoch, RangeId, RequestId, Span, Timestamp};
 use std::sync::Arc;
@@ -44,6 +45,8 @@ pub(super) struct DecodedRequest {
     pub replica: Option<u64>,
     /// Maximum bytes of values in the answer to a read.
     pub answer_bytes_max: usize,
+    /// The write guards of restores and rewinds refuse this read.
+    pub obeys_job_guards: bool,
 }
 
 #[derive(Debug)]
@@ -149,6 +152,16 @@ impl DataOperation {
         }
     }
 
+    /// True for a read that may return keys of `span`, other than those of the system.
+    pub(super) fn reads(&self, span: &Span) -> bool {
+        match self {
+            Self::Get { keys, .. } => keys.iter().any(|it| span.contains(it) && !is_system_key(it)),
+            Self::Scan { span: read, .. } | Self::Query { span: read, .. } => read.overlaps(span),
+            Self::History { options, .. } => options.spans.iter().any(|it| it.overlaps(span)),
+            _ => false,
+        }
+    }
+
     /// Zero unless it is a read at a version.
     pub(super) const fn read_version(&self) -> Timestamp {
         match self {
@@ -205,6 +218,7 @@ pub(super) fn decode(
         deadline: received_at + timeout(request.timeout_ms),
         operation,
         replica,
+        obeys_job_guards: request.obeys_job_guards,
         answer_bytes_max: match request.answer_bytes_max {
             0 => usize::MAX,
             bytes => usize::try_from(bytes).unwrap_or(usize::MAX),

@@ -8,6 +8,7 @@ use super::admission::Admission;
 use super::cache_reads::CacheReads;
 use super::decode::{DataOperation, DecodedRequest, decode};
 use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
+use super::guarded_reads::{self, JobsAtArrival};
 use super::metrics::Kind;
 use super::reservations::RESERVED;
 use super::traced::{self, RequestSpan};
@@ -51,7 +52,7 @@ const SPLIT_RETRIES_MAX: usize = 4;
 /// Dispatches data requests.
 pub struct RequestDispatcher {
     replicas: Arc<dyn LocalReplicas>,
-    states: Arc<ExecutionStates>,
+    pub(super) states: Arc<ExecutionStates>,
     pub(super) reader: Arc<Reader>,
     writer: Arc<Writer>,
     incrementer: Arc<Incrementer>,
@@ -72,6 +73,8 @@ struct Message {
     span: Option<RequestSpan>,
     /// Dropped with the last request of the message.
     _in_flight: Arc<InFlightRequests>,
+    /// Present if a request obeys the guards of jobs.
+    jobs: Option<JobsAtArrival>,
 }
 
 /// The result of a request, with its tag.
@@ -173,6 +176,7 @@ impl RequestDispatcher {
             received_at: Instant::now(),
             span,
             _in_flight: in_flight,
+            jobs: JobsAtArrival::of(&requests, &self.states.write_guards),
         };
         metrics::REQUESTS_PER_MESSAGE.observe(requests.requests.len() as f64);
         let now = Instant::now();
@@ -269,6 +273,12 @@ impl RequestDispatcher {
         routed: &mut RoutedRequests,
     ) {
         let (tag, kind) = (request.tag, request.operation.kind());
+        if guarded_reads::check(&request, &self.states.write_guards).is_err() {
+            let guards = Arc::clone(&self.states.write_guards);
+            return self.read(tag, kind, message, move |reader| async move {
+                Err(guarded_reads::refusal(&request, &guards, &reader).await)
+            });
+        }
         if let Some(index) = request.replica {
             let source = self.any_replica(&request, index, routed);
             let started = source.and_then(|it| self.route_read(request, it, message, routed));
@@ -535,6 +545,8 @@ impl Message {
 
     /// Counts an answer and encodes it.
     fn answer(&self, tag: u64, kind: Kind, answer: Result<Answer, RequestError>) -> DataResponse {
+        let answer = answer
+            .and_then(|it| self.jobs.as_ref().map_or(Ok(()), |jobs| jobs.check(kind)).map(|()| it));
         if let Some(span) = &self.span {
             span.end(kind, answer.as_ref().err());
         }

@@ -11,6 +11,7 @@ mod dispatcher;
 mod encode;
 mod fields;
 mod flow_control;
+mod guarded_reads;
 pub(crate) mod inspection;
 pub mod metrics;
 mod notify_changes;

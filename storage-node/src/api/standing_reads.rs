@@ -103,7 +103,7 @@ impl RepeatedRead {
         let (deadline, mut pages) = (Instant::now() + TIMEOUT, Vec::new());
         for (cursor, options) in &mut self.ranges {
             let target = dispatcher.led_range(cursor.range_id, cursor.bounds_version)?;
-            let options = HistoryOptions {
+            let read = HistoryOptions {
                 position: Position::after(self.after),
                 bytes_max: PUSHED_BYTES_MAX,
                 log: (cursor.index > 0).then_some(*cursor),
@@ -111,10 +111,13 @@ impl RepeatedRead {
             };
             let at = ReadAt { version, is_past: true, ..ReadAt::default() };
             let source = ReadSource::Leader(target);
-            let page = match dispatcher.reader.history(&source, options, at, deadline).await {
+            let page = match dispatcher.reader.history(&source, read, at, deadline).await {
                 Err(_) if planted!("push-hides-failed-read") => wire::NodeHistoryResult::default(),
                 read => encode::history_page(read.ok()?),
             };
+            let spans = &options.spans;
+            let guards = &dispatcher.states.write_guards;
+            guards.check_read(|closed| spans.iter().any(|it| it.overlaps(closed))).ok()?;
             if page.resume.is_some() || page.searched_end.is_some() {
                 return None;
             }

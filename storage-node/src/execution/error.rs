@@ -44,7 +44,7 @@ pub enum RequestError {
     /// Nothing was done: a write guard refused the write.
     #[error("{0}")]
     ReadOnly(String),
-    /// Nothing was done: the write guard of a job refused the write.
+    /// Nothing was done: the write guard of a job refused the write or the read.
     #[error(
         "these keys are closed while job {job_id} restores or rewinds them; `admin backup status` shows its progress"
     )]

@@ -91,6 +91,7 @@ pub(super) async fn start_parts(
     let store = start_store(context, &opened, &connections).await?;
     let timestamps =
         TimestampClient::start(Arc::clone(&context.placement), background.cancel.clone());
+    connections.outbox.name_guarded_jobs(Arc::clone(&timestamps.guarded_jobs));
     let pool = ReadPool::start(context.settings.read_threads());
     let parts = SharedParts {
         store,
@@ -241,6 +242,7 @@ impl SharedParts {
             identity,
             Arc::new(store.clone()),
             Box::new(move |presentation| check.observe_streamed(presentation)),
+            Arc::clone(&self.timestamps.guarded_jobs),
             Arc::new(inbox),
             stop.clone(),
         );

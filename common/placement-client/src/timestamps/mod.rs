@@ -65,12 +65,13 @@ struct Fetched {
     pace: Pace,
 }
 
-/// The ids of the restores and rewinds that had write guards when the newest timestamp was allocated.
+/// The ids of the restores and rewinds that had write guards at the newest timestamp of which this process has heard.
 #[derive(Debug, Default)]
 pub struct GuardedJobs {
-    ids: Mutex<Vec<u64>>,
+    named: Mutex<(Timestamp, Vec<u64>)>,
     /// Saves the lock in the usual case.
     has_any: AtomicBool,
+    starts: AtomicU64,
 }
 
 impl GuardedJobs {
@@ -80,14 +81,29 @@ impl GuardedJobs {
     }
 
     pub fn ids(&self) -> Vec<u64> {
-        self.ids.lock().clone()
+        self.named().1
     }
 
-    pub fn replace(&self, new: Vec<u64>) {
-        if !(new.is_empty() && self.is_empty()) {
-            let mut ids = self.ids.lock();
-            self.has_any.store(!new.is_empty(), Ordering::Release);
-            *ids = new;
+    /// The timestamp, and its ids.
+    pub fn named(&self) -> (Timestamp, Vec<u64>) {
+        self.named.lock().clone()
+    }
+
+    /// Increases whenever a job is added, after [`Self::ids`] has it.
+    #[inline]
+    pub fn starts(&self) -> u64 {
+        self.starts.load(Ordering::Acquire)
+    }
+
+    /// Takes the ids that came with a timestamp, unless those of a later one are known.
+    pub fn update(&self, version: Timestamp, ids: Vec<u64>) {
+        let mut named = self.named.lock();
+        if version > named.0 {
+            self.has_any.store(!ids.is_empty(), Ordering::Release);
+            if ids.iter().any(|id| !named.1.contains(id)) {
+                self.starts.fetch_add(1, Ordering::AcqRel);
+            }
+            *named = (version, ids);
         }
     }
 }
@@ -281,7 +297,7 @@ impl TimestampClient {
         if fetched.newest.is_none_or(|(before, _)| before < timestamp) {
             fetched.newest = Some((timestamp, sent));
             fetched.pace.record(timestamp, sent);
-            self.guarded_jobs.replace(job_ids);
+            self.guarded_jobs.update(timestamp, job_ids);
         }
     }
 

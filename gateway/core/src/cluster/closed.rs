@@ -3,7 +3,7 @@
 //! * No caller without an identity may use an etcd store that requires a login.
 //! * No caller may use a prefix whose keys a restore, a rewind or the copy of a link is replacing.
 //! * Calls of the native API may read the stores of the etcd API, but not write them.
-//! * No caller may read the prefix of a link at a version at which the link was still copying that prefix.
+//! * No caller may read such a prefix later, at a version at which it was being replaced.
 //!
 //! Invariant: all keys are closed until placement has reported once.
 
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// The versions between which a link was copying a prefix. The keys show no consistent state at those versions.
+/// The versions between which a link, a restore or a rewind was writing a prefix. The keys show no consistent state at those versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyTime {
     pub began: Timestamp,
@@ -39,7 +39,7 @@ pub struct ClosedPrefixes {
     /// is no etcd store either.
     all_open: AtomicBool,
     all_writable: AtomicBool,
-    /// The spans that links have finished copying, with the versions of each copy.
+    /// The spans that links and jobs have finished copying, with the versions of each copy.
     copies: RwLock<Vec<(Span, CopyTime)>>,
 }
 

@@ -64,7 +64,8 @@ pub struct ReadOptions {
     pub is_estimated: bool,
     /// Each key of a get is a read of its own, so the values need not show one version.
     pub independent: bool,
-    /// True for a scan of a backup job. Storage nodes leave such scans out when they measure the load of a range.
+    /// True for a read of a job or a link. It passes the guards of restores and rewinds, and storage nodes leave such scans
+    /// out when they measure the load of a range.
     pub background: bool,
 }
 

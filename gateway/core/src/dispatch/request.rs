@@ -76,6 +76,7 @@ impl Dispatcher {
                 timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
                 operation: Some(mark_past(wire, self.timestamps.latest_seen())),
                 answer_bytes_max: execution.answer_bytes_max,
+                obeys_job_guards: operation.read_options().is_some_and(|it| !it.background),
                 ..DataRequest::default()
             },
             expires,

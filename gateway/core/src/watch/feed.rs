@@ -40,6 +40,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A read that takes this long counts as stalled. A stalled feed ends if it has a range that one of its watches does
 /// not need, as after a split, so that this range cannot delay that watch.
 const STALL_TIME: Duration = Duration::from_secs(1);
+/// The pause before a feed ends that has met closed keys. The next feed may meet them too.
+const CLOSED_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum size of the changes that one range returns at a time.
 const PAGE_BYTES: u64 = 4 << 20;
 /// Subscriptions that are queued for one feed. Further watches wait for a place.
@@ -130,7 +132,8 @@ impl Feed {
     pub(super) fn new(hub: &Arc<Hub>, id: u64, span: Span, after: Timestamp) -> Self {
         let (sender, subscriptions) = mpsc::channel(SUBSCRIPTIONS_MAX);
         let dispatcher = Arc::clone(&hub.dispatcher);
-        let reader = HistoryReader::new(dispatcher, span.clone(), after, PAGE_BYTES, true);
+        let reader =
+            HistoryReader::new(dispatcher, span.clone(), after, PAGE_BYTES, true).of_watch();
         let handle = Arc::new(FeedHandle {
             id,
             span,
@@ -243,6 +246,11 @@ impl Feed {
             }
             // This gateway was suspended or cut off for very long, or keys were reclaimed or recovered.
             Err(Failure::VersionTooOld { .. }) => return false,
+            // Each watch then catches up by itself, which fails only for those of the closed keys.
+            Err(Failure::PrefixClosed { .. }) => {
+                tokio::time::sleep(CLOSED_PAUSE).await;
+                return false;
+            }
             Err(error) => {
                 tracing::debug!(%error, feed = handle.id, "could not read changes");
                 if is_too_wide().await {

@@ -100,6 +100,8 @@ pub struct HistoryReader {
     /// later reads can use the log.
     follows: bool,
     has_read: bool,
+    /// False for the readers of jobs and links, which may read keys that a restore or a rewind has closed.
+    is_of_watch: bool,
 }
 
 /// Which changes a read of the history returns, and which replicas may answer it.
@@ -129,7 +131,20 @@ impl HistoryReader {
             next_log: None,
             changes: VecDeque::new(),
         };
-        Self { dispatcher, span, parts: vec![part], page_bytes, follows, has_read: false }
+        Self {
+            dispatcher,
+            span,
+            parts: vec![part],
+            page_bytes,
+            follows,
+            has_read: false,
+            is_of_watch: false,
+        }
+    }
+
+    /// Makes reads fail with `PrefixClosed` in keys that a restore or a rewind has closed.
+    pub(super) fn of_watch(self) -> Self {
+        Self { is_of_watch: true, ..self }
     }
 
     /// The version up to which all changes were returned.
@@ -367,7 +382,12 @@ impl HistoryReader {
             bytes_max,
             ..NodeHistory::default()
         };
-        let at = ReadOptions { version: until, policy: filter.policy, ..ReadOptions::default() };
+        let at = ReadOptions {
+            version: until,
+            policy: filter.policy,
+            background: !self.is_of_watch,
+            ..ReadOptions::default()
+        };
         let answered = self.dispatcher.execute(&Operation::History(history, at), execution()).await;
         match answered.map(|answered| (answered.answer, answered.route)) {
             Ok((Answer::History(result), route)) => {

@@ -153,7 +153,10 @@ impl Watcher {
     fn catch_up_to(&mut self, until: Timestamp) {
         self.catch_up = (until > self.version).then(|| {
             let (dispatcher, span) = (Arc::clone(&self.hub.dispatcher), self.options.span.clone());
-            (HistoryReader::new(dispatcher, span, self.version, PAGE_BYTES, false), until)
+            (
+                HistoryReader::new(dispatcher, span, self.version, PAGE_BYTES, false).of_watch(),
+                until,
+            )
         });
     }
 

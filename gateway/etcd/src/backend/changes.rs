@@ -31,7 +31,12 @@ pub(super) fn follow(hub: &Arc<Hub>, follow: Follow) -> ChangeStream {
     };
     let follower = Follower { hub: Arc::clone(hub), options, wanted, watcher: None };
     let batches = try_unfold(follower, |mut follower| async move {
-        follower.next().await.map(|batch| Some((batch, follower))).map_err(Error::from)
+        match follower.next().await {
+            Ok(batch) => Ok(Some((batch, follower))),
+            // A restore or a rewind compacts the store.
+            Err(Failure::PrefixClosed { .. }) => Err(Error::Compacted),
+            Err(failure) => Err(Error::from(failure)),
+        }
     });
     batches.boxed()
 }

@@ -16,7 +16,8 @@ pub(super) async fn value(
     version: Timestamp,
     deadline: Instant,
 ) -> Result<Option<Bytes>, Failure> {
-    let at = ReadOptions { version, ..ReadOptions::default() };
+    // A restore or a rewind reads the record of a store that it has closed.
+    let at = ReadOptions { version, background: true, ..ReadOptions::default() };
     let (mut values, _memory) = batch_get(dispatcher, &[key], at, deadline, true, 0).await?;
     Ok(values.pop().filter(|it| it.found).map(|it| it.value))
 }

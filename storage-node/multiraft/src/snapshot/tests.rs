@@ -390,6 +390,7 @@ impl Pair {
             identity(2),
             Arc::new(NoMessages),
             Box::new(drop),
+            Arc::default(),
             Arc::new(inbox),
             cancel.clone(),
         );

@@ -6,12 +6,13 @@ use super::turns::RangeTurns;
 use super::window::{Allowance, SendWindow};
 use prost::Message as _;
 use rangedb_host::{SystemRandom, fault_point};
+use rangedb_placement_client::GuardedJobs;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_types::{NodeId, Random as _};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 /// The size of the pieces at a fault point, which cuts nearly every message.
@@ -23,6 +24,7 @@ pub(super) struct OwnState {
     pub is_stalled: AtomicBool,
     pub reaches_placement: AtomicBool,
     pub support: Arc<SupportTable>,
+    pub guarded_jobs: OnceLock<Arc<GuardedJobs>>,
 }
 
 pub(super) struct FrameSource {
@@ -32,6 +34,8 @@ pub(super) struct FrameSource {
     arrived: Vec<Queued>,
     turns: RangeTurns,
     window: SendWindow,
+    /// False once the receiver was told that no job has a guard.
+    must_name_jobs: bool,
     /// Set by the call that returns the receipts of this stream.
     pub newest_receipt: Arc<AtomicU64>,
 }
@@ -39,7 +43,15 @@ pub(super) struct FrameSource {
 impl FrameSource {
     pub fn new(from: NodeId, to: NodeId, own: Arc<OwnState>) -> Self {
         let (turns, window) = (RangeTurns::new(from), SendWindow::new(SystemRandom.next_u64()));
-        Self { to, own, arrived: Vec::new(), turns, window, newest_receipt: Arc::default() }
+        Self {
+            to,
+            own,
+            arrived: Vec::new(),
+            turns,
+            window,
+            must_name_jobs: true,
+            newest_receipt: Arc::default(),
+        }
     }
 
     /// Waits until something may be sent. A heartbeat is sent even if the window is full.
@@ -73,6 +85,14 @@ impl FrameSource {
         allowance
     }
 
+    fn guarded_jobs(&mut self) -> Option<wire::GuardedJobIds> {
+        let jobs =
+            self.own.guarded_jobs.get().filter(|it| self.must_name_jobs || !it.is_empty())?;
+        let (version, ids) = jobs.named();
+        self.must_name_jobs = !ids.is_empty();
+        Some(wire::GuardedJobIds { version: version.0, ids })
+    }
+
     /// Completes a frame, and counts it as sent.
     pub fn with_header(
         &mut self,
@@ -83,6 +103,7 @@ impl FrameSource {
         frame.is_stalled = self.own.is_stalled.load(Ordering::Relaxed);
         frame.reaches_placement = self.own.reaches_placement.load(Ordering::Relaxed);
         frame.support = Some(self.own.support.header(self.to));
+        frame.guarded_jobs = self.guarded_jobs();
         let bytes = frame.encoded_len();
         frame.receipt = self.window.record_frame(bytes, now);
         let begins_message =

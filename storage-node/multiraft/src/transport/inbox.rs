@@ -6,11 +6,12 @@ use super::wire::{check_hello, decode_inbound, may_be_sent};
 use super::{FrameHeader, NodeIdentity, RaftReceiver};
 use futures::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
+use rangedb_placement_client::GuardedJobs;
 use rangedb_proto::convert::disk_state;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_replica::support::{StreamId, SupportEpoch};
 use rangedb_service::memory::ByteBudget;
-use rangedb_types::NodeId;
+use rangedb_types::{NodeId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,6 +31,7 @@ pub struct RaftInbox {
     identity: NodeIdentity,
     receiver: Arc<dyn RaftReceiver>,
     presentations: PresentationReceiver,
+    guarded_jobs: Arc<GuardedJobs>,
     streams: AtomicU64,
     partial_memory: ByteBudget,
     /// For each node of the cluster, the last receipt that it has asked for.
@@ -41,11 +43,13 @@ impl RaftInbox {
         identity: NodeIdentity,
         receiver: Arc<dyn RaftReceiver>,
         presentations: PresentationReceiver,
+        guarded_jobs: Arc<GuardedJobs>,
     ) -> Self {
         Self {
             identity,
             receiver,
             presentations,
+            guarded_jobs,
             streams: AtomicU64::new(0),
             partial_memory: ByteBudget::new(PARTIAL_BYTES_MAX),
             receipts: Mutex::default(),
@@ -66,6 +70,9 @@ impl RaftInbox {
                 .inc_by(frame.messages.len() as u64);
             return Ok(());
         };
+        if let Some(jobs) = frame.guarded_jobs.take() {
+            self.guarded_jobs.update(Timestamp(jobs.version), jobs.ids);
+        }
         let header = FrameHeader {
             from,
             stream,

@@ -8,6 +8,7 @@ use super::wire::may_be_sent;
 use super::{AddressBook, Attachment, NodeIdentity, Outbound, RaftSender, RoundSource};
 use parking_lot::RwLock;
 use rangedb_host::Tasks;
+use rangedb_placement_client::GuardedJobs;
 use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_types::NodeId;
@@ -53,6 +54,7 @@ impl Outbox {
                 is_stalled: false.into(),
                 reaches_placement: false.into(),
                 support,
+                guarded_jobs: Default::default(),
             }),
             connections: RwLock::default(),
             runtime,
@@ -69,6 +71,11 @@ impl Outbox {
     /// would keep other nodes from taking over the ranges that it leads.
     pub fn set_heartbeats_paused(&self, paused: bool) {
         self.own.is_stalled.store(paused, Ordering::Relaxed);
+    }
+
+    /// Lets the frames name the jobs that have write guards. Only the first call has an effect.
+    pub fn name_guarded_jobs(&self, jobs: Arc<GuardedJobs>) {
+        self.own.guarded_jobs.get_or_init(|| jobs);
     }
 
     /// Sets what the frames say about this node's contact with placement's leader.

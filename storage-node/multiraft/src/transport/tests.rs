@@ -10,6 +10,7 @@ use crate::snapshot::{
 };
 use futures::stream;
 use raft::eraftpb::{Entry, Message, MessageType};
+use rangedb_placement_client::GuardedJobs;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_replica::ReplicaOptions;
@@ -100,6 +101,7 @@ impl SnapshotReceiver for NoSnapshots {
 struct Node {
     address: SocketAddr,
     received: mpsc::UnboundedReceiver<Inbound>,
+    guarded_jobs: Arc<GuardedJobs>,
     cancel: CancellationToken,
     server: tokio::task::JoinHandle<()>,
 }
@@ -116,17 +118,19 @@ impl Node {
             SnapshotSettings::default(),
             Arc::new(NoSnapshots),
         );
+        let guarded_jobs = Arc::default();
         let service = raft_transport_service(
             identity,
             Arc::new(Receiver(sender)),
             Box::new(drop),
+            Arc::clone(&guarded_jobs),
             Arc::new(inbox),
             cancel.clone(),
         );
         let serving = tonic::service::Routes::new(service);
         let serving = grpc::serve(serving, listener, cancel.clone());
         let server = tokio::spawn(serving);
-        Self { address, received, cancel, server }
+        Self { address, received, guarded_jobs, cancel, server }
     }
 
     async fn next(&mut self) -> Inbound {
@@ -175,6 +179,21 @@ async fn until_unreachable(outbox: &Outbox) {
         outbox.send(vec![outbound(message(MessageType::MsgHeartbeat, 1))]);
         tokio::task::yield_now().await;
     }
+}
+
+#[tokio::test]
+async fn a_node_learns_of_a_job_and_of_its_end_before_the_next_message() {
+    let (mut node, outbox) = (Node::start(identity(TWO), "127.0.0.1:0").await, outbox());
+    let jobs = Arc::<GuardedJobs>::default();
+    outbox.name_guarded_jobs(Arc::clone(&jobs));
+    outbox.set_addresses(addresses(node.address));
+    for (number, ids) in (1..).zip([vec![], vec![7], vec![]]) {
+        jobs.update(rangedb_types::Timestamp(number), ids.clone());
+        until_received(&outbox, &mut node, number).await;
+        assert_eq!(node.guarded_jobs.ids(), ids);
+    }
+    outbox.stop().await;
+    node.stop().await;
 }
 
 #[tokio::test]

@@ -112,7 +112,7 @@ pub struct Reader {
     pub(in crate::execution) engine: Arc<dyn Engine>,
     pub(super) pool: Arc<ReadPool>,
     pub(super) query_pool: Arc<ReadPool>,
-    pub(in crate::execution) timestamps: Arc<dyn TimestampSource>,
+    pub(crate) timestamps: Arc<dyn TimestampSource>,
     /// Owns the tasks of gets that have to wait.
     pub(super) tasks: TaskTracker,
     pub(super) runtime: tokio::runtime::Handle,

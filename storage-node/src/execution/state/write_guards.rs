@@ -7,6 +7,10 @@
 //! A restore or a rewind does not wait for a node that is down, although that node may only be paused or cut off.
 //! Therefore every batch of timestamps names the jobs that have guards, and a node that lacks one of them accepts no
 //! write. The guard of a job that is no longer named has ended, even if the list without it has not arrived yet.
+//!
+//! The guard of such a job refuses reads too. A node knows of the job before it has any of its writes: a leader from their
+//! timestamps, and a follower from the leader's frames. So a read shows none of them if no guard refused it when it began,
+//! and no job was added until it ended.
 
 use crate::execution::error::RequestError;
 use parking_lot::RwLock;
@@ -73,8 +77,21 @@ impl WriteGuards {
         *guards = Some(new);
     }
 
-    pub fn replace_jobs(&self, spans: BTreeMap<u64, Vec<Span>>) {
-        *self.job_spans.write() = spans;
+    /// Keeps the spans of a job that is still named, or its end would close all keys until the next timestamp.
+    pub fn replace_jobs(&self, new: BTreeMap<u64, Vec<Span>>) {
+        let (ids, mut spans) = (self.guarded_jobs.ids(), self.job_spans.write());
+        spans.retain(|job_id, _| ids.contains(job_id));
+        spans.extend(new);
+    }
+
+    /// The jobs whose guards are in force.
+    pub fn jobs(&self) -> &Arc<GuardedJobs> {
+        &self.guarded_jobs
+    }
+
+    /// Checks a read of an application. `reads` tells whether it has keys of a span.
+    pub fn check_read(&self, reads: impl Fn(&Span) -> bool) -> Result<(), RequestError> {
+        if self.guarded_jobs.is_empty() { Ok(()) } else { self.check_jobs(None, &reads) }
     }
 
     /// True if no guard can refuse a write.

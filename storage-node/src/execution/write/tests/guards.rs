@@ -127,7 +127,7 @@ fn the_guard_of_a_job_holds_while_timestamps_name_it_even_if_the_node_has_missed
     let named = Arc::new(rangedb_placement_client::GuardedJobs::default());
     let guards = WriteGuards::unknown(Arc::clone(&named));
     guards.replace(Vec::new());
-    named.replace(vec![9]);
+    named.update(rangedb_types::Timestamp(2), vec![9]);
     assert!(matches!(guards.check_key(b"k", None), Err(RequestError::NotReady(_))));
     guards.replace_jobs([(9, vec![span("k", "l")])].into());
     let closed = Err(RequestError::Closed { job_id: 9 });
@@ -136,6 +136,11 @@ fn the_guard_of_a_job_holds_while_timestamps_name_it_even_if_the_node_has_missed
     assert_eq!(guards.check_span(&span("a", ""), None), closed);
     assert_eq!(guards.check_key(b"k", Some(9)), Ok(()));
     assert_eq!(guards.check_key(b"l", None), Ok(()));
-    named.replace(Vec::new());
+    let read = |key: &[u8]| guards.check_read(|span| span.contains(key));
+    guards.replace_jobs([].into());
+    named.update(rangedb_types::Timestamp(1), Vec::new());
+    assert_eq!((read(b"k"), read(b"l")), (closed, Ok(())));
+    named.update(rangedb_types::Timestamp(3), Vec::new());
+    assert_eq!(read(b"k"), Ok(()));
     assert_eq!(guards.check_key(b"k", None), Ok(()));
 }
