@@ -6,8 +6,7 @@
 //! * It may lose truncations: see `recover`.
 //! * It removes files because of writes that are not on disk yet: see `PurgeGate`.
 //! * It reports entries that a purge has just moved as corrupt: they are read again.
-//! * It cuts off a damaged end of the log with only a warning. The `l` records reveal the loss, as far as they survive;
-//!   otherwise the leader reveals it, because it knows which entries the replica has acknowledged.
+//! * It cuts off a damaged end of the log with only a warning: see `sync_marks`.
 //!
 //! A write that finds the disk full waits for free space (`docs/internals/disk-states.md`).
 
@@ -19,6 +18,8 @@ use super::records::{
     encode_position,
 };
 use super::recover::{LogBounds, load_bounds};
+use super::sync_marks::{MARK_KEY, SyncMarks, prepare_files};
+use super::synced_files::{SyncedEnds, SyncedFiles};
 use super::zero_fill::ZeroFillFileSystem;
 use super::{LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog, RaftLogSettings};
 use foldhash::HashMap;
@@ -82,7 +83,7 @@ impl MessageExt for RaftEntry {
 /// A [`RaftLog`] on raft-engine.
 pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     /// `None` only while the log is being dropped.
-    engine: Option<Engine<ZeroFillFileSystem<F>>>,
+    engine: Option<Engine<SyncedFiles<ZeroFillFileSystem<F>>>>,
     /// The bounds of all stored logs. They are updated after the write that changes them.
     bounds: Mutex<HashMap<ReplicaId, LogBounds>>,
     gate: PurgeGate,
@@ -95,24 +96,31 @@ pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     waiting: AtomicUsize,
     checksum_errors: AtomicU64,
     cache: CacheOwner,
+    marks: Option<SyncMarks>,
+    synced_ends: SyncedEnds,
 }
 
 impl EngineLog<DefaultFileSystem> {
     /// Opens the log in `path`, which is created if it does not exist, and recovers it after a crash. A failed sync
-    /// ends the process.
-    /// Damage of a kind that no crash causes is an error.
+    /// ends the process. It neither reads nor writes sync marks, so a node uses [`Self::open_shared`].
     pub fn open(path: &Path, settings: &RaftLogSettings) -> Result<Self, LogError> {
-        let fatal = Arc::new(|reason: &str| rangedb_service::process::fatal(reason));
-        Self::open_with(path, settings, Arc::new(DefaultFileSystem), fatal)
+        Self::open_with(path, settings, None, Arc::new(DefaultFileSystem), Arc::new(end_process))
     }
 
-    /// As [`Self::open`]. raft-engine is generic, and is compiled where the `dyn` is made.
+    /// As [`Self::open`], with sync marks. raft-engine is generic, and is compiled where the `dyn` is made.
+    /// Damage of a kind that no crash causes is an error.
     pub fn open_shared(
         path: &Path,
         settings: &RaftLogSettings,
+        marks: SyncMarks,
     ) -> Result<Arc<dyn RaftLog>, LogError> {
-        Ok(Arc::new(Self::open(path, settings)?))
+        let (disk, fatal) = (Arc::new(DefaultFileSystem), Arc::new(end_process));
+        Ok(Arc::new(Self::open_with(path, settings, Some(marks), disk, fatal)?))
     }
+}
+
+fn end_process(reason: &str) {
+    rangedb_service::process::fatal(reason);
 }
 
 impl<F: FileSystem> EngineLog<F> {
@@ -120,6 +128,7 @@ impl<F: FileSystem> EngineLog<F> {
     pub fn open_with(
         path: &Path,
         settings: &RaftLogSettings,
+        marks: Option<SyncMarks>,
         file_system: Arc<F>,
         fatal: FatalHook,
     ) -> Result<Self, LogError> {
@@ -130,7 +139,10 @@ impl<F: FileSystem> EngineLog<F> {
         let config = config(dir, settings);
         // Releases the reserved space, because raft-engine writes when it is opened.
         let spare = Arc::new(Reserve::released(path.join(SPARE_FILE)));
-        let file_system = Arc::new(ZeroFillFileSystem::new(file_system, Arc::clone(&spare)));
+        let ends = prepare_files(&*file_system, path, marks.as_ref());
+        let synced_ends = Arc::new(Mutex::new(ends.map_err(|error| refuse(error.to_string()))?));
+        let inner = ZeroFillFileSystem::new(file_system, Arc::clone(&spare));
+        let file_system = Arc::new(SyncedFiles { inner, ends: Arc::clone(&synced_ends) });
         let engine =
             catch_unwind(AssertUnwindSafe(|| Engine::open_with_file_system(config, file_system)))
                 .map_err(|panic| refuse(panic_text(panic.as_ref())))?
@@ -154,22 +166,31 @@ impl<F: FileSystem> EngineLog<F> {
             waiting: AtomicUsize::new(0),
             checksum_errors: AtomicU64::new(0),
             cache: CacheOwner::new(),
+            marks,
+            synced_ends,
             fatal,
         })
     }
 
-    fn engine(&self) -> &Engine<ZeroFillFileSystem<F>> {
+    fn engine(&self) -> &Engine<SyncedFiles<ZeroFillFileSystem<F>>> {
         self.engine.as_ref().expect("the engine exists until the log is dropped")
     }
 
     /// Builds the batch for some changes.
     fn build_batch(&self, changes: &[LogChange]) -> Result<BatchBuilder, LogError> {
         let bounds = self.bounds.lock();
-        let batch =
-            if changes.is_empty() { barrier() } else { LogBatch::with_capacity(changes.len() * 3) };
+        let batch = if changes.is_empty() {
+            barrier()
+        } else {
+            LogBatch::with_capacity(changes.len() * 3 + 1)
+        };
         let mut builder = BatchBuilder { batch, after: HashMap::default() };
         for change in changes {
             builder.add(change, &bounds)?;
+        }
+        let ends = *self.synced_ends.lock();
+        if let Some(mark) = self.marks.as_ref().and_then(|marks| marks.encode(ends)) {
+            builder.put(ReplicaId(NO_GROUP), MARK_KEY, mark)?;
         }
         Ok(builder)
     }

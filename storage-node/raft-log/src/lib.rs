@@ -18,6 +18,8 @@ mod metrics;
 mod records;
 mod recover;
 mod settings;
+mod sync_marks;
+mod synced_files;
 #[cfg(test)]
 mod tests;
 mod zero_fill;
@@ -26,6 +28,7 @@ pub use cache::CachedLog;
 pub use encrypted::EncryptedLog;
 pub use engine::{EngineLog, FatalHook};
 pub use settings::{RaftLogSettings, RaftLogSettingsError};
+pub use sync_marks::SyncMarks;
 
 use raft::eraftpb::{Entry, HardState};
 use rangedb_service::advice::REPLACE_NODE;

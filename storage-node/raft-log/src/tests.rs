@@ -1,15 +1,17 @@
 //! Random tests of the log store against a model, with crashes, and one test for each of its guards.
 
+mod broken_ends;
+
 use super::fault::{FaultFileSystem, SyncBehaviour, Unsynced};
 use super::{
     CachedLog, EngineLog, LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog,
-    RaftLogSettings,
+    RaftLogSettings, SyncMarks,
 };
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use raft::eraftpb::{Entry, HardState};
 use rangedb_service::settings::Bytes;
-use rangedb_types::ReplicaId;
+use rangedb_types::{ClusterLevels, FeatureGate, FeatureLevel, ReplicaId, SupportedLevels};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,7 +28,10 @@ fn settings() -> RaftLogSettings {
 }
 
 fn open(path: &Path, disk: &FaultFileSystem) -> Result<EngineLog<FaultFileSystem>, LogError> {
-    EngineLog::open_with(path, &settings(), Arc::new(disk.clone()), Arc::new(|_| {}))
+    let levels = ClusterLevels { target: FeatureLevel::SIXTH, active: FeatureLevel::SIXTH };
+    let levels = FeatureGate::new(SupportedLevels::THIS_RELEASE, levels);
+    let marks = Some(SyncMarks::new(0x5eed_0123_4567_89ab, levels));
+    EngineLog::open_with(path, &settings(), marks, Arc::new(disk.clone()), Arc::new(|_| {}))
 }
 
 fn entry(index: u64, term: u64, size: usize) -> Entry {
@@ -214,7 +219,7 @@ fn a_failed_sync_is_fatal_and_later_writes_are_refused() {
     let reasons = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&reasons);
     let fatal = Arc::new(move |reason: &str| seen.lock().push(reason.to_owned()));
-    let log = EngineLog::open_with(dir.path(), &settings(), Arc::new(disk.clone()), fatal)
+    let log = EngineLog::open_with(dir.path(), &settings(), None, Arc::new(disk.clone()), fatal)
         .expect("opens");
     log.write(reset(REPLICA, 10, 1), true).expect("written");
     let unsynced = dir.path().join(crate::UNSYNCED_FILE);

@@ -22,7 +22,7 @@ use rangedb_host::boxed;
 use rangedb_multiraft::snapshot::RecoverError;
 use rangedb_multiraft::store::StoreError;
 use rangedb_placement_client::PlacementClient;
-use rangedb_raft_log::{EngineLog, LogError, RaftLog, RaftLogSettings};
+use rangedb_raft_log::{EngineLog, LogError, RaftLog, RaftLogSettings, SyncMarks};
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::server::{GrpcPort, Ports, PortsError, Running, SharedProcess};
@@ -43,8 +43,9 @@ const RESTART_REASON: &str =
     "the node has found damaged data, which it repairs when it starts again";
 
 /// Opens the Raft log in a folder. Tests pass one that runs on a failing disk.
-pub type OpenLog =
-    Box<dyn FnOnce(&Path, &RaftLogSettings) -> Result<Arc<dyn RaftLog>, LogError> + Send>;
+pub type OpenLog = Box<
+    dyn FnOnce(&Path, &RaftLogSettings, SyncMarks) -> Result<Arc<dyn RaftLog>, LogError> + Send,
+>;
 
 /// Why a storage node did not start. Each message is one line that says what to do.
 #[derive(Debug, thiserror::Error)]

@@ -9,7 +9,7 @@ use rangedb_host::{blocking, supplied_store};
 use rangedb_index::{IndexedEngine, Indexes};
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_mvcc::MvccError;
-use rangedb_raft_log::{CachedLog, EncryptedLog, RaftLog};
+use rangedb_raft_log::{CachedLog, EncryptedLog, RaftLog, SyncMarks};
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, StorageFormat};
 use rangedb_service::disk::DiskGuard;
@@ -86,7 +86,8 @@ fn open_blocking(
         .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
     let path = data_dir.private_dir(LOG_DIR)?;
     let supplied = supplied_store::<Arc<dyn RaftLog>>(&path);
-    let mut log = supplied.map_or_else(|| open_log(&path, &settings.raft_log), Ok)?;
+    let marks = SyncMarks::new(data_dir.store_id(), data_dir.levels().clone());
+    let mut log = supplied.map_or_else(|| open_log(&path, &settings.raft_log, marks), Ok)?;
     if let Some(keyring) = engine_settings.keyring {
         log = Arc::new(EncryptedLog::new(log, keyring));
     }

@@ -250,10 +250,10 @@ impl Node {
             bail!("it already runs");
         }
         let disk = self.disk.clone();
-        let open: OpenLog = Box::new(move |path, settings| {
+        let open: OpenLog = Box::new(move |path, settings, marks| {
             // The process must outlive the disk: the write error stops the node.
             let hook: FatalHook = Arc::new(|_| {});
-            Ok(Arc::new(EngineLog::open_with(path, settings, Arc::new(disk), hook)?))
+            Ok(Arc::new(EngineLog::open_with(path, settings, Some(marks), Arc::new(disk), hook)?))
         });
         let server = rangedb_storage_node::start_with(self.settings.clone(), open).await?;
         self.server = Some(server);

@@ -10,6 +10,7 @@
 mod btree;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+mod wal_check;
 
 use super::types::{LogId, StorageError};
 use super::write_times::WriteTimes;

@@ -1,5 +1,6 @@
 //! The tables of a member as column families of one RocksDB.
 
+use super::wal_check::check_logs;
 use super::{Change, Database, DatabaseError, Row, Table, WRITE_BUFFER_BYTES};
 use rangedb_rocksdb_env::{EncryptedEnv, trim_torn_files};
 use rangedb_service::encryption::Keyring;
@@ -27,10 +28,12 @@ pub(super) struct Rocks {
 impl Rocks {
     pub(super) fn open(path: &Path, keyring: Option<&Keyring>) -> Result<Self, DatabaseError> {
         let mut options = database_options();
-        if let Some(keyring) = keyring {
+        let encryption = keyring.map(EncryptedEnv::new);
+        if let Some(encryption) = &encryption {
             trim_torn_files(path)?;
-            EncryptedEnv::new(keyring).apply(&mut options);
+            encryption.apply(&mut options);
         }
+        check_logs(path, encryption.as_ref())?;
         // The unused default table is named too: the largest write buffer of all tables decides how much is
         // preallocated for the log, and how much space RocksDB waits for after a full disk.
         let names = Table::ALL.map(Table::name).into_iter().chain([DEFAULT_COLUMN_FAMILY_NAME]);

@@ -185,7 +185,7 @@ impl Server {
             }
             Role::Node => {
                 let settings = installed.node(self.number, self.address(), self.machine.name());
-                let log: OpenLog = Box::new(|_, _| unreachable!("the disk supplies the log"));
+                let log: OpenLog = Box::new(|_, _, _| unreachable!("the disk supplies the log"));
                 let start = rangedb_storage_node::start_at(settings, release, log);
                 Ok(process.serve(start, rangedb_storage_node::Server::is_ready).await?)
             }

@@ -31,9 +31,9 @@ async fn start(settings: Settings) -> Result<Server, StartError> {
     let _handler = tokio::spawn(handle_signals(disk.clone(), slow, normal));
     let power = signal(SignalKind::from_raw(SIGPWR)).expect("SIGPWR may be handled");
     let _power_handler = tokio::spawn(lose_power(disk.clone(), power));
-    let open: OpenLog = Box::new(move |path, settings| {
+    let open: OpenLog = Box::new(move |path, settings, marks| {
         let fatal: FatalHook = Arc::new(|reason| process::fatal(reason));
-        Ok(Arc::new(EngineLog::open_with(path, settings, Arc::new(disk), fatal)?))
+        Ok(Arc::new(EngineLog::open_with(path, settings, Some(marks), Arc::new(disk), fatal)?))
     });
     start_with(settings, open).await
 }

@@ -48,8 +48,7 @@ async fn placement(
 async fn storage_node(
     settings: rangedb_storage_node::Settings,
 ) -> Result<rangedb_storage_node::Server, rangedb_storage_node::StartError> {
-    let open_log: rangedb_storage_node::OpenLog =
-        Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?)));
+    let open_log: rangedb_storage_node::OpenLog = Box::new(EngineLog::open_shared);
     let started = rangedb_storage_node::start_at(settings, SUPPORTED, open_log).await;
     started.inspect(|server| write_too_early_on_signal(server.levels()))
 }
