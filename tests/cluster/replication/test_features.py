@@ -139,7 +139,7 @@ class Features(RegionsTest):
     def test_a_restored_prefix_refuses_watches_from_versions_of_its_source(self) -> None:
         east, west, backups = self.east, self.west, self.east.folder / "moved"
         east.put("moved/kept", "1")
-        east.cli("admin", "backup", "create", backups, "--wait")
+        east.cli("admin", "backup", "create", backups, "--unencrypted")
         lost = east.put("moved/lost", "1")
         wait_until("the target's time has passed the version", lambda: west.now() > lost)
         west.cli("admin", "backup", "restore", backups, "--prefix", "moved/")

@@ -139,6 +139,7 @@ class Stores(WithDev):
         ]:
             status, text = request(self.dev.http[0], *call)
             self.assertEqual((status, refusal in text), (403, True), (call, text))
+        self.assert_refused("--yes", "admin", "etcd", "remove", STORE)
         self.assertEqual((contents(self.dev), int(self.native_keys(STORE))), (before, 2))
         self.cli("put", "etcd0", "beside")
         self.cli("delete", "--range", "a", STORE)
