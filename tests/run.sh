@@ -347,6 +347,7 @@ case $part in
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario" --separate
         done
         simulate batch --jobs "$(nproc)" --seeds 4 --scenario distance
+        simulate run 1 --scenario distance --leases
         simulate run 1 --scenario distance --rtt-ms 400 --rows "write 2,etcd: lock"
         for round_trips in 0 40 155 300 400 2,400,400 400,2,2 10,300,400 80,150,220; do
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario far --rtt-ms "$round_trips"

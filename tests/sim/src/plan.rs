@@ -101,7 +101,7 @@ pub struct Overrides {
     /// Run at least three whole servers, each with a member, a node and a gateway
     #[arg(long)]
     pub whole: bool,
-    /// Set `lease_reads`, which one seed in four does by itself unless it stops clocks. Also for scenarios
+    /// Set `lease_reads`, which one seed in four does by itself unless it stops clocks
     #[arg(long)]
     pub lease_reads: bool,
     /// Request no changes of ranges, servers or the feature level

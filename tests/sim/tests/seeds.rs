@@ -115,7 +115,13 @@ fn under_load_a_batch_over_three_ranges_costs_at_most_four_proposals() {
 
 #[test]
 fn calls_near_the_leaders_and_far_from_them_take_few_round_trips() {
-    trace_of("1 --scenario=distance --no-apart");
+    trace_of("1 --scenario=distance --no-apart --leases");
+}
+
+/// The long tests run all rows.
+#[test]
+fn a_majority_confirms_each_read_and_timestamp_in_one_round_trip() {
+    trace_of("1 --scenario=distance --no-apart --rows=get,put,scan,transfer");
 }
 
 /// The long tests run more distances.

@@ -4,7 +4,7 @@
 //! intent may become a version, nothing newer than the caller's position is applied, and the lease holds and is confirmed.
 //! No write is awaited; the caller reads the history of the other ranges. The engine is read once for each applied index.
 
-use super::confirmation::Confirmation;
+use super::confirmation::{Confirmation, is_final};
 use super::reader::Reader;
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
@@ -29,9 +29,7 @@ impl Reader {
         self.check_not_in_future(version, deadline).await?;
         let request = |range: &Option<(Target, Timestamp)>| {
             let (target, _) = range.as_ref()?;
-            Some(target)
-                .filter(|it| version > it.replica().largest_commit())
-                .and_then(Confirmation::request)
+            Some(target).filter(|it| !is_final(it, version)).and_then(Confirmation::request)
         };
         let confirmations: Vec<_> = ranges.iter().map(request).collect();
         let close = move |engine: &dyn Engine| {

@@ -10,6 +10,7 @@ use crate::execution::target::{Target, not_leader};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_multiraft::store::{ReadError, SupportRound};
+use rangedb_types::Timestamp;
 use tokio::time::{Instant, timeout_at};
 
 const UNCONFIRMED: RequestError = RequestError::NotReady("the leadership could not be confirmed");
@@ -35,13 +36,26 @@ impl Confirmation {
     }
 
     /// Waits for the round, or else for a ReadIndex round.
-    async fn wait(&self, deadline: Instant) -> Result<(), RequestError> {
+    pub(super) async fn wait(&self, deadline: Instant) -> Result<(), RequestError> {
         if self.by_round(deadline).await {
             return Ok(());
         }
         confirm_by_quorum(&self.target, deadline).await?;
         if self.target.is_current() { Ok(()) } else { Err(self.target.outdated()) }
     }
+}
+
+/// True if every later leader writes above `version`, so that a read at it needs no confirmation: a majority has accepted
+/// a write, or has answered a round, after that version was allocated.
+pub(super) fn is_final(target: &Target, version: Timestamp) -> bool {
+    version <= target.replica().largest_commit()
+        || version <= *target.state().confirmed_version.lock()
+}
+
+/// False for the refusal that needs no confirmation. An intent of another transaction proves nothing about the request,
+/// whose earlier attempt may arrive later in any case, and a round would take the time in which it can wait.
+pub const fn needs_confirmation<T>(result: &Result<T, RequestError>) -> bool {
+    !matches!(result, Err(RequestError::KeyLocked { .. }))
 }
 
 /// Confirms the lease as of this call, not of the first poll. It does not replace the check of the lease at the read.

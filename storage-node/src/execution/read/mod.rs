@@ -25,7 +25,7 @@ mod source;
 mod values;
 mod view;
 
-pub use confirmation::confirm_lease;
+pub use confirmation::{confirm_lease, needs_confirmation};
 pub use history::{HistoryOptions, HistoryResult, LogCursor};
 pub use pool::ReadPool;
 pub use query::{KEY_INDEX, QueryOptions, QueryPage, QueryRead};

@@ -3,14 +3,14 @@
 //! The two differ only in how they prove that their snapshot has every write up to the version. A leader closes the
 //! version and confirms its leadership. A follower relies on an index or a closed timestamp from its leader.
 
-use super::confirmation::{confirm_by_quorum, confirm_lease};
+use super::confirmation::{Confirmation, confirm_by_quorum, is_final};
 use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::replica::LocalReplica;
 use crate::execution::target::Target;
 use bytes::Bytes;
-use futures::future::OptionFuture;
+use futures::FutureExt as _;
 use rangedb_host::Backoff;
 use rangedb_types::{Span, Timestamp, planted};
 use std::sync::Arc;
@@ -93,14 +93,16 @@ impl Reader {
                 if !skips_oracle && at.version > target.replica().largest_commit() {
                     self.check_not_in_future(at.version, deadline).await?;
                 }
-                // A committed version shows that every later leader writes above it. But the own writes of a
-                // pessimistic transaction are visible at any version.
-                let is_final =
-                    at.version <= target.replica().largest_commit() && at.reader.is_zero();
-                let confirmed =
-                    OptionFuture::from((!is_final).then(|| confirm_lease(target, deadline)));
+                // The own writes of a pessimistic transaction are visible at any version.
+                let is_final = at.reader.is_zero() && is_final(target, at.version);
+                let confirmation = if is_final { None } else { Confirmation::request(target) };
                 self.close_and_await(target, at.version, keys, deadline).await?;
-                confirmed.await.unwrap_or(Ok(()))
+                if let Some(confirmation) = confirmation {
+                    confirmation.wait(deadline).boxed().await?;
+                    let mut confirmed = target.state().confirmed_version.lock();
+                    *confirmed = at.version.max(*confirmed);
+                }
+                Ok(())
             }
             ReadSource::AnyReplica { replica, index, .. } => {
                 wait_until_applied(&**replica, *index, deadline).await

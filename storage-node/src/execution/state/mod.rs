@@ -52,6 +52,8 @@ pub struct ExecutionState {
     pub proposed_safe_points: Mutex<GcState>,
     /// The last state in which the range was found without intents.
     pub settled: Mutex<Option<SettledState>>,
+    /// The greatest version of a read that a round has confirmed. All later leaders write above it.
+    pub confirmed_version: Mutex<Timestamp>,
     /// The node's write guards, which all replicas share.
     pub write_guards: Arc<WriteGuards>,
     /// The node's conflict counts, which all replicas share.
@@ -83,6 +85,7 @@ impl ExecutionState {
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
             settled: Mutex::default(),
+            confirmed_version: Mutex::default(),
             write_guards: Arc::clone(&node.write_guards),
             conflicts: Arc::clone(&node.conflicts),
             recent_requests: Arc::clone(&node.recent_requests),

@@ -32,7 +32,7 @@ use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
-use crate::execution::read::{LocalRead, RangeSnapshot, Reader, confirm_lease};
+use crate::execution::read::{LocalRead, RangeSnapshot, Reader, confirm_lease, needs_confirmation};
 use crate::execution::state::{WaitGuard, WaitKind};
 use crate::execution::target::Target;
 use crate::execution::write_path::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
@@ -360,7 +360,9 @@ impl TransactionExecutor {
                     must_confirm = true;
                     continue;
                 }
-                confirm_lease(target, deadline).await?;
+                if needs_confirmation(&answer) {
+                    confirm_lease(target, deadline).await?;
+                }
             }
             let result = answer?;
             let Some(read_ts) = step.undecided_read(&result).filter(|_| !is_closed) else {
@@ -426,8 +428,9 @@ impl TransactionExecutor {
     ) -> Result<Evaluation, RequestError> {
         let evaluate = move |view: &RangeSnapshot| Ok(step.evaluate(view));
         let evaluation = self.reader.read_leased(target, deadline, evaluate).await?;
-        if !matches!(&evaluation, Ok(Evaluation::Ready { mutations, .. }) if !mutations.is_empty())
-        {
+        let proposes =
+            matches!(&evaluation, Ok(Evaluation::Ready { mutations, .. }) if !mutations.is_empty());
+        if !proposes && needs_confirmation(&evaluation) {
             confirm_lease(target, deadline).await?;
         }
         evaluation

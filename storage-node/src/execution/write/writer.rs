@@ -4,7 +4,7 @@ use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME};
-use crate::execution::read::{RangeSnapshot, Reader, confirm_lease};
+use crate::execution::read::{RangeSnapshot, Reader, confirm_lease, needs_confirmation};
 use crate::execution::state::RangeMetadata;
 use crate::execution::write_path::{Evaluated as _, Latched, Proposal, metrics};
 use bytes::Bytes;
@@ -175,7 +175,8 @@ impl Writer {
             Some(decision) => decision,
             None => self.reader.read_leased(target, *deadline, move |it| Ok(evaluate(it))).await?,
         };
-        if matches!(decision, Err(_) | Ok(WriteDecision::AlreadyApplied(_))) {
+        let is_answer = matches!(decision, Err(_) | Ok(WriteDecision::AlreadyApplied(_)));
+        if is_answer && needs_confirmation(&decision) {
             confirm_lease(target, *deadline).await?;
         }
         decision

@@ -82,7 +82,7 @@ impl Child {
         }
         let workloads = plan.workloads.clone();
         if let Some(scenario) = self.options.scenario {
-            scenario.run(&self.options.parameters, distances, overrides.lease_reads).await;
+            scenario.run(&self.options.parameters, distances).await;
         } else {
             println!("seed {}\n{}", self.seed, plan.to_string().trim_end());
             run::run(plan).await;

@@ -113,6 +113,9 @@ pub struct Parameters {
     /// For slow-disks and hung-disk: run separate services instead of whole servers
     #[arg(long, requires = "scenario")]
     separate: bool,
+    /// For any scenario: set `lease_reads`
+    #[arg(long, requires = "scenario")]
+    leases: bool,
 }
 
 impl Parameters {
@@ -130,9 +133,18 @@ impl Parameters {
 }
 
 impl Scenario {
+    /// These are about leases, or recognise a step by the round trip that it takes.
+    const fn needs_leases(self) -> bool {
+        use Scenario::{BusyOracle, Hop, HotEtcdKey, LateSplit, OracleLease, Regions, RoundTrips};
+        matches!(
+            self,
+            BusyOracle | Hop | HotEtcdKey | LateSplit | OracleLease | Regions | RoundTrips
+        )
+    }
+
     /// The process of the machine `driver`. It returns only if the scenario passes.
-    pub async fn run(self, parameters: &Parameters, distances: &Distances, lease_reads: bool) {
-        setup::LEASE_READS.set(lease_reads || matches!(self, Self::OracleLease | Self::BusyOracle));
+    pub async fn run(self, parameters: &Parameters, distances: &Distances) {
+        setup::LEASE_READS.set(parameters.leases || self.needs_leases());
         let has_faults = !matches!(
             self,
             Self::RoundTrips

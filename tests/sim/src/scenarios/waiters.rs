@@ -4,6 +4,7 @@ use super::setup::{self, until};
 use crate::cluster::Cluster;
 use crate::counters::metric;
 use anyhow::{Result, ensure};
+use futures::StreamExt as _;
 use futures::future::try_join_all;
 use rangedb_client::{Client, Lock, LockError, LockOptions, RangeQuery};
 use rangedb_sim_world::{Machine, now};
@@ -37,7 +38,7 @@ async fn acquire(client: &Client) -> Result<Lock> {
 }
 
 async fn expect_places(client: &Client, expected: u64) -> Result<()> {
-    let places = client.count(RangeQuery::prefix("l/.lock/lease/")).await?;
+    let places = client.range(RangeQuery::prefix("l/.lock/lease/")).await?.count().await as u64;
     ensure!(places == expected, "the line has {places} keys instead of {expected}");
     Ok(())
 }

@@ -4,7 +4,7 @@ use super::request::{Increment, IncrementResult, Incremented};
 use super::sums::Sums;
 use crate::execution::error::RequestError;
 use crate::execution::latch::Scope;
-use crate::execution::read::{RangeSnapshot, confirm_lease};
+use crate::execution::read::{RangeSnapshot, confirm_lease, needs_confirmation};
 use crate::execution::state::{RangeMetadata, WriteGuards};
 use crate::execution::write::request::WriteIdentity;
 use crate::execution::write::writer::{Writer, check_intent, is_fenced};
@@ -109,7 +109,7 @@ impl<'a> Round<'a> {
         let read = move |view: &RangeSnapshot| read_stored(view, &key, &requests);
         let Stored { earlier, value, metadata } =
             self.writer.reader.read_leased(self.latched.target(), deadline, read).await?;
-        if value.is_err() || !earlier.is_empty() {
+        if (value.is_err() && needs_confirmation(&value)) || !earlier.is_empty() {
             confirm_lease(self.latched.target(), deadline).await?;
         }
         if !earlier.is_empty() {

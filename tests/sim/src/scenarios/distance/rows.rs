@@ -22,10 +22,8 @@ pub struct Row {
     call: Call,
     /// Over how many ranges its keys are spread.
     pub ranges: usize,
-    /// Near and far, with `lease_reads`.
-    pub goals: [u32; 2],
-    /// What the rounds that replace leases add.
-    pub rounds: [u32; 2],
+    /// Near and far: by default, and then with `lease_reads`.
+    pub goals: [[u32; 2]; 2],
 }
 
 /// A row whose name ends with "16 ranges" must also equal the one with "2 ranges".
@@ -38,47 +36,46 @@ pub fn all() -> Vec<Row> {
         goals,
         rounds: [0; 2],
     };
-    let etcd =
-        |name, call, goals| Row { name, call: Call::Etcd(call), ranges: 1, goals, rounds: [0; 2] };
+    let etcd = |name, call, goals| Row { name, call: Call::Etcd(call), ranges: 1, goals };
     let txn = |read, written| Optimistic { read, written };
     vec![
-        row("get", Get, 1, [0, 1]),
-        row("get with max_age", StaleGet, 1, [0, 0]),
-        row("get at a version beside writes", GetBesideWrites, 1, [0, 1]),
-        row("get_many over 2 ranges", GetMany, 2, [0, 2]),
-        row("get_many over 16 ranges", GetMany, 16, [0, 2]),
-        row("scan of 500 kB", Scan, 1, [0, 1]),
-        row("put", Put, 1, [1, 2]),
-        row("put until its event", WatchedPut, 1, [1, 2]),
-        row("batch", Batch, 1, [1, 3]),
-        row("batch over 2 ranges", Batch, 2, [1, 3]),
-        row("batch over 16 ranges", Batch, 16, [1, 3]),
-        row("batch over 48 ranges", Batch, 48, [1, 3]),
-        row("read-only transaction", txn(0..2, 0..0), 2, [0, 2]),
-        row("transfer", txn(0..2, 0..2), 1, [1, 4]),
-        row("transfer over 2 ranges", txn(0..2, 0..2), 2, [1, 4]),
-        row("transfer over 16 ranges", txn(0..16, 0..16), 16, [1, 4]),
+        row("get", Get, 1, [[1, 2], [0, 1]]),
+        row("get with max_age", StaleGet, 1, [[0, 0], [0, 0]]),
+        row("get at a version beside writes", GetBesideWrites, 1, [[1, 2], [0, 1]]),
+        row("get_many over 2 ranges", GetMany, 2, [[2, 4], [0, 2]]),
+        row("get_many over 16 ranges", GetMany, 16, [[2, 4], [0, 2]]),
+        row("scan of 500 kB", Scan, 1, [[2, 2], [0, 1]]),
+        row("put", Put, 1, [[2, 3], [1, 2]]),
+        row("put until its event", WatchedPut, 1, [[2, 3], [1, 2]]),
+        row("batch", Batch, 1, [[3, 5], [1, 3]]),
+        row("batch over 2 ranges", Batch, 2, [[3, 5], [1, 3]]),
+        row("batch over 16 ranges", Batch, 16, [[3, 5], [1, 3]]),
+        row("batch over 48 ranges", Batch, 48, [[3, 5], [1, 3]]),
+        row("read-only transaction", txn(0..2, 0..0), 2, [[2, 4], [0, 2]]),
+        row("transfer", txn(0..2, 0..2), 1, [[4, 7], [1, 4]]),
+        row("transfer over 2 ranges", txn(0..2, 0..2), 2, [[4, 7], [1, 4]]),
+        row("transfer over 16 ranges", txn(0..16, 0..16), 16, [[4, 7], [1, 4]]),
         // Each waits until the intents of the one before are resolved: the primary first, then the other.
-        row("transfers back to back", RepeatedTransfer, 2, [3, 6]),
-        row("read one range and write another", txn(1..2, 0..1), 2, [2, 5]),
-        row("read a third key and write 2 ranges", txn(2..3, 0..2), 2, [3, 6]),
-        row("read a third key and write 16 ranges", txn(16..17, 0..16), 16, [3, 6]),
-        row("pessimistic", Pessimistic(2), 1, [2, 5]),
-        row("pessimistic with ten keys", Pessimistic(10), 2, [4, 7]),
-        row("pessimistic over 2 ranges", Pessimistic(2), 2, [4, 7]),
-        row("pessimistic over 16 ranges", Pessimistic(16), 16, [4, 7]),
-        row("lock", Lock, 1, [1, 2]),
-        row("lock handover", Handover, 1, [2, 5]),
-        etcd("etcd: get", EtcdCall::Get { serializable: false }, [0, 1]),
-        etcd("etcd: serializable get", EtcdCall::Get { serializable: true }, [0, 1]),
-        etcd("etcd: put", EtcdCall::Put, [1, 2]),
-        etcd("etcd: put until its event", EtcdCall::WatchedPut, [1, 2]),
-        etcd("etcd: Txn", EtcdCall::Txn, [1, 2]),
-        etcd("etcd: lease grant", EtcdCall::Grant, [1, 2]),
-        etcd("etcd: lease renewal", EtcdCall::Renewal, [1, 2]),
-        etcd("etcd: lock", EtcdCall::Lock, [1, 3]),
-        row("batch of 1.2 MB", LargeBatch, 16, [6, 12]),
-        row("delete_range over 50 ranges", DeleteRange, 50, [3, 4]),
+        row("transfers back to back", RepeatedTransfer, 2, [[4, 7], [3, 6]]),
+        row("read one range and write another", txn(1..2, 0..1), 2, [[7, 10], [2, 5]]),
+        row("read a third key and write 2 ranges", txn(2..3, 0..2), 2, [[9, 12], [3, 6]]),
+        row("read a third key and write 16 ranges", txn(16..17, 0..16), 16, [[9, 12], [3, 6]]),
+        row("pessimistic", Pessimistic(2), 1, [[5, 8], [2, 5]]),
+        row("pessimistic with ten keys", Pessimistic(10), 2, [[10, 13], [4, 7]]),
+        row("pessimistic over 2 ranges", Pessimistic(2), 2, [[10, 13], [4, 7]]),
+        row("pessimistic over 16 ranges", Pessimistic(16), 16, [[10, 13], [4, 7]]),
+        row("lock", Lock, 1, [[4, 5], [1, 2]]),
+        row("lock handover", Handover, 1, [[8, 10], [2, 5]]),
+        etcd("etcd: get", EtcdCall::Get { serializable: false }, [[2, 3], [0, 1]]),
+        etcd("etcd: serializable get", EtcdCall::Get { serializable: true }, [[2, 3], [0, 1]]),
+        etcd("etcd: put", EtcdCall::Put, [[2, 3], [1, 2]]),
+        etcd("etcd: put until its event", EtcdCall::WatchedPut, [[2, 3], [1, 2]]),
+        etcd("etcd: Txn", EtcdCall::Txn, [[4, 5], [1, 2]]),
+        etcd("etcd: lease grant", EtcdCall::Grant, [[4, 5], [1, 2]]),
+        etcd("etcd: lease renewal", EtcdCall::Renewal, [[4, 5], [1, 2]]),
+        etcd("etcd: lock", EtcdCall::Lock, [[7, 9], [1, 3]]),
+        row("batch of 1.2 MB", LargeBatch, 16, [[12, 17], [6, 12]]),
+        row("delete_range over 50 ranges", DeleteRange, 50, [[7, 8], [3, 4]]),
     ]
 }
 

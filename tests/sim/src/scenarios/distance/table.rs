@@ -67,7 +67,8 @@ pub async fn run(distances: &Distances, selection: &Selection) -> Result<()> {
         findings.extend(leaders::since(began).first().map(|it| format!("{column} has {it:?}")));
     }
     println!("{:40} goals   near    far  apart", "round trips");
-    for (Row { name, goals: [near, far], .. }, counts) in rows.iter().zip(&table) {
+    for (Row { name, goals, .. }, counts) in rows.iter().zip(&table) {
+        let [near, far] = goals[usize::from(plan.lease_reads)];
         let cells: Vec<_> = counts.iter().map(|count| format!("{count:7.1}")).collect();
         println!("{name:40}  {near}, {far}{}", cells.concat());
     }
@@ -112,8 +113,7 @@ fn misses(rows: &[Row], table: &[Vec<f64>], lease_reads: bool) -> Vec<String> {
     for (row, counts) in rows.iter().zip(table) {
         let narrow = row.name.replace("16 ranges", "2 ranges");
         let narrow = rows.iter().position(|it| it.name == narrow).map_or(counts, |at| &table[at]);
-        for (at, goal) in row.goals.into_iter().enumerate() {
-            let goal = goal + if lease_reads { 0 } else { row.rounds[at] };
+        for (at, goal) in row.goals[usize::from(lease_reads)].into_iter().enumerate() {
             let most = f64::from(goal).min(narrow[at].round());
             if counts[at].round() > most {
                 misses.push(format!("{} {} exceeds {most}", row.name, COLUMNS[at].0));
