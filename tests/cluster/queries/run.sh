@@ -11,6 +11,7 @@ case $1 in
     short)
         python3 test_interfaces.py
         python3 test_tables.py
+        python3 test_imports.py
         python3 test_notices.py
         python3 test_mixed.py
         python3 pages.py --queries 12 --rows 2000 --seed "${RANGEDB_TEST_SEED:-1}"
