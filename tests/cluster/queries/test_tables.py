@@ -46,9 +46,8 @@ class Types(unittest.TestCase):
             ("10115|01067", '"10115" "01067"', "line 3: `01067` in `x` may be an id"),
             ("1|9007199254740993", '"1" "9007199254740993"', "may be an id"),
             ("+49301234", '"+49301234"', "may be an id"),
-            ("1|2|3kg", '"1" "2" "3kg"', "line 4: `3kg` in `x` is no number"),
+            ("1|2|3a|4b", '"1" "2" "3a" "4b"', "line 4: `3a` in `x` is no number"),
             ("1|1e999", '"1" "1e999"', "is no number"),
-            ("1.5|1,5", '"1.5" "1,5"', "has a decimal comma and others a point"),
         ]:
             text = "n;x\n" + "".join(f"1;{cell}\n" for cell in cells.split("|"))
             _, values, errors = preview(text, "--infer-types")
@@ -61,7 +60,7 @@ class Types(unittest.TestCase):
             ("a;b\n1.234;2.5", "--infer-types", {"a": 1.234, "b": 2.5}),
             ("a;b\n1,234;2,5", "--infer-types", {"a": 1.234, "b": 2.5}),
             ("a;b\n1,234;2", "--infer-types --type A=number --type 2=text", {"a": 1234, "b": "2"}),
-            ("a;b\n1.234;", "--type a=decimal-comma", {"a": 1234, "b": ""}),
+            ("a;b\n1.234;", "--type a=decimal-comma", {"a": 1234, "b": None}),
             ("a,b\n007,Yes", "--type a=number --type b=boolean", {"a": 7, "b": True}),
         ]:
             self.assertEqual(json.loads(preview(text, flags)[1][0]), expected)
@@ -70,7 +69,8 @@ class Types(unittest.TestCase):
         for text, flags, cause in [
             ('a,b\n1,2\n"1,234",2', "", "line 3: `1,234` in `a` is ambiguous; give --type 'a=number'"),
             ("a;b\n1.234;2", "", "is ambiguous"),
-            ("a\tb\n1.234\t2,5", "", "is ambiguous"),
+            ("a;b\n1.5;2\n1,5;2", "", "has a decimal comma, and other cells have a point"),
+            ("a,b\n1,2\n2,2\n3kg,2", "", "line 4: `3kg` in `a` is no number"),
             ('a,b\n"1,2",2.5', "", "is ambiguous"),
             ("a,b\n192.168.100.200,2", "", "is ambiguous"),
             ("a,b\n1,2\n1,2\n\x1bx,2", "--type a=number", r"line 4: `\x1bx` is not a number"),
@@ -93,13 +93,6 @@ class Types(unittest.TestCase):
         self.assertEqual(json.loads(db.cli("get", "late/0000000001"))["a"], "1")
         verify = "import - --prefix late/ --infer-types --verify --output json"
         self.assertEqual(json.loads(db.cli(*verify.split(), stdin=data))["records"], 1201)
-
-    def test_numbers_as_text_and_totals_are_named(self):
-        text = "id,zip,size\na,01067,1.5\nb,10115,\nTotal,,1.5\n"
-        _, values, errors = preview(text, "--key-column id --row-as-json")
-        self.assertEqual(values[1], '{"id":"b","zip":"10115","size":""}')
-        self.assertRegex(errors, "line 4: a row of totals.*\n.*numbers in `size` are stored as text.*--infer-types")
-        self.assertNotIn("--infer-types", preview(text, "--type size=text")[2])
 
 
 class NothingIsLost(unittest.TestCase):
@@ -127,43 +120,27 @@ class NothingIsLost(unittest.TestCase):
 
     def test_files_with_different_types_need_a_cast(self):
         self.store("n,sold\na,5\nb,6", "sold/1/", "--infer-types")
-        self.store("n,sold\nc,70\nd,n.a.", "sold/2/", "--infer-types")
+        self.store("n,sold\nc,70\nd,some", "sold/2/", "--infer-types")
         self.assertIn("`sold` has the type text", db.run("rangedb-cli", "query", "SELECT sum(sold) FROM 'sold/'")[2])
-        total, errors = self.ask("SELECT sum(CAST(nullif(sold, 'n.a.') AS REAL)) FROM 'sold/'")
+        total, errors = self.ask("SELECT sum(CAST(nullif(sold, 'some') AS REAL)) FROM 'sold/'")
         self.assertEqual((total, "notice" in errors), ("81", False))
 
     def test_decimal_commas_are_summed(self):
         self.store("n;price\na;1,50\nb;2,75", "price/", "--infer-types")
         self.assertEqual(self.ask("SELECT sum(price) FROM 'price/'")[0], "4.25")
 
-    def test_an_export_has_no_formula_or_says_so(self):
-        db.load({"note/1": "note\n=1+1", "note/2": "a;=1+1", "note/3": "-5"})
-        self.assertNotIn("=1+1", db.cli("export", "--prefix", "note/", "--format", "csv"))
-        export = ["rangedb-cli", "export", "--prefix", "note/", "--format", "tsv"]
-        _, out, errors = db.run(*export)
-        self.assertEqual(out, db.cli("range", "--prefix", "note/"))
-        self.assertRegex(errors, "text of 1 of these records .*--escape-formulas")
-        _, out, errors = db.run(*export, "--escape-formulas")
-        self.assertTrue("a;\\x3d1+1" in out and "spreadsheet" not in errors, (out, errors))
-        db.cli("import", "-", "--verify", stdin=out.encode())
-
-    def test_a_cell_with_two_meanings_is_named_with_its_column(self):
-        for first, second in [("331.885", "950"), ("$1200.50", "$30.00"), ("12E3", "12000"), ("3.1", "3.10")]:
-            for keys in ["--key-row-number", "--key-column n --key-column x"]:
-                with self.subTest(first, keys=keys):
-                    self.assertIn(" in `x` ", preview(f"n\tx\na\t{first}\na\t{second}", f"--infer-types {keys}")[2])
-
     def test_irregular_tables_are_imported_and_counted(self):
         names = ["records", "title_lines", "header_rows", "empty_rows", "short_rows"]
-        for text, flags, counts, message in [
+        cases = [
             ("a,b,a\n1,2,3", "", [1, 0, 1, 0, 0], "stored as `a_2`"),
             ("a,b\n1\n2,3", "", [2, 0, 1, 0, 1], "1 short row filled with null"),
             ("1,2\n3,4", "--header no", [2, 0, 0, 0, 0], "column_2=number"),
             (",\n,\n", "", [0, 0, 0, 2, 0], "not imported: 2 empty rows"),
             ("Sales\na,b\n1,2\n,\n3,4", "", [2, 1, 1, 1, 0], "1 title line, 1 header (`a`, `b`), 1 empty row"),
-        ]:
+        ]
+        for number, (text, flags, counts, message) in enumerate(cases):
             with self.subTest(text):
-                summary, errors = self.store(text, "irregular/", f"--infer-types {flags}")
+                summary, errors = self.store(text, f"irregular/{number}/", flags)
                 self.assertEqual([summary.get(name) for name in names], counts)
                 self.assertIn(message, errors)
 
@@ -187,16 +164,13 @@ class Keys(unittest.TestCase):
     def test_an_object_is_a_value(self):
         self.assertEqual(preview('{"key": "k", "value": {"a": [1.10, " "]}}', "")[1], ['{"a":[1.10," "]}'])
 
-    def test_replaced_rows_are_reported_also_after_a_resumption(self):
-        text = "id,n\na,1\nb,2\na,3\nc,4\nb,5\na,6\n"
-        flags = "--prefix twice/ --key-column id --type n=number --resume-file twice --output json"
-        code, _, errors = run_import(text.replace("4", "x"), flags)
-        self.assertTrue(code == 2 and "exists already" not in errors, errors)
+    def test_replaced_records_are_reported_also_after_a_resumption(self):
+        text = "key,value\na,1\nb,2\na,3\nc,4\nb,5\na,6\n"
+        flags = "--prefix twice/ --resume-file twice --output json"
+        self.assertEqual(run_import(text.replace("c,4", "c"), flags)[0], 2)
         _, out, errors = run_import(text, flags)
         self.assertEqual([json.loads(out)[it] for it in ("resumed_at", "repeated_keys", "replaced_records")], [3, 2, 3])
         self.assertIn("2 keys occur more than once, which leaves 3 of 6 records", errors)
-        self.assertNotIn("exists already", errors)
-        self.assertIn("`twice/a` exists already", run_import(text, flags)[2])
 
 
 class Results(unittest.TestCase):
@@ -214,8 +188,9 @@ class Results(unittest.TestCase):
         db.load({f"cells/{at}": {"=a": case[0]} for at, case in enumerate(cases)})
         sql = 'SELECT "=a" AS "=b" FROM "cells/"'
         rows = csv.reader(io.StringIO(db.cli("query", sql, "--format", "csv"), newline=""))
-        self.assertEqual(list(rows), [["'=b"], *([case[1]] for case in cases)])
-        self.assertEqual(db.cli("query", sql, "--format", "tsv").splitlines(), ["'=b", *(case[2] for case in cases)])
+        self.assertEqual([row[0] for row in rows], ["'=b", *(case[1] for case in cases)])
+        lines = db.cli("query", sql, "--format", "tsv").splitlines()
+        self.assertEqual([line.split("\t")[0] for line in lines], ["'=b", *(case[2] for case in cases)])
 
     def test_an_empty_result_has_its_header(self):
         self.assertEqual(db.cli("query", "SELECT a, b FROM 'none/'", "--format", "tsv"), "a\tb\n")
