@@ -119,8 +119,8 @@ class NothingIsLost(unittest.TestCase):
             self.assertNotIn("--header", preview(text, "--infer-types")[2])
 
     def test_files_with_different_types_need_a_cast(self):
-        self.store("n,sold\na,5\nb,6", "sold/1/", "--infer-types")
-        self.store("n,sold\nc,70\nd,some", "sold/2/", "--infer-types")
+        self.store("name,sold\na,5\nb,6", "sold/1/", "--infer-types")
+        self.store("name,sold\nc,70\nd,some", "sold/2/", "--infer-types")
         self.assertIn("`sold` has the type text", db.run("rangedb-cli", "query", "SELECT sum(sold) FROM 'sold/'")[2])
         total, errors = self.ask("SELECT sum(CAST(nullif(sold, 'some') AS REAL)) FROM 'sold/'")
         self.assertEqual((total, "notice" in errors), ("81", False))
