@@ -86,7 +86,7 @@ class Mixed(unittest.TestCase):
 
     def test_text_in_double_quotes_is_an_error_unless_a_row_has_that_field(self) -> None:
         table("name", {190: '{"name": "x", "Nick Name": "x"}'}, "n", usual='{"name": "Ann", "n": %d}')
-        for rest in ['name = "Ann"', 'n = 1 AND name IN ("Ann", "Bob")', 'lower(name) != lower("Ann") OR n = 1 LIMIT 1']:
+        for rest in ['name = "Ann"', 'n = 1 AND name IN (name, "Ann")', 'lower(name) != lower("Ann") OR n = 1 LIMIT 1']:
             self.fails("single quotes: 'Ann'", f"SELECT n FROM 'name/' WHERE {rest}")
         for rest in ['n = 1 AND name = "Nick Name"', "name = Ann", 'n > "Ann"', 'name = _value."Ann"']:
             self.gives([], f"SELECT n FROM 'name/' WHERE {rest}")
