@@ -5,6 +5,7 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::escape;
 use crate::support::progress;
+use futures::StreamExt as _;
 use indicatif::HumanCount;
 use nix::unistd::{getpid, tcgetpgrp};
 use rangedb_client::{Client, RangeQuery};
@@ -91,11 +92,17 @@ fn is_yes(answer: &[u8]) -> bool {
 /// there is no key.
 pub async fn counted_keys(client: &Client, query: RangeQuery) -> Option<String> {
     let impatient = client.with_timeout(FIGURES_TIMEOUT);
-    match progress::during("counting keys", impatient.count(query)).await {
-        Ok(0) => None,
+    match progress::during("counting keys", impatient.count(query.clone())).await {
+        // A count leaves out the keys of locks, without which a second holder could enter.
+        Ok(0) => may_have_keys(&impatient, query).await.then(|| "the keys of locks".to_owned()),
         Ok(count) => Some(keys(count)),
         Err(_) => Some("all keys".to_owned()),
     }
+}
+
+async fn may_have_keys(client: &Client, query: RangeQuery) -> bool {
+    let Ok(mut entries) = client.range(query.keys_only().limit(1)).await else { return true };
+    entries.next().await.is_some()
 }
 
 /// `1 key` or `1,204 keys`.

@@ -41,6 +41,14 @@ def test_counts_skip_exactly_the_keys_of_a_lock(database: Process, client: Clien
     assert client.query("SELECT count(*) AS n FROM $1", [orders]).rows == [{"n": 6}]
 
 
+def test_a_command_asks_before_it_endangers_only_locks(database: Process, client: Client, prefix: str) -> None:
+    line = [program("rangedb-cli"), "--endpoints", database.address, "admin", "keyspaces", "set", prefix]
+    line += ["--bytes-max", "1GiB", "--evict", "lru"]
+    with client.lock(prefix + "1"):
+        result = subprocess.run(line, env=ENVIRONMENT, capture_output=True, text=True, timeout=WAIT_SECONDS)
+    assert result.returncode != 0 and "the keys of locks" in result.stderr
+
+
 def test_every_plan_skips_the_keys_of_a_lock(database: Process, client: Client, orders: str) -> None:
     index = f"i{uuid.uuid4().hex}"
     # Rows that no query selects, so that an index pays.

@@ -443,7 +443,7 @@ class Client:
 
         After `timeout` seconds the call raises `LockTimeout`. `value` describes the holder
         to others. A lock is not re-entrant, and waiting callers get it in any order. Its keys begin with
-        `NAME/.lock/`, so choose a name apart from the data, such as "locks/reports".
+        `NAME/.lock/`: queries and counts skip them, while ranges and watches show them.
         """
         return Lock(block_on(self._client.lock(name, ttl=ttl, timeout=timeout, value=value)))
 

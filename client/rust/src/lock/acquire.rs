@@ -62,7 +62,7 @@ impl LockOptions {
 
 impl Client {
     /// Acquires a lock, and waits as long as it has another holder or the cluster is unavailable. Clients in all
-    /// languages exclude each other. The keys of the lock begin with `NAME/.lock/`, so choose a name apart from the data.
+    /// languages exclude each other. The keys of the lock begin with `NAME/.lock/`; queries and counts skip them.
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::LockError> {
