@@ -29,13 +29,7 @@ pub struct Row {
 /// A row whose name ends with "16 ranges" must also equal the one with "2 ranges".
 pub fn all() -> Vec<Row> {
     use NativeCall::*;
-    let row = |name, call, ranges, goals| Row {
-        name,
-        call: Call::Native(call),
-        ranges,
-        goals,
-        rounds: [0; 2],
-    };
+    let row = |name, call, ranges, goals| Row { name, call: Call::Native(call), ranges, goals };
     let etcd = |name, call, goals| Row { name, call: Call::Etcd(call), ranges: 1, goals };
     let txn = |read, written| Optimistic { read, written };
     vec![
