@@ -88,6 +88,9 @@ async fn batches_are_atomic_and_conditional() -> Result<()> {
     ensure!(done["current"][0]["value"] == "1" && done["current"][1].is_null(), "{done}");
     let failed = post(&address, "/batch", &conditional(&written["version"])).await?.json()?;
     ensure!(failed["succeeded"] == false && failed["values"] == json!([null]), "{failed}");
+    let unset = json!({ "conditions": null, "then": [{ "op": "put", "key": "a", "value": "3" }] });
+    let refused = post(&address, "/batch", &unset).await?.json()?;
+    ensure!(refused["status"] == 400 && refused["field"] == "conditions", "{refused}");
     ensure!(client.get("a").await?.context("a")?.value == "2");
     cluster.finish(&[]).await
 }

@@ -1,7 +1,7 @@
 //! Queries: the request, and the parts of a result. Invariant: parameters and cells are passed on as their text, so no
 //! number is rounded.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
@@ -19,11 +19,17 @@ pub struct QueryJson {
     /// Scans every range, also if an index fits.
     #[serde(default)]
     pub no_index: bool,
-    /// Asks for one page of `LIMIT` rows: empty for the first page, and otherwise the `cursor` of the previous one.
+    /// Asks for one page of `LIMIT` rows: empty or null for the first page, and otherwise the `cursor` of the previous one.
+    #[serde(default, deserialize_with = "null_as_empty")]
     pub cursor: Option<String>,
     /// Continues the `cursor` in the latest data, so that it never expires. Rows may then be missed or repeated.
     #[serde(default)]
     pub latest: bool,
+}
+
+/// A loop over pages often begins with null. Read as a missing member, that would end it after the first page.
+fn null_as_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(Option::<String>::deserialize(deserializer)?.unwrap_or_default()))
 }
 
 /// The work that a query has taken.

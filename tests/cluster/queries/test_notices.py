@@ -72,6 +72,7 @@ class Notices(unittest.TestCase):
     def test_a_cursor_is_returned_on_request_and_keeps_its_version(self):
         sql = "SELECT most FROM 'days/' ORDER BY most DESC LIMIT 2"
         self.assertNotIn("cursor", self.query(sql))
+        self.assertIn("cursor", self.query(sql, cursor=None))
         first = self.query(sql, cursor="")
         second = self.query(sql, cursor=first["cursor"], target="/query?max_age_ms=5000")
         self.assertEqual((second["rows"], second["version"]), ([[297], [296]], first["version"]))
