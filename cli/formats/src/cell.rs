@@ -7,28 +7,12 @@ use super::object::push_string;
 use super::{BadRecord, excerpt};
 
 /// What programs write for a missing number or boolean. In a column of text they are text: `NA` is also Namibia.
-const MISSING: [&str; 20] = [
-    "null",
-    "na",
-    "n/a",
-    "n.a.",
-    "nan",
-    "none",
-    "\\n",
-    "-",
-    "?",
-    "inf",
-    "-inf",
-    "infinity",
-    "-infinity",
-    "#n/a",
-    "#div/0!",
-    "#value!",
-    "#ref!",
-    "#num!",
-    "#name?",
-    "#null!",
+const MISSING: [&str; 16] = [
+    "null", "na", "n/a", "n.a.", "nan", "none", "\\n", "-", "?", "#n/a", "#div/0!", "#value!",
+    "#ref!", "#num!", "#name?", "#null!",
 ];
+/// JSON has no number for these, so they become null, but only in a column whose type the user has given.
+const INFINITE: [&str; 4] = ["inf", "-inf", "infinity", "-infinity"];
 /// Besides the point and the comma, these may separate thousands.
 const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 /// Programs that read JSON into doubles round larger whole numbers.
@@ -85,7 +69,12 @@ impl ColumnType {
 }
 
 pub fn is_missing(text: &str) -> bool {
-    !text.ends_with(|it: char| it.is_ascii_digit()) && is_among(text, &MISSING)
+    !text.ends_with(|it: char| it.is_ascii_digit())
+        && (is_among(text, &MISSING) || is_infinite(text))
+}
+
+pub fn is_infinite(text: &str) -> bool {
+    is_among(text, &INFINITE)
 }
 
 pub fn is_among(text: &str, words: &[&str]) -> bool {

@@ -3,7 +3,7 @@
 //! Invariants: a column gets a type only if every cell fits it; a column with two readings gets none.
 
 use super::amount::{Amount, is_currency};
-use super::cell::{ColumnType, Numeral, has_bare_exponent, is_among, is_missing};
+use super::cell::{ColumnType, Numeral, has_bare_exponent, is_among, is_infinite, is_missing};
 use super::excerpt;
 use super::spellings::{Fractions, Spellings};
 
@@ -45,6 +45,7 @@ pub struct Evidence {
     bare_numbers: u64,
     has_other_than_null: bool,
     missing: Option<Example>,
+    infinite: Option<Example>,
     id: Option<Example>,
     no_number: Option<Example>,
     /// Numbers only with a decimal point, only with a decimal comma, and with both but of different sizes.
@@ -82,6 +83,9 @@ impl Evidence {
     pub fn add(&mut self, line: u64, text: &str, column: usize, spellings: &mut Spellings) {
         self.has_other_than_null |= !is_among(text, &["null"]);
         if is_missing(text) {
+            if is_infinite(text) {
+                note(&mut self.infinite, line, text);
+            }
             return note(&mut self.missing, line, text);
         }
         self.values += 1;
@@ -190,6 +194,7 @@ impl Evidence {
             || self.unit.is_some()
             || (self.has_long_negated && self.negated_numbers < self.numbers);
         let doubts = [
+            (self.infinite.as_ref(), "is no number of JSON, and is null in a column of numbers"),
             (self.code.as_ref(), "may be a code, or a number with an exponent"),
             (
                 self.telephone.as_ref().filter(|_| self.telephones == self.numbers),

@@ -7,6 +7,7 @@ import io
 import itertools
 import json
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import harness
@@ -76,6 +77,23 @@ class ReplacedRows(ImportCase):
         self.refuses("empty.csv", "item,sold\n", "--infer-types --replace", "with rows", prefix)
         self.imports("-", self.FEBRUARY, "--infer-types --replace", prefix)
         self.assertEqual([row["sold"] for row in rows(prefix)], [40, 50, 0])
+
+    def test_a_shorter_table_leaves_no_rows_of_the_longer_one_unasked(self) -> None:
+        prefix = self.imports("january.csv", self.JANUARY)
+        self.refuses("mended.csv", self.JANUARY.removesuffix("desk,3\n"), "--infer-types", "--replace", prefix)
+
+    def test_concurrent_imports_replace_no_rows_of_each_other(self) -> None:
+        def run(file: int, prefix: str, flags: str) -> int:
+            text = "file,line\n" + "".join(f"{file},{line}\n" for line in range(500))
+            return run_import(f"part{file}.csv", text, prefix, f"--infer-types {flags}")[0]
+
+        for flags, accepted in [("", 1), ("--append", 4)]:
+            with self.subTest(flags), ThreadPoolExecutor(4) as pool:
+                prefix = next(prefixes)
+                codes = list(pool.map(run, range(4), [prefix] * 4, [flags] * 4))
+                self.assertEqual(sorted(codes), [0] * accepted + [2] * (4 - accepted))
+                expected = [(file, line) for file in range(4) if codes[file] == 0 for line in range(500)]
+                self.assertEqual(sorted((row["file"], row["line"]) for row in rows(prefix)), expected)
 
     def test_rows_with_a_key_column_replace_others_only_on_request(self) -> None:
         flags = "--key-column item --infer-types"
@@ -157,6 +175,11 @@ class Types(ImportCase):
     def test_two_spellings_of_one_number_stay_text(self) -> None:
         self.assertEqual(self.column("n,x\na,1.2\nb,1.20\n"), ["1.2", "1.20"])
         self.assertEqual(self.column("n,x\na,2.50\nb,3\nc,2.50\n"), [2.5, 3, 2.5])
+
+    def test_an_infinite_number_becomes_null_only_on_request(self) -> None:
+        text = "n,x\na,1\nb,inf\nc,2\n"
+        self.refuses("a.csv", text, "--infer-types", "x=number")
+        self.assertEqual(self.column(text, "--type x=number"), [1, None, 2])
 
     def test_the_separator_decides_about_a_point(self) -> None:
         self.assertEqual(self.column("n,x\na,126.329\nb,218.095\n"), [126.329, 218.095])

@@ -209,7 +209,7 @@ async fn write(
     Ok(ImportedJson { records, resumed_at, seconds, tally })
 }
 
-/// Numbers the rows for `--append`, and refuses those that would replace others unasked. For `--replace`, returns the
+/// Numbers the rows, and refuses those that would replace others unasked. For `--replace`, returns the
 /// prefix and the number after which its rows must be deleted.
 async fn prepare(
     file: &mut CheckedFile,
@@ -226,25 +226,10 @@ async fn prepare(
         }
         return Ok(file.kind.are_numbered.then_some((prefix, file.records)));
     }
-    let mut unsaved = None;
-    if arguments.append && file.kind.are_numbered {
-        let earlier = state.as_deref().map_or(Ok(None), StateFile::load)?;
-        let rows_before = match &earlier {
-            Some(progress) => progress.rows_before.unwrap_or(0),
-            None => stored_rows::last_number(database, &prefix).await?,
-        };
-        file.number_after(&prefix, rows_before);
-        if let Some(state) = state {
-            state.rows_before = Some(rows_before);
-            unsaved = earlier.is_none().then(|| state.clone());
-        }
-    }
-    if arguments.append || file.kind.are_rows {
+    if file.kind.are_numbered {
+        stored_rows::number(database, file, &prefix, arguments.append, state).await?;
+    } else if arguments.append || file.kind.are_rows {
         stored_rows::check_none_is_replaced(database, file).await?;
-    }
-    // A run that is interrupted in its first window must not be appended again.
-    if let Some(state) = unsaved {
-        try_blocking(move || state.save(Progress::default())).await?;
     }
     Ok(None)
 }

@@ -1,17 +1,104 @@
 //! The rows that are stored where a table is about to be imported.
+//!
+//! Invariant: an import writes its first and its last numbered row atomically before all others, if both are absent. So
+//! concurrent imports never share a number: two that begin at the same one collide there, and a later one sees the last row.
 
 use super::checked::CheckedFile;
+use super::resume::{Progress, StateFile};
 use crate::data::keys::Database;
 use crate::support::exit::Failure;
+use crate::support::user_file::try_blocking;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_cli_formats::{Record, excerpt, of_row_number, row_number};
-use rangedb_client::{Error, RangeQuery};
+use rangedb_client::{Conditional, Error, Operations, RangeQuery};
 use std::pin::pin;
 
 const CONCURRENT_READS_MAX: usize = 4;
 /// The keys of one read, and of one deletion.
 const PAGE_KEYS_MAX: u32 = 10_000;
+/// Each attempt but the last has lost its numbers to another import.
+const NUMBERING_ATTEMPTS_MAX: usize = 1000;
+const NUMBERED_REMEDY: &str =
+    "give --append to add the rows to the stored ones, --replace to put them in their place";
+
+/// Chooses the numbers of the rows, and refuses a file that would mix with the stored table unasked.
+pub async fn number(
+    database: &Database,
+    file: &mut CheckedFile,
+    prefix: &[u8],
+    appends: bool,
+    state: Option<&mut StateFile>,
+) -> Result<(), Failure> {
+    let earlier = state.as_deref().map_or(Ok(None), StateFile::load)?;
+    let mut state = state.filter(|_| appends);
+    if let Some(earlier) = earlier {
+        if let Some(state) = state {
+            let rows_before = earlier.rows_before.unwrap_or(0);
+            state.rows_before = Some(rows_before);
+            file.number_after(prefix, rows_before);
+        }
+        return check_none_is_replaced(database, file).await;
+    }
+    for _ in 0..NUMBERING_ATTEMPTS_MAX {
+        let stored = last_number(database, prefix).await?;
+        if stored > 0 && !appends {
+            return check_is_same_table(database, file, stored).await;
+        }
+        file.number_after(prefix, stored);
+        let ends = first_and_last(file).await?;
+        // A run that is interrupted in its first window must not be appended again.
+        if let Some(state) = state.as_deref_mut() {
+            state.rows_before = Some(stored);
+            let state = state.clone();
+            try_blocking(move || state.save(Progress::default())).await?;
+        }
+        if put_if_absent(database, ends).await? {
+            return Ok(());
+        }
+        if let Some(state) = &state {
+            state.remove()?;
+        }
+    }
+    Err(Failure::not_met("other imports keep adding rows to the prefix; nothing was written"))
+}
+
+async fn first_and_last(file: &CheckedFile) -> Result<Vec<Record>, Failure> {
+    let (mut batches, mut ends) = (file.source().await?.read(), Vec::new());
+    while let Some(batch) = batches.recv().await {
+        ends.extend(batch?);
+        if ends.len() > 2 {
+            ends.drain(1..ends.len() - 1);
+        }
+    }
+    Ok(ends)
+}
+
+async fn put_if_absent(database: &Database, records: Vec<Record>) -> Result<bool, Failure> {
+    let (mut call, mut puts) = (Conditional::new(), Operations::new());
+    for Record { key, value, ttl } in records {
+        call = call.absent(key.clone());
+        puts = match ttl {
+            Some(ttl) => puts.put_with_ttl(key, value, ttl),
+            None => puts.put(key, value),
+        };
+    }
+    Ok(database.client().conditional(call.then(puts)).await?.succeeded)
+}
+
+/// Refuses a file that changes one of the `stored` rows, or that would leave some behind its own.
+async fn check_is_same_table(
+    database: &Database,
+    file: &CheckedFile,
+    stored: u64,
+) -> Result<(), Failure> {
+    if stored > file.records {
+        return Err(Failure::usage(format!(
+            "rows are stored up to the number {stored}; {NUMBERED_REMEDY}, or another --prefix"
+        )));
+    }
+    check_none_is_replaced(database, file).await
+}
 
 /// Refuses a file that would change a stored value. An equal one is harmless, and is what an interrupted run leaves.
 pub async fn check_none_is_replaced(
@@ -30,9 +117,7 @@ pub async fn check_none_is_replaced(
     while let Some(found) = reads.try_next().await? {
         let Some(key) = found else { continue };
         let remedy = match file.kind.are_numbered {
-            true => {
-                "give --append to add the rows to the stored ones, --replace to put them in their place"
-            }
+            true => NUMBERED_REMEDY,
             false => {
                 "give --replace to replace such rows, --append with --key-row-number to keep both"
             }
@@ -58,20 +143,21 @@ async fn replaced_key(
 ) -> Result<Option<Bytes>, Failure> {
     let records = batch?;
     let keys: Vec<_> = records.iter().map(|record| record.key.clone()).collect();
-    let stored = database.client().batch_get(keys).await.map_err(|error| {
-        let is_denied = matches!(error, Error::PermissionDenied { .. });
-        let mut failure = Failure::from(error);
-        if is_denied {
-            failure.message +=
-                "; an import reads the keys of a table first, unless --replace is given";
-        }
-        failure
-    })?;
+    let stored = database.client().batch_get(keys).await.map_err(read_failure)?;
     let differs = |(record, stored): (Record, Option<Bytes>)| {
         stored.is_some_and(|value| value != record.value).then_some(record.key)
     };
     let values = stored.into_iter().map(|found| found.map(|it| it.value));
     Ok(records.into_iter().zip(values).find_map(differs))
+}
+
+fn read_failure(error: Error) -> Failure {
+    let is_denied = matches!(error, Error::PermissionDenied { .. });
+    let mut failure = Failure::from(error);
+    if is_denied {
+        failure.message += "; an import reads the keys of a table first, unless --replace is given";
+    }
+    failure
 }
 
 /// The keys from the row after `number` to the last possible one. Other keys may lie between them.
@@ -82,10 +168,10 @@ fn rows_after(prefix: &[u8], number: u64) -> (Bytes, Bytes) {
 }
 
 /// The highest number of a stored row, or 0.
-pub async fn last_number(database: &Database, prefix: &[u8]) -> Result<u64, Failure> {
+async fn last_number(database: &Database, prefix: &[u8]) -> Result<u64, Failure> {
     let (start, end) = rows_after(prefix, 0);
     let rows = RangeQuery::between(start, end).keys_only().reverse();
-    let mut entries = database.client().range(rows).await?;
+    let mut entries = database.client().range(rows).await.map_err(read_failure)?;
     while let Some(entry) = entries.try_next().await? {
         if let Some(number) = row_number(&entry.key[prefix.len()..]) {
             return Ok(number);
