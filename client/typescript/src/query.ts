@@ -16,7 +16,7 @@ export type Cell = null | boolean | number | bigint | string | Cell[] | { [membe
 export type QueryParameter = Cell | Uint8Array | readonly QueryParameter[];
 
 export interface QueryOptions extends ReadOptions {
-  /** Scans every range, also if an index fits. The result is the same. */
+  /** Scans every range, also if an index fits. A result is the same, but a scan may meet more rows of a wrong type. */
   noIndex?: boolean | undefined;
   /** Asks for one page of `LIMIT` rows: `undefined` or `""` for the first page, and then the `cursor` of the previous result. */
   cursor?: string | null | undefined;

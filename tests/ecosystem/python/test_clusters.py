@@ -3,11 +3,14 @@
 import asyncio
 import pickle
 
+import grpc
 import pytest
 from databases import STOP_SECONDS
 from launcher import Launcher
 from lossy import LossyGateway
 from rangedb import AsyncClient, Client, InvalidArgument, OutcomeUnknown, RangeDBError
+from rangedb.v1.key_value_pb2 import GetRequest
+from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 
 CLUSTERS = "different clusters"
 TIMEOUT = 20
@@ -54,14 +57,19 @@ def test_a_client_stays_with_its_cluster(other, tmp_path):
 
     with Client(other.address, timeout=TIMEOUT) as db, db.watch("quiet") as changes:
         db.put("invoice", "41")
+        get, request = KeyValueStub(db.channel()).Get, GetRequest(key=b"invoice")
         restart(None, aside="volume")
         for call in (lambda: db.increment("invoice"), lambda: db.get("invoice"), lambda: changes.poll(TIMEOUT)):
             with pytest.raises(InvalidArgument, match="has been replaced"):
                 call()
+        for call in (get, get.with_call):
+            with pytest.raises(grpc.RpcError, match="cluster"):
+                call(request, metadata=[("own", "header")], timeout=TIMEOUT)
         with Client(other.address, timeout=TIMEOUT) as new:
             assert new.count() == 0
         restart("volume", aside="empty")
         assert db.increment("invoice") == 42
+        assert get.future(request, timeout=TIMEOUT).result().value == b"42"
 
 
 WRITES = {

@@ -8,7 +8,7 @@ cluster that it has accepted; while gateways of two clusters answer, it expects 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, cast
 
@@ -23,6 +23,7 @@ from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 _EXPECTED_METADATA = "rangedb-expected-cluster"
 _ID_METADATA = "rangedb-cluster-id"
 _UNKNOWN = "unknown"
+_KINDS_OF_CALLS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 # How much longer than for the first gateway a new client waits for the others. One that answers later is checked when
 # it gets a call.
 _FIRST_WAIT = 0.5
@@ -60,14 +61,31 @@ class _Method(partial[Any]):
         return super().__call__(*request, timeout=None if timeout is None else time.CallTimeout(timeout), **options)
 
 
+class _LentMethod:
+    """A method of a channel that the application has. It adds the cluster to the caller's metadata."""
+
+    def __init__(self, method: Any, cluster: str) -> None:
+        self._method, self._cluster = method, cluster
+
+    def __call__(self, *arguments: Any, metadata: Iterable[Any] | None = None, **options: Any) -> Any:
+        return self._method(*arguments, metadata=(*(metadata or ()), (_EXPECTED_METADATA, self._cluster)), **options)
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._method, name)
+        return _LentMethod(member, self._cluster) if name in ("future", "with_call") else member
+
+
 class _NamingChannel:
     """Gives generated stubs methods that send the expected cluster."""
 
     def __init__(self, channel: Any, wrap: Callable[[Any], Any]) -> None:
         self._channel, self._wrap = channel, wrap
 
-    def __getattr__(self, kind: str) -> Any:
-        return lambda *arguments, **options: self._wrap(getattr(self._channel, kind)(*arguments, **options))
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._channel, name)
+        if name not in _KINDS_OF_CALLS:
+            return member
+        return lambda *arguments, **options: self._wrap(member(*arguments, **options))
 
 
 def channel_of_cluster(channel: Any, cluster: str) -> Any:
@@ -92,6 +110,11 @@ class Cluster:
     def channel(self, channel: Any) -> Any:
         """The channel for stubs whose calls only the expected cluster accepts."""
         return _NamingChannel(channel, self._wrap)
+
+    def lend(self, channel: Any) -> Any:
+        """The channel for stubs of the application, which only the accepted cluster answers."""
+        used = self.used
+        return _NamingChannel(channel, lambda method: _LentMethod(method, used)) if used else channel
 
     def forget_channels(self) -> None:
         self._methods = []

@@ -371,7 +371,8 @@ class AsyncClient:
             gateway.is_lent = True
             return gateway
 
-        channel: aio.Channel = (await self._gateways.call(attempt, self._seconds(timeout))).channel
+        gateway = await self._gateways.call(attempt, self._seconds(timeout))
+        channel: aio.Channel = self._gateways.cluster.lend(gateway.channel)
         return channel
 
     def hold(
