@@ -76,18 +76,20 @@ async fn no_read_shows_a_half_restored_target() -> Result<()> {
     };
     let restore = backups.restore(request).await?.into_inner().job_id;
     let (impatient, mut refusals) = (cut_off.with_timeout(CALL_TIME), 0);
-    let mut transaction = None;
+    let (mut transaction, mut version) = (None, None);
     loop {
         let is_refused = check_reads(&impatient).await?;
         ensure!(cut_off.get(key("data", 0)).await?.is_some(), "other keys stay readable");
         let (change, begun) =
             (changes.next().now_or_never(), client.begin(Default::default()).await?);
+        let now = client.put("other", "").await?;
         if has_succeeded(&client, restore).await? {
             break;
         }
         ensure!(change.is_none(), "a watch delivers {change:?}");
         refusals += u32::from(is_refused);
         transaction = transaction.or(is_refused.then_some(begun));
+        version = version.or(is_refused.then_some(now));
     }
     ensure!(refusals > 0, "no read was refused");
     ensure!(cut_off.count(RangeQuery::prefix("copy/")).await? == KEYS);
@@ -97,6 +99,8 @@ async fn no_read_shows_a_half_restored_target() -> Result<()> {
     wait::until("the target is open", LIMIT, async || Ok(client.get(last.clone()).await?)).await?;
     let late = transaction.context("no transaction")?.get(last.clone()).await;
     ensure!(late.is_err(), "a transaction from the time of the restore reads {late:?}");
+    let late = cut_off.get_at(last.clone(), version.context("no version")?).await;
+    ensure!(late.is_err(), "a get at a version from the time of the restore reads {late:?}");
     let newcomer = cluster.client_of(0).await?;
     ensure!(newcomer.get_with(last, Consistency::Stale(LIMIT)).await?.is_some());
     drop((cut, changes));

@@ -26,7 +26,9 @@ impl PublishedGuards {
     pub fn publish(&self, state: &State) {
         let present = guards_of(state);
         self.guards.send_if_modified(|published| {
-            let changed = published.guards != present.guards || published.jobs != present.jobs;
+            let changed = published.guards != present.guards
+                || published.jobs != present.jobs
+                || published.targets != present.targets;
             if changed {
                 *published = present;
             }
@@ -71,5 +73,16 @@ fn guards_of(state: &State) -> wire::WriteGuards {
         job_id,
         parts: spans.into_iter().map(part).collect(),
     });
-    wire::WriteGuards { guards, jobs: jobs.collect(), revision: state.revision() }
+    let targets = state.job_targets().map(|(job, prefix)| wire::JobTarget {
+        job_id: job.id,
+        prefix: prefix.to_vec().into(),
+        began_version: job.started.0,
+        opened_version: job.opened.filter(|_| !job.progress.closed).map_or(0, |it| it.0),
+    });
+    wire::WriteGuards {
+        guards,
+        jobs: jobs.collect(),
+        targets: targets.collect(),
+        revision: state.revision(),
+    }
 }

@@ -56,6 +56,14 @@ impl State {
             .map(|(id, target)| (id, Span::of_prefix(target).without(&self.linked_spans())))
     }
 
+    /// The jobs whose targets are guarded, or were half written at some versions, with these targets.
+    pub fn job_targets(&self) -> impl Iterator<Item = (&Job, &[u8])> {
+        let guarded = self.guarded_job_ids();
+        let jobs = self.backup_jobs.values();
+        jobs.filter(move |job| job.opened.is_some() || guarded.contains(&job.id))
+            .filter_map(|job| Some((job, job.task.target()?)))
+    }
+
     /// The keys that links write, in key order.
     pub(super) fn linked_spans(&self) -> Vec<Span> {
         let mut linked: Vec<_> =

@@ -1,5 +1,5 @@
-//! Refuses the reads of applications in the keys that a restore or a rewind has closed. Gateways refuse them too, but one
-//! that is cut off from placement does not know of the job.
+//! Refuses the reads of applications in the keys that a restore or a rewind has closed, and later at the versions
+//! of that time. Gateways refuse them too, but one that is cut off from placement does not know of the job.
 
 use super::decode::DecodedRequest;
 use super::metrics::Kind;
@@ -18,7 +18,13 @@ pub(super) fn check(request: &DecodedRequest, guards: &WriteGuards) -> Result<()
     if !request.obeys_job_guards {
         return Ok(());
     }
-    guards.check_read(|span| request.operation.reads(span))
+    let (operation, version) = (&request.operation, request.operation.read_version());
+    guards.check_read(|span| operation.reads(span))?;
+    // A watch may receive the writes of a job that has ended.
+    if version.is_zero() || matches!(operation.kind(), Kind::History) {
+        return Ok(());
+    }
+    guards.check_version(version, |span| operation.reads(span))
 }
 
 /// The error for a request that [`check`] has refused. The job may have ended since the node's last timestamp, so a new one

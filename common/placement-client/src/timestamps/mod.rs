@@ -72,6 +72,7 @@ pub struct GuardedJobs {
     /// Saves the lock in the usual case.
     has_any: AtomicBool,
     starts: AtomicU64,
+    ended: Mutex<(u64, Timestamp)>,
 }
 
 impl GuardedJobs {
@@ -95,10 +96,19 @@ impl GuardedJobs {
         self.starts.load(Ordering::Acquire)
     }
 
+    /// The highest id that is no longer named, and a timestamp that follows all such jobs. Zeros if there is none.
+    pub fn ended(&self) -> (u64, Timestamp) {
+        if self.starts() == 0 { (0, Timestamp::ZERO) } else { *self.ended.lock() }
+    }
+
     /// Takes the ids that came with a timestamp, unless those of a later one are known.
     pub fn update(&self, version: Timestamp, ids: Vec<u64>) {
         let mut named = self.named.lock();
         if version > named.0 {
+            if let Some(id) = named.1.iter().filter(|id| !ids.contains(id)).max() {
+                let mut ended = self.ended.lock();
+                *ended = (ended.0.max(*id), version);
+            }
             self.has_any.store(!ids.is_empty(), Ordering::Release);
             if ids.iter().any(|id| !named.1.contains(id)) {
                 self.starts.fetch_add(1, Ordering::AcqRel);

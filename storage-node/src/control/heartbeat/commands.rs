@@ -5,7 +5,7 @@ use super::report::ReplicaStatuses;
 use crate::control::recovery::RecoveryExecutor;
 use crate::control::split::{SplitAt, SplitCommand, Splitter};
 use crate::execution::keyspaces::{Eviction, KeyspaceRule, KeyspaceTable};
-use crate::execution::state::{ExecutionStates, WriteGuard, WriteGuards};
+use crate::execution::state::{ExecutionStates, JobTarget, WriteGuard, WriteGuards};
 use crate::settings::ClusterSettings;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -21,7 +21,9 @@ use rangedb_proto::internal::v1::node_report::Report;
 use rangedb_proto::internal::v1::replica_change::Kind;
 use rangedb_proto::v1 as public;
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_types::{DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span};
+use rangedb_types::{
+    DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -233,6 +235,13 @@ impl CommandHandler {
         };
         let jobs =
             command.jobs.iter().map(|job| (job.job_id, job.parts.iter().map(span).collect()));
+        let targets = command.targets.iter().map(|target| JobTarget {
+            job_id: target.job_id,
+            span: Span::of_prefix(&target.prefix),
+            began: Timestamp(target.began_version),
+            opened: (target.opened_version != 0).then_some(Timestamp(target.opened_version)),
+        });
+        self.write_guards.replace_targets(targets.collect());
         self.write_guards.replace_jobs(jobs.collect());
         self.write_guards.replace(command.guards.into_iter().map(guard).collect());
         Report::EnforcedWriteGuards(wire::EnforcedWriteGuards { revision: command.revision })

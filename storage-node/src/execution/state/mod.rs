@@ -23,7 +23,7 @@ pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{KeySpread, StepKind, Traffic, TrafficTotals};
 pub use wait_table::{ReservedSpans, WaitGuard, WaitKind, WaitTable};
 pub use write_floor::WriteFloor;
-pub use write_guards::{WriteGuard, WriteGuards};
+pub use write_guards::{JobTarget, WriteGuard, WriteGuards};
 
 use crate::execution::keyspaces::KeyspaceTable;
 use crate::execution::latch::Latches;

@@ -10,13 +10,13 @@
 //!
 //! The guard of such a job refuses reads too. A node knows of the job before it has any of its writes: a leader from their
 //! timestamps, and a follower from the leader's frames. So a read shows none of them if no guard refused it when it began,
-//! and no job was added until it ended.
+//! and no job was added until it ended. After the job, reads at versions from its time are refused.
 
 use crate::execution::error::RequestError;
 use parking_lot::RwLock;
 use rangedb_placement_client::GuardedJobs;
 use rangedb_types::key::is_system_key;
-use rangedb_types::{Span, planted};
+use rangedb_types::{Span, Timestamp, planted};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,6 +39,23 @@ pub struct WriteGuard {
     pub name: String,
 }
 
+/// The keys of a restore or a rewind, and the versions between which they may be half written.
+#[derive(Clone, Debug)]
+pub struct JobTarget {
+    pub job_id: u64,
+    pub span: Span,
+    pub began: Timestamp,
+    /// `None` while the keys are closed.
+    pub opened: Option<Timestamp>,
+}
+
+/// The targets that placement has listed last.
+struct ListedTargets {
+    targets: Vec<JobTarget>,
+    /// A job with a higher id has begun after the list was made.
+    job_id_max: u64,
+}
+
 /// The guards of a node. The default has none.
 pub struct WriteGuards {
     /// `None` until placement has sent the guards.
@@ -47,6 +64,7 @@ pub struct WriteGuards {
     is_empty: AtomicBool,
     /// By job id, the spans that only this restore or rewind may write.
     job_spans: RwLock<BTreeMap<u64, Vec<Span>>>,
+    listed: RwLock<ListedTargets>,
     guarded_jobs: Arc<GuardedJobs>,
 }
 
@@ -67,6 +85,7 @@ impl WriteGuards {
             guards: RwLock::new(None),
             is_empty: AtomicBool::new(false),
             job_spans: RwLock::new(BTreeMap::new()),
+            listed: RwLock::new(ListedTargets { targets: Vec::new(), job_id_max: 0 }),
             guarded_jobs,
         }
     }
@@ -84,6 +103,15 @@ impl WriteGuards {
         spans.extend(new);
     }
 
+    pub fn replace_targets(&self, targets: Vec<JobTarget>) {
+        // Placement does not list every job that has ended.
+        let known = self.guarded_jobs.ids().into_iter().chain([self.guarded_jobs.ended().0]);
+        let mut listed = self.listed.write();
+        let ids = targets.iter().map(|target| target.job_id).chain(known);
+        listed.job_id_max = ids.fold(listed.job_id_max, u64::max);
+        listed.targets = targets;
+    }
+
     /// The jobs whose guards are in force.
     pub fn jobs(&self) -> &Arc<GuardedJobs> {
         &self.guarded_jobs
@@ -92,6 +120,24 @@ impl WriteGuards {
     /// Checks a read of an application. `reads` tells whether it has keys of a span.
     pub fn check_read(&self, reads: impl Fn(&Span) -> bool) -> Result<(), RequestError> {
         if self.guarded_jobs.is_empty() { Ok(()) } else { self.check_jobs(None, &reads) }
+    }
+
+    /// Refuses a version at which a job had written only some of the keys of a read. Call after [`Self::check_read`].
+    pub fn check_version(
+        &self,
+        version: Timestamp,
+        reads: impl Fn(&Span) -> bool,
+    ) -> Result<(), RequestError> {
+        let (listed, (ended_id, ended_before)) = (self.listed.read(), self.guarded_jobs.ended());
+        if ended_id > listed.job_id_max && version < ended_before {
+            return Err(JOB_NOT_KNOWN);
+        }
+        let unfinished = listed.targets.iter().find(|it| {
+            it.began < version && it.opened.is_none_or(|at| version < at) && reads(&it.span)
+        });
+        unfinished.map_or(Ok(()), |target| {
+            Err(target.opened.map_or(JOB_NOT_KNOWN, |oldest| RequestError::TooOld { oldest }))
+        })
     }
 
     /// True if no guard can refuse a write.

@@ -144,3 +144,24 @@ fn the_guard_of_a_job_holds_while_timestamps_name_it_even_if_the_node_has_missed
     assert_eq!(read(b"k"), Ok(()));
     assert_eq!(guards.check_key(b"k", None), Ok(()));
 }
+
+#[test]
+fn a_version_from_the_time_of_a_job_stays_unreadable() {
+    use crate::execution::state::JobTarget;
+    use rangedb_types::Timestamp;
+    let named = Arc::new(rangedb_placement_client::GuardedJobs::default());
+    let guards = WriteGuards::unknown(Arc::clone(&named));
+    let read = |key: &[u8], at| guards.check_version(Timestamp(at), |span| span.contains(key));
+    let target =
+        |opened| vec![JobTarget { job_id: 9, span: span("k", "l"), began: Timestamp(2), opened }];
+    // The node is cut off from placement, and hears of the job only from its peers.
+    named.update(Timestamp(3), vec![9]);
+    named.update(Timestamp(8), Vec::new());
+    assert!(matches!(read(b"k", 5), Err(RequestError::NotReady(_))));
+    assert_eq!(read(b"k", 8), Ok(()));
+    guards.replace_targets(target(None));
+    assert!(matches!(read(b"k", 5), Err(RequestError::NotReady(_))));
+    guards.replace_targets(target(Some(Timestamp(7))));
+    assert_eq!(read(b"k", 5), Err(RequestError::TooOld { oldest: Timestamp(7) }));
+    assert_eq!([read(b"k", 2), read(b"k", 7), read(b"l", 5)], [Ok(()), Ok(()), Ok(())]);
+}
