@@ -13,10 +13,11 @@ pub const CLOSING_TIME: Duration = Duration::from_secs(1);
 
 pub async fn publish(cluster: LocalCluster) {
     let closed = &cluster.dispatcher.cluster.closed;
-    let replace = |Listing { jobs, links, stores, .. }| {
+    let replace = |Listing { jobs, links, removed_links, stores, .. }| {
         let own_id = cluster.dispatcher.routes.cluster_id().map(|id| id.to_string());
         let restores = jobs.iter().filter_map(|job| restored(job, own_id.as_deref()?));
-        let takeovers = links.iter().filter_map(promoted).chain(restores).collect();
+        let promotions = links.iter().chain(&removed_links).filter_map(promoted);
+        let takeovers = promotions.chain(restores).collect();
         cluster.dispatcher.cluster.history_start.replace_takeovers(takeovers);
         closed.replace_copies(
             links.iter().flat_map(copies).chain(jobs.iter().filter_map(written)).collect(),

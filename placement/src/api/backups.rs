@@ -7,7 +7,8 @@ use super::{
     CALL_TIMEOUT, ResponseStream, Services, etcd_stores, metadata_import, replication, unexpected,
 };
 use crate::state::{
-    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, LINKS, Response as CommandResponse, State,
+    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, LINKS, REMOVED_LINKS,
+    Response as CommandResponse, State,
 };
 use rangedb_host::{blocking, until_next_calls};
 use rangedb_jobs::backup::Change;
@@ -54,6 +55,7 @@ impl PlacementBackups for Services {
             history_start: state.history_start().0,
             etcd_stores: Vec::new(),
             links: state.meta_list(LINKS, "").map(|entry| entry.value).collect(),
+            removed_links: state.meta_list(REMOVED_LINKS, "").map(|entry| entry.value).collect(),
             encrypted_job_ids: (state.backup_jobs().into_iter().map(|job| job.id))
                 .filter(|id| state.backup_key(*id).is_some_and(|key| !key.0.is_empty()))
                 .collect(),

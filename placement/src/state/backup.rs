@@ -5,7 +5,7 @@
 use super::command::{Rejection, Response};
 use super::hold::{HOLD_TTL_MAX, Hold};
 use super::meta::{Change, put};
-use super::replication::{EXPORTS, LINK_CREDENTIALS, LINKS};
+use super::replication::{EXPORTS, LINK_CREDENTIALS, LINKS, REMOVED_LINKS};
 use super::{
     BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, INDEXES, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS,
     State, is_secret,
@@ -147,7 +147,8 @@ impl State {
         let is_exported = |key: &str| {
             let is_in = |prefixes: &[&str]| prefixes.iter().any(|it| key.starts_with(it));
             (with_secrets || !is_secret(key))
-                && !is_in(&[BACKUP_JOBS, HOLDS, &job_keys, LINKS, EXPORTS, LINK_CREDENTIALS])
+                && !is_in(&[BACKUP_JOBS, HOLDS, &job_keys])
+                && !is_in(&[LINKS, REMOVED_LINKS, EXPORTS, LINK_CREDENTIALS])
                 && (!portable || is_in(&PORTABLE))
         };
         let entries = self.meta_list(META_PREFIX, "").filter(|entry| is_exported(&entry.key));

@@ -51,7 +51,7 @@ pub use records::{InvalidStoreId, Locality, MemberRecord, NodeRecord, NodeState,
 pub use recovery::{
     PowerFailure, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version,
 };
-pub use replication::LINKS;
+pub use replication::{LINKS, REMOVED_LINKS};
 pub use seats::{SeatOffer, Seats, ServerRemoval};
 pub use server_recovery::RangeRecovery;
 pub use settings::SettingView;
@@ -495,7 +495,7 @@ impl State {
             (_, Some(json)) if key.starts_with(ETCD_STORES) => {
                 read::<EtcdStore>(key, json)?;
             }
-            (_, Some(json)) if key.starts_with(LINKS) => {
+            (_, Some(json)) if key.starts_with(LINKS) || key.starts_with(REMOVED_LINKS) => {
                 read::<rangedb_jobs::links::Link>(key, json)?;
             }
             (_, Some(json)) if key.starts_with(replication::EXPORTS) => {

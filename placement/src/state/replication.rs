@@ -10,9 +10,14 @@ use rangedb_jobs::links::{
     Change as ReplicationChange, Context, Credentials, Export, Link, LinkState, Records,
 };
 use rangedb_types::{FeatureLevel, Timestamp};
+use std::cmp::Reverse;
 
 /// Links, by id.
 pub const LINKS: &str = "_/cluster/replication/links/";
+/// The latest links that were removed after they had written a standby, by id, each as if it was promoted. Gateways refuse
+/// watches from their source's versions. Feature level 6.
+pub const REMOVED_LINKS: &str = "_/cluster/replication/removed_links/";
+const REMOVED_LINKS_MAX: usize = 32;
 /// Exports, by id.
 pub(super) const EXPORTS: &str = "_/cluster/replication/exports/";
 /// The credentials of links, by id.
@@ -81,6 +86,12 @@ impl State {
         let old = self.replication();
         let new = old.clone().after(change, &context).map_err(Rejection::Replication)?;
         let mut changes = changed_records(&old, &new);
+        if let Some(link) = old.links.iter().find(|old| new.links.iter().all(|it| it.id != old.id))
+            && (link.is_standby() || link.is_promoted())
+            && self.levels.active >= FeatureLevel::SIXTH
+        {
+            changes.extend(self.record_removal(link, now));
+        }
         let mut ids = new.links.iter().map(|it| it.id).chain(new.exports.iter().map(|it| it.id));
         if ids.any(|id| id == context.next_id) {
             changes.push(put(NEXT_ID, &(context.next_id + 1)));
@@ -100,6 +111,20 @@ impl State {
             put_hold(&Hold { hold_id: export.id, version, expires, purpose })
         }));
         Ok(changes)
+    }
+
+    /// The removal of a standby's link makes its keys writable, as a promotion does.
+    fn record_removal(&self, link: &Link, now: Timestamp) -> Vec<Change> {
+        let key_of = |link: &Link| format!("{REMOVED_LINKS}{}", link.id);
+        let mut earlier: Vec<Link> = self.checked_records(REMOVED_LINKS);
+        earlier.sort_unstable_by_key(|it| Reverse(it.id));
+        let dropped = earlier.iter().skip(REMOVED_LINKS_MAX - 1).map(|it| (key_of(it), None));
+        let state = if link.is_promoted() {
+            link.state
+        } else {
+            LinkState::Promoted { local_version: now }
+        };
+        dropped.chain([put(key_of(link), &Link { state, ..link.clone() })]).collect()
     }
 
     /// The hold of a link that fails is not renewed, so it keeps versions for a day at most.
@@ -216,6 +241,21 @@ mod tests {
         apply(&mut state, 1_001, ReplicationChange::Remove { id });
         assert_eq!((state.link_credentials(id), state.guarded_prefixes()), (None, Vec::new()));
         assert_eq!(state.safe_point(at(5_000)), at(1_000), "the replaced keys can be rewound");
+    }
+
+    #[test]
+    fn the_latest_removed_links_are_kept_from_the_sixth_level_on() {
+        for (level, kept) in [(FeatureLevel::FIFTH, 0), (FeatureLevel::SIXTH, REMOVED_LINKS_MAX)] {
+            let (mut state, mut id) = (State::default(), 0);
+            state.levels.active = level;
+            for _ in 0..=REMOVED_LINKS_MAX {
+                id = create(&mut state, Start::Empty);
+                apply(&mut state, 1_000, ReplicationChange::Remove { id });
+            }
+            let removed: Vec<Link> = state.checked_records(REMOVED_LINKS);
+            assert_eq!(removed.len(), kept);
+            assert_eq!(removed.iter().any(|it| it.id == id && it.is_promoted()), kept > 0);
+        }
     }
 
     #[test]

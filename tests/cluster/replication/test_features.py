@@ -136,6 +136,19 @@ class Features(RegionsTest):
         self.assert_watch_too_old("taken/", lost)
         self.assertEqual(west.cli("watch", "taken/", "--from", own, "--limit", 1)["key"], "taken/second")
 
+    def test_the_removal_of_a_link_lets_no_version_of_its_source_pass(self) -> None:
+        east, west = self.east, self.west
+        for name, is_promoted in (("promoted", True), ("unlinked", False)):
+            west.follow(east, name, f"{name}/")
+            west.replication("pause", name)
+            lost = east.put(f"{name}/lost", "1")
+            wait_until("the standby's time has passed the version", lambda lost=lost: west.now() > lost)
+            if is_promoted:
+                west.replication("promote", "--yes", name)
+            west.replication("remove", "--yes", name)
+            west.put(f"{name}/own", "1")
+            self.assert_watch_too_old(f"{name}/", lost)
+
     def test_a_restored_prefix_refuses_watches_from_versions_of_its_source(self) -> None:
         east, west, backups = self.east, self.west, self.east.folder / "moved"
         east.put("moved/kept", "1")

@@ -39,6 +39,8 @@ pub struct Listing {
     pub encrypted_job_ids: Vec<u64>,
     pub stores: Vec<EtcdStore>,
     pub links: Vec<Link>,
+    /// All of them are promoted.
+    pub removed_links: Vec<Link>,
     pub folder_probes: Vec<FolderProbe>,
     pub probed_gateways: u64,
     pub has_users: bool,
@@ -49,6 +51,9 @@ impl Listing {
         let mut jobs =
             listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
         jobs.sort_by_key(|job| job.id);
+        let links = |all: &[String]| -> Result<Vec<Link>, Failure> {
+            all.iter().map(|json| decode(json)).collect()
+        };
         Ok(Self {
             jobs,
             encrypted_job_ids: listed.encrypted_job_ids.clone(),
@@ -56,7 +61,8 @@ impl Listing {
             probed_gateways: listed.probed_gateways,
             has_users: listed.has_users,
             stores: listed.etcd_stores.clone(),
-            links: listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?,
+            links: links(&listed.links)?,
+            removed_links: links(&listed.removed_links)?,
         })
     }
 }
