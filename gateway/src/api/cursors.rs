@@ -33,6 +33,8 @@ pub struct Cursors {
     pub levels: FeatureGate,
     /// The time for fetching the secret from placement, which happens once.
     pub timeout: Duration,
+    /// A sealed cursor opens only with the same bytes. They identify a list; the position of a query has its own checksum.
+    pub scope: Vec<u8>,
 }
 
 impl Cursors {
@@ -52,13 +54,15 @@ impl Cursors {
             _ => None,
         };
         position.map(|it| URL_SAFE_NO_PAD.encode(it)).ok_or_else(|| {
-            let message = "the cursor is damaged or belongs to another query, cluster or release; pass it unchanged, or begin with the first page";
+            let message = "the cursor is damaged or belongs to another query, list, cluster or release; pass it unchanged with the parameters of its first page, or begin with the first page";
             Failure::invalid("cursor", message)
         })
     }
 
     async fn secret(&self) -> Result<hmac::Key, Failure> {
-        self.tokens.key(Instant::now() + self.timeout).await
+        let secret = self.tokens.key(Instant::now() + self.timeout).await?;
+        let scoped = derived(&secret, "cursor scope", &self.scope);
+        Ok(hmac::Key::new(hmac::HMAC_SHA256, scoped.as_ref()))
     }
 }
 

@@ -20,6 +20,7 @@ async fn requests_with_two_readings_are_refused() -> Result<()> {
         ("a late repetition", late_repetition(&client).await),
         ("a used idempotency key", used_key(&client, http).await),
         ("a read at a small number", small_version(&client, http).await),
+        ("a cursor without its bounds", cursor_of_other_list(&client, http).await),
         ("rules that are not given", missing_rules(&client).await),
         ("an empty bound", empty_bounds(&client).await),
         ("an empty prefix", empty_prefixes(&client).await),
@@ -100,6 +101,22 @@ async fn small_version(client: &Client, address: &str) -> Result<()> {
     client.put("early", "1").await?;
     let read = http::get(address, "/keys/early?at=3600").await?;
     ensure!(read.0 == 410, "{read:?}");
+    Ok(())
+}
+
+async fn cursor_of_other_list(client: &Client, address: &str) -> Result<()> {
+    for key in ["list/a/1", "list/a/2", "list/b/1"] {
+        client.put(key, "").await?;
+    }
+    let page = http::get(address, "/keys?prefix=list/a/&limit=1").await?.1;
+    let page: serde_json::Value = serde_json::from_str(&page)?;
+    let cursor = page["cursor"].as_str().context("no cursor")?;
+    for (query, status) in
+        [("limit=5", 400), ("prefix=list/a/&reverse", 400), ("prefix=list/a/", 200)]
+    {
+        let next = http::get(address, &format!("/keys?{query}&cursor={cursor}")).await?;
+        ensure!(next.0 == status, "{query}: {next:?}");
+    }
     Ok(())
 }
 

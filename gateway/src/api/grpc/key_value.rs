@@ -230,7 +230,7 @@ impl KeyValueService {
 
     pub(in crate::api) fn cursors(&self) -> Cursors {
         let (tokens, levels) = (Arc::clone(&self.tokens), self.dispatcher.levels.clone());
-        Cursors { tokens, levels, timeout: self.limits.request_timeout }
+        Cursors { tokens, levels, timeout: self.limits.request_timeout, scope: Vec::new() }
     }
 
     async fn open_range(

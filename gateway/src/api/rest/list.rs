@@ -11,6 +11,7 @@ use super::parameters::{
 use super::problem::Problem;
 use super::query::Query;
 use super::{Rest, accept};
+use crate::api::cursors::Cursors;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
@@ -59,7 +60,7 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
     let entries_max = limit.unwrap_or(ENTRIES).min(ENTRIES_MAX);
     let wanted = if is_stream { limit.unwrap_or(0) } else { entries_max + 1 };
     let mut range = range_request(&call.query)?;
-    let cursors = rest.key_value.cursors();
+    let cursors = Cursors { scope: cursor_scope(&range), ..rest.key_value.cursors() };
     if let Some(sealed) = call.query.parse_value::<String>("cursor")? {
         continue_at(&mut range, Cursor::decode(&cursors.open(&sealed).await?)?)?;
     }
@@ -114,6 +115,13 @@ pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
         return Err(Failure::invalid("count", message));
     }
     Ok(range)
+}
+
+/// The bounds and the direction. A page without its `prefix` or `reverse` would otherwise continue with other keys.
+fn cursor_scope(range: &RangeRequest) -> Vec<u8> {
+    let RangeRequest { start, end, reverse, .. } = range;
+    [&[u8::from(*reverse)][..], &(start.len() as u64).to_be_bytes()[..], &start[..], &end[..]]
+        .concat()
 }
 
 /// Narrows a read to what follows the cursor.
