@@ -92,11 +92,6 @@ impl BatchJson {
             let message = "with conditions, the writes belong to `then` or `otherwise`";
             return Err(InvalidMember::new("writes", message));
         }
-        if conditions.is_none() {
-            let message =
-                "`then` and `otherwise` need `conditions`; for none, send [] or use `writes`";
-            return Err(InvalidMember::new("conditions", message));
-        }
         Ok(Batch::Conditional {
             conditions: convert_all(conditions, ConditionJson::into_condition)?,
             then: convert_all(then, OperationJson::into_operation)?,

@@ -180,11 +180,7 @@ mod tests {
                 };
                 let object: Value =
                     chosen.map(|(_, (name, it))| (name.clone(), value(it))).collect();
-                let mut document = json!({ list: [object] });
-                if list == "then" {
-                    document["conditions"] = json!([]);
-                }
-                let text = document.to_string();
+                let text = json!({ list: [object] }).to_string();
                 let batch = crate::from_slice::<BatchJson>(text.as_bytes());
                 let is_accepted = batch.is_ok_and(|batch| batch.into_batch().is_ok());
                 assert_eq!(allows(&schemas[name], &object), is_accepted, "{text}");
