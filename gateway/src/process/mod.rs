@@ -332,7 +332,13 @@ async fn start_server(
             .spawn(|_| port.serve(ProcessKind::Gateway, services, security.clone(), stop.clone()));
         forwarder.start(security.clone(), &background);
     }
-    let follower = FeatureLevelSync { levels, address, etcd: served_store, failed };
+    let follower = FeatureLevelSync {
+        levels,
+        cluster: Arc::clone(&cluster),
+        address,
+        etcd: served_store,
+        failed,
+    };
     background.run(cluster.follow(follower));
     let grpc = grpc::serve_port(
         services,

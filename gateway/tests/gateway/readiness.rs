@@ -4,7 +4,7 @@ use crate::fake::{Fake, client, until};
 use crate::http::send;
 use rangedb_gateway::Settings;
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -71,7 +71,17 @@ async fn a_stopping_gateway_is_unready_before_it_refuses_calls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_gateway_serves_no_key_and_is_not_healthy_until_it_knows_the_closed_prefixes() {
     let fake = Fake::start(1).await;
-    fake.store.jobs_down.store(true, Ordering::SeqCst);
+    check_closed_during(&fake, &fake.store.jobs_down).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_gateway_serves_no_key_until_it_knows_the_feature_level() {
+    let fake = Fake::start(1).await;
+    check_closed_during(&fake, &fake.store.levels_down).await;
+}
+
+async fn check_closed_during(fake: &Fake, outage: &AtomicBool) {
+    outage.store(true, Ordering::SeqCst);
     let server = rangedb_gateway::start(fake.settings()).await.unwrap();
     let address = format!("http://{}", server.grpc_address());
     let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect().await;
@@ -91,7 +101,7 @@ async fn a_new_gateway_serves_no_key_and_is_not_healthy_until_it_knows_the_close
         let answer = send(&server, request, &[], b"").await;
         assert_eq!(answer.status, 503, "{request}: {}", answer.text());
     }
-    fake.store.jobs_down.store(false, Ordering::SeqCst);
+    outage.store(false, Ordering::SeqCst);
     for service in ["", "rangedb.v1.KeyValue"] {
         until("it is healthy", async || status(service).await == ServingStatus::Serving).await;
     }

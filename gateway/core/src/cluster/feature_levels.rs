@@ -3,11 +3,12 @@
 //! The gateway reports the levels that it supports, and acknowledges the cluster's level. Invariant: a gateway that
 //! does not support the cluster's target level stops with an error; any other failure is retried.
 
-use super::{FeedEnd, OPEN_TIMEOUT, PlacementFeed, RETRY_PAUSE_MAX};
+use super::{Cluster, FeedEnd, OPEN_TIMEOUT, PlacementFeed, RETRY_PAUSE_MAX};
 use bytes::Bytes;
 use rangedb_placement_client::{PlacementClient, is_misdirected, placement_client};
 use rangedb_proto::internal::v1::GatewayLevels;
 use rangedb_types::{ClusterLevels, FeatureGate};
+use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,6 +27,7 @@ enum StreamEnd {
 /// What the gateway reports to placement.
 pub struct FeatureLevelSync {
     pub levels: FeatureGate,
+    pub cluster: Arc<Cluster>,
     /// Address that clients connect to.
     pub address: String,
     /// With an etcd port: the prefix of its store, and the URL that clients connect to.
@@ -92,6 +94,7 @@ impl FeatureLevelSync {
                         return StreamEnd::Refused(error.to_string());
                     }
                     self.levels.raise(levels);
+                    self.cluster.has_levels.send_replace(true);
                     if reports.try_send(self.report()).is_err() {
                         return StreamEnd::Broken;
                     }

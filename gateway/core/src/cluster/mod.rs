@@ -9,6 +9,9 @@
 //! | users and roles | access control, which implements [`StreamFeed`] |
 //!
 //! While placement is unavailable, the last received state stays in use.
+//!
+//! Invariant: the first listing, which opens the keys to callers, follows the first feature levels. Otherwise a new
+//! gateway would answer by the rules of the previous release for a moment.
 
 pub mod closed;
 mod feature_levels;
@@ -48,6 +51,7 @@ pub struct Cluster {
     pub placement: Arc<PlacementClient>,
     pub closed: ClosedPrefixes,
     pub history_start: HistoryStart,
+    has_levels: watch::Sender<bool>,
     listing: watch::Sender<Option<Arc<ListJobsResponse>>>,
     last_contact: RwLock<Option<Instant>>,
 }
@@ -58,6 +62,7 @@ impl Cluster {
             placement,
             closed: ClosedPrefixes::default(),
             history_start: HistoryStart::default(),
+            has_levels: watch::Sender::new(false),
             listing: watch::Sender::default(),
             last_contact: RwLock::default(),
         })
@@ -127,6 +132,8 @@ struct ListingFeed(Arc<Cluster>);
 
 impl PlacementFeed for ListingFeed {
     async fn connect(&mut self, placement: &PlacementClient) -> FeedEnd {
+        let mut has_levels = self.0.has_levels.subscribe();
+        has_levels.wait_for(|it| *it).await.map(drop).expect("the cluster keeps the sender");
         let mut end = FeedEnd::Failed;
         let error = loop {
             let after_revision = self.0.listing.borrow().as_ref().map_or(0, |last| last.revision);

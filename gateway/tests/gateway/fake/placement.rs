@@ -1,7 +1,8 @@
 //! A fake placement member that always leads.
 
 use super::store::Store;
-use futures::stream::{BoxStream, StreamExt as _};
+use futures::future::ready;
+use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::placement_server::{Placement, PlacementServer};
 use rangedb_proto::internal::v1::{
     AuthRecords, ClusterLevels, GatewayLevels, HelloRequest, HelloResponse, LookupRangesRequest,
@@ -134,9 +135,16 @@ impl Placement for FakePlacement {
 
     async fn sync_levels(
         &self,
-        _: Request<Streaming<GatewayLevels>>,
+        reports: Request<Streaming<GatewayLevels>>,
     ) -> Result<Response<Self::SyncLevelsStream>, Status> {
-        Err(Status::unimplemented("the fake has no feature levels"))
+        self.up()?;
+        if self.store.levels_down.load(Ordering::SeqCst) {
+            return Err(Status::unavailable("a fake outage"));
+        }
+        let floor = ClusterLevels::from(rangedb_types::ClusterLevels::FLOOR);
+        let until_left = reports.into_inner().filter_map(|_| ready(None));
+        let levels = stream::iter([Ok(floor)]).chain(until_left);
+        Ok(Response::new(levels.take_until(self.cancel.clone().cancelled_owned()).boxed()))
     }
 
     async fn watch_ranges(

@@ -62,6 +62,8 @@ pub struct Store {
     pub placement_down: AtomicBool,
     /// Placement answers all calls but those for backup jobs.
     pub jobs_down: AtomicBool,
+    /// Placement answers all calls but that for the feature levels.
+    pub levels_down: AtomicBool,
     pub addresses: watch::Sender<wire::NodeAddresses>,
     pub changes: watch::Sender<wire::RangeChanges>,
     nodes: u64,
@@ -81,6 +83,7 @@ impl Store {
             lookups: AtomicUsize::new(0),
             placement_down: AtomicBool::new(false),
             jobs_down: AtomicBool::new(false),
+            levels_down: AtomicBool::new(false),
             addresses: watch::channel(wire::NodeAddresses::default()).0,
             changes: watch::channel(wire::RangeChanges::default()).0,
             nodes,
