@@ -54,7 +54,7 @@ impl Problem {
             ),
             Self::Compared { found, other } => {
                 let remedy = match (found, other) {
-                    ("text", "number") => convert("REAL") + ", compare it with text",
+                    ("text", "number") => convert("REAL") + ", test it for equality with text",
                     ("array", _) => format!("search it by `value IN {operand}`"),
                     ("object", _) => "name one of its fields".to_owned(),
                     (_, "text") => format!(

@@ -6,10 +6,11 @@
 
 use crate::aggregate::Function;
 use crate::error::ResultError;
-use crate::expression::Expression;
+use crate::expression::{Expression, Source};
 use crate::json::number_end;
 use crate::query::{Query, Shape};
 use crate::scalar::Scalar;
+use crate::types::{FieldTypes, Types};
 use crate::value::Value;
 
 const NUMBER: u8 = 1;
@@ -34,6 +35,42 @@ pub fn terms(query: &Query) -> Vec<Option<&Expression>> {
             });
             by.iter().map(Some).chain(compared).collect()
         }
+    }
+}
+
+impl Query {
+    /// The notice about the first field that is ordered, and has had only numbers as text. Its order is that of text, which
+    /// is right for ids, but a likely mistake for amounts.
+    pub fn notice_of_text_order(&self, types: &FieldTypes) -> Option<String> {
+        let mut ordered: Vec<&Expression> = Vec::new();
+        match &self.shape {
+            Shape::Rows { order, .. } => ordered.extend(order.iter().map(|sort| &sort.by)),
+            Shape::Groups { by, aggregates, order, .. } => {
+                let extremes = aggregates.iter();
+                let extremes =
+                    extremes.filter(|it| matches!(it.function, Function::Min | Function::Max));
+                ordered.extend(extremes.map(|it| &it.of));
+                ordered.extend(order.iter().filter_map(|sort| match sort.by {
+                    Expression::Slot(slot) => by.get(slot.checked_sub(aggregates.len())?),
+                    _ => None,
+                }));
+            }
+        }
+        let mut open = vec![&self.filter];
+        while let Some(expression) = open.pop() {
+            open.extend(expression.operands());
+            if matches!(expression, Expression::Compare(it, _) if it.less != it.greater) {
+                ordered.extend(expression.operands());
+            }
+        }
+        let is_text = |it: Types| it.is_text_numeric() && !it.has_any(Types::NUMBER);
+        let field = ordered
+            .into_iter()
+            .find(|it| matches!(it.source(), Some(Source::Field(at)) if is_text(types.of(at))))?;
+        let (name, operand) = self.names_of(field);
+        Some(format!(
+            "{name} is text, and is ordered as text: '9' is greater than '10'; CAST({operand} AS REAL) orders it as numbers"
+        ))
     }
 }
 

@@ -47,7 +47,7 @@ impl Types {
     }
 
     /// True if there is text, and all of it that is not empty has the form of a number.
-    const fn is_text_numeric(self) -> bool {
+    pub const fn is_text_numeric(self) -> bool {
         self.has_any(Self::NUMERIC_TEXT) && !self.has_any(Self::OTHER_TEXT)
     }
 

@@ -49,10 +49,12 @@ impl QueryReader {
         Ok(QueryRows::default())
     }
 
-    /// After the last step: names the fields that no row has, if all rows were examined.
-    pub fn notice(&self) -> Option<String> {
+    /// After the last step. Fields count as missing only if all rows were examined.
+    pub fn notices(&self) -> Vec<String> {
         let is_scanned = self.report.indexes.is_empty() && self.report.rows_examined > 0;
         let is_whole = self.query.key_walk().is_none() && self.merger.rows_wanted() != Some(0);
-        self.query.notice_of_missing(&self.report.field_types).filter(|_| is_scanned && is_whole)
+        let types = &self.report.field_types;
+        let missing = self.query.notice_of_missing(types).filter(|_| is_scanned && is_whole);
+        missing.into_iter().chain(self.query.notice_of_text_order(types)).collect()
     }
 }

@@ -91,7 +91,9 @@ impl QueryReader {
         template.wire.exact_unsigned = true;
         template.wire.level = query.dialect().level().get().into();
         template.wire.cursor = query.cursor_for_nodes();
-        template.wire.walk = (!query.row_orders().is_empty()).then(Default::default);
+        // A scan reads all ranges, so that its error does not depend on which of them answer first.
+        let may_walk = !template.wire.no_index && !query.row_orders().is_empty();
+        template.wire.walk = may_walk.then(Default::default);
         let query = Arc::new(query);
         Self {
             newer_versions: template.at.accepts_newer.then(|| NewerVersions::new(true)),

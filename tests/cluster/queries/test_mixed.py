@@ -73,6 +73,12 @@ class Mixed(unittest.TestCase):
             cursor = answers[0]["cursor"]
         self.fails("`page/150`", sql, cursor=cursor)
 
+    def test_a_scan_meets_the_wrong_row_that_a_walk_of_the_keys_leaves_out(self) -> None:
+        table("last", {5: '{"total": "5"}'})
+        sql = "SELECT total FROM 'last/' WHERE total > 1 ORDER BY _key DESC LIMIT 1"
+        self.assertEqual(ask(sql).get("rows"), [[ROWS - 1]])
+        self.assertIn("`last/005`", ask(sql, no_index=True).get("detail", ""))
+
     def test_numbers_are_not_sorted_with_numbers_as_text(self) -> None:
         # A walk of the second range meets only text that is no number.
         texts = {n: json.dumps({"shop": 1, "total": "!?"[n % 2]}) for n in range(SPLIT, ROWS)}

@@ -27,6 +27,11 @@ class Notices(unittest.TestCase):
             self.assertRegex(self.query(sql)["notices"][0], "^no row examined has `Sky`, .*DESCRIBE")
         self.assertIn(r"no\u{1b}", self.query('SELECT "no\x1b[2J" FROM "days/"')["notices"][0])
 
+    def test_numbers_that_are_ordered_as_text_are_named(self):
+        for clauses in ["ORDER BY temp LIMIT 1", "WHERE temp > '70'", "GROUP BY temp ORDER BY temp"]:
+            self.assertRegex(self.query(f"SELECT temp FROM 'days/' {clauses}")["notices"][0], "^`temp` is text.*CAST")
+        self.assertRegex(self.query("SELECT max(temp) FROM 'days/'")["notices"][0], "^`temp` is text.*CAST")
+
     def test_right_queries_get_none(self):
         for sql in [
             "SELECT sum(rare), max(zip), max(CAST(temp AS REAL)), count(gap) FROM 'days/' WHERE wet AND 'a' IN tags",

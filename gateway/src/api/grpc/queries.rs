@@ -247,7 +247,7 @@ impl OpenQuery {
         if self.extras.cursor.is_some() {
             last.cursor = self.reader.cursor();
         }
-        last.notices.extend(self.reader.notice());
+        last.notices.extend(self.reader.notices());
     }
 }
 
