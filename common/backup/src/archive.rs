@@ -81,15 +81,9 @@ impl Archive {
         }
     }
 
-    /// Probes the store with one write, and returns what its administrator must know.
-    pub async fn warning(&self) -> Result<Option<String>> {
-        let is_ignored = self.store.replaces_on_create(&self.path(layout::MARKER)).await?;
-        Ok(is_ignored.then(|| {
-            format!(
-                "warning: the server of {} ignores `If-None-Match`, so a backup can be damaged when its job passes to another gateway; use a server with conditional writes, or check each backup with `admin backup verify`",
-                self.url()
-            )
-        }))
+    /// Finds out, with one write, whether the store ignores `If-None-Match`.
+    pub(crate) async fn replaces_on_create(&self) -> Result<bool> {
+        self.store.replaces_on_create(&self.path(layout::MARKER)).await
     }
 
     /// Writes a file with a random name, which other gateways find only if they see the same folder. Returns its name in

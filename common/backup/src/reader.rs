@@ -30,8 +30,15 @@ pub fn data_files(
 }
 
 /// Readers join the files of backups by key, so files out of order would bring back replaced values.
-async fn read_index(archive: &Archive, name: &str, part: &Span) -> Result<Index> {
+pub(crate) async fn read_index(archive: &Archive, name: &str, part: &Span) -> Result<Index> {
     let index: Index = archive.read(name).await?;
+    let differs = |own: &Option<Vec<u8>>, bound: &[u8]| own.as_ref().is_some_and(|it| it != bound);
+    if differs(&index.start, &part.start) || differs(&index.end, &part.end) {
+        return Err(Error::Damaged {
+            file: archive.shown(name),
+            why: "it belongs to another plan",
+        });
+    }
     let is_valid = |file: &DataFile| {
         file.name.len() <= NAME_BYTES_MAX && file.start < file.end && part.covers(&span_of(file))
     };

@@ -179,6 +179,11 @@ impl Manifest {
 pub(crate) struct Index {
     #[prost(message, repeated, tag = "1")]
     pub files: Vec<DataFile>,
+    /// The span of the part in the plan of its writer. Releases before 0.5.0 wrote neither.
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub start: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "3")]
+    pub end: Option<Vec<u8>>,
 }
 
 /// A data file in an index.

@@ -188,8 +188,6 @@ impl Store {
         match self.timed(name, put).await? {
             Ok(_) => Ok(true),
             Err(AlreadyExists { .. }) => Ok(false),
-            // The next backup probes again.
-            Err(error) if is_full(&error) => Ok(false),
             Err(error) => Err(self.error(name, error)),
         }
     }

@@ -2,11 +2,15 @@
 //!
 //! Invariants: the plan, an index and the manifest are written only if they do not exist, and data files have random
 //! names; an index follows its data files, and the manifest follows everything else.
+//!
+//! An object store that ignores `If-None-Match` lets a late writer replace one of those files. Its index of the same part is
+//! as good as the first, so its data files are kept there. An index of another plan is an error.
 
 use crate::archive::Archive;
 use crate::envelope::random_bytes;
 use crate::error::{Error, Result};
 use crate::layout::{self, MetadataFile};
+use crate::reader::read_index;
 use crate::records::{DataFile, Entries, Entry, Index, Manifest, Rewrite};
 use futures::{Stream, TryStreamExt as _};
 use object_store::PutMode;
@@ -79,7 +83,11 @@ impl BackupWriter {
         part: usize,
         mut entries: impl Stream<Item = Result<Entry, E>> + Unpin,
     ) -> Result<(), E> {
-        let (mut index, mut file, mut bytes) = (Index::default(), Vec::new(), 0);
+        let bounds = &self.plan.bounds;
+        let start = Some(bounds[..part].last().cloned().unwrap_or_default());
+        let end = Some(bounds.get(part).cloned().unwrap_or_default());
+        let (mut index, mut file, mut bytes) =
+            (Index { files: Vec::new(), start, end }, Vec::new(), 0);
         while let Some(entry) = entries.try_next().await? {
             bytes += entry.memory_bytes();
             file.push(entry);
@@ -117,8 +125,9 @@ impl BackupWriter {
     /// Checks that every data file exists with its size, removes those of interrupted attempts, and writes the manifest.
     pub async fn finish(self) -> Result<Manifest> {
         let Self { archive, version, plan: mut manifest } = self;
-        for (part, _) in manifest.parts() {
-            let index: Index = archive.read(&layout::index(version, part)).await?;
+        let mut unused = Vec::new();
+        for (part, span) in manifest.parts() {
+            let index = read_index(&archive, &layout::index(version, part), &span).await?;
             let stored = archive.files(&layout::data_folder(version, part)).await?;
             let mut stored: HashMap<_, _> = stored.into_iter().collect();
             for file in index.files {
@@ -129,7 +138,10 @@ impl BackupWriter {
                 manifest.size_bytes += file.size_bytes;
                 manifest.stored_bytes += file.stored_bytes;
             }
-            archive.delete(stored.into_keys().collect()).await?;
+            unused.extend(stored.into_keys());
+        }
+        if !unused.is_empty() && !archive.replaces_on_create().await? {
+            archive.delete(unused).await?;
         }
         archive.write(&layout::manifest(version), manifest.clone(), PutMode::Create).await?;
         Ok(manifest)

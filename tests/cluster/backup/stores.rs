@@ -111,7 +111,7 @@ async fn a_folder_without_hard_links_takes_backups() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_ignores_conditions_is_named_and_keeps_its_files() -> Result<()> {
+async fn a_server_that_ignores_conditions_keeps_its_files() -> Result<()> {
     let server = S3Server::start_rclone().await?;
     let mut cluster = ProcessCluster::prepare(&smallest())?;
     cluster.gateways[0].environment.clone_from(&server.environment);
@@ -119,10 +119,7 @@ async fn a_server_that_ignores_conditions_is_named_and_keeps_its_files() -> Resu
     let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
     let moment = client.put("data/a", "1").await?;
     let place = format!("{} {}", s3::URL, key_option(&cluster, "5")?);
-    let started = admin.run(&format!("backup create {place} --no-wait")).await?;
-    for job in [&started, &admin.wait_for_success(&started).await?] {
-        ensure!(job["message"].to_string().contains("ignores `If-None-Match`"), "{job}");
-    }
+    admin.run(&format!("backup create {place}")).await?;
     let other = format!("backup create {} {}", s3::URL, key_option(&cluster, "6")?);
     admin.fails(&other, 1, "key").await?;
     admin.run(&format!("backup restore {place} --prefix data/ --into copy/")).await?;

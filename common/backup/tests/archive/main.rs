@@ -143,6 +143,23 @@ async fn an_interrupted_backup_is_passed_over_only_with_a_change_log() -> Result
 }
 
 #[tokio::test]
+async fn parts_of_two_plans_make_no_backup() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    let begin = async |bound: u8| {
+        BackupWriter::begin(&archive, Timestamp(10), Timestamp::ZERO, vec![vec![bound]]).await
+    };
+    let only = |key: u8| stream::iter([Ok::<_, Error>(put(key, 1))]);
+    begin(2).await?.write_part(0, only(1)).await?;
+    // A store without conditional writes lets a late writer replace the plan. No part has the key 2.
+    std::fs::remove_file(folder.path().join(format!("{CLUSTER}/base/10/PLAN"))).unwrap();
+    let writer = begin(3).await?;
+    writer.write_part(1, only(3)).await?;
+    assert!(matches!(writer.finish().await, Err(Error::Damaged { .. })));
+    Ok(())
+}
+
+#[tokio::test]
 async fn only_a_backup_that_lacks_data_is_discarded() -> Result<()> {
     let folder = tempfile::tempdir().unwrap();
     let archive = archive(folder.path()).await?;

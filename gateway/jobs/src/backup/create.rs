@@ -24,7 +24,6 @@ pub(super) async fn back_up(
     parent: Timestamp,
 ) -> Result<String, JobError> {
     let archive = run.archive(location).await?;
-    let warning = archive.warning().await?;
     let chain =
         if parent.is_zero() { Vec::new() } else { Catalog::read(&archive).await?.chain(parent)? };
     let ranges = run.jobs.range_sizes().await?;
@@ -53,8 +52,7 @@ pub(super) async fn back_up(
     let Manifest { entries, stored_bytes, .. } = writer.finish().await?;
     run.update(|progress| (progress.backing_up, progress.last_backup) = (Timestamp::ZERO, version));
     let what = if parent.is_zero() { "keys" } else { "changed keys" };
-    let result = format!("backed up version {version}: {entries} {what} in {stored_bytes} bytes");
-    Ok([result].into_iter().chain(warning).collect::<Vec<_>>().join("\n"))
+    Ok(format!("backed up version {version}: {entries} {what} in {stored_bytes} bytes"))
 }
 
 /// The keys at which parts begin. They increase, even if ranges have changed while they were listed.

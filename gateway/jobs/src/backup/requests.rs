@@ -94,20 +94,6 @@ impl Jobs {
         self.administer(&Change::Start { request, task, bytes_per_second, key }).await
     }
 
-    /// The message of the returned job has a warning about the store, for callers that do not wait for the result.
-    async fn start_writing(
-        &self,
-        task: Task,
-        archive: &Archive,
-        bytes_per_second: u64,
-        key: &[u8],
-    ) -> Result<Job, JobError> {
-        let warning = archive.warning().await?;
-        let mut job = self.start(task, bytes_per_second, key).await?;
-        job.progress.message = warning.unwrap_or(job.progress.message);
-        Ok(job)
-    }
-
     /// Makes a change whose outcome an administrator must know.
     async fn administer(&self, change: &Change) -> Result<Job, JobError> {
         match self.change(change).await {
@@ -158,7 +144,7 @@ impl Jobs {
             }
         }
         let task = Task::Backup { location: location_of(&archive), parent };
-        self.start_writing(task, &archive, request.bytes_per_second, &location.encryption_key).await
+        self.start(task, request.bytes_per_second, &location.encryption_key).await
     }
 
     pub async fn schedule(&self, request: ScheduleBackupsRequest) -> Result<Job, JobError> {
@@ -205,7 +191,7 @@ impl Jobs {
         });
         let bandwidth = present_bandwidth.filter(|_| request.keep_bandwidth);
         let bandwidth = bandwidth.unwrap_or(request.bytes_per_second);
-        self.start_writing(task, &archive, bandwidth, &given.encryption_key).await
+        self.start(task, bandwidth, &given.encryption_key).await
     }
 
     pub async fn verify(&self, location: BackupLocation) -> Result<Job, JobError> {
