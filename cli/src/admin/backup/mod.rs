@@ -34,6 +34,7 @@ use tonic::Request;
 
 /// The default time limit of a call that starts a job, which may first read many files.
 const STORE_TIMEOUT: Duration = Duration::from_secs(600);
+const FULL_INTERVAL_DEFAULT_MS: u64 = 24 * 3_600_000;
 const POLL_PAUSE: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A wait ends if no gateway has answered for this time.
@@ -79,7 +80,11 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
             (during(STARTING, rpc.create_backup(request(options, message))).await, waiting.waits())
         }
         Command::Schedule(arguments) => {
-            let message = arguments.into_request()?;
+            let mut message = arguments.into_request()?;
+            // A gateway of 0.4.0 has no default for the interval.
+            if message.full_interval_ms == 0 && !has_schedule(rpc, options).await? {
+                message.full_interval_ms = FULL_INTERVAL_DEFAULT_MS;
+            }
             (during(STARTING, rpc.schedule_backups(request(options, message))).await, false)
         }
         Command::Verify(source) => {
@@ -110,6 +115,15 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Metadata { .. } => unreachable!("it needs no gateway, and has run above"),
     };
     backups.follow(written(started)?, waits).await
+}
+
+async fn has_schedule(
+    rpc: &mut BackupsClient<FailoverChannel>,
+    options: &Options,
+) -> Result<bool, Failure> {
+    let request = connect::request(GetBackupStatusRequest {}, options.timeout());
+    let jobs = read(rpc.get_backup_status(request).await)?.jobs;
+    Ok(jobs.iter().any(|job| job.kind == "schedule" && job.state() == State::Running))
 }
 
 pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(), Failure> {
@@ -145,12 +159,15 @@ async fn restore_request(
     arguments: RestoreArguments,
     database: &Client,
 ) -> Result<RestoreRequest, Failure> {
+    let is_whole =
+        [&arguments.prefix, &arguments.into].into_iter().flatten().all(|it| it.is_empty());
     Ok(RestoreRequest {
         location: Some(arguments.source.location()?),
         version: version_of(arguments.to, database).await?.unwrap_or_default().0,
         prefix: arguments.prefix.unwrap_or_default().into_vec().into(),
         into: arguments.into.map(|prefix| prefix.into_vec().into()),
-        metadata: arguments.metadata,
+        // A gateway of 0.4.0 adds metadata only on request.
+        metadata: arguments.metadata || (is_whole && !arguments.keys_only),
         keys_only: arguments.keys_only,
         accept_unfinished: arguments.accept_unfinished,
         bytes_per_second: arguments.bandwidth.unwrap_or_default().get(),

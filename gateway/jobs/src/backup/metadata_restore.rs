@@ -132,7 +132,7 @@ pub(super) async fn restore(
     let imported = run.jobs.import_metadata(import_request(task, archive, snapshot)).await?;
     let (had_these_keys, mut lines) = (difference.is_none(), Vec::from_iter(difference));
     if task.is_whole() && !archive.is_encrypted() {
-        lines.push("the backup has no key, so it has no users, roles or API keys".to_owned());
+        lines.push("the backup is not encrypted, so it has no users, roles or API keys".to_owned());
     }
     let name = |it: &Keyspace| format!("added the key space `{}`", it.prefix.escape_ascii());
     lines.extend(imported.keyspaces.iter().map(name).chain(imported.report));
