@@ -52,10 +52,20 @@ pub(super) fn is_final(target: &Target, version: Timestamp) -> bool {
         || version <= *target.state().confirmed_version.lock()
 }
 
-/// False for the refusal that needs no confirmation. An intent of another transaction proves nothing about the request,
-/// whose earlier attempt may arrive later in any case, and a round would take the time in which it can wait.
+/// False for the refusals after which the gateway only tries again. An intent of another transaction is one: it proves
+/// nothing about the request, whose earlier attempt may arrive later in any case.
 pub const fn needs_confirmation<T>(result: &Result<T, RequestError>) -> bool {
-    !matches!(result, Err(RequestError::KeyLocked { .. }))
+    !matches!(
+        result,
+        Err(RequestError::KeyLocked { .. }
+            | RequestError::RangeNotFound(_)
+            | RequestError::EpochMismatch { .. }
+            | RequestError::NotLeader { .. }
+            | RequestError::NotReady(_)
+            | RequestError::Overloaded(_)
+            | RequestError::NodeOverloaded(_)
+            | RequestError::NoTimestamp(_))
+    )
 }
 
 /// Confirms the lease as of this call, not of the first poll. It does not replace the check of the lease at the read.

@@ -182,12 +182,14 @@ impl Reader {
             let version = scan.at.version;
             return Ok((self.scan_at(scan, version).await?, version));
         };
+        // The round confirms only versions that were allocated before it.
+        let seen = self.timestamps.latest_seen();
         let (keys, confirmed) = (ReadKeys::Span(&scan.span), confirm_lease(target, scan.deadline));
         let writers = target.state().latches.writers(keys);
         self.await_writers(target, keys, writers, scan.deadline).await?;
         // No acknowledged write is above `version`. Later pages are read at the same version and must show the same
         // state, so the first page must wait for writes in flight, too.
-        let mut version = self.latest_version(target);
+        let mut version = latest_version(target, seen);
         let is_at_limit = |page: &Page| page.count > 0 && page.count == scan.options.limit;
         for attempt in 0..LATEST_ATTEMPTS_MAX {
             match self.scan_latest(target, scan, version, attempt == 0).await? {
@@ -269,13 +271,6 @@ impl Reader {
             Ok(if page.has_expiring { Err(None) } else { Ok(page) })
         })
         .await
-    }
-
-    /// A version that shows the latest state and stays readable for a while. The last commit of a range that was not
-    /// written for long may be below the safe point.
-    fn latest_version(&self, target: &Target) -> Timestamp {
-        let (commit, seen) = (target.replica().largest_commit(), self.timestamps.latest_seen());
-        if seen > commit && seen.since(commit) > COMMIT_AGE_MAX { seen } else { commit }
     }
 
     /// Waits for every write of `keys` whose version was allocated before `writers` was listed. Waiting for the latches
@@ -437,4 +432,11 @@ impl Reader {
         let job = self.pool.run_erased(Box::new(move || Erased::new(job(&*engine))));
         timeout_at(deadline, job).await.unwrap_or(Err(DEADLINE_PASSED)).map(Erased::restore)
     }
+}
+
+/// A version that shows the latest state and stays readable for a while. The last commit of a range that was not written
+/// for long may be below the safe point. `seen` is a recent timestamp of the oracle.
+fn latest_version(target: &Target, seen: Timestamp) -> Timestamp {
+    let commit = target.replica().largest_commit();
+    if seen > commit && seen.since(commit) > COMMIT_AGE_MAX { seen } else { commit }
 }

@@ -355,18 +355,18 @@ impl TransactionExecutor {
                     return Ok(result);
                 }
             };
-            if !is_confirmed && !planted!("woken-leader") {
-                if !is_leased {
-                    must_confirm = true;
-                    continue;
-                }
-                if needs_confirmation(&answer) {
-                    confirm_lease(target, deadline).await?;
-                }
+            let is_confirmed = is_confirmed || planted!("woken-leader");
+            if !is_confirmed && !is_leased {
+                must_confirm = true;
+                continue;
             }
-            let result = answer?;
-            let Some(read_ts) = step.undecided_read(&result).filter(|_| !is_closed) else {
-                return Ok(result);
+            let undecided = answer.as_ref().ok().and_then(|result| step.undecided_read(result));
+            let Some(read_ts) = undecided.filter(|_| !is_closed) else {
+                drop(timestamped);
+                if !is_confirmed && needs_confirmation(&answer) {
+                    latched.release_and_confirm(deadline).await?;
+                }
+                return answer;
             };
             Box::pin(self.reader.await_writes(target, read_ts, deadline)).await?;
             is_closed = true;

@@ -4,7 +4,7 @@ use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME};
-use crate::execution::read::{RangeSnapshot, Reader, confirm_lease, needs_confirmation};
+use crate::execution::read::{RangeSnapshot, Reader, needs_confirmation};
 use crate::execution::state::RangeMetadata;
 use crate::execution::write_path::{Evaluated as _, Latched, Proposal, metrics};
 use bytes::Bytes;
@@ -101,7 +101,7 @@ impl Writer {
             }
             Ok(WriteDecision::AlreadyApplied(version)) => {
                 metrics::ALREADY_APPLIED.inc();
-                return Ok(version);
+                return latched.release_and_confirm(write.deadline).await.map(|()| version);
             }
             Err(error) => {
                 let error = read_only_first(&write, error);
@@ -142,7 +142,8 @@ impl Writer {
     }
 
     /// Checks whether an earlier attempt was applied, whether the request is fenced off, and whether the condition
-    /// holds. `now` is zero, or a timestamp that was fetched after the latch was granted.
+    /// holds. `now` is zero, or a timestamp that was fetched after the latch was granted. A result that leads to no
+    /// proposal was read under the lease, which the caller must confirm.
     async fn check_preconditions(
         &self,
         write: &Write,
@@ -162,28 +163,21 @@ impl Writer {
             }
             evaluate_preconditions(view, &operation, &identity, lookup, now)
         };
-        // A decision to propose may come from an unconfirmed state, because consensus confirms it. Any other result is
-        // returned to the client, and needs a confirmed leader.
-        let mut decision = None;
         if is_blind {
+            // A decision to propose may come from a state without a lease, because consensus confirms it.
             let local = self.reader.read_local(target, *deadline, evaluate.clone()).await?;
             let proposes =
                 matches!(local.value, Ok(WriteDecision::Propose | WriteDecision::ProposeRest(_)));
-            decision = Some(local.value).filter(|_| proposes || local.is_leased);
+            if proposes || local.is_leased {
+                return local.value;
+            }
         }
-        let decision = match decision {
-            Some(decision) => decision,
-            None => self.reader.read_leased(target, *deadline, move |it| Ok(evaluate(it))).await?,
-        };
-        let is_answer = matches!(decision, Err(_) | Ok(WriteDecision::AlreadyApplied(_)));
-        if is_answer && needs_confirmation(&decision) {
-            confirm_lease(target, *deadline).await?;
-        }
-        decision
+        self.reader.read_leased(target, *deadline, evaluate).await
     }
 
-    /// Refuses a write. A retry whose condition does not hold, or whose key is read-only, is fenced off first: a
-    /// delayed earlier attempt could otherwise succeed once the value or the guard has changed.
+    /// Refuses a write, once the leadership is confirmed. A retry whose condition does not hold, or whose key is
+    /// read-only, is fenced off first: a delayed earlier attempt could otherwise succeed once the value or the guard has
+    /// changed.
     async fn refuse(
         &self,
         write: Write,
@@ -194,6 +188,7 @@ impl Writer {
             // A write guard may have caused the fence, in a refusal whose answer was lost. The retry then gets that
             // refusal again.
             let refusal = write.check_guards(&write.target.state().write_guards).err();
+            latched.release_and_confirm(write.deadline).await?;
             return Err(refusal.filter(RequestError::is_guarded).unwrap_or(error));
         }
         let (key, _) = write.operation.first_key_and_size();
@@ -204,7 +199,11 @@ impl Writer {
         let may_change =
             error.is_guarded() || matches!(error, RequestError::ConditionFailed { .. });
         if !(may_change && write.identity.retry) {
-            return Err(error);
+            let refusal = Err(error);
+            if needs_confirmation(&refusal) {
+                latched.release_and_confirm(write.deadline).await?;
+            }
+            return refusal;
         }
         let Write { target, identity, deadline, .. } = write;
         let query = CommitStatusQuery { target, key, identity, deadline };
@@ -220,15 +219,12 @@ impl Writer {
         expires: Option<Timestamp>,
     ) -> Result<Timestamp, RequestError> {
         let timestamped = latched.timestamp(&*self.reader.timestamps, &write, write.deadline).await;
-        let unexpired = match timestamped {
-            // A later leader may have renewed the value.
-            Ok(it) if expires.is_some_and(|expiry| expiry <= it.version()) => {
-                drop(it);
-                let confirmed = confirm_lease(&write.target, write.deadline).await;
-                confirmed.and(Err(RequestError::ConditionFailed { current: None }))
+        let unexpired = timestamped.and_then(|it| match expires {
+            Some(expiry) if expiry <= it.version() => {
+                Err(RequestError::ConditionFailed { current: None })
             }
-            timestamped => timestamped,
-        };
+            _ => Ok(it),
+        });
         let timestamped = match unexpired {
             Ok(timestamped) => timestamped,
             Err(error) => return self.refuse(write, latched, error).await,

@@ -3,6 +3,7 @@
 use super::metrics;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Chain, Latch};
+use crate::execution::read::confirm_lease;
 use crate::execution::state::{InFlightWrite, TimestampGateError, WriteGuards};
 use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
@@ -59,6 +60,15 @@ impl Latched {
 
     pub const fn target(&self) -> &Target {
         &self.target
+    }
+
+    /// Confirms the lease for an answer without a proposal. The latch is released first, or the refusals of a contended
+    /// key would take a round each, one after the other.
+    pub fn release_and_confirm(
+        self,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), RequestError>> + Send + use<> {
+        confirm_lease(&self.target, deadline)
     }
 
     /// As [`Latch::join_chain`].
