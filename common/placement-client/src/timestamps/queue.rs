@@ -27,7 +27,7 @@ const TRACES_MAX: usize = 64;
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(10);
 const DISTANT_AFTER: u8 = 8;
 /// Maximum number of fetches in flight to a distant oracle.
-const FETCHES_MAX: usize = 16;
+const FETCHES_MAX: usize = 64;
 /// The pause between two fetches from a distant oracle. It spreads those in flight over the round trip.
 const DISTANT_SPACING: Duration = Duration::from_millis(5);
 /// The same for an oracle that is at least [`BUSY_PERCENT`] busy. A fetch costs it as much for one request as for many.

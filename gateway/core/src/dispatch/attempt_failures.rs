@@ -16,8 +16,9 @@ use tonic::Code;
 const FINAL_PHASE_MAX: Duration = Duration::from_millis(100);
 /// After a conflict the final phase is the second half of the time, and at most this long: a move of a leader takes less.
 const FINAL_PHASE_AFTER_CONFLICT_MAX: Duration = Duration::from_secs(1);
-/// What a write needs of its time: a way to its leader and back, two timestamps, and its replication.
-const WRITE_ROUND_TRIPS: u32 = 4;
+/// What a write needs of its time: a way to its leader and back, two timestamps with their quorum rounds, and its
+/// replication.
+const WRITE_ROUND_TRIPS: u32 = 6;
 
 /// The failures of an operation's attempts.
 #[derive(Debug)]
@@ -117,7 +118,7 @@ mod tests {
         let check = |it: &AttemptFailures, ms| it.check_time_after_conflict(|| millis(ms));
         assert_eq!(check(&failures, 2000), Ok(()));
         tokio::time::advance(millis(4500)).await;
-        assert_eq!((check(&failures, 100), check(&failures, 200)), (Ok(()), Err(Failure::Aborted)));
+        assert_eq!((check(&failures, 80), check(&failures, 200)), (Ok(()), Err(Failure::Aborted)));
         failures.add(began, Failure::Overloaded);
         assert_eq!(check(&failures, 200), Ok(()));
     }

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 /// small ones.
 pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
 
-/// The most round trips of an attempt: to the node, and from there to the oracle and to a follower.
-pub const ATTEMPT_ROUND_TRIPS: u32 = 3;
+/// The most round trips of an attempt: to the node, from there to the oracle and its quorum, and to a follower.
+pub const ATTEMPT_ROUND_TRIPS: u32 = 4;
 
 /// The direction in which a request moves much data.
 #[derive(Clone, Copy)]
