@@ -120,7 +120,7 @@ pub(super) const BUGS: &[Bug] = &[
         description: "a read at a version does not wait for older writes in flight",
         workload: Workload::Watches,
         checkers: &["watches"],
-        flags: "",
+        flags: "--lease-reads",
     },
     Bug {
         name: "follower-reads-too-early",
@@ -218,14 +218,14 @@ pub(super) const BUGS: &[Bug] = &[
         description: "a leader keeps its lease while it transfers its leadership",
         workload: Workload::Keys,
         checkers: ALL_DATA,
-        flags: "",
+        flags: "--lease-reads",
     },
     Bug {
         name: "lease-before-own-entry",
         description: "a new leader serves before it has applied an entry of its term",
         workload: Workload::Keys,
         checkers: ALL_DATA,
-        flags: "",
+        flags: "--lease-reads",
     },
     Bug {
         name: "cached-get-skips-writers",
