@@ -1,7 +1,8 @@
 //! Settings from environment variables.
 //!
-//! Invariant: an unknown variable never stops a server, because platforms set variables, too. Kubernetes, for example,
-//! describes each service in the environment of every container, with the service's name as prefix.
+//! An unknown variable does not stop a server, because platforms set variables, too. Kubernetes, for example, describes
+//! each service in the environment of every container, with the service's name as prefix. The exception is a misspelt
+//! setting without which data would be unprotected, or in another folder.
 
 use super::ENVIRONMENT_PREFIX;
 use figment::value::{Dict, Value};
@@ -14,6 +15,10 @@ const FOREIGN_PREFIXES: [&str; 5] =
     ["RANGEDB_TEST_", "RANGEDB_BENCH_", "RANGEDB_DEMO_", "RANGEDB_CLUSTER_", "RANGEDB_COMPOSE_"];
 /// Separates the levels of nested settings.
 const LEVEL: &str = "__";
+/// How the names of the settings end that must not be ignored if they are misspelt, besides those of encryption.
+const PROTECTING: [&str; 3] = ["_DATA_DIR", "_CERTS_DIR", "_AUDIT_LOG"];
+/// The number of letters by which a misspelt name may differ.
+const TYPOS_MAX: usize = 2;
 
 /// A variable with the RangeDB prefix that is not a setting of this program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +26,17 @@ pub struct UnknownVariable {
     pub name: String,
     /// The most similar name of an existing setting.
     pub nearest: String,
+}
+
+impl UnknownVariable {
+    /// True if it was probably meant to set where data is kept, or how it is protected.
+    pub(super) fn is_meant_to_protect(&self) -> bool {
+        let [name, nearest] = [&self.name, &self.nearest].map(|it| it.replace('_', ""));
+        let is_similar = strsim::levenshtein(&name, &nearest) <= TYPOS_MAX;
+        let is_protecting = PROTECTING.iter().any(|end| self.nearest.ends_with(end));
+        (is_similar && is_protecting)
+            || (nearest.contains("ENCRYPTION") && (is_similar || name.contains("ENCRYPTION")))
+    }
 }
 
 /// The result of reading the environment.
@@ -183,6 +199,17 @@ mod tests {
             ("RANGEDB_PORT", "tcp://10.0.0.2:8081"),
         ]);
         assert_eq!((found.unknown.len(), found.settings.len()), (0, 0), "{found:?}");
+    }
+
+    #[test]
+    fn only_a_misspelt_protection_is_refused() {
+        let protects = |name: &str, nearest: &str| {
+            let [name, nearest] = [name, nearest].map(|it| format!("RANGEDB_{it}"));
+            UnknownVariable { name, nearest }.is_meant_to_protect()
+        };
+        assert!(protects("DATADIR", "DATA_DIR") && protects("CERT_DIR", "CERTS_DIR"));
+        assert!(protects("ENCRYPTION_KEY", "ENCRYPTION__KEY_FILE"));
+        assert!(!protects("BIN_DIR", "DATA_DIR") && !protects("LISSTEN", "LISTEN"));
     }
 
     #[test]

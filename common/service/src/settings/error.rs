@@ -17,6 +17,8 @@ pub enum SettingsError {
     PipeEmpty { path: PathBuf },
     #[error("unknown setting `{key}` in the {source_name}; known here: {known}")]
     UnknownKey { key: String, source_name: String, known: String },
+    #[error("the environment variable {name} is not a setting; name it {nearest}, or unset it")]
+    Misspelt { name: String, nearest: String },
     #[error("setting `{key}` in the {source_name} is not valid: {why}; correct it and start again")]
     InvalidValue { key: String, source_name: String, why: String },
     #[error("command line cannot be turned into settings: {why}; see --help")]

@@ -3,7 +3,7 @@
 //! Invariants:
 //! * Later sources override earlier ones key by key: defaults, file, environment, flags.
 //! * Unknown keys in a file or in flags are refused. Unknown environment variables are only logged by
-//!   [`log_unknown_variables`], because other programs may set them.
+//!   [`log_unknown_variables`], because other programs may set them, unless ignoring one would put data at risk.
 //!
 //! A settings struct derives `Serialize`, `Deserialize` and `Default`. At every level it has the attribute
 //! `#[serde(default, deny_unknown_fields)]`.
@@ -81,7 +81,11 @@ where
         layers.push((format!("settings file {}", path.display()), file::read(path)?));
     }
     let known = sources::table(&T::default())?;
-    layers.push(("environment".to_owned(), environment::read(environment, &known).settings));
+    let environment::Environment { settings, unknown } = environment::read(environment, &known);
+    if let Some(variable) = unknown.into_iter().find(UnknownVariable::is_meant_to_protect) {
+        return Err(SettingsError::Misspelt { name: variable.name, nearest: variable.nearest });
+    }
+    layers.push(("environment".to_owned(), settings));
     layers.push(("command line".to_owned(), sources::flags(&flag_overrides)?));
 
     // The sources are applied one at a time, so that an error can name the responsible source.
