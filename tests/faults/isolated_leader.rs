@@ -4,13 +4,16 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
-use rangedb_tests::logs::PEER_LOST;
+use rangedb_tests::logs::{MAJORITY_LOST, PEER_LOST, UNDER_FAULTS};
 use rangedb_tests::{ProcessCluster, Topology, admin, wait};
 use std::time::Duration;
+use tokio::time::timeout;
 
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Reads that wait in the connection to the old leader when it resumes.
 const READS: usize = 64;
+/// A leader that has not answered by then waits for its followers.
+const ANSWER_WAIT: Duration = Duration::from_millis(500);
 /// Messages that are expected when another process does not respond.
 const UNREACHABLE: &[&str] = &["a quorum of placement cannot be reached", "placement member"];
 
@@ -54,4 +57,24 @@ async fn an_isolated_leader_serves_no_stale_read() -> Result<()> {
     let log = std::fs::read_to_string(&log)?;
     ensure!(log.contains("the process was paused"), "{log}");
     cluster.finish(&[PEER_LOST, UNREACHABLE].concat()).await
+}
+
+/// To the leader, this looks like the end of a pause that its clocks have missed: its lease holds, and no follower answers.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_answers_no_read_by_its_lease_alone() -> Result<()> {
+    let topology = Topology { placement: 1, gateways: 1, ..Topology::default() };
+    let mut cluster = ProcessCluster::start(topology).await?;
+    cluster.wait_until_replicated().await?;
+    let client = cluster.client().await?;
+    client.put("k", "value").await?;
+    ensure!(client.get("k").await?.is_some());
+    let leader = admin::ranges(&client).await?[0].leader_node_id;
+    let nodes = admin::nodes(&client).await?;
+    let leader = nodes.iter().find(|node| node.node_id == leader).context("it is a node")?;
+    for follower in cluster.nodes.iter_mut().filter(|server| server.grpc != leader.address) {
+        follower.kill()?;
+    }
+    let answer = timeout(ANSWER_WAIT, client.get("k")).await;
+    ensure!(!matches!(answer, Ok(Ok(_))), "without a majority, the leader answers {answer:?}");
+    cluster.finish(&[UNDER_FAULTS, MAJORITY_LOST].concat()).await
 }

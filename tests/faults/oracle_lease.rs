@@ -6,7 +6,7 @@ use rangedb_placement_client::{member_channel, placement_client};
 use rangedb_proto::internal::v1::{TimestampBatch, TimestampRequest};
 use rangedb_service::grpc;
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, http, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, http, wait};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -67,16 +67,21 @@ impl Oracle {
     }
 }
 
+/// The leader, the last of [`FETCHES`] timestamps, and the quorum rounds meanwhile.
+async fn count_rounds(cluster: &ProcessCluster) -> Result<(Oracle, u64, f64)> {
+    let (mut oracle, mut last) = Oracle::of_leader(cluster, None).await?;
+    let metrics = &cluster.placement[oracle.member].http;
+    let before = http::metric(metrics, ROUNDS).await?;
+    for _ in 0..FETCHES {
+        last = oracle.fetch().await?;
+    }
+    Ok((oracle, last, http::metric(metrics, ROUNDS).await? - before))
+}
+
 /// The leader, which has just handed out most of its timestamps without a quorum round, and the last of them.
 async fn leader_with_lease(cluster: &ProcessCluster) -> Result<(Oracle, u64)> {
     wait::until("the leader has a lease", LIMIT, async || {
-        let (mut oracle, mut last) = Oracle::of_leader(cluster, None).await?;
-        let metrics = &cluster.placement[oracle.member].http;
-        let before = http::metric(metrics, ROUNDS).await?;
-        for _ in 0..FETCHES {
-            last = oracle.fetch().await?;
-        }
-        let rounds = http::metric(metrics, ROUNDS).await? - before;
+        let (oracle, last, rounds) = count_rounds(cluster).await?;
         ensure!(rounds < f64::from(FETCHES / 2), "{rounds} rounds for {FETCHES} fetches");
         Ok((oracle, last))
     })
@@ -85,8 +90,12 @@ async fn leader_with_lease(cluster: &ProcessCluster) -> Result<(Oracle, u64)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_or_cut_off_leader_hands_out_nothing_below_its_successor() -> Result<()> {
-    let topology = Topology { nodes: 0, gateways: 0, ..Topology::default() };
+    let topology = Topology { nodes: 1, gateways: 1, ..Topology::default() };
     let mut cluster = ProcessCluster::start_with_faults(topology).await?;
+    let (_, _, rounds) =
+        wait::until("fetches", LIMIT, async || count_rounds(&cluster).await).await?;
+    ensure!(rounds >= f64::from(FETCHES), "by default, {rounds} rounds for {FETCHES} fetches");
+    admin::set_config(&cluster.client().await?, "lease_reads", "true").await?;
     for is_paused in [true, false] {
         let (mut old, last) = leader_with_lease(&cluster).await?;
         let leader = cluster.placement[old.member].process();
