@@ -1,11 +1,13 @@
-//! A gateway that is cut off from placement does not know that a restore has closed its target.
+//! A gateway that is cut off from placement does not know that a restore or a link has closed its target.
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_client::proto::backup_job::State;
 use rangedb_client::proto::backups_client::BackupsClient;
+use rangedb_client::proto::replication_client::ReplicationClient;
 use rangedb_client::proto::{
-    BackupLocation, CreateBackupRequest, GetBackupStatusRequest, RestoreRequest,
+    AllowReplicationRequest, BackupLocation, CreateBackupRequest, CreateLinkRequest,
+    GetBackupStatusRequest, RestoreRequest, ResyncLinkRequest,
 };
 use rangedb_client::{Client, Consistency, RangeQuery, WatchQuery};
 use rangedb_tests::logs::UNDER_FAULTS;
@@ -105,4 +107,40 @@ async fn no_read_shows_a_half_restored_target() -> Result<()> {
     ensure!(newcomer.get_with(last, Consistency::Stale(LIMIT)).await?.is_some());
     drop((cut, changes));
     cluster.finish(UNDER_FAULTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_read_shows_a_standby_while_it_is_copied() -> Result<()> {
+    let topology = |gateways| Topology { placement: 1, nodes: 1, gateways, ..Topology::default() };
+    let mut source = ProcessCluster::start(topology(1)).await?;
+    let standby = ProcessCluster::start_with_faults(topology(2)).await?;
+    let (origin, client) = (source.client().await?, standby.client_of(0).await?);
+    let (cut_off, name) = (standby.client_of(1).await?, || "link".to_owned());
+    origin.put("data/key", "value").await?;
+    let export =
+        AllowReplicationRequest { name: name(), prefix: "data/".into(), ..Default::default() };
+    ReplicationClient::new(origin.channel()).allow_replication(export).await?;
+    let mut links = ReplicationClient::new(client.channel());
+    let link =
+        CreateLinkRequest { name: name(), endpoints: source.endpoints(), ..Default::default() };
+    links.create_link(link).await?;
+    let cut_off = cut_off.with_timeout(CALL_TIME);
+    let is_open = async || cut_off.get("data/key").await?.context("it is not copied");
+    wait::until("the first copy", LIMIT, is_open).await?;
+
+    let (gateway, member) = (standby.gateways[1].process(), standby.placement[0].process());
+    let cut = standby.network()?.cut([(gateway, member), (member, gateway)]);
+    // The next copy cannot end without the source's node.
+    source.nodes[0].kill()?;
+    links.resync_link(ResyncLinkRequest { name: name() }).await?;
+    client.put("other", "value").await?;
+    let read = cut_off.get("data/key").await;
+    ensure!(read.is_err(), "a gateway that is cut off reads {read:?}");
+
+    source.nodes[0].start()?;
+    wait::until("the second copy", LIMIT, is_open).await?;
+    drop(cut);
+    let allowed = [UNDER_FAULTS, &["a link is delayed by an error"]].concat();
+    standby.finish(&allowed).await?;
+    source.finish(&allowed).await
 }

@@ -27,12 +27,14 @@ pub(super) async fn change(
     services: &Services,
     request: wire::ChangeReplicationRequest,
 ) -> Result<wire::ReplicationRecords, Status> {
-    services.leader_state()?;
+    let leader = services.leader_state()?;
     let change: Change = serde_json::from_str(&request.change)
         .map_err(|_| Status::invalid_argument("`change` is no change of a link or an export"))?;
     let now = now(services).await?;
     let change = services.consensus.read(|state| state.checked_replication_change(change, now));
     services.propose(Command::ChangeReplication { change: Box::new(change), now }).await?;
+    // At once, because a node serves no key while it lacks the guard of a copy.
+    services.consensus.read(|state| leader.write_guards.publish(state));
     Ok(services.consensus.read(|state| list(state, request.credentials_of)))
 }
 

@@ -5,6 +5,7 @@
 
 use crate::state::{GuardKind, NodeState, State};
 use parking_lot::Mutex;
+use rangedb_jobs::links::Link;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{NodeId, Span};
 use std::collections::BTreeMap;
@@ -82,7 +83,20 @@ fn guards_of(state: &State) -> wire::WriteGuards {
     wire::WriteGuards {
         guards,
         jobs: jobs.collect(),
-        targets: targets.collect(),
+        targets: targets.chain(state.guarded_links().iter().flat_map(copies)).collect(),
         revision: state.revision(),
     }
+}
+
+/// The copies of a link that have ended, and the one for which its keys are closed.
+fn copies(link: &Link) -> Vec<wire::JobTarget> {
+    let ended = link.copies.iter().map(|copy| (copy.began.0, copy.ended.0));
+    let unfinished = link.closed_prefix().map(|_| (link.since.0, 0));
+    let target = |(began_version, opened_version)| wire::JobTarget {
+        job_id: link.id,
+        prefix: link.prefix.clone().into(),
+        began_version,
+        opened_version,
+    };
+    ended.chain(unfinished).map(target).collect()
 }

@@ -5,6 +5,7 @@ use super::etcd_store::removes_or_refuses_keys;
 use super::{Eviction, State};
 use rangedb_jobs::backup::Job;
 use rangedb_jobs::claims::{Claim, ClaimKind};
+use rangedb_jobs::links::Link;
 use rangedb_types::{FeatureLevel, Span};
 
 /// What applications may not do.
@@ -45,15 +46,27 @@ impl State {
         jobs.filter_map(|job| Some((job.id, job.closed_prefix()?)))
     }
 
-    pub fn guarded_job_ids(&self) -> Vec<u64> {
-        self.guarded_jobs().map(|(id, _)| id).collect()
+    /// The links whose copies nodes guard like the targets of jobs. Links and jobs take their ids from one sequence.
+    pub fn guarded_links(&self) -> Vec<Link> {
+        if self.levels.active >= FeatureLevel::SIXTH { self.links() } else { Vec::new() }
     }
 
-    /// The keys that only one job may write, with its id. Only the rewind after a recovery can overlap links, and it
+    fn closed_links(&self) -> impl Iterator<Item = Link> {
+        self.guarded_links().into_iter().filter(|link| link.closed_prefix().is_some())
+    }
+
+    pub fn guarded_job_ids(&self) -> Vec<u64> {
+        let links = self.closed_links().map(|link| link.id);
+        self.guarded_jobs().map(|(id, _)| id).chain(links).collect()
+    }
+
+    /// The keys that only one job or link may use, with its id. Only the rewind after a recovery can overlap links, and it
     /// leaves their keys to them.
     pub fn job_guards(&self) -> impl Iterator<Item = (u64, Vec<Span>)> {
+        let links = self.closed_links().map(|link| (link.id, self.guarded_spans(&link.prefix)));
         self.guarded_jobs()
             .map(|(id, target)| (id, Span::of_prefix(target).without(&self.linked_spans())))
+            .chain(links)
     }
 
     /// The jobs whose targets are guarded, or were half written at some versions, with these targets.

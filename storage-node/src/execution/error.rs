@@ -46,7 +46,7 @@ pub enum RequestError {
     ReadOnly(String),
     /// Nothing was done: the write guard of a job refused the write or the read.
     #[error(
-        "these keys are closed while job {job_id} restores or rewinds them; `admin backup status` shows its progress"
+        "these keys are closed while job {job_id} restores, rewinds or copies them; `admin backup status` or `admin replication status` shows its progress"
     )]
     #[strum(serialize = "read_only")]
     Closed { job_id: u64 },

@@ -37,7 +37,7 @@ pub(super) async fn begin(
     source: &Session,
 ) -> Result<(), LinkError> {
     let (cluster, link) = (&run.cluster, &run.link);
-    // For reads, which only gateways refuse.
+    // Below feature level 6, only gateways refuse reads.
     sleep(CLOSING_TIME).await;
     let before = match cursor.position.as_ref().map(|position| &position.phase) {
         Some(Phase::Copying(earlier)) => earlier.replaced_version,
