@@ -44,12 +44,14 @@ enum Step {
     Merging(Answer),
 }
 
+type SharedProbe = Arc<Mutex<Option<AppliedProbe>>>;
+
 /// The merges in progress. A merge ends when its node crashes.
 #[derive(Default)]
 pub struct OngoingMerges {
     merges: Vec<OngoingMerge>,
     /// By node, its incarnation and frozen range.
-    probes: BTreeMap<(usize, u64, RangeId), Arc<Mutex<Option<AppliedProbe>>>>,
+    probes: BTreeMap<(usize, u64, RangeId), SharedProbe>,
 }
 
 impl SimCluster {
