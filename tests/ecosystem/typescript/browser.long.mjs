@@ -47,6 +47,8 @@ async function useEverything([urls, p]) {
   await db.batch({ [`${p}b`]: Uint8Array.of(0, 255), [`${p}c`]: "" });
   await db.delete(`${p}c`);
   await db.transact(async (txn) => txn.put(`${p}d`, await txn.get(`${p}../a`)));
+  const nested = (txn) => txn.get(`${p}d`).then(() => db.put(`${p}d`, "nested", { timeoutMs: 500 }));
+  const selfConflict = await db.transact(nested).catch((error) => error);
   const lock = await db.lock(`${p}job`);
   await lock.put(`${p}e`, "guarded");
   await lock.release();
@@ -54,6 +56,7 @@ async function useEverything([urls, p]) {
   const results = {
     entry: [entry.value, entry.version === version, entry.ttlMs > 0],
     refused: [refused.name, refused.version === version],
+    selfConflict: [selfConflict?.name, await db.get(`${p}d`)],
     bytes: [...(await db.getBytes(`${p}b`))],
     missing: await db.get(`${p}c`),
     keys,
@@ -84,6 +87,7 @@ it("works in Chromium from a listed origin, also while gateways are killed", asy
   deepEqual(await page.evaluate(useEverything, [gateways.map(({ url }) => url), p]), {
     entry: ["text", true, true],
     refused: ["ConditionFailedError", true],
+    selfConflict: ["InvalidArgumentError", "text"],
     bytes: [0, 255],
     missing: undefined,
     keys: ["../a", "b", "d", "e"],
