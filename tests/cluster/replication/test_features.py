@@ -104,7 +104,7 @@ class Features(RegionsTest):
         east, west, backups = self.east, self.west, self.east.folder / "backups"
         moment = east.put_many({"past/a": "1", "past/b": "1"})
         west.follow(east, "past", "past/")
-        west.cli("admin", "backup", "create", backups, "--wait")
+        west.cli("admin", "backup", "create", backups, "--unencrypted")
         east.put_many({"past/a": "2", "past/c": "2"})
         east.cli("admin", "rewind", "--yes", "past/", "--to", moment)
         restore = ["admin", "backup", "restore", backups, "--prefix", "past/", "--into", "past/restored/"]

@@ -182,7 +182,7 @@ class ChangeLog(PutBackTest):
         east, archive = self.east, self.east.folder.parent / "archive"
         archive.mkdir()
         self.open_accounts("log")
-        east.cli("admin", "backup", "schedule", archive, "--log")
+        east.cli("admin", "backup", "schedule", archive, "--log", "--unencrypted")
         self.restorable()
         self.copy_folders(east)
         east.put_many({"log/ann": "50", "log/bob": "150"})
