@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use futures::stream;
-use rangedb_client::Client;
+use rangedb_client::{Client, Error, TransactionOptions};
 use rangedb_proto::v1::transaction_write::{Increment, WriteOp};
 use rangedb_proto::v1::transactions_client::TransactionsClient;
 use rangedb_proto::v1::{self, pipeline_operation, pipeline_result};
@@ -255,7 +255,7 @@ async fn a_copy_gets_its_result_where_a_new_write_is_refused() -> Result<()> {
     wait::until("the key space is full", LIMIT, async || {
         let key = format!("full/{}", rand::random::<u64>());
         let refusal = gateway.client.put(key, large.clone()).await.err().context("it has room")?;
-        ensure!(matches!(refusal, rangedb_client::Error::KeyspaceFull { .. }), "{refusal}");
+        ensure!(matches!(refusal, Error::KeyspaceFull { .. }), "{refusal}");
         Ok(())
     })
     .await?;
@@ -291,6 +291,24 @@ async fn a_copy_of_a_commit_that_is_not_atomic_writes_nothing_and_is_unknown() -
     let answer = rpc.commit(copy).await;
     ensure!(answer.as_ref().is_err_and(|it| it.code() == tonic::Code::Unknown), "{answer:?}");
     ensure!(client.get("z").await?.is_some_and(|it| it.version == later));
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_copy_of_a_commit_that_has_found_a_key_locked_is_refused() -> Result<()> {
+    let (cluster, gateways) = start().await?;
+    let client = &gateways[0].client;
+    let holder = client.begin_pessimistic(TransactionOptions::default()).await?;
+    holder.put("a", "held").await?;
+    let impatient = client.with_timeout(Duration::from_secs(1));
+    let txn = impatient.begin(TransactionOptions::default()).await?;
+    txn.put("a", "late");
+    let copy = client.resume(txn.save());
+    let refused = txn.commit().await;
+    ensure!(matches!(refused, Err(Error::Conflict { .. })), "{refused:?}");
+    holder.rollback().await?;
+    let late = copy.commit().await;
+    ensure!(late.is_err() && client.get("a").await?.is_none(), "{late:?}");
     cluster.finish(&[]).await
 }
 

@@ -227,8 +227,12 @@ impl Client {
         F: FnOnce(Self) -> R,
         R: Future<Output = ()> + Send + 'static,
     {
-        let client = Self { deadline: None, ..self.with_timeout(CLEAN_UP_WAIT + ALLOWANCE_MAX) };
-        timeout(CLEAN_UP_WAIT, tokio::spawn(boxed(release(client))))
+        timeout(CLEAN_UP_WAIT, tokio::spawn(boxed(release(self.for_clean_up()))))
+    }
+
+    /// A client for one short call after another one has used up its time.
+    pub(crate) fn for_clean_up(&self) -> Self {
+        Self { deadline: None, ..self.with_timeout(CLEAN_UP_WAIT + ALLOWANCE_MAX) }
     }
 
     /// The options of this client.

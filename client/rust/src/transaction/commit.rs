@@ -120,28 +120,42 @@ impl Client {
     ) -> Result<Version, Error> {
         self.check_outside_keys(commit.written_keys())?;
         let is_first = AtomicBool::new(commit.is_first);
+        // A first attempt that finds a key locked leaves the transaction pending, so a proxy's copy could still commit it.
+        let is_pending = &AtomicBool::new(false);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
         let attempts = attempts.with_target(Some(Target::Commit(key.clone())));
         let committed = self.repeat_with(attempts, |gateway, time| {
             let mut rpc = transactions(gateway);
             let mut messages = commit.messages.clone();
-            messages[0].first_attempt = is_first.swap(false, Ordering::Relaxed);
+            let first_attempt = is_first.swap(false, Ordering::Relaxed);
+            messages[0].first_attempt = first_attempt;
             let request = timed(stream::iter(messages), time);
-            async move { rpc.commit(request).await.map_err(classify) }
+            async move {
+                let answer = rpc.commit(request).await.map_err(classify);
+                let is_locked =
+                    matches!(answer, Err(AttemptError::NotApplied(Error::Conflict { .. })));
+                is_pending.store(first_attempt && is_locked, Ordering::Relaxed);
+                answer
+            }
         });
-        match committed.await {
+        let failure = match committed.await {
             Ok(response) => {
                 let version = Version(response.into_inner().version);
                 self.record_version(version);
                 self.record_session_version(version);
-                Ok(version)
+                return Ok(version);
             }
-            Err(CallFailure { maybe_applied: false, error }) => Err(error),
-            Err(failure) => match self.transaction_status(id, key.clone()).await {
-                Ok(Some(version)) => Ok(version),
-                Ok(None) => Err(rolled_back(failure.error)),
-                Err(_) => Err(Error::TransactionUnknown { id, key }),
-            },
+            Err(failure) => failure,
+        };
+        let client = match failure {
+            CallFailure { maybe_applied: true, .. } => self.clone(),
+            _ if is_pending.load(Ordering::Relaxed) => self.for_clean_up(),
+            _ => return Err(failure.error),
+        };
+        match client.transaction_status(id, key.clone()).await {
+            Ok(Some(version)) => Ok(version),
+            Ok(None) => Err(rolled_back(failure.error)),
+            Err(_) => Err(Error::TransactionUnknown { id, key }),
         }
     }
 
