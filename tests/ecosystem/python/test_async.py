@@ -222,7 +222,7 @@ async def test_a_cancelled_holder_releases_its_lock(database, prefix):
         while holder.cancel():
             await asyncio.sleep(0)
     async with AsyncClient(database.address) as client:
-        assert await client.count(prefix=prefix) == 0
+        assert not await client.range(prefix=prefix)
 
 
 @in_event_loop
@@ -230,12 +230,12 @@ async def test_a_cancelled_acquisition_leaves_no_lock(lossy, client, prefix):
     lossy.responses_lost["Conditional"] = 1 << 30
     async with AsyncClient(lossy.address) as through:
         acquisition = asyncio.create_task(through.lock(prefix, ttl=600))
-        while not await asyncio.to_thread(client.count, prefix=prefix):
+        while not await asyncio.to_thread(list, client.range(prefix=prefix)):
             pass
         acquisition.cancel()
         lossy.responses_lost.clear()
         await asyncio.wait([acquisition])
-    assert acquisition.cancelled() and client.count(prefix=prefix) == 0
+    assert acquisition.cancelled() and not client.range(prefix=prefix)
 
 
 @in_event_loop

@@ -101,7 +101,7 @@ def test_a_distant_waiter_names_its_allowance_and_leaves_at_its_timeout(proxy, c
         with pytest.raises(LockTimeout):
             far.lock(prefix, timeout=1.5)
         assert re.search(rb"/\d{20}\+3200$", places.poll(LIMIT).key)
-        wait_until("the place is gone", lambda: client.count(prefix=line) == 0, LIMIT)
+        wait_until("the place is gone", lambda: not client.range(prefix=line), LIMIT)
 
 
 def test_a_waiter_grants_the_allowance_of_the_place_ahead(client, prefix):
@@ -110,7 +110,7 @@ def test_a_waiter_grants_the_allowance_of_the_place_ahead(client, prefix):
     with ThreadPoolExecutor(1) as threads:
         with client.lock(prefix, ttl=3600):
             waiter = threads.submit(client.lock, prefix, timeout=LIMIT)
-            wait_until("both wait", lambda: client.count(prefix=line) == 2, LIMIT)
+            wait_until("both wait", lambda: len(list(client.range(prefix=line))) == 2, LIMIT)
         assert not wait([waiter], 1).done
         client.delete(place)
         waiter.result().release()

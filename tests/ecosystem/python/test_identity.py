@@ -78,7 +78,7 @@ def test_grants_for_the_two_keys_of_a_lock_cover_its_line(secure, auth):
     with ThreadPoolExecutor(2) as threads, Client(secure.address, certs_dir=secure.certs, api_key=key) as db:
         with db.lock("l"):
             turns = [threads.submit(lambda: db.lock("l").release()) for _ in range(2)]
-            wait_until("both wait", lambda: db.count(prefix="l/.lock/lease/line/") == 2, START_SECONDS)
+            wait_until("both wait", lambda: len(list(db.range(prefix="l/.lock/lease/line/"))) == 2, START_SECONDS)
         assert [turn.exception(START_SECONDS) for turn in turns] == [None, None]
 
 

@@ -56,14 +56,14 @@ def test_commands_take_turns_and_get_growing_tokens(start, client, prefix):
     assert (code, out) == (1, "") and "another holder" in errors
     assert finish(first, "42\n") == (42, "", "")
     code, out, _ = finish(second, "0\n")
-    assert code == 0 and int(out) > token and client.count(prefix=prefix) == 0
+    assert code == 0 and int(out) > token and not client.range(prefix=prefix)
 
 
 def test_arguments_are_passed_unchanged_and_a_missing_program_leaves_no_lock(command, client, prefix):
     words = ["printf", "%s|", "--prefix", "-h", "--", "a b", b"\xff"]
     assert subprocess.check_output([*command, "--", *words], timeout=LIMIT) == b"--prefix|-h|--|a b|\xff|"
     missing = subprocess.run([*command, "--", "no-such-program"], capture_output=True, timeout=LIMIT)
-    assert missing.returncode == 2 and b"no-such-program" in missing.stderr and client.count(prefix=prefix) == 0
+    assert missing.returncode == 2 and b"no-such-program" in missing.stderr and not client.range(prefix=prefix)
 
 
 @pytest.mark.parametrize("sent, code", [(signal.SIGTERM, 143), (signal.SIGINT, -signal.SIGINT), (signal.SIGHUP, 9)])
@@ -71,7 +71,7 @@ def test_signals_reach_the_command_and_its_children_end_with_it(start, client, p
     process = start("trap 'exit 9' HUP; (trap '' HUP; echo started; exec sleep 100) & wait")
     process.stdout.readline()
     process.send_signal(sent)
-    assert finish(process)[0] == code and client.count(prefix=prefix) == 0
+    assert finish(process)[0] == code and not client.range(prefix=prefix)
 
 
 def test_a_renewed_and_then_lost_lock_ends_the_command_and_a_child_that_ignores_sigterm(start, client, prefix):

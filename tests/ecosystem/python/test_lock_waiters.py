@@ -51,7 +51,8 @@ def start_turn(request, database):
 
 
 def wait_for_places(client, name, count):
-    wait_until(f"{count} callers wait", lambda: client.count(prefix=name + "/.lock/lease/line/") == count, LIMIT)
+    line = name + "/.lock/lease/line/"
+    wait_until(f"{count} callers wait", lambda: len(list(client.range(prefix=line))) == count, LIMIT)
 
 
 def test_an_acquisition_costs_no_more_with_many_waiters(start_turn, client, prefix):
@@ -66,7 +67,7 @@ def test_an_acquisition_costs_no_more_with_many_waiters(start_turn, client, pref
     few, many = calls_of_a_turn(4), calls_of_a_turn(32)
     print(f"{few} calls an acquisition with 4 waiters, {many} with 32")
     assert 0 < many <= 2 * few
-    assert client.count(prefix=prefix) == 0
+    assert not client.range(prefix=prefix)
 
 
 def test_each_gets_its_turn_among_callers_that_ask_again_at_once(start_turn, prefix):
@@ -92,7 +93,7 @@ def test_dead_waiters_are_overtaken(start_turn, database, client, prefix):
         survivor = start_turn(prefix, None)
         wait_for_places(client, prefix, 3)
     survivor.result(LIMIT)
-    assert client.count(prefix=prefix) == 0
+    assert not client.range(prefix=prefix)
 
 
 def test_a_waiter_leaves_the_line_at_its_timeout(start_turn, client, prefix):

@@ -26,7 +26,7 @@ describe("a method as a callback", () => {
     for (const argument of [...ARGUMENTS, ...ABORTED]) {
       const lock = await db.tryLock(name, HOUR);
       await Promise.resolve(argument).then(lock.release.bind(lock));
-      equal(await db.count({ prefix: name }), 0);
+      equal((await db.range({ prefix: name }).toArray()).length, 0);
     }
   });
 

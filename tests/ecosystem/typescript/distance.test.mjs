@@ -86,7 +86,8 @@ describe("distance", { concurrency: true }, () => {
     const first = turn(far);
     await waitUntil("its watch", () => link.paths.some((path) => path.startsWith("/watch")));
     const second = turn(near);
-    await waitUntil("both wait", async () => (await near.count({ prefix: `${name}/.lock/lease/line/` })) === 2);
+    const places = () => near.range({ prefix: `${name}/.lock/lease/line/` }).toArray();
+    await waitUntil("both wait", async () => (await places()).length === 2);
     ok(!link.paths.splice(0).includes("/auth/whoami"), "the only endpoint was probed");
     await held.release();
     ok((await first) < (await second));

@@ -22,8 +22,10 @@ async function turn(db, name, timeoutMs) {
 }
 
 const all = (length, work) => Promise.all(Array.from({ length }, work));
+/** `count` skips the keys of locks. */
+const countKeys = async (db, prefix) => (await db.range({ prefix }).toArray()).length;
 const waitForPlaces = (db, name, count) =>
-  waitUntil(`${count} callers wait`, async () => (await db.count({ prefix: `${name}/.lock/lease/line/` })) === count);
+  waitUntil(`${count} callers wait`, async () => (await countKeys(db, `${name}/.lock/lease/line/`)) === count);
 
 describe("waiters for a lock", { concurrency: false }, () => {
   it("need no more calls when they are many", async (test) => {
@@ -40,7 +42,7 @@ describe("waiters for a lock", { concurrency: false }, () => {
     const [few, many] = [await callsOfATurn(4), await callsOfATurn(32)];
     test.diagnostic(`${few} calls an acquisition with 4 waiters, ${many} with 32`);
     ok(many > 0 && many <= 2 * few);
-    equal(await db.count({ prefix }), 0);
+    equal(await countKeys(db, prefix), 0);
   });
 
   it("each get their turn although all ask again at once", async (test) => {
@@ -63,7 +65,7 @@ describe("waiters for a lock", { concurrency: false }, () => {
     await waitForPlaces(db, prefix, 3);
     await first.release();
     ok((await survivor) > first.token);
-    equal(await db.count({ prefix }), 0);
+    equal(await countKeys(db, prefix), 0);
   });
 
   it("leave the line at their timeout or signal", async (test) => {
