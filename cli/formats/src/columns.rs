@@ -5,13 +5,11 @@
 use super::key::{self, KeyPart};
 use super::object::{TTL_NAMES, decode_base64, json_string, push_string, ttl};
 use super::rows::{Cell, Row};
-use super::{BadRecord, ColumnType, ReadOptions, Record, excerpt, sheet};
+use super::sheet::{self, MARKS};
+use super::{BadRecord, ColumnType, ReadOptions, Record, excerpt};
 use bytes::Bytes;
 use std::collections::{HashMap, HashSet};
 
-/// The column in which `export` says how it changed the other cells: words like `key:base64` and `value:apostrophe`.
-/// The result of a query names its columns by their numbers.
-pub const MARKS: &str = "rangedb-escapes";
 /// Maximum number of columns that a message lists.
 const LISTED_MAX: usize = 6;
 const CHOICES: &str = "To query the table, give --prefix NAME/ --infer-types; or give --key-column or \

@@ -6,6 +6,7 @@ use super::amount::Amount;
 use super::cell::{ColumnType, Numeral};
 use super::columns::Columns;
 use super::evidence::{DECIMAL_MARKS, Doubt, Evidence, Notation};
+use super::options::Inferred;
 use super::rows::Row;
 use super::spellings::Spellings;
 use super::{ReadError, excerpt};
@@ -14,17 +15,6 @@ use super::{ReadError, excerpt};
 const TOTALS_MAX: usize = 1_000_000;
 /// The relative error of a sum of doubles.
 const SUM_ERROR: f64 = 1e-9;
-
-/// What a first pass over a table has found.
-#[derive(Clone, Debug, Default)]
-pub struct Inferred {
-    /// One for each column.
-    pub(super) types: Vec<ColumnType>,
-    /// The lines of the rows whose numbers are the sums of the rows above, ascending.
-    pub(super) total_lines: Vec<u64>,
-    /// The choices and their reasons, as lines for people.
-    pub report: Vec<String>,
-}
 
 /// The evidence of all columns.
 pub struct Inference {

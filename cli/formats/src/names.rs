@@ -1,7 +1,7 @@
 //! Signs that a row of text names the columns of the text below it.
 
-use super::columns::MARKS;
 use super::rows::{Cell, Row};
+use super::sheet::MARKS;
 use std::collections::HashSet;
 
 /// Words that name columns more often than they are values.

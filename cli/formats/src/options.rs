@@ -1,6 +1,6 @@
 //! What the user says about a file.
 
-use super::{Charset, ColumnType, Inferred, ReadError};
+use super::{Charset, ColumnType, ReadError};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -160,6 +160,17 @@ pub struct ReadOptions {
     /// Accept keys that have flags in Consul. The flags are not stored
     #[arg(long)]
     pub drop_flags: bool,
+}
+
+/// What a first pass over a table has found.
+#[derive(Clone, Debug, Default)]
+pub struct Inferred {
+    /// One for each column.
+    pub(super) types: Vec<ColumnType>,
+    /// The lines of the rows whose numbers are the sums of the rows above, ascending.
+    pub(super) total_lines: Vec<u64>,
+    /// The choices and their reasons, as lines for people.
+    pub report: Vec<String>,
 }
 
 impl ReadOptions {

@@ -2,8 +2,8 @@
 //!
 //! Its values are often JSON already. As a field of a row they would become text, so its records are restored instead.
 
-use super::columns::MARKS;
 use super::object::TTL_NAMES;
+use super::sheet::MARKS;
 use super::{Format, Lines, Objects, ReadError, ReadOptions, SAMPLE_BYTES};
 
 /// Takes the flags for rows out of `options` if the file is an export.

@@ -3,12 +3,14 @@
 //! Invariants: no text begins like a formula, also if a spreadsheet splits the line at another separator; numbers are
 //! unchanged; no control character but tabs and line ends is written; [`restore`] undoes what the marks of a row name.
 
-use super::columns::MARKS;
 use super::formula::{begins_formula, is_negative_number, is_number};
 use super::rows::Cell;
 use super::{BadRecord, escape, escape_except, excerpt, tsv};
 use rangedb_types::text::is_control;
 
+/// The column in which `export` says how it changed the other cells: words like `key:base64` and `value:apostrophe`.
+/// The result of a query names its columns by their numbers.
+pub const MARKS: &str = "rangedb-escapes";
 /// The places after which a marked cell has an added apostrophe, if it has any there.
 const BREAKS: [char; 4] = [',', ';', '\t', '\n'];
 

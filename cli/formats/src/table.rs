@@ -4,9 +4,9 @@
 
 use super::columns::Columns;
 use super::extra_rows::{self, Label};
-use super::inference::{Inference, Inferred};
+use super::inference::Inference;
 use super::layout::{self, Layout, separator_name};
-use super::options::ExtraRows;
+use super::options::{ExtraRows, Inferred};
 use super::rows::{Cell, Row, Rows};
 use super::tab_dialect::{
     AMBIGUOUS_BACKSLASH, AMBIGUOUS_QUOTE, Backslashes, END_OF_COPY, NULL, may_be_quoted,

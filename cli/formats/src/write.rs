@@ -4,9 +4,9 @@
 //! refused; no cell of CSV or TSV begins like a formula, at whichever separator a spreadsheet splits it, unless the
 //! user asks for that.
 
-use super::columns::MARKS;
 use super::formula::{FORMULA_STARTS, begins_formula, content, is_negative_number, is_number};
 use super::object::{TTL_NAMES, json_object, json_string};
+use super::sheet::MARKS;
 use super::{Format, Record, deb822, excerpt, printable};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;

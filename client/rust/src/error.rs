@@ -380,14 +380,18 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
         Some(Kind::KeyLocked(_)) => AttemptError::NotApplied(Error::Conflict { message }),
         Some(Kind::NotImplemented(_)) => AttemptError::Final(Error::NotImplemented { message }),
         Some(Kind::SystemKeyRefused(_)) => AttemptError::Final(Error::Refused { message }),
-        None => match detail.retry() {
-            WireAdvice::Safe => AttemptError::NotApplied(Error::Unavailable { message }),
-            WireAdvice::OutcomeUnknown => AttemptError::MaybeApplied(message),
-            WireAdvice::Never => AttemptError::Final(error_of_code(Status::new(code, message))),
-            WireAdvice::Unspecified => return None,
-        },
+        None => return classify_advice(code, message, detail.retry()),
     };
     Some(attempt_error)
+}
+
+fn classify_advice(code: Code, message: String, advice: WireAdvice) -> Option<AttemptError> {
+    Some(match advice {
+        WireAdvice::Safe => AttemptError::NotApplied(Error::Unavailable { message }),
+        WireAdvice::OutcomeUnknown => AttemptError::MaybeApplied(message),
+        WireAdvice::Never => AttemptError::Final(error_of_code(Status::new(code, message))),
+        WireAdvice::Unspecified => return None,
+    })
 }
 
 fn increment_refused(reason: Reason, message: String) -> AttemptError {

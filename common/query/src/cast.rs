@@ -2,9 +2,8 @@
 
 use crate::arithmetic::truncated;
 use crate::dialect::Dialect;
-use crate::misfit::Problem;
 use crate::number::Number;
-use crate::scalar::{number, string, text};
+use crate::problem::{Problem, number, string, text};
 use crate::value::Value;
 
 /// The target of `CAST`.

@@ -28,11 +28,13 @@ mod mixture;
 mod number;
 mod order;
 mod partial;
+mod problem;
 mod query;
 mod restriction;
 mod sample;
 mod scalar;
 mod sql;
+mod stop;
 mod sum;
 #[cfg(test)]
 mod tests;

@@ -6,8 +6,8 @@ use crate::arithmetic::{Operator, absolute, rounded};
 use crate::cast::{Type, cast};
 use crate::dialect::Dialect;
 use crate::like::begins_character;
-use crate::misfit::Problem;
 use crate::number::Number;
+use crate::problem::{Problem, number, string, text};
 use crate::value::Value;
 use std::borrow::Cow;
 
@@ -104,39 +104,6 @@ fn folded(character: char) -> char {
     let mut upper = character.to_uppercase();
     let upper = if upper.len() == 1 { upper.next().unwrap_or(character) } else { character };
     upper.to_lowercase().next().unwrap_or(character)
-}
-
-pub const fn string(bytes: Vec<u8>) -> Value<'static> {
-    Value::String(Cow::Owned(bytes))
-}
-
-pub fn number(value: &Value<'_>) -> Result<Number, Problem> {
-    match value {
-        Value::Number(number) => Ok(*number),
-        _ => Err(Problem::WrongType { found: value.type_name(), wanted: "number" }),
-    }
-}
-
-/// A string, or the digits of a number.
-pub fn text<'a>(value: &'a Value<'_>) -> Result<Cow<'a, [u8]>, Problem> {
-    let digits = match value {
-        Value::String(bytes) => return Ok(Cow::Borrowed(&bytes[..])),
-        Value::Number(Number::Float(float)) => float_text(*float),
-        Value::Number(integer) => Some(integer.to_string()),
-        _ => None,
-    };
-    let problem = Problem::WrongType { found: value.type_name(), wanted: "text" };
-    digits.map(|it| Cow::Owned(it.into_bytes())).ok_or(problem)
-}
-
-/// At most 15 significant digits, so that `0.1 + 0.2` is `0.3`.
-fn float_text(float: f64) -> Option<String> {
-    let rounded = format!("{float:.14e}");
-    let (mantissa, exponent) = rounded.split_once('e')?;
-    Some(match exponent.parse::<i32>().ok()? {
-        -4..15 => format!("{:?}", rounded.parse::<f64>().ok()?),
-        exponent => format!("{:?}e{exponent:+03}", mantissa.parse::<f64>().ok()?),
-    })
 }
 
 fn character_starts(text: &[u8]) -> impl Iterator<Item = usize> {

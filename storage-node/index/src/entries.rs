@@ -5,7 +5,7 @@
 //!
 //! Invariant: no write fails because of an index. A version whose value cannot be read gets an [`UNPARSED`] entry.
 
-use crate::build::{Build, Index, encode_fields};
+use crate::build::{Build, Index, UNPARSED, encode_fields};
 use crate::table::{IndexBuilds, Table};
 use bytes::Bytes;
 use rangedb_engine::{BatchOp, Engine, Family, VERSION_BYTES, WriteBatch};
@@ -21,10 +21,6 @@ pub(crate) const FAMILY: Family = Family::Expiry;
 const MARK: u8 = 0xff;
 /// The mark and the id of a build.
 pub(crate) const HEAD_BYTES: usize = 9;
-/// Stands for the fields of a value that was not parsed, or is invalid JSON. Every lookup includes these entries.
-pub(crate) const UNPARSED: u8 = 0xfe;
-/// Parsing a longer value would delay the other writes of its apply thread.
-const PARSED_BYTES_MAX: usize = 256 << 10;
 
 /// The first bytes of all entries of a build.
 pub(crate) fn head(id: BuildId) -> [u8; HEAD_BYTES] {

@@ -3,8 +3,7 @@
 //! An index of `shop, total` serves `WHERE shop = 7 ORDER BY total NULLS LAST` by three intervals: the unparsed values,
 //! the entries of shop 7 with a total, and those without one. A cursor cuts off what lies before its row.
 
-use crate::build::Build;
-use crate::entries::UNPARSED;
+use crate::build::{Build, UNPARSED};
 use crate::intervals::intervals;
 use rangedb_mvcc::key::encode_key;
 use rangedb_query::{

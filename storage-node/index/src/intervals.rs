@@ -5,8 +5,7 @@
 //!
 //! A row whose `b` is text makes that filter fail. A query must meet it with every plan, so it has intervals too.
 
-use crate::build::Index;
-use crate::entries::UNPARSED;
+use crate::build::{Index, UNPARSED};
 use rangedb_query::Query;
 use rangedb_types::Span;
 use rangedb_types::key::prefix_end;

@@ -9,6 +9,7 @@
 
 mod build;
 mod builder;
+mod current_keys;
 mod engine;
 mod entries;
 mod index_order;

@@ -7,8 +7,8 @@
 //! Invariant: a run is recorded only where all possible entries belong to keys of the page's span. For other keys, the
 //! snapshot may lack versions below the read's.
 
-use crate::build::{Build, encode_fields};
-use crate::entries::{self, FAMILY, HEAD_BYTES, UNPARSED};
+use crate::build::{Build, UNPARSED, encode_fields};
+use crate::entries::{self, FAMILY, HEAD_BYTES};
 use rangedb_engine::{Iter, Snapshot};
 use rangedb_mvcc::history::check_settled;
 use rangedb_mvcc::key::decode_key;

@@ -6,12 +6,12 @@
 //! Invariant: a walk may begin again or give way to another plan at any page, because a row that arrives twice changes
 //! neither sorted rows nor a minimum or maximum.
 
-use crate::build::encode_fields;
-use crate::entries::{self, FAMILY, HEAD_BYTES, UNPARSED};
+use crate::build::{UNPARSED, encode_fields};
+use crate::current_keys::has_entries;
+use crate::entries::{self, FAMILY, HEAD_BYTES};
 use crate::index_order::{IndexOrder, encodings};
 use crate::intervals::Interval;
 use crate::outdated::{EntrySkipper, PageSource, UnreadEntries};
-use crate::planner::has_entries;
 use rangedb_engine::Iter;
 use rangedb_mvcc::key::{KEY_SPACE_END, decode_key};
 use rangedb_mvcc::{Result, SpanBounds, bounds};

@@ -2,7 +2,7 @@
 //!
 //! It guards against weaknesses of raft-engine:
 //! * It panics when a sync fails: the process ends.
-//! * It panics on gaps between entries: they are refused here before.
+//! * It panics on gaps between entries: `batch` refuses them before.
 //! * It may lose truncations: see `recover`.
 //! * It removes files because of writes that are not on disk yet: see `PurgeGate`.
 //! * It reports entries that a purge has just moved as corrupt: they are read again.
@@ -10,23 +10,21 @@
 //!
 //! A write that finds the disk full waits for free space (`docs/internals/disk-states.md`).
 
+use super::batch::{BatchBuilder, RaftEntry};
 use super::block_cache::CacheOwner;
 use super::broken::Broken;
 use super::metrics;
-use super::records::{
-    HARD_STATE_KEY, LAST_KEY, TRUNCATED_KEY, decode_hard_state, encode_hard_state, encode_index,
-    encode_position,
-};
+use super::records::{HARD_STATE_KEY, decode_hard_state};
 use super::recover::{LogBounds, load_bounds};
 use super::sync_marks::{MARK_KEY, SyncMarks, prepare_files};
 use super::synced_files::{SyncedEnds, SyncedFiles};
 use super::zero_fill::ZeroFillFileSystem;
-use super::{LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog, RaftLogSettings};
+use super::{LogChange, LogError, LogState, LogWrite, RaftLog, RaftLogSettings};
 use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 use raft::eraftpb::{Entry, HardState};
 use raft_engine::env::{DefaultFileSystem, FileSystem};
-use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
+use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 use rangedb_service::disk::{Reserve, is_full};
 use rangedb_types::ReplicaId;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -67,17 +65,6 @@ struct PurgeGate {
     purging: AtomicBool,
     /// There were unsynced writes since the last purge started.
     unsynced: AtomicBool,
-}
-
-/// Describes entries to raft-engine.
-struct RaftEntry;
-
-impl MessageExt for RaftEntry {
-    type Entry = Entry;
-
-    fn index(entry: &Entry) -> u64 {
-        entry.index
-    }
 }
 
 /// A [`RaftLog`] on raft-engine.
@@ -476,123 +463,6 @@ enum WriteAttempt {
     Written,
     /// Nothing was written.
     DiskFull,
-}
-
-/// Builds a batch of raft-engine.
-struct BatchBuilder {
-    batch: LogBatch,
-    /// The bounds of the changed logs after the write; `None` for removed ones.
-    after: HashMap<ReplicaId, Option<LogBounds>>,
-}
-
-impl BatchBuilder {
-    fn add(
-        &mut self,
-        change: &LogChange,
-        current: &HashMap<ReplicaId, LogBounds>,
-    ) -> Result<(), LogError> {
-        match *change {
-            LogChange::Append { replica_id, ref entries } => {
-                self.append(replica_id, entries, current)
-            }
-            LogChange::SetHardState { replica_id, ref hard_state } => {
-                let bounds = self.bounds(replica_id, current)?;
-                self.put(replica_id, HARD_STATE_KEY, encode_hard_state(hard_state))?;
-                self.after.insert(replica_id, Some(bounds));
-                Ok(())
-            }
-            LogChange::ResetTo { replica_id, position, ref hard_state } => {
-                self.batch.add_command(replica_id.0, Command::Clean);
-                self.put(replica_id, HARD_STATE_KEY, encode_hard_state(hard_state))?;
-                self.put(replica_id, TRUNCATED_KEY, encode_position(position))?;
-                self.put(replica_id, LAST_KEY, encode_index(position.index))?;
-                let bounds = LogBounds { truncated: position, last: position.index, damaged: None };
-                self.after.insert(replica_id, Some(bounds));
-                Ok(())
-            }
-            LogChange::Truncate { replica_id, position } => {
-                self.truncate(replica_id, position, current)
-            }
-            LogChange::Remove { replica_id } => {
-                self.batch.add_command(replica_id.0, Command::Clean);
-                self.after.insert(replica_id, None);
-                Ok(())
-            }
-        }
-    }
-
-    fn append(
-        &mut self,
-        replica_id: ReplicaId,
-        entries: &[Entry],
-        current: &HashMap<ReplicaId, LogBounds>,
-    ) -> Result<(), LogError> {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
-        let mut bounds = self.bounds(replica_id, current)?;
-        let refuse = |detail: String| Err(LogError::Damaged { replica_id, detail });
-        if first.index <= bounds.truncated.index || first.index > bounds.last + 1 {
-            return refuse(format!(
-                "entry {} cannot follow entries {} to {}",
-                first.index,
-                bounds.truncated.index + 1,
-                bounds.last
-            ));
-        }
-        if entries.windows(2).any(|pair| pair[0].index + 1 != pair[1].index) {
-            return refuse(format!("entries {} to {} have gaps", first.index, last.index));
-        }
-        self.batch
-            .add_entries::<RaftEntry>(replica_id.0, entries)
-            .map_err(|error| LogError::Io(error.to_string()))?;
-        self.put(replica_id, LAST_KEY, encode_index(last.index))?;
-        bounds.last = last.index;
-        self.after.insert(replica_id, Some(bounds));
-        Ok(())
-    }
-
-    fn truncate(
-        &mut self,
-        replica_id: ReplicaId,
-        position: LogPosition,
-        current: &HashMap<ReplicaId, LogBounds>,
-    ) -> Result<(), LogError> {
-        let mut bounds = self.bounds(replica_id, current)?;
-        if position.index <= bounds.truncated.index {
-            return Ok(());
-        }
-        if position.index > bounds.last {
-            let detail =
-                format!("it ends at {} and cannot be truncated at {}", bounds.last, position.index);
-            return Err(LogError::Damaged { replica_id, detail });
-        }
-        self.put(replica_id, TRUNCATED_KEY, encode_position(position))?;
-        self.batch.add_command(replica_id.0, Command::Compact { index: position.index + 1 });
-        bounds.truncated = position;
-        self.after.insert(replica_id, Some(bounds));
-        Ok(())
-    }
-
-    /// The bounds of a log after the changes added so far.
-    fn bounds(
-        &self,
-        replica_id: ReplicaId,
-        current: &HashMap<ReplicaId, LogBounds>,
-    ) -> Result<LogBounds, LogError> {
-        let bounds = match self.after.get(&replica_id) {
-            Some(after) => after.clone().unwrap_or_default(),
-            None => current.get(&replica_id).cloned().unwrap_or_default(),
-        };
-        match bounds.damaged {
-            Some(detail) => Err(LogError::Damaged { replica_id, detail }),
-            None => Ok(bounds),
-        }
-    }
-
-    fn put(&mut self, replica_id: ReplicaId, key: &[u8], record: Vec<u8>) -> Result<(), LogError> {
-        self.batch
-            .put(replica_id.0, key.to_vec(), record)
-            .map_err(|error| LogError::Io(error.to_string()))
-    }
 }
 
 fn config(dir: &str, settings: &RaftLogSettings) -> Config {

@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
+mod batch;
 mod block_cache;
 mod broken;
 mod cache;

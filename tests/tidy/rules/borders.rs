@@ -213,9 +213,10 @@ const MODULES: [ModuleBorder; 6] = [
             "common/types/src",
             "placement/src/consensus/lease",
         ],
-        // Deadlines of calls.
+        // Deadlines of calls, and the pace of rounds.
         except: &[
             "storage-node/multiraft/src/store/mod",
+            "storage-node/multiraft/src/store/replicas/read_rounds",
             "storage-node/multiraft/src/store/replicas/consistency_checks",
         ],
         forbidden: &["Instant"],

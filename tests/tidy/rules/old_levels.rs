@@ -10,8 +10,10 @@ pub const DEFINITION: &str = "common/types/src/feature_level.rs";
 const ALLOWED: &[&str] = &[
     DEFINITION,
     "cli/migrate/",
+    "common/query/src/dialect.rs",
     "placement/src/state/",
     "storage-node/multiraft/src/store/disk/range_state.rs",
+    "storage-node/mvcc/src/state/index_build.rs",
     "storage-node/replica/src/apply.rs",
 ];
 

@@ -31,8 +31,8 @@ pub(super) struct ClosureRun {
 }
 
 /// What the writes of a closure through the client leave of its transaction.
-pub(super) enum Verdict {
-    Unaffected,
+pub(super) enum Interference {
+    None,
     /// It may commit. After a conflict it ends with this error.
     Unrepeatable(Error),
     Failed(Error),
@@ -53,14 +53,14 @@ impl ClosureRun {
     }
 
     /// Drops the handle of the transaction.
-    pub(super) fn finish(self: Arc<Self>) -> Verdict {
+    pub(super) fn finish(self: Arc<Self>) -> Interference {
         if let Some(refusal) = self.refusal.get() {
-            return Verdict::Failed(refusal.clone());
+            return Interference::Failed(refusal.clone());
         }
         let writes = self.outside_writes.lock();
         if let Some(written) = writes.iter().find(|span| self.txn.conflicts_with(span)) {
             let key = excerpt(&written.start);
-            return Verdict::Failed(self_conflict(&format!(
+            return Interference::Failed(self_conflict(&format!(
                 "uses `{key}` after it has written that key through the client; that write is not undone"
             )));
         }
@@ -69,9 +69,9 @@ impl ClosureRun {
                 "the transaction has a conflict, and does not run again, because its closure has written more than \
                  {OUTSIDE_WRITES_MAX} keys through the client; those writes are not undone: {REMEDY}"
             );
-            return Verdict::Unrepeatable(invalid(message));
+            return Interference::Unrepeatable(invalid(message));
         }
-        Verdict::Unaffected
+        Interference::None
     }
 
     fn check(&self, spans: &[Span<Bytes>]) -> Result<(), Error> {

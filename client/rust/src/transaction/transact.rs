@@ -4,7 +4,7 @@ use super::begin::{Isolation, TransactionOptions};
 use super::lost_attempts::LostAttempts;
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
-use super::self_conflicts::{ClosureRun, Verdict, warn_of_lease};
+use super::self_conflicts::{ClosureRun, Interference, warn_of_lease};
 use crate::attempts::deadline_after;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
@@ -147,9 +147,9 @@ impl Client {
             let txn = attempts.begin(&client, TransactionOptions { timeout, ..options }).await?;
             let closure = ClosureRun::new(txn.share());
             let done = closure.observe(run(txn.share())).await;
-            let (verdict, lease) = (closure.finish(), txn.lease_read());
+            let (interference, lease) = (closure.finish(), txn.lease_read());
             let (is_lost, result) = match done {
-                done if matches!(verdict, Verdict::Failed(_)) => (true, done),
+                done if matches!(interference, Interference::Failed(_)) => (true, done),
                 Ok(value) => match txn.commit_within(limit).await {
                     Ok(_) => (false, Ok(value)),
                     Err(error) => (self.has_lost(&error, key_before), Err(error.into())),
@@ -159,8 +159,8 @@ impl Client {
                 }
             };
             attempts.release(self).await;
-            if let (true, Verdict::Failed(error) | Verdict::Unrepeatable(error)) =
-                (is_lost, verdict)
+            if let (true, Interference::Failed(error) | Interference::Unrepeatable(error)) =
+                (is_lost, interference)
             {
                 return Err(error.into());
             }

@@ -95,39 +95,27 @@ pub fn decide(
 ) -> Result<Decision, Rejection> {
     let find =
         |id: u64| jobs.iter().find(|job| job.id == id).cloned().ok_or(Rejection::Unknown(id));
+    let new_job = |request, task| Job {
+        id: next_id,
+        request,
+        task,
+        bytes_per_second: 0,
+        started: now,
+        state: JobState::Running,
+        lease: Lease::default(),
+        progress: Progress::default(),
+        opened: None,
+    };
     let job = match change.clone() {
         Change::Start { request, task, bytes_per_second, .. } => {
-            let (state, lease, progress) =
-                (JobState::Running, Lease::default(), Progress::default());
-            let (id, started) = (next_id, now);
-            let job = Job {
-                id,
-                request,
-                task,
-                bytes_per_second,
-                started,
-                state,
-                lease,
-                progress,
-                opened: None,
-            };
-            return start(jobs, job);
+            return start(jobs, Job { bytes_per_second, ..new_job(request, task) });
         }
         Change::RecordFailure { request, task, error } => {
-            let (state, lease, bytes_per_second) = (JobState::Failed, Lease::default(), 0);
-            let (id, started, progress) = (next_id, now, Progress { error, ..Progress::default() });
-            let job = Job {
-                id,
-                request,
-                task,
-                bytes_per_second,
-                started,
-                state,
-                lease,
-                progress,
-                opened: None,
-            };
-            return start(jobs, job);
+            let progress = Progress { error, ..Progress::default() };
+            return start(
+                jobs,
+                Job { state: JobState::Failed, progress, ..new_job(request, task) },
+            );
         }
         Change::Amend { id, state, progress } => {
             let job = find(id)?;

@@ -7,8 +7,8 @@ use crate::cast::Type;
 use crate::dialect::Dialect;
 use crate::evaluation::Input;
 use crate::expression::{Comparison, Expression};
-use crate::misfit::Problem;
 use crate::number::Number;
+use crate::problem::Problem;
 use crate::scalar::Scalar;
 use crate::value::Value;
 

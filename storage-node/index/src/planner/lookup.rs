@@ -2,21 +2,18 @@
 
 use super::Plan;
 use crate::build::Index;
-use crate::entries::{self, FAMILY};
+use crate::current_keys::visit_keys;
 use crate::intervals::Interval;
-use crate::outdated::{EntrySkipper, PageSource, UnreadEntries};
+use crate::outdated::EntrySkipper;
 use crate::table::Piece;
 use bytes::Bytes;
 use rangedb_mvcc::Result;
-use rangedb_mvcc::key::{KEY_SPACE_END, decode_key, encode_key};
-use rangedb_types::key::is_lock_key;
+use rangedb_mvcc::key::encode_key;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A lookup of more candidates ends its count, and a scan is chosen.
 const CANDIDATE_BYTES_MAX: usize = 4 << 20;
-/// A seek costs as much as this many steps of an iterator.
-const STEPS_PER_SEEK: usize = 16;
 
 /// Ascending and distinct.
 pub(super) type CandidateKeys = Vec<Vec<u8>>;
@@ -92,61 +89,5 @@ impl Lookup {
             }
         }
         Ok(keys.into_iter().collect())
-    }
-}
-
-/// True if a key of the piece has an entry in the interval that may be current. The keys of locks are no rows.
-pub(crate) fn has_entries(
-    source: PageSource<'_>,
-    piece: &Piece,
-    interval: &Interval,
-) -> Result<bool> {
-    let mut goes_on = |key: Vec<u8>| is_lock_key(&key);
-    Ok(!visit_keys(&mut EntrySkipper::new(source), piece, interval, true, &mut goes_on)?)
-}
-
-/// Calls `visit` with the key of each entry of the piece that may be current. False as soon as `visit` returns false.
-fn visit_keys(
-    skipper: &mut EntrySkipper<'_>,
-    (build, keys): &Piece,
-    interval: &Interval,
-    checks_rows: bool,
-    visit: &mut dyn FnMut(Vec<u8>) -> bool,
-) -> Result<bool> {
-    let head = entries::head(build.id);
-    let [mut lower, upper] = if interval.is_point {
-        [&keys.lower, &keys.upper].map(|key| [&head[..], &interval.lower[..], &key[..]].concat())
-    } else {
-        [&interval.lower, &interval.upper].map(|fields| [&head[..], &fields[..]].concat())
-    };
-    let may_record = checks_rows && (interval.is_point || build.bounds == *keys);
-    let snapshot = skipper.source.snapshot;
-    let (mut iter, mut outside) = (snapshot.iterator(FAMILY, &lower, &upper)?, 0);
-    iter.seek_to_first()?;
-    loop {
-        let unread =
-            UnreadEntries { build, lower: &lower, upper: &upper, reverse: false, may_record };
-        if !skipper.skip(&mut *iter, unread)? {
-            return Ok(true);
-        }
-        let (fields, key) = entries::split(iter.key(), iter.value())?;
-        let is_before = key < keys.lower.as_slice();
-        if is_before || key >= keys.upper.as_slice() {
-            outside += 1;
-        } else if visit(decode_key(FAMILY, key)?) {
-            outside = 0;
-        } else {
-            return Ok(false);
-        }
-        if outside == STEPS_PER_SEEK {
-            // The entries with the same fields are in key order.
-            let key: &[u8] = if is_before { &keys.lower } else { &[KEY_SPACE_END] };
-            (lower, outside) = ([fields, key].concat(), 0);
-            iter.seek(&lower)?;
-        } else {
-            iter.key().clone_into(&mut lower);
-            lower.push(0);
-            iter.next()?;
-        }
     }
 }

@@ -15,7 +15,6 @@ use crate::outdated::{EntrySkipper, PageSource};
 use crate::table::{Piece, cover};
 use crate::walk::Walk;
 use bytes::Bytes;
-pub(crate) use lookup::has_entries;
 use lookup::{CandidateKeys, Lookup};
 use rangedb_engine::{Family, Iter, Snapshot};
 use rangedb_mvcc::state::BuildRecord;

@@ -4,4 +4,3 @@ pub mod closed_lists;
 pub mod frames;
 pub mod neighbours;
 pub mod peers;
-pub mod read_rounds;

@@ -9,5 +9,6 @@ pub mod consistency_checks;
 pub mod handle;
 pub mod range_indexes;
 mod range_size;
+pub mod read_rounds;
 pub mod registry;
 pub mod removal_candidates;

@@ -95,7 +95,7 @@ mod tests {
         let id = ReplicaId(range_id);
         let descriptor = Arc::new(descriptor);
         let support = SupportTable::new(1, Default::default(), Default::default());
-        let rounds = crate::store::network::read_rounds::ReadRounds::new(Arc::new(support));
+        let rounds = crate::store::replicas::read_rounds::ReadRounds::new(Arc::new(support));
         Arc::new(ReplicaHandle::new(
             id,
             descriptor,
