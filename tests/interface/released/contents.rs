@@ -13,7 +13,9 @@ use rangedb_proto::v1::{
     GetConfigRequest, GetUpgradeRequest, ListKeyspacesRequest, ListPlacementRequest, LoginRequest,
 };
 use rangedb_tests::{admin, wait};
+use rangedb_types::key::prefix_end;
 use rangedb_types::{FeatureLevel, WallClock as _};
+use std::iter::once;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 /// Checks keys, values, versions and metadata. The cluster must be at `level`.
@@ -66,10 +68,17 @@ pub async fn verify_replicas(client: &Client, expected: &Expected, replicas: usi
 
 /// All but the records of an etcd store, which are compared through its port.
 pub async fn all_entries(client: &Client, expected: &Expected) -> Result<Vec<Entry>> {
-    let read = async || Ok(client.range(RangeQuery::all()).await?.try_collect().await?);
-    let mut entries: Vec<Entry> = wait::until("all keys are read", LIMIT, read).await?;
-    for prefix in expected.etcd.iter().map(|store| &store.prefix).chain(&expected.closed_store) {
-        entries.retain(|entry| !entry.key.starts_with(prefix.as_bytes()));
+    let stores = expected.etcd.iter().map(|store| &store.prefix).chain(&expected.closed_store);
+    let mut stores: Vec<&[u8]> = stores.map(String::as_bytes).collect();
+    stores.sort_unstable();
+    // A read that touches a store with a login is refused.
+    let starts = once(Vec::new()).chain(stores.iter().map(|store| prefix_end(store)));
+    let ends = stores.iter().map(|store| store.to_vec()).chain([Vec::new()]);
+    let mut entries = Vec::new();
+    for (start, end) in starts.zip(ends) {
+        let gap = RangeQuery::between(start, end);
+        let read = async || Ok(client.range(gap.clone()).await?.try_collect::<Vec<_>>().await?);
+        entries.extend(wait::until("the keys are read", LIMIT, read).await?);
     }
     Ok(entries)
 }
