@@ -11,8 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// Stands for the fields of a value that was not parsed, or is invalid JSON. Every lookup includes these entries.
 pub(crate) const UNPARSED: u8 = 0xfe;
-/// Parsing a longer value would delay the other writes of its apply thread.
-const PARSED_BYTES_MAX: usize = 256 << 10;
 
 /// Fewer removed versions are not worth a new build.
 const WORN_REMOVALS_MIN: u64 = 256;

@@ -21,6 +21,8 @@ pub(crate) const FAMILY: Family = Family::Expiry;
 const MARK: u8 = 0xff;
 /// The mark and the id of a build.
 pub(crate) const HEAD_BYTES: usize = 9;
+/// Parsing a longer value would delay the other writes of its apply thread.
+const PARSED_BYTES_MAX: usize = 256 << 10;
 
 /// The first bytes of all entries of a build.
 pub(crate) fn head(id: BuildId) -> [u8; HEAD_BYTES] {

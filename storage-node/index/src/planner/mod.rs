@@ -9,6 +9,7 @@ mod lookup;
 mod walks;
 
 use crate::build::{Build, Index};
+use crate::current_keys::has_entries;
 use crate::indexes::Indexes;
 use crate::intervals::{Interval, Intervals, intervals};
 use crate::outdated::{EntrySkipper, PageSource};
