@@ -18,8 +18,8 @@ const RETRY_AFTER_LONGEST: Duration = Duration::from_secs(5);
 const ATTEMPT_SHARE: f64 = 0.5;
 /// The same for calls that normally take long, and start from the beginning after an interrupted attempt.
 const LONG_ATTEMPT_SHARE: f64 = 0.75;
-/// The same at most over long links, where the longest call needs it: ten round trips, if its leaders are on other servers
-/// than placement's.
+/// The same at most over long links, where the longest commit needs it: about ten round trips, if its leaders are on other
+/// servers than placement's.
 const DISTANT_ATTEMPT_SHARE: f64 = 0.9;
 const ATTEMPT_SHORTEST: Duration = Duration::from_millis(500);
 /// A write that had no effect so far is not retried in this last part of its time (at most [`ATTEMPT_SHORTEST`]). If
@@ -152,7 +152,7 @@ impl Attempts {
     /// The timeout of the next attempt.
     pub fn attempt_time(&self, gateways: usize) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        // Twelve round trips, and five: a conditional write with a time to live takes four if the leaders are apart.
+        // Twelve round trips, and five: a write takes four if the leaders are apart.
         let for_steps = (self.allowance * 3 / 2).min(left.mul_f64(DISTANT_ATTEMPT_SHARE));
         let for_one = (self.allowance * 5 / 8).min(left * 2 / 3);
         let (share, needed) = match self.time_share {

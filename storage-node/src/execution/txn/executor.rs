@@ -54,9 +54,9 @@ const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its place and its wait-for edge for the next call of the same transaction. Between the
 /// two, the gateway checks the status of the lock's holder, which takes two timestamps and may wait for a renewal. It may
 /// then resolve the intent, and its client may have to repeat the call.
-const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 12 };
+const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 18 };
 /// The same behind the head of the queue, where the place delays no others yet.
-const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 16 };
+const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 22 };
 /// A commit stops waiting this long before its deadline, so that it fails with the intent instead of timing out.
 const COMMIT_TIME: WaitTime = WaitTime { millis: 300, round_trips: 2 };
 
