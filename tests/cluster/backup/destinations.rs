@@ -76,7 +76,7 @@ async fn a_folder_that_only_one_gateway_sees_is_refused_or_reported() -> Result<
     let schedule = admin.run(&format!("backup schedule {local}")).await?;
     admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
 
-    // A stored schedule goes on, and says what is wrong as soon as the gateway with its files executes it.
+    // A stored schedule goes on, and says what is wrong, whichever gateway executes it.
     cluster.gateways[1].start()?;
     cluster.wait_until_ready().await?;
     admin.run(&format!("backup schedule {local} --keep 7d")).await?;

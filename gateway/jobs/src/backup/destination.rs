@@ -17,6 +17,7 @@ use std::time::Duration;
 
 /// How often a schedule checks its location.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
+const REVIEW_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why backups without a key must be asked for; `None` if they lose and expose nothing.
 pub(super) async fn missing_key(jobs: &Jobs) -> Result<Option<String>, JobError> {
@@ -59,13 +60,13 @@ pub(super) async fn unshared_folder(
     let probed = jobs.call(probe, |mut rpc, it| async move { rpc.probe_folder(it).await }).await;
     archive.delete_probe(file).await?;
     let problems = probed?.problems;
-    Ok((!problems.is_empty()).then(|| {
-        format!(
-            "all gateways must see the same files in {}, but {}; mount one folder there on all machines, or use s3://BUCKET/PATH",
-            archive.url(),
-            problems.join(", and ")
-        )
-    }))
+    Ok((!problems.is_empty()).then(|| unshared(archive.url(), &problems.join(", and "))))
+}
+
+fn unshared(url: &str, problem: &str) -> String {
+    format!(
+        "all gateways must see the same files in {url}, but {problem}; mount one folder there on all machines, or use s3://BUCKET/PATH"
+    )
 }
 
 /// Looks for the file that another gateway has written, and tells placement.
@@ -90,22 +91,33 @@ pub(super) async fn answer_probe(
 /// Reports what a new schedule would be refused for, and has a last backup replaced that is gone.
 pub(super) async fn review(run: &Run, schedule: &Schedule) -> Infallible {
     loop {
+        let mut pause = REVIEW_INTERVAL;
         if let Err(error) = review_once(run, schedule).await {
             // The backups and the change log report the same outages.
             tracing::debug!(%error, "could not check the location of a schedule");
+            pause = REVIEW_RETRY_INTERVAL;
         }
-        tokio::time::sleep(REVIEW_INTERVAL).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
 async fn review_once(run: &Run, schedule: &Schedule) -> Result<(), JobError> {
-    let archive = run.archive(&schedule.location).await?;
     let mut findings = Vec::new();
     if !run.is_encrypted() && !schedule.unencrypted {
         findings.extend(missing_key(&run.jobs).await?);
     }
-    let unshared = unshared_folder(&run.jobs, &archive).await?;
-    run.set_findings(findings.into_iter().chain(unshared).collect());
+    let (url, archive) = (&schedule.location.url, run.archive(&schedule.location).await);
+    match &archive {
+        Ok(archive) => findings.extend(unshared_folder(&run.jobs, archive).await?),
+        // Otherwise nobody would notice before the next backup is due.
+        Err(error) if url.starts_with('/') && run.jobs.listing().await?.probed_gateways > 1 => {
+            findings
+                .push(unshared(url, &format!("the one that has the schedule reports: {error}")));
+        }
+        Err(_) => {}
+    }
+    run.set_findings(findings);
+    let archive = archive?;
     let last = run.progress().last_backup;
     if !last.is_zero() && !archive.has_backup(last).await? {
         run.update(|progress| {
