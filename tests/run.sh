@@ -349,7 +349,8 @@ case $part in
         simulate batch --jobs "$(nproc)" --seeds 4 --scenario distance
         simulate run 1 --scenario distance --leases
         simulate run 1 --scenario distance --rtt-ms 400 --rows "write 2,etcd: lock"
-        for round_trips in 0 40 155 300 400 2,400,400 400,2,2 10,300,400 80,150,220; do
+        simulate batch --jobs "$(nproc)" --seeds 4 --scenario far --rtt-ms 400 --leases
+        for round_trips in 0 40 200 300 400 2,400,400 400,2,2 10,300,400 80,150,220; do
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario far --rtt-ms "$round_trips"
         done
         for stall in 150:1000 440:500 440:2000 900:2000 1500:5000; do

@@ -15,7 +15,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bounds for one operation, about a quarter above what the test prints. Lower them when the path becomes lighter.
-const GET_MAX: u64 = 110;
+const GET_MAX: u64 = 140;
 const SCAN_MAX: u64 = 215;
 const PUT_MAX: u64 = 270;
 

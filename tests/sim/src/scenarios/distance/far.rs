@@ -1,5 +1,5 @@
-//! A cluster with the default settings is founded over long links. Every kind of call must succeed, with the client's default
-//! options unless it writes more than 1 MiB: at first, and again while each of the three servers is dead.
+//! A cluster with the default settings is founded over long links. Every kind of call must succeed: at first, and again while
+//! each of the three servers is dead. Calls of up to 1 MiB have the timeout that the manual advises, and with leases the default.
 
 use super::rows::{self, Application};
 use crate::cluster::{Cluster, admin};
@@ -12,12 +12,14 @@ use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use futures::future::{join, join_all, try_join_all};
 use rangedb_client::proto::{CreateIndexRequest, ListIndexesRequest};
-use rangedb_client::{Client, Conditional, Consistency, Operations, RangeQuery};
+use rangedb_client::{Client, Conditional, Consistency, Operations, Options, RangeQuery};
 use rangedb_sim_world::{Machine, now, random};
 use std::time::Duration;
 use tokio::time::sleep;
 
 const LONGEST_ROUND_TRIP_MS: u64 = 400;
+/// Above this round trip, `docs/operate/regions.md` advises this timeout.
+const ADVICE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(15));
 const RANGES: usize = 3;
 /// From a kill until every call must succeed.
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
@@ -27,11 +29,14 @@ pub async fn run(distances: &Distances) -> Result<()> {
         super::plan(distances.or(Distances { rtt_ms: vec![LONGEST_ROUND_TRIP_MS], mbit: None }));
     let cluster = Cluster::start_all(&plan).await.context("the founding")?.remove(0);
     rows::prepare(&cluster, &cluster.client(), RANGES).await?;
-    let mut findings = call_everything(&application(&cluster, "at-first", random::below(3))?).await;
+    let is_advised = !setup::LEASE_READS.get() && plan.distances.longest_round_trip() > ADVICE.0;
+    let timeout = if is_advised { ADVICE.1 } else { Options::default().timeout };
+    let at_first = application(&cluster, "at-first", random::below(3), timeout)?;
+    let mut findings = call_everything(&at_first).await;
     let mut pauses = Vec::new();
     for (index, victim) in cluster.servers().iter().enumerate() {
         let survivor = (index + 1 + random::below(2)) % 3;
-        let application = application(&cluster, &format!("without-{victim}"), survivor)?;
+        let application = application(&cluster, &format!("without-{victim}"), survivor, timeout)?;
         write_to_every_range(&application.client).await?;
         // The seed decides in which phase of the servers' timers the kill happens.
         sleep(random::millis(3000..=4000)).await;
@@ -51,9 +56,14 @@ pub async fn run(distances: &Distances) -> Result<()> {
 }
 
 /// Moves the driver to the site of the server with this index. Its client knows all servers.
-fn application(cluster: &Cluster, name: &str, server: usize) -> Result<Application> {
+fn application(
+    cluster: &Cluster,
+    name: &str,
+    server: usize,
+    timeout: Duration,
+) -> Result<Application> {
     distances::place(Machine::current(), cluster.servers()[server].number);
-    Application::new(name.to_owned(), cluster.client(), cluster, server)
+    Application::new(name.to_owned(), cluster.client().with_timeout(timeout), cluster, server)
 }
 
 async fn write_to_every_range(client: &Client) -> Result<()> {
