@@ -14,8 +14,9 @@ PROTO = "proto/rangedb/v1/errors.proto"
 def row(kind: str, notes: Notes) -> tuple[str, str, str, str]:
     code, description = re.split(r"[:.]", comment(find(rf"((?:^//.*\n)+)message {kind} ", PROTO)), maxsplit=1)
     arms = find(r"^fn of_kind\(.*\n((?: .*\n)+)", "gateway/src/api/rest/problem.rs").split("Kind::")
-    (arm,) = (it for it in arms if it.startswith(f"{kind}("))
+    arm = "".join(it for it in arms if it.startswith(f"{kind}("))
     problems = re.findall(r'StatusCode::(\w+),\s+"(\w+)"', arm)
+    assert problems, f"REST has no status for {kind}"
     rest = ", ".join(f"{HTTPStatus[status].value} `{name}`" for status, name in problems)
     return f"`{kind}`", code, rest, notes.describe(kind, description)
 
