@@ -120,7 +120,8 @@ class Notices(unittest.TestCase):
 if __name__ == "__main__":
     with database() as db:
         db.load({f"days/{number:03}": day(number) for number in range(DAYS)})
-        db.load({"odd/1": "plain", "odd/2": "7", "odd/3": '{"base64": "a", "base64": "b"}', "odd/4": "{}", "odd/6": "{"})
+        db.load({"odd/1": "plain", "odd/2": "7", "odd/3": '{"base64": "a", "base64": "b"}', "odd/4": "{}"})
+        db.load({"odd/6": "{"})
         db.cli("put", "odd/5", "--value-file", "-", stdin=b"\xff")
         db.cli("admin", "ranges", "split", "--at", "days/150", "--wait")
         for field in ("temp", "most"):
