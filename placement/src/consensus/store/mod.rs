@@ -10,6 +10,7 @@
 mod btree;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+#[cfg(feature = "rocksdb")]
 mod wal_check;
 
 use super::types::{LogId, StorageError};
