@@ -5,9 +5,9 @@ use std::borrow::Cow;
 const CURRENCY_SIGNS: [char; 11] = ['$', '€', '£', '¥', '₹', '₩', '₽', '₺', '₪', '฿', '¢'];
 const CURRENCIES: [&str; 10] =
     ["USD", "EUR", "GBP", "CHF", "JPY", "CNY", "INR", "CAD", "AUD", "kr"];
-const UNITS: [&str; 28] = [
+const UNITS: [&str; 29] = [
     "%", "‰", "°", "°C", "°F", "mg", "g", "kg", "t", "lb", "mm", "cm", "m", "km", "ml", "l", "ms",
-    "s", "min", "h", "kB", "MB", "GB", "km/h", "m/s", "mph", "kW", "kWh",
+    "s", "min", "h", "kB", "MB", "GB", "km/h", "m/s", "mph", "kW", "kWh", "pcs",
 ];
 
 /// A cell like `-5`, `$5`, `5 kg` or `(5.00)`.

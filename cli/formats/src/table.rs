@@ -20,6 +20,8 @@ pub struct Table {
     records: u64,
     /// The line after the last row.
     next_line: u64,
+    /// True if the last row was skipped as totals.
+    follows_totals: bool,
     /// The fewest cells of a row so far.
     cells_min: usize,
     /// Only in the first pass over rows that become JSON.
@@ -46,6 +48,7 @@ impl Table {
             options: options.clone(),
             records: 0,
             next_line: layout.data_line,
+            follows_totals: false,
             cells_min: layout.columns.width(),
             inference: infers.then(|| Inference::new(&layout.columns)),
             layout,
@@ -116,7 +119,8 @@ impl Table {
             self.decode(cell)?;
         }
         columns.restore(&mut row)?;
-        if self.options.stores_rows() && self.is_totals(&row)? {
+        self.follows_totals = self.options.stores_rows() && self.is_totals(&row)?;
+        if self.follows_totals {
             return Ok(None);
         }
         if let Some(inference) = &mut self.inference {
@@ -144,6 +148,9 @@ impl Table {
         if label == Label::Record || self.options.extra_rows == Some(ExtraRows::Keep) {
             return Ok(false);
         }
+        if label == Label::Statistic {
+            return Ok(self.follows_totals && self.is_skipped("a part of the totals")?);
+        }
         let has_sums = match (&mut self.inference, &self.options.inferred) {
             (Some(inference), _) => {
                 inference.add_if_totals(row, if label == Label::Totals { 1 } else { 2 })
@@ -152,6 +159,9 @@ impl Table {
                 found.as_ref().is_some_and(|it| it.total_lines.binary_search(&row.line).is_ok())
             }
         };
+        if label == Label::Missing {
+            return Ok(has_sums && self.is_skipped("totals without a label")?);
+        }
         if has_sums || label == Label::MaybeTotals {
             return Ok(has_sums);
         }

@@ -64,4 +64,4 @@ def test_every_plan_skips_the_keys_of_a_lock(database: Process, client: Client, 
         result = client.query(sql, [orders])
         assert result.rows == client.query(sql, [orders], no_index=True).rows == rows, sql
         assert plan is None or plan in result.indexes, sql
-    command(database, "admin", "indexes", "drop", index)
+    command(database, "admin", "indexes", "drop", index, "--yes")

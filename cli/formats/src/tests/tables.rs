@@ -144,12 +144,19 @@ fn totals_units_and_comments_are_no_records() {
         ("n;x|a;1,5|b;2|Summe;3,5", "", 2, first),
         ("n,x|a,1.5|b,2|Total Recall,9", "", 3, first),
         ("n,x|,[kg]|a,1.5|b,2", "", 2, first),
+        ("n,x|a,1.5|b,2|,3.5", "--extra-rows skip", 2, first),
+        ("n,x|a,1.5|b,2|,3.5", "--extra-rows keep", 3, first),
+        ("n,x|a,1.5|b,2|,4|Average,2", "", 4, first),
+        ("n,x|a,1.5|b,2|Total,3.5|Average,1.75|Max,2", "--extra-rows skip", 2, first),
         (company, "--extra-rows keep", 3, first),
         (company, "--extra-rows skip", 2, first),
         ("n,x|a,1.5|# checked, twice|b,2||Source: shop", "--extra-rows skip", 2, first),
     ]);
     check_refused(&[
         (company, "", "line 4: the row looks like totals"),
+        ("n,x|a,1.5|b,2|,3.5", "", "line 4: the row looks like totals without a label"),
+        ("n,x|a,1.5|b,2|Total,3.5|Average,1.75", "", "line 5: the row looks like a part of"),
+        ("n,x|a,1.5|b,2|(2 rows)", "", "--extra-rows"),
         ("n,x|a,1.5|b,2|# checked, twice", "", "--extra-rows"),
         ("n,x|a,1.5|b,2||Source: shop", "", "--extra-rows"),
     ]);
