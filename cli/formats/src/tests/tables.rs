@@ -146,7 +146,7 @@ fn totals_units_and_comments_are_no_records() {
         ("n,x|,[kg]|a,1.5|b,2", "", 2, first),
         ("n,x|a,1.5|b,2|,3.5", "--extra-rows skip", 2, first),
         ("n,x|a,1.5|b,2|,3.5", "--extra-rows keep", 3, first),
-        ("n,x|a,1.5|b,2|,4|Average,2", "", 4, first),
+        ("n,x|a,1.5|b,2|,9|Average,2", "", 4, first),
         ("n,x|a,1.5|b,2|Total,3.5|Average,1.75|Max,2", "--extra-rows skip", 2, first),
         (company, "--extra-rows keep", 3, first),
         (company, "--extra-rows skip", 2, first),
