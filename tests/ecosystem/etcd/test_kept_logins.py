@@ -30,7 +30,7 @@ class NativePorts(WithSecret):
             (f"keys?prefix={STORE}&count", None),
             (f"watch?key={KEY}", None),
             ("query", {"sql": f'SELECT _value FROM "{STORE}"'}),
-            ("batch", {"if": [{"key": KEY, "absent": True}], "then": [{"op": "put", "key": "b", "value": ""}]}),
+            ("batch", {"conditions": [{"key": KEY, "exists": False}], "then": [{"op": "delete", "key": "b"}]}),
         ):
             response = self.request(dev, f"{api}/{path}", body)
             self.assertEqual(response.status, 403, path)
@@ -52,7 +52,7 @@ class NativePorts(WithSecret):
         self.assertEqual(self.request(dev, f"{api}/keys/native").status, 200)
         self.assertEqual(run_cli(dev, "admin", "doctor").returncode, 0)
 
-        dev.cli("admin", "backup", "create", url := f"file://{self.folder}/backup", "--wait")
+        dev.cli("admin", "backup", "create", url := f"file://{self.folder}/backup", "--unencrypted")
         dev.cli("admin", "backup", "restore", url, "--prefix", STORE, "--into", "copy/")
         self.assertIn(REFUSAL, run_cli(dev, "get", "copy/ka").stderr)
         root("auth", "disable")
@@ -90,7 +90,7 @@ class Snapshots(WithSecret):
         root("role", "grant-permission", "app", "write", "b")
         client(etcd, "ann:new")("put", "b", "written")
 
-        reader = source.cli("auth", "api-key", "create", "--role", "reader")["secret"]
+        reader = source.cli("auth", "api-key", "create", "--role", "reader")["key"]
         self.assertIn(b"$2b$", file.read_bytes())
         client(source, f"key:{reader}")("snapshot", "save", file)
         self.assertNotIn(b"$2b$", file.read_bytes())
