@@ -120,7 +120,7 @@ test("without placement, and then without its gateway, the page says what it no 
   await shows(page, "#findings [data-rule=placement_no_majority]", "1 of its 3 members");
   await shows(page, "#ranges .stale", "Stale since");
   await cluster("kill", "gateway-1");
-  await shows(page, "#headline", "not known");
+  await shows(page, "#summary", "not known");
   await shows(page, "#health .stale", "the gateway cannot be reached");
   for (const name of ["placement-1", "placement-2", "gateway-1"]) await cluster("restart", name);
   await until("all is fresh again", async () => (await page.locator(".is-stale").count()) === 0);
