@@ -1,7 +1,7 @@
 //! Writes the records of a window to the cluster.
 
 use crate::data::keys::Database;
-use crate::support::exit::{Exit, Failure};
+use crate::support::exit::Failure;
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
@@ -51,7 +51,7 @@ impl RecordStore for RunWriter<'_> {
             }
             match self.write_window(&records).await {
                 // A gateway of the previous release takes "never" for a time that is too long.
-                Err(failure) if failure.exit == Exit::Usage => {}
+                Err(failure) if failure.message.contains("may be at most ten years") => {}
                 result => return result,
             }
             self.copies_expiry.store(false, Ordering::Relaxed);
