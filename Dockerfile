@@ -1,7 +1,7 @@
 # Builds the image of `make image` from source, on any system with BuildKit: docker build -t rangedb:local .
 
 # Needs Rust, g++, make and Bash, and either libclang or apt.
-ARG BUILD_IMAGE=rust:1.95.0-bookworm
+ARG BUILD_IMAGE=rust:1.100.1-bookworm
 # Any other than scratch brings its own glibc and libstdc++, which must be as new as those of BUILD_IMAGE.
 ARG BASE_IMAGE=scratch
 

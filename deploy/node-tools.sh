@@ -11,7 +11,7 @@ skip() {
 }
 
 command -v npm >/dev/null || skip "npm is missing"
-node -e 'process.exit(typeof fetch === "function" ? 0 : 1)' || skip "they need Node 18 or later"
+node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' || skip "they need Node 26 or later"
 mkdir -p "$tools"
 # Several checkouts share the folder.
 exec 9>"$tools/lock"

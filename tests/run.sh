@@ -180,8 +180,6 @@ case $part in
         deploy/setup.sh browser
         build_tests dev
         tests/ecosystem/typescript/run.sh "$programs" cluster.long.mjs
-        node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)' ||
-            { say "SKIPPED: the test in Chromium needs Node 20 or later" && exit 77; }
         tests/ecosystem/typescript/run.sh "$programs" browser.long.mjs
         ;;
     remaining)

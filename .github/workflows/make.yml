@@ -26,6 +26,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: rustup toolchain install
       - name: make ${{ inputs.arguments }}
         run: |

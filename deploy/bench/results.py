@@ -7,7 +7,7 @@ import math
 import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ Record = dict[str, Any]
 class Results:
     def __init__(self, folder: Path) -> None:
         self.path = folder / "results.jsonl"
-        self.run = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
+        self.run = datetime.now(UTC).isoformat(timespec="milliseconds")
         self.failures: list[str] = []
         lines = self.path.read_text().splitlines() if self.path.exists() else []
         self.records: list[Record] = [json.loads(line) for line in lines]

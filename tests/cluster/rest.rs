@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_tests::{InProcessCluster, http};
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::KEY_BYTES_MAX;

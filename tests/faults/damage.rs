@@ -4,7 +4,7 @@
 
 use crate::damage_cluster::{DamageCluster, LIMIT, Sample, VALUE_BYTES, files};
 use anyhow::{Context as _, Result, bail, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rangedb_client::Consistency;
 use rangedb_client::proto::{ClusterStatusRequest, VerifyRangeRequest};
 use rangedb_engine::{Durability, Family, WriteBatch};

@@ -4,7 +4,7 @@ use crate::damage_search::{decrypt_engine_file, decrypt_log_file};
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::{ClusterStatusRequest, RangeStatus, TransferLeaderRequest};
 use rangedb_client::{Client, Consistency, Options};
 use rangedb_engine::{Engine, EngineKind, EngineSettings};

@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::join_all;
-use rand::RngCore as _;
+use rand::Rng as _;
 use rangedb_client::{Client, Error, Options};
 use rangedb_tests::small_disk::SmallDisk;
 use rangedb_tests::{ProcessCluster, Topology, admin, child, speed, wait};

@@ -60,11 +60,11 @@ async fn after_a_power_cut(seed: u64, sync: SyncBehaviour, unsynced: Unsynced) -
     .await?;
     let power_failed_at = Instant::now();
     cluster.power_off().await?;
-    for index in 0..NODES {
-        let engine = cluster.nodes[index].engine_folder();
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        let engine = node.engine_folder();
         std::fs::remove_dir_all(&engine)?;
         copy_folder(&saved.path().join(index.to_string()), &engine)?;
-        cluster.nodes[index].disk.set_sync(SyncBehaviour::Normal);
+        node.disk.set_sync(SyncBehaviour::Normal);
     }
     cluster.power_on(unsynced)?;
     Ok(match recover_and_verify(cluster, workload, power_failed_at).await {

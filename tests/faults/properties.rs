@@ -9,7 +9,7 @@ mod checks;
 use checks::Subject;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_tests::{rounds, seed};
 
 fn check(subject: &Subject, inputs: usize) {

@@ -6,7 +6,7 @@ use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::{GetRangeRequest, MoveReplicaRequest, TransferLeaderRequest};
 use rangedb_client::{Client, RangeQuery, TransactionOptions, Version};
 use rangedb_proto::internal::v1::{StoredFloors, StoredPoints};

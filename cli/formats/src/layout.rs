@@ -12,7 +12,7 @@ use super::tab_dialect::{self, BackslashEvidence, Backslashes};
 use super::{Charset, Format, Lines, ReadError, ReadOptions, SAMPLE_BYTES, excerpt};
 
 /// The separators that are detected. A tab comes first, because it wins a tie.
-const SEPARATORS: [u8; 4] = [b'\t', b',', b';', b'|'];
+const SEPARATORS: [u8; 4] = *b"\t,;|";
 /// A header is looked for in this many rows.
 const HEAD_ROWS_MAX: usize = 32;
 /// A row is compared with those below it among this many rows.

@@ -98,7 +98,7 @@ impl Rows {
             .quoting(dialect.quoting)
             .terminator(csv::Terminator::Any(b'\n'))
             // After an empty line the parser does not take the start of a cell for a byte order mark.
-            .from_reader(VecDeque::from([b'\n']));
+            .from_reader(VecDeque::from(*b"\n"));
         Self {
             lines,
             dialect,

@@ -7,7 +7,7 @@ use super::*;
 use clap::{Parser as _, ValueEnum as _};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::io::{Cursor, Write as _};
 
 #[derive(clap::Parser)]

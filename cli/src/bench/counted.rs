@@ -13,7 +13,6 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::progress::Progress;
 use crate::support::{connect, output};
-use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use rangedb_host::boxed;
 use serde::Serialize;
@@ -92,7 +91,7 @@ async fn each_key(
     for number in 0..clients {
         let (workload, recorder) = (Arc::clone(workload), Arc::clone(&recorder));
         tasks.spawn(boxed(async move {
-            let mut caller = Caller::new(number, SmallRng::from_os_rng());
+            let mut caller = Caller::new(number, rand::make_rng::<SmallRng>());
             for key in (number as u64..workload.keys.existing()).step_by(clients) {
                 let sent = Instant::now();
                 match operation {

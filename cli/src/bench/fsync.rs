@@ -9,7 +9,6 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::progress;
 use crate::support::user_file::try_blocking;
-use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -55,7 +54,7 @@ fn measure(arguments: &FsyncArguments, stop: &CancellationToken) -> io::Result<M
     let mut file = File::create_new(&path)?;
     // An interrupted run leaves no file behind.
     std::fs::remove_file(&path)?;
-    let (values, mut random) = (Values::new(arguments.value_size), SmallRng::from_os_rng());
+    let (values, mut random) = (Values::new(arguments.value_size), rand::make_rng::<SmallRng>());
     let mut measured = Measured::default();
     measured.include(Operation::Fsync);
     let end = Instant::now() + arguments.seconds;

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -173,7 +173,7 @@ pub struct Values {
 impl Values {
     pub fn new(bytes: usize) -> Self {
         let mut pool = vec![0; POOL_BYTES + bytes];
-        SmallRng::from_os_rng().fill_bytes(&mut pool);
+        rand::make_rng::<SmallRng>().fill_bytes(&mut pool);
         Self { pool: pool.into(), bytes }
     }
 
@@ -186,6 +186,7 @@ impl Values {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::SeedableRng as _;
 
     fn frequencies(count: u64, distribution: Distribution) -> Vec<u32> {
         let (keys, mut random) = (Keys::new("", count, distribution), SmallRng::seed_from_u64(1));

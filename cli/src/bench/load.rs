@@ -9,7 +9,6 @@ use super::workload::{Caller, Workload};
 use super::{LoadArguments, cpu, open_loop};
 use crate::support::exit::{Exit, Failure};
 use indicatif::ProgressBar;
-use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use rangedb_host::boxed;
 use std::sync::Arc;
@@ -106,7 +105,7 @@ async fn follow_until(until: Instant, load: &Load, progress: &ProgressBar) -> f6
 }
 
 async fn one_client(number: usize, load: Arc<Load>) {
-    let mut caller = Caller::new(number, SmallRng::from_os_rng());
+    let mut caller = Caller::new(number, rand::make_rng::<SmallRng>());
     let mut began = Instant::now();
     while began < load.end {
         let operation = load.workload.mixture.choose(&mut caller.random);
@@ -143,7 +142,7 @@ async fn write_keys(workload: &Arc<Workload>) -> Result<(), Failure> {
 }
 
 async fn write_share(number: usize, workload: Arc<Workload>) -> Answer<()> {
-    let mut caller = Caller::new(number, SmallRng::from_os_rng());
+    let mut caller = Caller::new(number, rand::make_rng::<SmallRng>());
     for key in (number as u64..workload.keys.existing()).step_by(PREPARING_CLIENTS) {
         workload.fill(key, &mut caller).await?;
     }

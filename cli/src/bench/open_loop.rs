@@ -28,7 +28,7 @@ const SENT_IN_A_ROW: usize = 64;
 pub(super) async fn run(rate: u32, load: Arc<Load>) {
     let unanswered = Arc::new(Semaphore::new(UNANSWERED_MAX as usize));
     let connections: Vec<_> = load.workload.targets.iter().map(places).collect();
-    let mut random = SmallRng::from_os_rng();
+    let mut random = rand::make_rng::<SmallRng>();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let began = Instant::now();

@@ -4,7 +4,7 @@ use super::keys::Keys;
 use super::target::{Answer, BenchTarget, OperationError};
 use crate::support::exit::{Exit, Failure};
 use bytes::Bytes;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rangedb_client::TransactionScope;
 use std::time::UNIX_EPOCH;

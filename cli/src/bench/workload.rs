@@ -6,7 +6,7 @@ use super::keys::{Distribution, Keys, Values};
 use super::target::{Answer, BenchTarget, Found, OperationError, Scanned, WatchedVersions};
 use super::transactions;
 use futures::StreamExt as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -9,7 +9,7 @@ use crate::support::user_file;
 use rangedb_service::grpc::text_file;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -41,8 +41,7 @@ impl ScriptLines {
             None => {
                 let script = File::from(io::stdin().as_fd().try_clone_to_owned()?);
                 let empty = File::open("/dev/null")?;
-                nix::unistd::dup2(empty.as_raw_fd(), io::stdin().as_raw_fd())
-                    .map_err(io::Error::from)?;
+                nix::unistd::dup2_stdin(empty).map_err(io::Error::from)?;
                 Box::new(user_file::StdinReader::new(script))
             }
         };

@@ -11,7 +11,7 @@ use nix::unistd::{getpid, tcgetpgrp};
 use rangedb_client::{Client, RangeQuery};
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
@@ -50,7 +50,7 @@ pub fn has_terminal() -> bool {
 /// The commands of a script inherit its terminal and stay in its process group. An interactive shell makes each command
 /// the leader of a new group in the foreground.
 fn is_part_of_script() -> bool {
-    tcgetpgrp(io::stdin().as_raw_fd()).is_ok_and(|foreground| foreground != getpid())
+    tcgetpgrp(io::stdin()).is_ok_and(|foreground| foreground != getpid())
 }
 
 /// Fails with `NotMet` unless the user answers yes, and with `Usage` in a script.

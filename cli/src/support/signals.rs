@@ -8,7 +8,6 @@ use nix::unistd::{getpgrp, tcgetpgrp};
 use rangedb_host::boxed;
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -31,7 +30,7 @@ pub fn fatal() -> impl Iterator<Item = SignalKind> {
 /// From now on, a fatal signal first gives the terminal of stdin its present mode again. Call it before a library
 /// changes that mode.
 pub fn restore_terminal_at_end() -> io::Result<()> {
-    let mode = tcgetattr(io::stdin().as_raw_fd())?;
+    let mode = tcgetattr(io::stdin())?;
     for kind in fatal() {
         let (mut signals, mode) = (signal(kind)?, mode.clone());
         // The task has no owner: a handler cannot be removed, so the signal would be lost after the task had ended.
@@ -48,7 +47,7 @@ pub fn restore_terminal_at_end() -> io::Result<()> {
 }
 
 fn restore(mode: &Termios) -> io::Result<()> {
-    let terminal = io::stdin().as_raw_fd();
+    let terminal = &io::stdin();
     // After Ctrl-Z the terminal belongs to another program, and a change would stop this one.
     let is_in_background = tcgetpgrp(terminal).is_ok_and(|foreground| foreground != getpgrp());
     if is_in_background || tcgetattr(terminal)?.local_flags == mode.local_flags {

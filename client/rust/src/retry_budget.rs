@@ -75,7 +75,7 @@ impl RetryBudget {
     fn earn(&self, earned: u32) {
         let pay = |used: u32| (used > 0).then(|| used.saturating_sub(earned));
         // An error means that nothing was used.
-        let _ = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay);
+        let _ = self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, pay);
     }
 
     /// Waits until a refused call may be retried. False if that is not before `end`.
@@ -96,7 +96,7 @@ impl RetryBudget {
         let burst = self.open.load(Ordering::Relaxed).max(BURST_MIN);
         let used_max = burst.saturating_mul(CALLS_PER_RETRY);
         let spend = |used: u32| used.checked_add(CALLS_PER_RETRY).filter(|used| *used <= used_max);
-        if self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok() {
+        if self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok() {
             return Ok(());
         }
         let mut next_free = self.next_free.lock();

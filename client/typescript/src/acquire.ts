@@ -49,7 +49,7 @@ class Claim {
     if (ttlMs < TTL_MS_MIN) throw new InvalidArgumentError(`ttlMs of a lock must be at least ${TTL_MS_MIN}`, "ttlMs");
     const bytes = toValue(value);
     signal?.throwIfAborted();
-    return new Claim(new Lease(gateways, keys, toMs(ttlMs, "ttlMs"), await randomId()), bytes, signal);
+    return new Claim(new Lease(gateways, keys, toMs(ttlMs, "ttlMs"), randomId()), bytes, signal);
   }
 
   /** Returns the lock, or the version at which it was not to be had. */

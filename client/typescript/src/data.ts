@@ -197,10 +197,6 @@ export function pathOf(route: string, key: Uint8Array | undefined, parameters: R
 }
 
 /** 128 random bits as hexadecimal digits. */
-export async function randomId(): Promise<string> {
-  // Node 18 has no global `crypto`. Bundlers must not look for the module.
-  const module = "node:crypto";
-  const source: Crypto =
-    globalThis.crypto ?? (await import(/* webpackIgnore: true */ /* @vite-ignore */ module)).webcrypto;
-  return Array.from(source.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+export function randomId(): string {
+  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 }

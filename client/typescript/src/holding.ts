@@ -61,7 +61,7 @@ export class Holding {
   async #keepRenewing(): Promise<void> {
     const { signal } = this;
     const intervalMs = this.lease.ttlMs * RENEWAL_SHARE;
-    for (let leastMs = 0; ; ) {
+    for (let leastMs = 0; ;) {
       const leftMs = this.#grant.validUntil - now();
       const dueMs = leftMs - this.lease.ttlMs * (1 - CLOCK_MARGIN) + intervalMs;
       await pause(Math.max(dueMs, Math.min(leastMs, leftMs)), [signal], true);

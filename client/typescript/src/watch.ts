@@ -211,7 +211,7 @@ export class ResumingWatch implements Watch {
   /** Waits for a gateway without a limit, as the watch does for changes. */
   async #reconnect(): Promise<void> {
     const { signal } = this.#ending;
-    for (let pauseMs = between(PAUSE_MS_MIN, PAUSE_MS_MAX); this.#isOpen; ) {
+    for (let pauseMs = between(PAUSE_MS_MIN, PAUSE_MS_MAX); this.#isOpen;) {
       await pause(pauseMs, [signal]);
       try {
         return await this.#connect(signal);

@@ -51,7 +51,7 @@ export class Writer {
     await admitWrites(this.#gateways, written, limit);
     options.signal?.throwIfAborted();
     if (now() - this.#seen.at > SEEN_AGE_MS_MAX) await within(this.#renewSeen(limit), limit, "a gateway");
-    const id = await randomId();
+    const id = randomId();
     let seen: bigint | undefined;
     const headers = (): Record<string, string> => {
       // Chosen as late as possible, because the write may have waited for its turn.

@@ -1,7 +1,8 @@
 //! Checks the length of passwords, and hashes them with Argon2id (RFC 9106). Hashing takes about 20 ms and 19 MiB:
 //! callers run few of these functions at the same time, and never on a thread that serves connections.
 
-use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier as _, SaltString};
+use argon2::password_hash::phc::PasswordHash;
+use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use argon2::{Algorithm, Argon2, Params, Version};
 use std::sync::OnceLock;
 
@@ -39,9 +40,8 @@ pub fn hash_store_password(password: &str, salt: u128) -> Result<String, Invalid
     if password.len() > PASSWORD_BYTES_MAX {
         return Err(InvalidPassword);
     }
-    let salt = SaltString::encode_b64(&salt.to_be_bytes()).map_err(|_| InvalidPassword)?;
-    let hash = argon2().hash_password(password.as_bytes(), &salt).map_err(|_| InvalidPassword)?;
-    Ok(hash.to_string())
+    let hash = argon2().hash_password_with_salt(password.as_bytes(), &salt.to_be_bytes());
+    Ok(hash.map_err(|_| InvalidPassword)?.to_string())
 }
 
 /// The hash of a store user's password that etcd can check, for snapshots.

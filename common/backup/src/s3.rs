@@ -19,6 +19,7 @@ pub(crate) fn client(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<AmazonS3, String> {
     // An error means that the provider is installed already.
+    #[expect(deprecated, reason = "`ring` is our one library for cryptography")]
     let _installed = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let retry = RetryConfig { max_retries: RETRIES_MAX, ..RetryConfig::default() };
     let builder = read_variables(variables)?;

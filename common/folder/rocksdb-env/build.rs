@@ -16,7 +16,7 @@ fn main() {
         .map_or_else(|| PathBuf::from(bundled).join("rocksdb/include"), PathBuf::from);
     cc::Build::new()
         .cpp(true)
-        .std("c++20")
+        .std("c++23")
         // As RocksDB itself is built: its classes have further members without it.
         .define("NDEBUG", None)
         .opt_level(1)

@@ -1,7 +1,7 @@
 //! The host's random numbers. Keys and nonces of ciphers come from the operating system instead, through `ring`.
 
 use crate::host::current;
-use rand::RngCore as _;
+use rand::Rng as _;
 use rangedb_types::Random;
 use rangedb_types::backoff::JitteredBackoff;
 

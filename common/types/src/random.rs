@@ -1,7 +1,7 @@
 //! Sources of randomness. Simulations use a seeded source, so that a run can be repeated.
 
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::time::Duration;
 
 /// A source of random numbers.
@@ -31,7 +31,7 @@ pub trait Random: Send {
 }
 
 /// A generator that produces the same numbers for the same seed on every machine.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct SeededRandom {
     rng: StdRng,
 }

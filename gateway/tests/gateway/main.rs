@@ -2,7 +2,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 #![allow(clippy::unwrap_used, reason = "a failure in a helper fails the test")]
-#![allow(clippy::result_large_err, reason = "wire types, in a fake")]
 
 mod console;
 mod cors;

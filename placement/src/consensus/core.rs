@@ -93,7 +93,6 @@ impl Core {
 
     /// Admits a call to openraft, which runs for as long as the token lives. openraft logs an error for each call that
     /// meets its shutdown.
-    #[expect(clippy::result_large_err, reason = "the error of the calls to openraft that follow")]
     pub(super) fn begin_call(&self) -> Result<TaskTrackerToken, Fatal<PlacementId>> {
         // The token comes first, so that `drain_calls` either waits for this call or has already closed.
         let token = self.calls.token();

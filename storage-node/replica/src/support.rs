@@ -89,7 +89,7 @@ impl Support {
     /// Ends a promise that has run out. After `true`, nothing extends it, so the caller may vote.
     pub(crate) fn end_if_over(&self, now: MonotonicTime) -> bool {
         let end = |state| (state & ENDED == 0 && micros(now) >= state).then_some(state | ENDED);
-        let before = self.state.fetch_update(Ordering::SeqCst, Ordering::SeqCst, end);
+        let before = self.state.try_update(Ordering::SeqCst, Ordering::SeqCst, end);
         before.map_or_else(|state| state & ENDED != 0, |_| true)
     }
 
@@ -104,7 +104,7 @@ impl Support {
     /// Moves the end forward to `until`. False if the epoch has already ended.
     fn extend(&self, until: MonotonicTime) -> bool {
         let extend = |state| (state & ENDED == 0).then(|| micros(until).max(state));
-        self.state.fetch_update(Ordering::SeqCst, Ordering::SeqCst, extend).is_ok()
+        self.state.try_update(Ordering::SeqCst, Ordering::SeqCst, extend).is_ok()
     }
 }
 

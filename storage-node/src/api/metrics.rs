@@ -2,10 +2,10 @@
 
 use prometheus::{Histogram, IntCounter, exponential_buckets};
 use std::sync::LazyLock;
-use strum::{EnumCount, EnumVariantNames, VariantNames as _};
+use strum::{EnumCount, VariantNames};
 
 /// The kind of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount, EnumVariantNames)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount, VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum Kind {
     Get,

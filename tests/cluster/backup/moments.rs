@@ -11,7 +11,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::{Client, Error, RangeQuery, TransactionOptions, Version};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::{ProcessCluster, Topology, admin, chaos, rounds, seconds, seed, wait};

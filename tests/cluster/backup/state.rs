@@ -3,7 +3,7 @@
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use rand::RngCore as _;
+use rand::Rng as _;
 use rangedb_client::{Client, RangeQuery, Version};
 use std::time::Duration;
 

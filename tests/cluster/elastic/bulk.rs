@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::proto::RangeStatus;
 use rangedb_client::{Client, Options, RangeQuery};
 use rangedb_tests::admin::check_contiguous_ranges;

@@ -4,7 +4,7 @@ use super::nodes::node_id;
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::Client;
 use rangedb_client::proto::{DrainNodeRequest, ReplicaStatus};
 use rangedb_tests::logs::{PEER_LOST, UNDER_FAULTS};

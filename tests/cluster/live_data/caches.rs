@@ -7,7 +7,7 @@ use super::limits::set;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::{Eviction, Keyspace, ListKeyspacesRequest, RangeRequest};
 use rangedb_client::{Client, Pipeline};
 use rangedb_tests::logs::PEER_LOST;

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::{PutRequest, RangeRequest, RequestContext};
 use rangedb_client::{Client, RangeQuery, Version};
 use rangedb_tests::{InProcessCluster, rounds, seed};

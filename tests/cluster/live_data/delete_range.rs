@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::split_range_request::At;
 use rangedb_client::proto::{DeleteRangeRequest, MergeRangeRequest, SplitRangeRequest};
 use rangedb_client::{
@@ -63,10 +63,10 @@ async fn a_deletion_of_ten_ranges_is_seen_completely_or_not_at_all() -> Result<(
     let writer = cluster.client().await?.with_timeout(CALL_LIMIT);
     let writing = tokio::spawn(write_single_keys(writer, Arc::clone(&stop)));
     let changer = cluster.client().await?;
-    let random = StdRng::seed_from_u64(seed);
-    let changing = tokio::spawn(change_ranges(changer, random.clone(), Arc::clone(&stop)));
+    let random = || StdRng::seed_from_u64(seed);
+    let changing = tokio::spawn(change_ranges(changer, random(), Arc::clone(&stop)));
 
-    let deletions = delete_repeatedly(&mut cluster, &callers, &client, random).await?;
+    let deletions = delete_repeatedly(&mut cluster, &callers, &client, random()).await?;
     // The last one is after all single writes.
     stop.store(true, Ordering::Relaxed);
     let written = writing.await??;

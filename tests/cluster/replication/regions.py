@@ -154,7 +154,7 @@ class Region(Launcher):
             response = connection.getresponse()
             version = int(response.getheader("etag", "0").strip('"'))
             return Answer(response.status, response.read().decode(), version)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             connection.close()
             return Answer(NO_ANSWER)
 

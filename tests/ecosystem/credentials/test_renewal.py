@@ -9,7 +9,7 @@ import ssl
 import subprocess
 import time
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from http.client import HTTPSConnection
 from pathlib import Path
 
@@ -50,7 +50,7 @@ class Site(Region):
         made, end = self.folder / "made", int(time.time() + seconds)
         self.cli("cert", "create-client", "ann", "--out", made)
         old = x509.load_pem_x509_certificate((made / "client.crt").read_bytes())
-        times = old.not_valid_before_utc, datetime.fromtimestamp(end, timezone.utc)
+        times = old.not_valid_before_utc, datetime.fromtimestamp(end, UTC)
         new = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), end, *times, list(old.extensions))
         signer = serialization.load_pem_private_key((self.certs / "client-ca.key").read_bytes(), None)
         (made / "client.crt").write_bytes(new.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))

@@ -74,7 +74,7 @@ class Scenario:
     async def run(self, steps):
         try:
             await ClientSteps(self, self.client).run(steps)
-        except (AssertionError, rangedb.LockLost):
+        except AssertionError, rangedb.LockLost:
             # A starved process loses a short lock rightly. See "Slow machines" in the README of the scenarios.
             short = [it["handle"] for it in steps if it["do"] == "lock" and 0 < it.get("ttl_ms", 0) < SHORT_LOCK_MS]
             if all(lock.held for handle, lock in self.locks.items() if handle in short):
@@ -203,7 +203,7 @@ class ClientSteps(Steps):
         function = run if self.scenario.is_async else lambda transaction: run_blocking(run(transaction))
         try:
             await result_of(owner.transact(function, **options))
-        except (rangedb.LockLost, ApplicationError):
+        except rangedb.LockLost, ApplicationError:
             assert len(began) == len(runs)
             raise
         assert len(began) == len(runs)

@@ -53,7 +53,7 @@ describe("queries", { concurrency: true }, () => {
     const [stream, streamed, paged] = [await db.queryStream(sql, [prefix], { at: summary.version }), [], []];
     for await (const row of stream) streamed.push(row);
     deepEqual([streamed, stream.summary], [rows, summary]);
-    for (let cursor = ""; cursor !== undefined; ) {
+    for (let cursor = ""; cursor !== undefined;) {
       const page = await db.query(`${sql} ORDER BY n DESC LIMIT 2`, [prefix], { cursor });
       paged.push(...page.rows);
       cursor = page.cursor;

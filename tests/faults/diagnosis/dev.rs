@@ -3,7 +3,7 @@
 use super::cli::{Cli, LIMIT};
 use super::doctor::wait_until_healthy;
 use anyhow::{Result, ensure};
-use rand::RngCore as _;
+use rand::Rng as _;
 use rangedb_client::Client;
 use rangedb_tests::child::Child;
 use rangedb_tests::dev::{self, OWN_DISK};

@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::try_join_all;
-use rand::RngCore as _;
+use rand::Rng as _;
 use rand::distr::{Alphanumeric, SampleString as _};
 use rangedb_client::proto::{Keyspace, SetKeyspaceRequest};
 use rangedb_engine::{Durability, EngineSettings, Family, Keyring, WriteBatch};

@@ -3,7 +3,7 @@
 use super::{ENGINES, LIMIT, prepare, settled_status, stores};
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_tests::encryption::{key_file, new_key, save_keys};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::workload::Profile;

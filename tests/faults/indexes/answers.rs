@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_checkers::queries::{self, PREFIX, RandomQuery, Rows, key};
 use rangedb_client::proto::{CreateIndexRequest, DropIndexRequest};
 use rangedb_client::{Client, Entry, Error, RangeQuery, TransactionOptions};

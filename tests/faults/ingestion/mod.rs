@@ -14,7 +14,7 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::QueryRequest;
 use rangedb_client::{Client, RangeQuery};
 use rangedb_tests::child::Child;

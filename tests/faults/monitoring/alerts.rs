@@ -4,7 +4,7 @@ use super::drill::{Drill, PREFIX};
 use super::prometheus::RULES;
 use super::{LIMIT, dashboards, storage_states};
 use anyhow::{Result, bail, ensure};
-use rand::RngCore as _;
+use rand::Rng as _;
 use rangedb_client::Client;
 use rangedb_client::proto::PutRequest;
 use rangedb_engine::{EngineKind, EngineSettings};
@@ -250,7 +250,7 @@ async fn break_audit_log(drill: &Drill, folder: &Path) -> Result<()> {
 
 /// Writes for ever, because the disk has space again when the Raft log is cut.
 pub async fn fill_disk(client: Client) {
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         let mut value = vec![0; 1 << 20];
         rand::rng().fill_bytes(&mut value);
         if client.put(format!("fill/{number}"), value).await.is_err() {

@@ -4,7 +4,7 @@ use super::LIMIT;
 use super::alerts::{fill_disk, set_variable};
 use super::drill::Drill;
 use anyhow::{Context as _, Result, ensure};
-use rand::RngCore as _;
+use rand::Rng as _;
 use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};
 use rangedb_tests::{ProcessCluster, ServerProcess, Topology, child, wait};
 use serde_json::Value;

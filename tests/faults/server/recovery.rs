@@ -4,7 +4,7 @@ use super::{member_ids, wait_for_nodes};
 use crate::recover::{ACCOUNTS, Bank, LIMIT, account, read_bank, torn, wait_for_recovery_points};
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::{Client, Credentials, Options, Version};
 use rangedb_tests::child::{self, Output};
 use rangedb_tests::pty::Terminal;

@@ -5,7 +5,7 @@ import os
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Union
+from typing import Any
 
 from documents import REPOSITORY
 from launcher import ENVIRONMENT, WAIT_SECONDS, fetch, program
@@ -14,7 +14,7 @@ from launcher import ENVIRONMENT, WAIT_SECONDS, fetch, program
 CLIENTS = Path(os.environ.get("RANGEDB_TEST_CLIENTS", REPOSITORY))
 
 
-def run(*command: Union[str, Path], cwd: Path, **variables: str) -> str:
+def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     """The output of a command that must succeed. It finds RangeDB's programs by their names."""
     environment = ENVIRONMENT | {"PATH": f"{program('')}:{ENVIRONMENT['PATH']}"} | variables
     done = subprocess.run(
@@ -34,7 +34,7 @@ class Database:
         """Replaces the default addresses, which the manual shows."""
         return text.replace("127.0.0.1:8081", self.grpc).replace("127.0.0.1:8080", self.http)
 
-    def run(self, *command: Union[str, Path]) -> str:
+    def run(self, *command: str | Path) -> str:
         return run(*command, cwd=self.folder, RANGEDB_ENDPOINTS=self.grpc)
 
     def put(self, key: str, value: str) -> str:

@@ -76,7 +76,7 @@ class Terminal:
                 stderr=messages if IS_RELEASED else screen,
             )
 
-    def __enter__(self) -> "Terminal":
+    def __enter__(self) -> Terminal:
         return self
 
     def __exit__(self, *_: object) -> None:

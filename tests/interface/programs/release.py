@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import Optional, Union
 
 from documents import REPOSITORY
 
@@ -23,7 +22,7 @@ class Failure(Exception):
     """A check or a command has failed. The message has its output."""
 
 
-def run(*command: Union[str, Path], cwd: Path = REPOSITORY, env: Optional[dict[str, str]] = None) -> str:
+def run(*command: str | Path, cwd: Path = REPOSITORY, env: dict[str, str] | None = None) -> str:
     done = subprocess.run(command, cwd=cwd, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode != 0:
         raise Failure(f"exit code {done.returncode}:\n{done.stdout}{done.stderr}")
@@ -79,6 +78,6 @@ def steps_of_the_next_release() -> str:
     return " ".join(newest.partition("\n### Needs action\n")[2].partition("\n### ")[0].split())
 
 
-def manual(tree: Optional[Path] = None) -> Path:
+def manual(tree: Path | None = None) -> Path:
     """What must work with today's product."""
     return apply_breaks(extract(tree or new_folder()), BREAKS.read_text(encoding="utf-8"))

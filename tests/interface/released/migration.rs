@@ -8,7 +8,7 @@ use super::processes::{CLI, LIMIT, Processes, migrate, words};
 use super::{contents, stored};
 use anyhow::{Result, bail, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_service::data_dir::{HALF_MIGRATED, IDENTITY_FILE};
 use rangedb_tests::child::{self, Child};
 use rangedb_tests::{rounds, seed};

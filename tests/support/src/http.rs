@@ -66,6 +66,7 @@ impl HttpClient {
         for certificate in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
             roots.add(certificate?)?;
         }
+        #[expect(deprecated, reason = "`ring` is our one library for cryptography")]
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots);

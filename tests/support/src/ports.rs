@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::collections::HashSet;
 use std::net::TcpListener;
 use std::ops::Range;

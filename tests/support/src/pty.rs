@@ -11,7 +11,6 @@ use nix::sys::termios::{LocalFlags, tcgetattr};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -80,7 +79,7 @@ impl Terminal {
 
     /// True if the terminal echoes keys and collects lines, as it does at first.
     pub fn is_cooked(&self) -> Result<bool> {
-        let flags = tcgetattr(self.keyboard.as_raw_fd())?.local_flags;
+        let flags = tcgetattr(&self.keyboard)?.local_flags;
         Ok(flags.contains(LocalFlags::ECHO | LocalFlags::ICANON))
     }
 

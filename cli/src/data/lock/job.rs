@@ -11,7 +11,6 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -131,13 +130,13 @@ fn catch_signals() -> io::Result<SelectAll<BoxStream<'static, Signal>>> {
 /// Makes `to` the foreground group of the terminal. Returns false, and does nothing, unless `from` is.
 fn pass_terminal(from: Pid, to: Pid) -> io::Result<bool> {
     let terminal = File::open("/dev/tty")?;
-    if tcgetpgrp(terminal.as_raw_fd())? != from {
+    if tcgetpgrp(&terminal)? != from {
         return Ok(false);
     }
     // In the background the change would stop this process.
     let mut blocked = SigSet::empty();
     blocked.add(Signal::SIGTTOU);
     blocked.thread_block()?;
-    tcsetpgrp(terminal.as_raw_fd(), to)?;
+    tcsetpgrp(&terminal, to)?;
     Ok(true)
 }

@@ -128,7 +128,6 @@ class AsyncioEvent:
 
     async def wait(self, seconds: float | None) -> bool:
         if not self.is_set():
-            # Before Python 3.12, `wait_for` can swallow a cancellation.
             waiter = asyncio.ensure_future(self._event.wait())
             try:
                 await _wait(seconds, waiter)

@@ -6,7 +6,7 @@ import base64
 import codecs
 import re
 import ssl
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -51,9 +51,9 @@ def expiry_message(folder: Path, certificates: Certificates) -> str | None:
     try:
         own = [text for kind, text in _SECTION.findall(certificates.chain or b"") if kind == b"CERTIFICATE"]
         until = _valid_until(base64.b64decode(own[0]))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
-    if datetime.now(timezone.utc) < until:
+    if datetime.now(UTC) < until:
         return None
     return f"{folder / 'client.crt'} has expired: it was valid until {until}; create a new one, or correct the clock"
 

@@ -37,8 +37,9 @@ class Hold:
             await self._gateways.unary(lambda it: it.admin.ReleaseVersion, request, self._timeout)
 
     async def _send(self) -> wire.VersionHold:
-        hold: wire.VersionHold
-        hold = await self._gateways.unary(lambda it: it.admin.HoldVersion, self._request, self._timeout)
+        hold: wire.VersionHold = await self._gateways.unary(
+            lambda it: it.admin.HoldVersion, self._request, self._timeout
+        )
         return hold
 
     async def _keep_renewed(self) -> None:

@@ -233,7 +233,7 @@ class Lease:
         sent = time.monotonic()
         try:
             response = await self._conditional(request, timeout)
-        except (RangeDBError, GeneratorExit):
+        except RangeDBError, GeneratorExit:
             raise
         except BaseException:
             # The caller was cancelled or interrupted. Others need not wait for a lease that it may have written.
@@ -300,6 +300,7 @@ class Lease:
         return wire.ConditionalRequest(conditions=[is_own], then=deletes)
 
     async def _conditional(self, request: wire.ConditionalRequest, timeout: float) -> wire.ConditionalResponse:
-        response: wire.ConditionalResponse
-        response = await self._gateways.unary(lambda it: it.key_value.Conditional, request, timeout)
+        response: wire.ConditionalResponse = await self._gateways.unary(
+            lambda it: it.key_value.Conditional, request, timeout
+        )
         return response

@@ -8,12 +8,10 @@ import inspect
 import threading
 import warnings
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from rangedb._data import Data, Span, to_span
 from rangedb.errors import InvalidArgument, RangeDBError, RangeDBWarning
-
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class _Default(enum.Enum):
@@ -44,7 +42,7 @@ def span_to_read(start: Data, end: Data, prefix: Data | None) -> Span:
     return to_span(start, end, None if prefix is OMITTED else prefix)
 
 
-def refuses_lone_start(method: Method) -> Method:
+def refuses_lone_start[Method: Callable[..., Any]](method: Method) -> Method:
     """For methods that begin with `start` and `end`. Only the caller's arguments show how they were passed."""
 
     def check(positional: tuple[Any, ...], named: dict[str, Any]) -> None:

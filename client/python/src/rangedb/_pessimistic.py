@@ -150,9 +150,9 @@ class KeyLocks:
         wait = max(self._deadline - time.monotonic(), _WAIT_MIN)
 
         async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> wire.AcquireResponse:
-            response: wire.AcquireResponse
             try:
-                response = await self._gateways.runtime.response(gateway.transactions.Acquire(request, timeout=seconds))
+                call = gateway.transactions.Acquire(request, timeout=seconds)
+                response: wire.AcquireResponse = await self._gateways.runtime.response(call)
             except grpc.RpcError as error:
                 message = str(classify(error).error)
                 if message.startswith("RESOURCE_EXHAUSTED") and "larger than max" in message:

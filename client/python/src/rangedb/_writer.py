@@ -14,7 +14,7 @@ import threading
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any, Union
+from typing import Any
 
 from rangedb import _time as time
 from rangedb._data import Duration, Span, in_seconds
@@ -28,7 +28,7 @@ from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
 from rangedb.v1 import key_value_pb2 as wire
 from rangedb.v1 import transactions_pb2 as transactions
 
-WriteRequest = Union[wire.PutRequest, wire.DeleteRequest, wire.DeleteRangeRequest, wire.IncrementRequest]
+WriteRequest = wire.PutRequest | wire.DeleteRequest | wire.DeleteRangeRequest | wire.IncrementRequest
 Function = Callable[[AsyncTransaction], Awaitable[Result]]
 
 # Before a write, a seen version older than this many seconds is renewed: a cache may keep versions for five only.
@@ -276,8 +276,9 @@ class Writer:
             request = transactions.BeginAgainRequest(
                 isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), lost_attempts=losses, reserve=reserve
             )
-            begun: transactions.BeginAgainResponse
-            begun = await self.gateways.unary(lambda it: it.transactions.BeginAgain, request, limit.step())
+            begun: transactions.BeginAgainResponse = await self.gateways.unary(
+                lambda it: it.transactions.BeginAgain, request, limit.step()
+            )
             self._record_version(begun.id)
             return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
         return await self._begin(isolation, lifetime, limit), False
@@ -286,8 +287,9 @@ class Writer:
         self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False
     ) -> transactions.BeginResponse:
         request = _begin_request(isolation, lifetime, pessimistic)
-        begun: transactions.BeginResponse
-        begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, limit.step())
+        begun: transactions.BeginResponse = await self.gateways.unary(
+            lambda it: it.transactions.Begin, request, limit.step()
+        )
         self._record_version(begun.id)
         return begun
 

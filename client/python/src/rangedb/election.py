@@ -53,7 +53,7 @@ class Election:
         """Returns the current leader, or `None` if there is none."""
         return block_on(self._election.leader(timeout=timeout))
 
-    def observe(self, *, timeout: Duration | None = None) -> Generator[Leader | None, None, None]:
+    def observe(self, *, timeout: Duration | None = None) -> Generator[Leader | None]:
         """Yields the current leader or `None`, and then each change, without an end. A short term may be skipped.
 
         `timeout` limits the wait for the first result.

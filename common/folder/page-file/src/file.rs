@@ -111,7 +111,8 @@ impl PageFile {
     fn read_pages(&self, first: u64, out: &mut [u8]) -> Result<(), PageFileError> {
         let mut stored = vec![0; out.len() / PAGE_BYTES * self.slot_bytes];
         self.read_at(self.slot_offset(first), &mut stored)?;
-        let slots = stored.chunks_exact_mut(self.slot_bytes).zip(out.chunks_exact_mut(PAGE_BYTES));
+        let slots =
+            stored.chunks_exact_mut(self.slot_bytes).zip(out.as_chunks_mut::<PAGE_BYTES>().0);
         for (number, (slot, out)) in (first..).zip(slots) {
             let (page, trailer) = slot.split_at_mut(PAGE_BYTES);
             if !self.seal.unseal(number, page, trailer) {
@@ -151,7 +152,7 @@ impl PageFile {
 
     fn write_pages(&self, first: u64, data: &[u8]) -> io::Result<()> {
         let mut stored = vec![0; data.len() / PAGE_BYTES * self.slot_bytes];
-        let slots = stored.chunks_exact_mut(self.slot_bytes).zip(data.chunks_exact(PAGE_BYTES));
+        let slots = stored.chunks_exact_mut(self.slot_bytes).zip(data.as_chunks::<PAGE_BYTES>().0);
         for (number, (slot, data)) in (first..).zip(slots) {
             let (page, trailer) = slot.split_at_mut(PAGE_BYTES);
             page.copy_from_slice(data);

@@ -116,6 +116,7 @@ impl Loaded {
         role: &Role,
         previous: Option<&Self>,
     ) -> Result<Self, CertificateError> {
+        #[expect(deprecated, reason = "`ring` is our one library for cryptography")]
         let provider = Arc::new(ring::default_provider());
         match role {
             Role::Process => Self::of_process(files, &provider, previous),

@@ -171,6 +171,7 @@ async fn a_foreign_certificate_is_useless_without_its_key() {
     use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
     use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, crypto::ring};
     use tokio_rustls::{TlsAcceptor, TlsConnector};
+    #[expect(deprecated, reason = "`ring` is our one library for cryptography")]
     let (authority, provider) = (Authority::new(), Arc::new(ring::default_provider()));
     let folder = authority.certify(NODE, GATEWAY, &authority, &authority);
     authority.issue(folder.path(), PUBLIC, GATEWAY, 4000);

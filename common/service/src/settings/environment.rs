@@ -104,8 +104,8 @@ fn is_service_discovery(name: &str, value: &str) -> bool {
 fn is_setting(known: &Dict, path: &[&str]) -> bool {
     match path {
         [] => false,
-        [key] => known.get(*key).is_some_and(|value| !matches!(value, Value::Dict(..))),
-        [key, rest @ ..] => match known.get(*key) {
+        [key] => known.get(key).is_some_and(|value| !matches!(value, Value::Dict(..))),
+        [key, rest @ ..] => match known.get(key) {
             Some(Value::Dict(_, inner)) => is_setting(inner, rest),
             _ => false,
         },
@@ -119,7 +119,7 @@ fn insert(table: &mut Dict, path: &[&str], value: Value) {
             table.insert((*key).to_owned(), value);
         }
         [key, rest @ ..] => {
-            let slot = table.entry((*key).to_owned()).or_insert_with(|| Dict::new().into());
+            let slot = table.entry((*key).to_owned()).or_insert_with(|| Value::from(Dict::new()));
             if let Value::Dict(_, inner) = slot {
                 insert(inner, rest, value);
             }

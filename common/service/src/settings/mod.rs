@@ -97,7 +97,6 @@ where
 }
 
 /// As `Figment::extract`, which compiles the decoder of every struct six times, for special types that we do not use.
-#[expect(clippy::result_large_err, reason = "figment's error, at the start of a process")]
 fn decode<T: DeserializeOwned>(figment: &Figment) -> Result<T, figment::Error> {
     T::deserialize(&figment.find_value("")?)
 }

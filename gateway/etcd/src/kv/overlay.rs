@@ -199,5 +199,5 @@ impl Ranks {
 }
 
 const fn lowest_bit(number: usize) -> usize {
-    number & number.wrapping_neg()
+    number.isolate_lowest_one()
 }

@@ -105,7 +105,7 @@ impl LockKeys {
         self.phase == Phase::Unknown
             && self
                 .reads_until_load
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, count)
                 .is_err()
     }
 

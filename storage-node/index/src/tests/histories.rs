@@ -3,7 +3,7 @@
 use super::{Node, PREFIX, add_put, key, query, source, span};
 use crate::Plan;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_engine::{BatchOp, Durability, EngineKind, Family, Snapshot, WriteBatch};
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeMap;

@@ -149,8 +149,8 @@ impl SimCluster {
             let running = node.running.as_ref().expect("all run");
             running.store.bootstrap(range.clone());
         }
-        for at in 0..members {
-            self.nodes[at].run_until_idle().expect("an empty store works");
+        for node in &mut self.nodes[..members] {
+            node.run_until_idle().expect("an empty store works");
         }
     }
 

@@ -122,8 +122,7 @@ impl Outbox {
             let next = |checks: u8| {
                 Some(if nodes.contains(node_id) { checks.saturating_add(1) } else { 0 })
             };
-            let _before =
-                peer.unused_checks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+            let _before = peer.unused_checks.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         }
     }
 

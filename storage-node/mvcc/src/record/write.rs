@@ -205,7 +205,7 @@ impl<'a> WriteRecord<'a> {
 
     /// Decodes `receipts`.
     pub fn decode_receipts(&self) -> impl Iterator<Item = Receipt> + use<'a> {
-        self.receipts.chunks_exact(RECEIPT_BYTES).filter_map(|receipt| {
+        self.receipts.as_chunks::<RECEIPT_BYTES>().0.iter().filter_map(|receipt| {
             let request_id = RequestId(u128::from_be_bytes(*receipt.first_chunk()?));
             Some(Receipt { request_id, value: i64::from_be_bytes(*receipt.last_chunk()?) })
         })

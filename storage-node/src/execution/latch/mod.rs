@@ -146,7 +146,7 @@ impl Writers {
 }
 
 /// Most latches have one part, which needs no allocation.
-type Parts = SmallVec<[Part; 1]>;
+type Parts = SmallVec<Part, 1>;
 
 /// A latch that is held or waiting.
 pub struct Latch {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use foldhash::{HashMap, HashMapExt as _};
 use futures::future::try_join_all;
 use rangedb_types::Timestamp;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 /// A latched write of one key, which gets its timestamp with a [`Group`].
@@ -22,7 +22,7 @@ pub struct GroupMember<W> {
 pub struct Group<W> {
     members: Vec<GroupMember<W>>,
     /// For each member, the index of its timestamp in `versions`.
-    indexes: SmallVec<[usize; 4]>,
+    indexes: SmallVec<usize, 4>,
     versions: Result<Vec<Timestamp>, RequestError>,
 }
 
@@ -36,7 +36,7 @@ impl<W: Evaluated> Group<W> {
         deadline: Instant,
     ) -> Self {
         let aligned = members.iter().filter(|it| it.write.is_aligned()).count();
-        let mut indexes: SmallVec<[usize; 4]> = smallvec![0; members.len()];
+        let mut indexes: SmallVec<usize, 4> = std::iter::repeat_n(0, members.len()).collect();
         if members.len() > 1 {
             let (mut next_aligned, mut next_of_key) = (0, HashMap::with_capacity(members.len()));
             for (GroupMember { write, .. }, index) in members.iter().zip(&mut indexes) {

@@ -13,7 +13,7 @@ use rangedb_mvcc::Mutation;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::Timestamp;
 use rangedb_types::limits::RAFT_ENTRY_BYTES_MAX;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -39,7 +39,7 @@ pub struct Proposal {
 /// What a proposal keeps until its outcome is settled.
 struct Held {
     /// The timestamp and the latch of each write in the proposal. Never empty.
-    writes: SmallVec<[(Option<Timestamped>, Latched); 1]>,
+    writes: SmallVec<(Option<Timestamped>, Latched), 1>,
     intent_changes: Vec<IntentChange>,
 }
 
@@ -87,7 +87,8 @@ impl Proposal {
         if !version.is_zero() {
             latched.target().state().waiters.record_proposal(&mutations, timestamped.is_none());
         }
-        let held = Held { writes: smallvec![(timestamped, latched)], intent_changes: Vec::new() };
+        let held =
+            Held { writes: SmallVec::from([(timestamped, latched)]), intent_changes: Vec::new() };
         Ok(Self { mutations, version, bytes, is_background: false, sequence: None, held })
     }
 

@@ -42,7 +42,7 @@ async fn schedule(context: &'static RunContext, faults: &mut Vec<(FaultKind, Joi
     let kinds: Vec<_> =
         context.plan.faults.iter().flat_map(|kind| vec![*kind; weight(*kind)]).collect();
     let overlap = Rc::new(RwLock::new(()));
-    for number in 1.. {
+    for number in 1..=u64::MAX {
         let cluster = if random::one_in(2) { 0 } else { random::below(surveys.len()) };
         let survey = &mut surveys[cluster];
         let may_recover = !random::one_in(4);

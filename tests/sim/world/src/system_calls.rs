@@ -146,7 +146,7 @@ extern "C" fn eventfd(value: c_uint, flags: c_int) -> c_int {
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn write(file: c_int, bytes: *const u8, length: usize) -> isize {
+unsafe extern "C" fn write(file: c_int, bytes: *const libc::c_void, length: usize) -> isize {
     if IS_SIMULATED.get() && process::unpark(file) {
         return length.cast_signed();
     }

@@ -3,7 +3,7 @@
 //! The rows have mixed types on purpose, so each comparison tests the type of its field.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::Entry;
 use serde_json::{Value, json};
 use std::cmp::Ordering;

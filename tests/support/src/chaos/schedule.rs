@@ -4,7 +4,7 @@ use super::Fault;
 use crate::processes::{Kind, Process};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::fmt;
 use std::time::Duration;
 
@@ -161,7 +161,7 @@ impl Generator {
 
     fn some(&mut self, kind: Kind, count: usize) -> Vec<Process> {
         let all = all(kind, self.sizes.of(kind));
-        all.choose_multiple(&mut self.random, count).copied().collect()
+        all.sample(&mut self.random, count).copied().collect()
     }
 
     fn links(&mut self, of: Process, with: Vec<Process>) -> FaultTarget {

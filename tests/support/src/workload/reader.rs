@@ -3,7 +3,7 @@
 use super::Shared;
 use super::history::{Keys, check_read};
 use anyhow::{Result, bail};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rangedb_client::{Client, Error, RetryAdvice};
 use std::sync::Arc;

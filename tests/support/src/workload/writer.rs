@@ -3,7 +3,7 @@
 use super::Shared;
 use super::history::{Keys, Outcome};
 use anyhow::{Result, bail};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rangedb_client::{Client, Error, Pipeline, RetryAdvice, Version, WriteId};
 use std::sync::Arc;

@@ -89,6 +89,7 @@ impl SecretsApi {
         let file = |name: &str| read(&Path::new(ACCOUNT_FOLDER).join(name));
         let (authorities, namespace, token) = (file("ca.crt")?, file("namespace")?, file("token")?);
         // An error means that the provider is installed already.
+        #[expect(deprecated, reason = "`ring` is our one library for cryptography")]
         let _installed = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
         let client = Certificate::from_pem_bundle(authorities.as_bytes())
             .and_then(|it| Client::builder().tls_certs_only(it).no_proxy().timeout(timeout).build())

@@ -9,7 +9,7 @@ use crate::resource::{Spec, Status};
 use crate::state::{Claim, Group, Members, ObjectId, Pod, State, Workload};
 use crate::status::status;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_diagnosis::ServerKind::{self, Gateway, Node, Placement};
 use rangedb_diagnosis::{ClusterFacts, Survey, SurveyedProcess};
 use rangedb_proto::v1 as wire;

@@ -6,7 +6,7 @@ use super::*;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rangedb_proto::v1::transaction_write::WriteOp;
 use rangedb_proto::v1::{Change, ChangeKind, WatchResponse};
 use serde_json::{Value, json};

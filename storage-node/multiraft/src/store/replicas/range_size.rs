@@ -48,7 +48,7 @@ impl RangeSize {
     fn change(&self, change: impl Fn(u64) -> u64) {
         let changed = |size| Some(change(size));
         // The closure always returns `Some`, so the update cannot fail.
-        let _old = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, changed);
+        let _old = self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, changed);
     }
 }
 
