@@ -26,7 +26,7 @@ current_work() {
     { ps -e -o args= 2>/dev/null || true; } | sed -n 's/^[^ ]*rustc.* --crate-name \([^ ]*\) .*/\1/p' |
         grep -v '^build_script' | sort -u | paste -sd ' '
     if ps -e -o args= 2>/dev/null | grep -q '[c]c1plus.* rocksdb/'; then
-        objects=$(find "$objects_dir" -path '*librocksdb-sys-*' -name '*.o' -newer "$started" 2>/dev/null | wc -l)
+        objects=$(find "$objects_dir" -path '*/librocksdb-sys/*' -name '*.o' -newer "$started" 2>/dev/null | wc -l)
         echo "RocksDB (C++, $objects of about 340 files)"
     fi
 }

@@ -1,5 +1,7 @@
 //! Arbitrary bytes as one line of text, for TSV files, for output and for messages.
 
+use icu_properties::CodePointMapData;
+use icu_properties::props::GeneralCategoryGroup;
 use rangedb_types::text::is_control;
 
 /// Escapes backslashes, control characters and invalid UTF-8, so that the result is one readable line. The import of
@@ -39,6 +41,8 @@ pub fn excerpt(bytes: &[u8]) -> String {
 
 /// Escapes as `range` does, and also every other character that is invisible or changes the direction of text.
 pub fn printable(bytes: &[u8]) -> String {
+    const INVISIBLE: GeneralCategoryGroup =
+        GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator);
     // Without an early exit, the compiler checks many bytes at once.
     let is_escaped = |byte: &u8| !(b' '..=b'~').contains(byte) || *byte == b'\\';
     if bytes.iter().filter(|byte| is_escaped(byte)).count() == 0 {
@@ -46,9 +50,7 @@ pub fn printable(bytes: &[u8]) -> String {
     }
     let mut text = String::with_capacity(bytes.len());
     for character in escape(bytes).chars() {
-        // After a letter, so that combining marks count as printable.
-        let is_plain = || format!("a{character}").escape_debug().count() == 2;
-        if character.is_ascii() || is_plain() {
+        if character.is_ascii() || !INVISIBLE.contains(CodePointMapData::new().get(character)) {
             text.push(character);
         } else {
             text.extend(character.to_string().bytes().map(|byte| format!("\\x{byte:02x}")));

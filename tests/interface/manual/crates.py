@@ -14,20 +14,22 @@ from launcher import program
 Libraries = dict[str, Path]
 # The client and our crates that it needs, each after its dependencies.
 FOLDERS = ("common/types", "common/host", "proto", "common/grpc", "client/rust")
-DEPS: Path = program("deps")
+# Cargo gives each library a folder of its own.
+BUILT: list[Path] = list(program("build").glob("*/*/out/lib*.rlib"))
+FOLDERS_OF_CARGO = {it.parent for kind in ("rlib", "so") for it in program("build").glob(f"*/*/out/lib*.{kind}")}
 
 
 def built_with(crate: str) -> Libraries:
     """The newest build of a crate, and the builds of its dependencies, whose hashes are in its metadata."""
-    newest = max(DEPS.glob(f"lib{crate}-*.rlib"), key=lambda it: it.stat().st_mtime)
+    newest = max((it for it in BUILT if it.name.startswith(f"lib{crate}-")), key=lambda it: it.stat().st_mtime)
     metadata = newest.with_suffix(".rmeta").read_bytes()
-    used = [it for it in DEPS.glob("lib*.rlib") if it.stem.rpartition("-")[2].encode() in metadata]
+    used = [it for it in BUILT if it.stem.rpartition("-")[2].encode() in metadata]
     return {it.stem.removeprefix("lib").rpartition("-")[0]: it for it in [*used, newest]}
 
 
 def rustc(root: Path, out: Path, libraries: Libraries, *flags: str, **variables: str) -> Path:
     externs = [f"--extern={name}={path}" for name, path in libraries.items()]
-    common = ("--edition=2024", "--cap-lints=allow", f"-Ldependency={DEPS}", f"-Ldependency={out.parent}")
+    common = ("--edition=2024", "--cap-lints=allow", *(f"-Ldependency={it}" for it in [*FOLDERS_OF_CARGO, out.parent]))
     # The repository chooses the toolchain.
     run("rustc", *common, *externs, *flags, "-o", out, root, cwd=REPOSITORY, **variables)
     return out

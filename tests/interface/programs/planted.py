@@ -80,7 +80,7 @@ def check_break(planted: Break) -> str:
 def changed_programs(old: str, new: str) -> Path:
     """A folder with a program in which a name is replaced by another one of the same length."""
     folder = release.new_folder()
-    (folder / "deps").symlink_to(program("deps"))
+    (folder / "build").symlink_to(program("build"))
     (folder / PROGRAM).write_bytes(program(PROGRAM).read_bytes().replace(old.encode(), new.encode()))
     (folder / PROGRAM).chmod(0o755)
     return folder

@@ -10,12 +10,12 @@ use std::time::Duration;
 /// Limit for a program that should refuse to start.
 pub const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 
-/// Returns the path of a program of this workspace, next to the test's own executable. An absolute path names
+/// Returns the path of a program of this workspace, from the build of the test. An absolute path names
 /// a program elsewhere. Fails if the program was not built.
 pub fn program(name: &str) -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let profile = test.parent().and_then(Path::parent).context("a test lies in deps")?;
-    let path = profile.join(name);
+    let build = test.ancestors().find(|it| it.ends_with("build"));
+    let path = build.context("a test lies below `build`")?.with_file_name(name);
     ensure!(
         path.is_file(),
         "{} is missing: build every target first, as `make test` does (cargo build --workspace)",

@@ -45,6 +45,7 @@ where
         let _simulating = system_calls::Interception::begin();
         driver.start(async move { output.set(Some(main().await)) });
         while driver.is_running() {
+            process::wake_all_with_new_tasks();
             events::next().expect("all processes wait, and no timer is left")();
         }
         result.take().expect("the driver has panicked")

@@ -4,11 +4,9 @@ use crate::events::{self, EventId, now};
 use crate::machine::Machine;
 use crate::threads::Threads;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::os::fd::RawFd;
 use std::task::{Poll, Waker};
 use std::time::Duration;
-use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime, RuntimeMetrics};
 
 /// A process that is still busy after this many rounds continues after [`BUSY_TIME`], so that it cannot stop the time.
 const ROUNDS_MAX: u32 = 64;
@@ -17,6 +15,9 @@ const BUSY_TIME: Duration = Duration::from_millis(1);
 pub(crate) struct Process {
     machine: Machine,
     pub runtime: LocalRuntime,
+    metrics: RuntimeMetrics,
+    /// The number of tasks in the runtime's queue for wakes from outside, at the last look.
+    queued: Cell<usize>,
     pub threads: Threads,
     is_stopped: Cell<bool>,
     next_turn: Cell<Option<EventId>>,
@@ -29,18 +30,19 @@ pub(crate) struct Process {
 
 thread_local! {
     static RUNNING: Cell<Option<&'static Process>> = const { Cell::new(None) };
-    /// By the eventfd that wakes the runtime.
-    static PROCESSES: RefCell<BTreeMap<RawFd, &'static Process>> = const { RefCell::new(BTreeMap::new()) };
-    pub(crate) static NEWEST_EVENTFD: Cell<Option<RawFd>> = const { Cell::new(None) };
+    static PROCESSES: RefCell<Vec<&'static Process>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Process {
     pub fn new(machine: Machine) -> &'static Self {
         let mut runtime = Builder::new_current_thread();
         runtime.enable_all().on_thread_start(|| panic!("a library has used tokio's blocking pool"));
-        let process = Box::leak(Box::new(Self {
+        let runtime = runtime.build_local(LocalOptions::default()).expect("files can be opened");
+        let process = &*Box::leak(Box::new(Self {
             machine,
-            runtime: runtime.build_local(LocalOptions::default()).expect("files can be opened"),
+            metrics: runtime.metrics(),
+            queued: Cell::default(),
+            runtime,
             threads: Threads::default(),
             is_stopped: Cell::default(),
             next_turn: Cell::default(),
@@ -48,8 +50,7 @@ impl Process {
             rounds: Cell::default(),
             idle: Cell::default(),
         }));
-        let eventfd = NEWEST_EVENTFD.take().expect("a runtime is woken through an eventfd");
-        PROCESSES.with_borrow_mut(|processes| processes.insert(eventfd, process));
+        PROCESSES.with_borrow_mut(|processes| processes.push(process));
         process
     }
 
@@ -89,12 +90,19 @@ impl Process {
                 self.run_tasks();
             }
             let _context = self.runtime.enter();
-            if !self.is_stopped.get() && !self.threads.run() && !has_tasks() {
+            if self.is_stopped.get() {
+                break;
+            }
+            // A thread may have woken a task or set a timer.
+            if self.threads.run() || self.metrics.global_queue_depth() > 0 {
+                self.tasks_due.set(Some(Duration::ZERO));
+            } else if !has_tasks() {
                 let due = self.tasks_due.get().into_iter().chain(self.threads.deadline()).min();
                 due.into_iter().for_each(|due| self.schedule(clock.true_time_of(due)));
                 break;
             }
         }
+        self.queued.set(self.metrics.global_queue_depth());
         RUNNING.set(None);
     }
 
@@ -124,7 +132,15 @@ pub(crate) fn park(limit: Option<Duration>) {
     }
 }
 
-/// Gives a turn to the runtime that sleeps on this file. False if none does.
-pub(crate) fn unpark(file: RawFd) -> bool {
-    PROCESSES.with_borrow(|processes| processes.get(&file).copied()).map(Process::wake).is_some()
+/// Gives a turn to each process whose tasks were woken from outside. tokio signals that only to a runtime that is inside
+/// `epoll_wait`, so the world looks at their queues.
+pub(crate) fn wake_all_with_new_tasks() {
+    PROCESSES.with_borrow(|processes| {
+        for process in processes.iter().filter(|it| !it.is_stopped.get()) {
+            let queued = process.metrics.global_queue_depth();
+            if queued > process.queued.replace(queued) {
+                process.wake();
+            }
+        }
+    });
 }

@@ -137,22 +137,6 @@ unsafe extern "C" fn epoll_wait(
     0
 }
 
-/// A new runtime creates one, and the wakers of its tasks write to it.
-#[unsafe(no_mangle)]
-extern "C" fn eventfd(value: c_uint, flags: c_int) -> c_int {
-    let file = forward!(libc::SYS_eventfd2, value, flags);
-    process::NEWEST_EVENTFD.set(Some(file));
-    file
-}
-
-#[unsafe(no_mangle)]
-unsafe extern "C" fn write(file: c_int, bytes: *const libc::c_void, length: usize) -> isize {
-    if IS_SIMULATED.get() && process::unpark(file) {
-        return length.cast_signed();
-    }
-    forward!(libc::SYS_write, file, bytes, length)
-}
-
 /// Small files are real ones, but their syncs wait for the machine's disk.
 #[unsafe(no_mangle)]
 extern "C" fn fsync(file: c_int) -> c_int {
