@@ -198,7 +198,7 @@ class Certificates(unittest.TestCase):
         server.kill()
         server.command.remove("--etcd-allow-anonymous")
         server.start()
-        server.wait_for_url(f"https://{self.address}/health", self.folder / "ca.pem")
+        wait_until("it serves", lambda: server.check_alive() and self.status(self.address, "/health", None) == 200)
         for client in (None, "client"):
             self.assertIn("user name is empty", self.etcdctl(client).refusal("get", "a"))
 
