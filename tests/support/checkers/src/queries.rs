@@ -108,8 +108,27 @@ impl Filter {
             9 => Self::Prefix(path, format!("s{}", random.random_range(0..10))),
             10..15 => Self::And(inner(random), inner(random)),
             15..17 => Self::Or(inner(random), inner(random)),
-            _ => Self::Not(inner(random)),
+            _ => Self::Not(inner(random).with_lists_of_one_type()),
         }
+    }
+
+    /// Before feature level 6, a list of several types gives unknown instead of false. Only a negation shows that.
+    fn with_lists_of_one_type(mut self: Box<Self>) -> Box<Self> {
+        *self = match *self {
+            Self::In(path, mut values) => {
+                let kind = type_of(&values[0]);
+                values.retain(|it| type_of(it) == kind);
+                Self::In(path, values)
+            }
+            Self::And(left, right) => {
+                Self::And(left.with_lists_of_one_type(), right.with_lists_of_one_type())
+            }
+            Self::Or(left, right) => {
+                Self::Or(left.with_lists_of_one_type(), right.with_lists_of_one_type())
+            }
+            other => other,
+        };
+        self
     }
 
     fn sql(&self) -> String {
