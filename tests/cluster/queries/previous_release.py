@@ -74,7 +74,7 @@ def check_finalising(launcher: Launcher, db: Database) -> None:
 
     restart()
     wait_until("the index of level 5 serves", lambda: has_rows([[8]]))
-    wait_until("it is finalised", lambda: db.run("rangedb-cli", "admin", "upgrade", "finalise", "--yes")[0] == 0)
+    wait_until("it is finalised", lambda: db.run("rangedb-cli", "admin", "upgrade", "finalise")[0] == 0)
     wait_until("the gateway uses level 6", lambda: ask(db, "SELECT count(n) FROM 'nan/'")[1].get("rows") == [[100]])
     wait_until("the index is rebuilt", lambda: has_rows([[7], [8]]))
     restart()
