@@ -50,7 +50,11 @@ pub async fn run(
         journal::reached("transactions: abandoned before the commit");
         return Ok(());
     }
-    prepared.and(attempt.handle.roll_back().await.map_err(Into::into))
+    match attempt.handle.roll_back().await {
+        // A resumed transaction cannot know that no other copy has sent a Commit. It must still have no effect.
+        Err(error) if is_unknown(&error) => prepared,
+        rolled_back => prepared.and(rolled_back.map_err(Into::into)),
+    }
 }
 
 /// Begins as `transact` does after three conflicts. Without a Commit, the reservation is that of a holder that has died.
