@@ -282,11 +282,11 @@ class Backups(WithFolder):
         (self.folder / "key").write_text("ab" * 32)
         self.encrypted = [f"file://{self.folder}/encrypted", "--key-file", self.folder / "key"]
 
-    def restore(self, system, backup, into):
+    def restore(self, system, backup, into, *flags):
         choice = [] if "--key-file" in backup else ["--unencrypted"]
         self.system.cli("admin", "backup", "create", *backup, *choice)
         system.cli("admin", "etcd", "remove", "--yes", into)
-        job = system.cli("admin", "backup", "restore", *backup, "--prefix", "a/", "--into", into)
+        job = system.cli("admin", "backup", "restore", *backup, "--prefix", "a/", "--into", into, *flags)
         system.wait_for_server(len(system.servers) - 1)
         return job["message"]
 
@@ -308,7 +308,7 @@ class Backups(WithFolder):
         self.system.cli("auth", "user", "create", "native", "--no-password")
         with unittest.mock.patch.dict(os.environ, RANGEDB_BIN_DIR=PREVIOUS_RELEASE):
             old = self.enter(SecureServer(self.folder / "old"))
-        self.restore(old, self.encrypted, "etcd/")
+        self.restore(old, self.encrypted, "etcd/", "--metadata")
         self.assertEqual(client(old, "root:store password")("get", "a"), "a\n1\n")
         self.assertIn("user name is empty", client(old, None).refusal("get", "a"))
         self.assertEqual([it["name"] for it in old.cli("auth", "user", "list")], ["native"])
