@@ -19,6 +19,9 @@ pub const DETAIL_BYTES_MAX: usize = 4 << 10;
 const SHORT_MESSAGE_BYTES_MAX: usize = 384;
 /// Replaces [`DETAIL_BYTES_MAX`] in a short error.
 const SHORT_DETAIL_BYTES_MAX: usize = 1 << 10;
+/// A retry token fits into a short error. Beyond [`SMALL_TOKEN_BYTES`], it takes the room of the key.
+pub const RETRY_TOKEN_BYTES_MAX: usize = SHORT_DETAIL_BYTES_MAX;
+const SMALL_TOKEN_BYTES: usize = 32;
 /// Headers of this size are not shortened. The margin is for HTTP/2's Huffman code, which lengthens some text.
 const SHORT_HEADER_BYTES: usize = 2 << 10;
 /// The part of a detail that each transaction of a deadlock may take.
@@ -74,6 +77,7 @@ pub fn shorten_error(headers: &mut HeaderMap) {
 }
 
 fn bounded(mut detail: ErrorDetail, bytes_max: usize) -> ErrorDetail {
+    let token_bytes = detail.retry_token.len().saturating_sub(SMALL_TOKEN_BYTES);
     match &mut detail.kind {
         Some(
             Kind::PermissionDenied(v1::PermissionDenied { key: bytes, .. })
@@ -81,7 +85,7 @@ fn bounded(mut detail: ErrorDetail, bytes_max: usize) -> ErrorDetail {
             | Kind::KeyLocked(v1::KeyLocked { key: bytes, .. })
             | Kind::OutcomeUnknown(v1::OutcomeUnknown { key: bytes, .. })
             | Kind::ConditionFailed(v1::ConditionFailed { value: bytes, .. }),
-        ) if bytes.len() > bytes_max => bytes.clear(),
+        ) if bytes.len() + token_bytes > bytes_max => bytes.clear(),
         Some(Kind::Deadlock(deadlock)) => deadlock.cycle.truncate(bytes_max / CYCLE_ENTRY_BYTES),
         _ => {}
     }
@@ -118,7 +122,11 @@ mod tests {
             let key = vec![0xff; key_bytes].into();
             let unknown =
                 v1::OutcomeUnknown { key, transaction_id: u64::MAX, ..Default::default() };
-            let detail = ErrorDetail { retry: 1, kind: Some(Kind::OutcomeUnknown(unknown)) };
+            let detail = ErrorDetail {
+                retry: 1,
+                kind: Some(Kind::OutcomeUnknown(unknown)),
+                ..Default::default()
+            };
             let status = status_with_detail(Code::Unknown, &"é".repeat(9000), &detail);
             let Some(Kind::OutcomeUnknown(sent)) = detail_of(&status).unwrap().kind else {
                 panic!()
@@ -139,7 +147,11 @@ mod tests {
     fn a_short_error_fits_into_the_buffer_of_a_proxy() {
         let conflict = |key_bytes: usize| {
             let conflict = v1::WriteConflict { key: vec![0xff; key_bytes].into(), version: 7 };
-            ErrorDetail { retry: 2, kind: Some(Kind::WriteConflict(conflict)) }
+            ErrorDetail {
+                retry: 2,
+                kind: Some(Kind::WriteConflict(conflict)),
+                ..Default::default()
+            }
         };
         for (key_bytes, kept_bytes) in [(300, 300), (1024, 1024), (1025, 0), (4096, 0)] {
             let mut status =
@@ -162,6 +174,7 @@ mod tests {
         let detail = ErrorDetail {
             retry: RetryAdvice::Safe.into(),
             kind: Some(Kind::RangeUnavailable(RangeUnavailable { range_id: 4 })),
+            ..Default::default()
         };
         let status = status_with_detail(Code::Unavailable, "no leader", &detail);
         assert_eq!(detail_of(&status), Some(detail));

@@ -26,6 +26,8 @@ pub const COMMIT_WRITES_METADATA: &str = "rangedb-commit-writes";
 pub const LATEST_METADATA: &str = "rangedb-latest";
 /// Metadata of a node's answer to a probe of the round trip: how busy its process is, in percent.
 pub const BUSY_METADATA: &str = "rangedb-busy";
+/// Metadata of placement's refusal of a node that was removed from the cluster.
+pub const NODE_REMOVED_METADATA: &str = "rangedb-node-removed";
 
 /// The keys of one call of Locate, and the length to which it cuts bounds. With them, an answer stays below 16 KiB.
 pub const LOCATED_KEYS_MAX: usize = 64;
@@ -42,23 +44,6 @@ pub mod v1 {
 /// Messages between the processes of a cluster.
 #[cfg(feature = "server")]
 pub mod internal {
-    /// The message of a node's `NotReady` for a request that has queued for its keys until its deadline, perhaps behind
-    /// a write that is stuck.
-    pub const KEYS_HELD: &str = "the deadline passed while other writes held the same keys";
-    /// The messages of a node's `NotReady` for a request that other writers keep from keys without an intent.
-    pub const KEYS_RESERVED: &str =
-        "the keys are reserved by a transaction that has had several conflicts";
-    pub const KEYS_AWAITED: &str = "others wait for the same keys";
-    /// The end of a node's `OutcomeUnknown` for a status check below the safe point. No retry can tell more.
-    pub const RECORDS_COLLECTED: &str =
-        "the transaction is too old: the records of its outcome may have been removed";
-
-    /// True if the message of an unavailable range ends with one of these two. The range then works.
-    #[must_use]
-    pub fn names_other_writers(message: &str) -> bool {
-        message.ends_with(KEYS_RESERVED) || message.ends_with(KEYS_AWAITED)
-    }
-
     /// The servers of the public API that gateways use. They compile faster than those in [`crate::v1`].
     pub mod gateway {
         include!(concat!(env!("OUT_DIR"), "/gateway_servers.rs"));

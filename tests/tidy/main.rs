@@ -108,6 +108,11 @@ fn no_request_path_asks_for_a_level_up_to_the_floor() {
 }
 
 #[test]
+fn the_time_of_a_call_is_divided_in_one_file() {
+    check_every_source(rules::deadlines::check);
+}
+
+#[test]
 fn no_retired_name_returns() {
     use rules::retired_names::{LIST, RetiredNames, check};
     let retired = RetiredNames::parse(LIST);

@@ -89,14 +89,16 @@ impl Endpoints {
 /// The error of [`Endpoints::settle_cluster`], for a caller that expects a status.
 pub fn endpoints_refusal(error: &Error) -> Status {
     let kind = Kind::InvalidRequest(InvalidRequest { field: "endpoints".to_owned() });
-    let detail = ErrorDetail { retry: RetryAdvice::Never.into(), kind: Some(kind) };
+    let detail =
+        ErrorDetail { retry: RetryAdvice::Never.into(), kind: Some(kind), ..Default::default() };
     status_with_detail(Code::InvalidArgument, &error.to_string(), &detail)
 }
 
 /// The status of operations that were refused only because the client did not expect their gateway's cluster yet.
 pub fn repeatable_refusal() -> Status {
     let kind = Kind::PlacementUnavailable(PlacementUnavailable {});
-    let detail = ErrorDetail { retry: RetryAdvice::Safe.into(), kind: Some(kind) };
+    let detail =
+        ErrorDetail { retry: RetryAdvice::Safe.into(), kind: Some(kind), ..Default::default() };
     status_with_detail(Code::Unavailable, "the gateway has only just named its cluster", &detail)
 }
 

@@ -479,7 +479,11 @@ mod tests {
     use rangedb_proto::v1 as wire;
 
     fn status(code: Code, retry: WireAdvice, kind: Option<Kind>) -> Status {
-        status_with_detail(code, "text", &ErrorDetail { retry: retry.into(), kind })
+        status_with_detail(
+            code,
+            "text",
+            &ErrorDetail { retry: retry.into(), kind, ..Default::default() },
+        )
     }
 
     #[test]

@@ -48,7 +48,8 @@ impl From<PlacementError> for Status {
                 (Code::Unavailable, Kind::PlacementUnavailable(PlacementUnavailable {}))
             }
         };
-        let detail = ErrorDetail { retry: RetryAdvice::Safe.into(), kind: Some(kind) };
+        let detail =
+            ErrorDetail { retry: RetryAdvice::Safe.into(), kind: Some(kind), ..Default::default() };
         status_with_detail(code, &error.to_string(), &detail)
     }
 }

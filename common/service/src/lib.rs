@@ -8,6 +8,7 @@
 pub mod advice;
 mod allocator;
 pub mod atomic_file;
+pub mod budget;
 pub mod calls;
 pub mod cli_common;
 mod connection_metrics;
@@ -36,6 +37,7 @@ mod stderr;
 mod text;
 pub mod traces;
 
+pub use budget::Budget;
 pub use cli_common::CommonArgs;
 pub use data_dir::DataDir;
 pub use http::{Health, Readiness};

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_gateway_core::transaction::Loser;
 use rangedb_proto::internal::v1::ForwardedCaller;
+use rangedb_service::Budget;
 use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -53,6 +54,7 @@ pub struct Call {
     /// `None`: the gateway itself, which may do everything.
     pub caller: Option<Arc<dyn Caller>>,
     pub deadline: Instant,
+    waits_end: Instant,
     pub(crate) steps: Steps,
     /// For what the call has read.
     memory: Mutex<CallReservation>,
@@ -61,14 +63,20 @@ pub struct Call {
 }
 
 impl Call {
-    pub fn new(caller: Option<Arc<dyn Caller>>, deadline: Instant) -> Self {
+    pub fn new(caller: Option<Arc<dyn Caller>>, budget: impl Into<Budget>) -> Self {
+        let Budget { waits_end, deadline } = budget.into();
         Self {
             caller,
             deadline,
+            waits_end,
             steps: Steps::until(deadline),
             memory: Mutex::default(),
             loser: Mutex::default(),
         }
+    }
+
+    pub const fn budget(&self) -> Budget {
+        Budget { waits_end: self.waits_end, deadline: self.deadline }
     }
 
     /// As [`Caller::may`].

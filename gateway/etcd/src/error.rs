@@ -146,15 +146,12 @@ impl From<Failure> for Error {
             Failure::StorageFull { .. } | Failure::KeyspaceFull { .. } => return Self::NoSpace,
             Failure::PlacementUnavailable { .. } => return Self::NoLeader,
             Failure::VersionTooOld { oldest } => return Self::VersionTooOld { oldest },
-            Failure::RangeUnavailable { .. }
-            | Failure::OutcomeUnknown { .. }
-            | Failure::TransactionOutcomeUnknown { .. } => return Self::Timeout,
+            Failure::RangeUnavailable { .. } | Failure::Unknown(_) => return Self::Timeout,
             Failure::WriteConflict { .. }
             | Failure::KeyLocked { .. }
             | Failure::Aborted
             | Failure::Deadlock { .. }
-            | Failure::TransactionTooOld
-            | Failure::SeveralRanges => return Self::Conflict,
+            | Failure::TransactionTooOld => return Self::Conflict,
             Failure::Invalid { .. } | Failure::SystemKey(_) => Code::InvalidArgument,
             Failure::NotFound(_) => Code::NotFound,
             Failure::NotAvailable { .. } | Failure::ReadOnly { .. } => Code::FailedPrecondition,

@@ -13,10 +13,11 @@ use crate::revision::Revisions;
 use crate::wire::{KeyValue, ResponseHeader};
 use crate::work::Computations;
 use bytes::Bytes;
+use futures::FutureExt as _;
 use parking_lot::RwLock;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::Forwarder;
-use rangedb_gateway_core::transaction::Restarts;
+use rangedb_gateway_core::transaction::{Setback, restart_after_conflicts};
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -132,20 +133,20 @@ impl Store {
     }
 }
 
-/// Repeats an attempt while it ends with `Conflict`, until the deadline of the call. The attempt gets the number of
+/// Repeats an attempt while it ends with `Conflict`, within the budget of the call. The attempt gets the number of
 /// earlier conflicts. What a failed attempt has read is released.
 pub(crate) async fn until_no_conflict<T, F: Future<Output = Result<T, Error>>>(
     call: &Call,
-    mut attempt: impl FnMut(usize) -> F,
+    mut attempt: impl FnMut(u32) -> F,
 ) -> Result<T, Error> {
-    let mut restarts = Restarts::new(call.deadline);
-    loop {
-        match attempt(restarts.losses).await {
-            Err(Error::Conflict) => drop(call.take_memory()),
-            done => return done,
-        }
-        let loser = call.loser.lock().take();
-        let round_trip = loser.as_ref().map(|it| it.round_trip).unwrap_or_default();
-        restarts.after(Failure::Aborted, loser, round_trip).await?;
-    }
+    let restarted = restart_after_conflicts(call.budget(), |losses| {
+        attempt(losses).map(|result| match result {
+            Err(Error::Conflict) => {
+                drop(call.take_memory());
+                Err(Setback { failure: Failure::Aborted, loser: call.loser.lock().take() })
+            }
+            done => Ok(done),
+        })
+    });
+    restarted.await?
 }

@@ -22,6 +22,7 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::internal::gateway::auth_server::Auth as _;
 use rangedb_proto::internal::v1::ForwardedCaller;
 use rangedb_proto::v1::{LoginRequest, LoginResponse};
+use rangedb_service::budget::halfway;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_types::FeatureLevel;
@@ -166,9 +167,7 @@ impl AccessControl for EtcdAccess {
             }
             if let Some(user) = user.filter(|_| matches) {
                 // The login must not fail for it, and the next one tries again.
-                let now = Instant::now();
-                let until =
-                    now + (deadline.saturating_duration_since(now) / 2).min(ETCD_HASH_TIME_MAX);
+                let until = halfway(deadline).min(Instant::now() + ETCD_HASH_TIME_MAX);
                 if let Err(error) = self.add_etcd_hash((name, password), user, until).await {
                     tracing::debug!(%error, "a password has not got its hash for etcd");
                 }

@@ -5,7 +5,7 @@
 use crate::auth::Caller;
 use bytes::Bytes;
 use prost::{Message, Name};
-use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::errors::{Failure, UnknownOutcome};
 use rangedb_gateway_core::forwarding::CallStep::{Keys, Timestamp};
 use rangedb_gateway_core::forwarding::{CallStep, FORWARDED_BYTES_MAX, Forwarded, Forwarder};
 use rangedb_gateway_core::transaction::{ASYNC_KEYS_MAX, CommitInput, Token};
@@ -125,7 +125,9 @@ impl NativeCall<'_> {
         match self.send(request, &steps, written.is_empty()).await {
             Forwarded::Answered(response, memory) => Ok(Some((response, memory))),
             Forwarded::Failed(failure) => Err(failure),
-            Forwarded::Lost if !written.is_empty() => Err(Failure::AnswerLost),
+            Forwarded::Lost if !written.is_empty() => {
+                Err(Failure::Unknown(UnknownOutcome::Forwarded))
+            }
             Forwarded::Lost | Forwarded::Declined => Ok(None),
         }
     }

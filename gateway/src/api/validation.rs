@@ -88,7 +88,7 @@ pub fn write_identity(
     let is_too_old = recent.since(seen).as_millis() > u128::from(REQUEST_ID_LIFETIME_MS);
     match (is_too_old, retry) {
         (false, _) => Ok(WriteIdentity { request_id, seen_version, retry, search_kept_only }),
-        (true, true) => Err(Failure::OutcomeUnknown { request_id, seen }),
+        (true, true) => Err(Failure::unknown_write(request_id, seen)),
         (true, false) => {
             let message = "the seen version is more than ten minutes old; this attempt wrote nothing. Use a newer \
                          one, as BatchGet returns it";

@@ -63,23 +63,6 @@ fn result_failure(error: ResultError) -> Failure {
     }
 }
 
-/// A storage node reports a row that is too large as an invalid request, with the text of that error.
-fn page_failure(failure: Failure) -> Failure {
-    match failure {
-        Failure::Invalid { message, .. } if message == ResultError::RowTooLarge.to_string() => {
-            Failure::TooLarge { message }
-        }
-        // The gateway has parsed the same text, so only an older parser finds an error at a position in it.
-        Failure::Invalid { message, .. } if message.starts_with("line ") => {
-            let message = format!(
-                "a storage node runs a release without this form of SQL; upgrade all processes ({message})"
-            );
-            Failure::NotAvailable { feature: "query", message }
-        }
-        failure => failure,
-    }
-}
-
 impl QueryReader {
     /// `template` has the text of the query, its version, and the size of the pages of the result.
     pub fn new(
@@ -275,7 +258,7 @@ impl QueryReader {
     async fn receive_page(&mut self) -> Result<bool, Failure> {
         let Some((began, page)) = self.parts.next_read().await else { return Ok(false) };
         self.read_began = began;
-        let page = page.map_err(page_failure)?;
+        let page = page?;
         self.was_interrupted |= page.was_interrupted;
         self.report.add(&page.result, page.begins_range);
         self.merger.add_ordered_types(&page.result.ordered_types);

@@ -3,6 +3,7 @@
 use crate::consensus::{Consensus, LeadershipError, MembershipError, ProposeError};
 use crate::oracle::TimestampError;
 use crate::state::Rejection;
+use rangedb_proto::NODE_REMOVED_METADATA;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -127,7 +128,11 @@ pub(super) fn rejection_status(rejection: &Rejection) -> Status {
         | Rejection::NotJson { .. }
         | Rejection::ValueTooLong { .. } => Code::InvalidArgument,
     };
-    Status::new(code, rejection.to_string())
+    let mut status = Status::new(code, rejection.to_string());
+    if let Rejection::NodeRemoved { .. } = rejection {
+        status.metadata_mut().insert(NODE_REMOVED_METADATA, MetadataValue::from_static("true"));
+    }
+    status
 }
 
 #[cfg(test)]

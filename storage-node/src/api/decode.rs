@@ -19,6 +19,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::transaction_step;
 use rangedb_proto::internal::v1::write_condition::Predicate;
+use rangedb_service::budget::{Budget, time_to_answer};
 use rangedb_types::key::is_system_key;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Epoch, RangeId, RequestId, Span, Timestamp};
@@ -29,8 +30,6 @@ use tokio::time::Instant;
 /// The timeout of requests that name none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// A tenth of a request's time, but at most this much, is reserved for sending the answer.
-const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// A valid data request.
 #[derive(Debug)]
@@ -39,6 +38,7 @@ pub(super) struct DecodedRequest {
     pub range_id: RangeId,
     pub epoch: Epoch,
     pub deadline: Instant,
+    pub waits_end: Instant,
     pub operation: DataOperation,
     /// Of a read that any replica may answer: the index that must be applied; zero if the version must be closed
     /// instead.
@@ -204,6 +204,7 @@ pub(super) fn decode(
     request: wire::DataRequest,
     received_at: Instant,
 ) -> Result<DecodedRequest, RequestError> {
+    let Budget { waits_end, deadline } = budget(&request, received_at);
     let epoch = request.epoch.ok_or_else(|| invalid("the request has no epoch"))?;
     let operation = request.operation.ok_or_else(|| invalid("the request has no operation"))?;
     let operation = decode_operation(operation)?;
@@ -215,7 +216,8 @@ pub(super) fn decode(
         tag: request.tag,
         range_id: RangeId(request.range_id),
         epoch: epoch.into(),
-        deadline: received_at + timeout(request.timeout_ms),
+        deadline,
+        waits_end,
         operation,
         replica,
         obeys_job_guards: request.obeys_job_guards,
@@ -379,12 +381,14 @@ fn read_at(
     }
 }
 
-fn timeout(timeout_ms: u32) -> Duration {
-    let timeout = match timeout_ms {
-        0 => TIMEOUT_DEFAULT,
-        timeout_ms => Duration::from_millis(timeout_ms.into()).min(TIMEOUT_MAX),
-    };
-    timeout - (timeout / 10).min(ANSWER_MARGIN_MAX)
+fn budget(request: &wire::DataRequest, now: Instant) -> Budget {
+    let millis = |millis: u32| Duration::from_millis(millis.into()).min(TIMEOUT_MAX);
+    let timeout =
+        if request.timeout_ms == 0 { TIMEOUT_DEFAULT } else { millis(request.timeout_ms) };
+    match request.wait_ms {
+        Some(wait_ms) => Budget { waits_end: now + millis(wait_ms), deadline: now + timeout },
+        None => Budget::new(now, now + time_to_answer(timeout, Duration::ZERO), Duration::ZERO),
+    }
 }
 
 fn condition(condition: Option<wire::WriteCondition>) -> Condition {
@@ -518,10 +522,16 @@ mod tests {
     }
 
     #[test]
-    fn some_time_is_reserved_for_the_answer() {
-        assert_eq!(timeout(100), Duration::from_millis(90));
-        assert_eq!(timeout(5_000), Duration::from_millis(4_900));
-        assert_eq!(timeout(u32::MAX), TIMEOUT_MAX - ANSWER_MARGIN_MAX);
+    fn a_node_cuts_only_a_timeout_that_comes_without_a_time_to_wait() {
+        let now = Instant::now();
+        let times = |timeout_ms, wait_ms| {
+            let request = wire::DataRequest { timeout_ms, wait_ms, ..Default::default() };
+            let Budget { waits_end, deadline } = budget(&request, now);
+            [waits_end, deadline].map(|it| (it - now).as_millis())
+        };
+        assert_eq!(times(5_000, Some(300)), [300, 5_000]);
+        assert_eq!(times(5_000, None), [4_500, 4_900]);
+        assert_eq!(times(u32::MAX, Some(u32::MAX)), [TIMEOUT_MAX.as_millis(); 2]);
     }
 
     #[test]

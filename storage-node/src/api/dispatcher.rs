@@ -324,8 +324,9 @@ impl RequestDispatcher {
         message: &Message,
         routed: &mut RoutedRequests,
     ) -> Result<(), RequestError> {
-        let DecodedRequest { tag, ref mut operation, deadline, .. } = request;
+        let DecodedRequest { tag, ref mut operation, deadline, waits_end, .. } = request;
         let kind = operation.kind();
+        target.waits_end = Some(waits_end);
         if target.state().waiters.refuses(|it| operation.is_excluded_by(it), || operation.span()) {
             return Err(RESERVED);
         }

@@ -192,8 +192,9 @@ pub(super) fn intent(key: Bytes, lock: &LockRecord) -> wire::Intent {
 }
 
 /// Encodes an error with the details that the gateway needs to continue.
+// tidy: long because it is one table: the wire form of each error.
 pub(super) fn node_error(error: RequestError) -> wire::NodeError {
-    let message = error.to_string();
+    let (message, cause) = (error.to_string(), cause(&error).into());
     let kind = match error {
         RequestError::RangeNotFound(range_id) => {
             Kind::RangeNotFound(wire::RangeNotFound { range_id: range_id.get() })
@@ -215,7 +216,10 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
         }
         RequestError::StorageFull => Kind::StorageFull(node_error::StorageFull {}),
         RequestError::NoTimestamp(_) => Kind::NoTimestamp(node_error::NoTimestamp {}),
-        RequestError::Invalid(_) => Kind::Invalid(node_error::Invalid::default()),
+        RequestError::Invalid(_)
+        | RequestError::FutureVersion
+        | RequestError::RowTooLarge
+        | RequestError::UnknownSql(_) => Kind::Invalid(node_error::Invalid::default()),
         RequestError::RequestIdReused => {
             Kind::Invalid(node_error::Invalid { request_id_reused: true, ..Default::default() })
         }
@@ -234,7 +238,9 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
         }
         RequestError::IncrementRefused(refusal)
         | RequestError::KeyNotIncremented { refusal, .. } => increment_refused(refusal),
-        RequestError::OutcomeUnknown(_) => Kind::OutcomeUnknown(node_error::OutcomeUnknown {}),
+        RequestError::OutcomeUnknown(_) | RequestError::RecordsCollected => {
+            Kind::OutcomeUnknown(node_error::OutcomeUnknown {})
+        }
         RequestError::Corrupt(_) => Kind::Corrupt(node_error::Corrupt { is_local: false }),
         RequestError::DamagedFile(_) => Kind::Corrupt(node_error::Corrupt { is_local: true }),
         RequestError::KeyLocked { key, lock } => Kind::KeyLocked(intent(key, &lock)),
@@ -260,5 +266,15 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
             Kind::CommitTooEarly(node_error::CommitTooEarly { min_commit_version: min_commit_ts.0 })
         }
     };
-    wire::NodeError { message, kind: Some(kind) }
+    wire::NodeError { message, cause, kind: Some(kind) }
+}
+
+const fn cause(error: &RequestError) -> node_error::Cause {
+    match error {
+        RequestError::FutureVersion => node_error::Cause::FutureVersion,
+        RequestError::RowTooLarge => node_error::Cause::RowTooLarge,
+        RequestError::UnknownSql(_) => node_error::Cause::UnknownSql,
+        RequestError::RecordsCollected => node_error::Cause::RecordsCollected,
+        _ => node_error::Cause::Other,
+    }
 }

@@ -9,7 +9,6 @@ use crate::execution::state::ReservedSpans;
 use crate::execution::txn::TransactionStep;
 use crate::execution::{RequestError, Target};
 use rangedb_mvcc::txn::intents_below;
-use rangedb_proto::internal::KEYS_RESERVED;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_types::{Span, Timestamp, TransactionId};
@@ -21,7 +20,8 @@ use wire::transaction_state::State;
 /// Maximum number of intents that one step reads.
 const INTENTS_MAX: usize = 4096;
 
-pub(super) const RESERVED: RequestError = RequestError::NotReady(KEYS_RESERVED);
+pub(super) const RESERVED: RequestError =
+    RequestError::NotReady("the keys are reserved by a transaction that has had several conflicts");
 
 #[derive(Debug)]
 pub(super) struct ReserveStep {
@@ -57,7 +57,11 @@ impl ReserveStep {
         let mut result = wire::TransactionStepResult::default();
         if wanted.spans.is_empty() {
             state.waiters.release(wanted.id);
-        } else if state.waiters.reserve(&wanted, deadline.min(Instant::now() + wait)).await {
+        } else if state
+            .waiters
+            .reserve(&wanted, target.wait_until(deadline.min(Instant::now() + wait)))
+            .await
+        {
             // The latch is granted when the earlier writes are applied.
             let (first, last) = (&wanted.spans[0], &wanted.spans[wanted.spans.len() - 1]);
             let all = Scope::Span(Span { start: first.start.clone(), end: last.end.clone() });

@@ -2,7 +2,6 @@
 //! (`docs/internals/contention.md`).
 
 use super::fields::invalid;
-use crate::execution::state::WaitKind;
 use crate::execution::{RequestError, Target};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{Queue, Turn};
@@ -18,7 +17,7 @@ const QUEUE_FULL: RequestError = RequestError::NotReady("the wait queue of the r
 
 #[derive(Debug)]
 pub(super) enum TurnStep {
-    Queue { id: Timestamp, keys: Vec<Bytes>, wait: Duration },
+    Queue { id: Timestamp, first_id: Timestamp, keys: Vec<Bytes>, wait: Duration },
     Turn { id: Timestamp, length: Duration },
 }
 
@@ -32,6 +31,7 @@ impl TurnStep {
             |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(QUEUED_KEY_BYTES_MAX)]);
         Ok(Self::Queue {
             id: Timestamp(step.id),
+            first_id: Timestamp(if step.first_id == 0 { step.id } else { step.first_id }),
             keys: step.keys.iter().map(copy).collect(),
             wait: Duration::from_millis(step.wait_ms.into()),
         })
@@ -50,8 +50,8 @@ impl TurnStep {
     ) {
         let (state, now) = (Arc::clone(target.state()), Instant::now());
         match self {
-            Self::Queue { id, keys, wait } => {
-                let Some(loser) = state.waiters.join(WaitKind::Loser, id, &keys) else {
+            Self::Queue { id, first_id, keys, wait } => {
+                let Some(loser) = state.waiters.join_losers(id, first_id, &keys) else {
                     return answer(Err(QUEUE_FULL));
                 };
                 let until = deadline.min(now + wait);

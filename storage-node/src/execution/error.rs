@@ -6,9 +6,12 @@ use rangedb_mvcc::MvccError;
 pub use rangedb_mvcc::counter::IncrementRefusal;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::ActionError;
+use rangedb_query::ResultError;
 use rangedb_types::text::excerpt;
 use rangedb_types::{RangeDescriptor, RangeId, Replica, Timestamp};
 use std::sync::Arc;
+
+pub const KEYS_AWAITED: RequestError = RequestError::NotReady("others wait for the same keys");
 
 /// Why a request was not executed, or that its outcome is unknown. The service converts it to the wire's `NodeError`,
 /// from which the gateway chooses how to continue.
@@ -54,6 +57,20 @@ pub enum RequestError {
     NoTimestamp(String),
     #[error("{0}")]
     Invalid(String),
+    // Gateways of 0.4.0 recognise the next four errors by their texts.
+    #[error("the read version is in the future; use one that was returned")]
+    #[strum(serialize = "invalid")]
+    FutureVersion,
+    #[error("{}", ResultError::RowTooLarge)]
+    #[strum(serialize = "invalid")]
+    RowTooLarge,
+    /// The node cannot parse a query that its gateway has parsed.
+    #[error("{0}")]
+    #[strum(serialize = "invalid")]
+    UnknownSql(String),
+    #[error("the transaction is too old: the records of its outcome may have been removed")]
+    #[strum(serialize = "outcome_unknown")]
+    RecordsCollected,
     /// Nothing was done: another write of the key was applied under this request id.
     #[error("the request id or idempotency key belongs to another write; use a new one")]
     #[strum(serialize = "invalid")]

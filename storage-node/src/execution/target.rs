@@ -12,6 +12,7 @@ use rangedb_types::limits::WaitTime;
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A range that this node led when the request arrived, with the bounds that the request was made for. Proposals and
 /// confirmations of the request must be made under this leadership. Cheap to clone: every request of a message has one.
@@ -22,6 +23,8 @@ pub struct Target {
     /// The bytes that the request has reserved in key spaces. They are kept here because a proposal keeps its target
     /// until the outcome is settled.
     pub keyspaces: Option<Arc<KeyspaceAdmission>>,
+    /// When the request stops waiting for others, as its gateway has told. `None` for the node's own requests.
+    pub waits_end: Option<Instant>,
 }
 
 struct Parts {
@@ -55,7 +58,7 @@ pub fn resolve_target(
     let state = states.get_or_create(range_id, replica.replica_id());
     states.mark_used(range_id, &state);
     let parts = Parts { replica, state, descriptor, replicas: Arc::clone(replicas) };
-    Ok(Target { parts: Arc::new(parts), leadership, keyspaces: None })
+    Ok(Target { parts: Arc::new(parts), leadership, keyspaces: None, waits_end: None })
 }
 
 /// Returns the replica's leadership. Fails if the replica is not a leader that can serve, or if it leads with other
@@ -161,6 +164,11 @@ impl Target {
         let is_free = metadata.tombstones.intents().is_empty()
             && self.state().intents.is_free(self.leadership, scope);
         is_free.then_some(metadata)
+    }
+
+    /// The end of a wait for other requests or transactions that could otherwise last `until` then.
+    pub fn wait_until(&self, until: Instant) -> Instant {
+        self.waits_end.map_or(until, |end| end.min(until))
     }
 
     /// The length of a wait at the distances of this cluster.

@@ -36,7 +36,8 @@ impl Gateways {
     }
 
     async fn begin(&mut self, isolation: Isolation, pessimistic: bool) -> Result<Bytes> {
-        let request = BeginRequest { isolation: isolation.into(), pessimistic, timeout_ms: 0 };
+        let request =
+            BeginRequest { isolation: isolation.into(), pessimistic, ..Default::default() };
         Ok(self.first.begin(request).await?.into_inner().token)
     }
 

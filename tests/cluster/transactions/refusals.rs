@@ -172,7 +172,7 @@ async fn a_commit_that_is_repeated_after_its_time_gives_the_first_ones_answer() 
     let begin = async |pessimistic| -> Result<Bytes> {
         let timeout_ms = u64::try_from(limit.as_millis())?;
         let isolation = Level::Snapshot.into();
-        let request = BeginRequest { timeout_ms, pessimistic, isolation };
+        let request = BeginRequest { timeout_ms, pessimistic, isolation, ..Default::default() };
         Ok(cluster.rpc[0].clone().begin(request).await?.into_inner().token)
     };
     let writes = || vec![put("a", "1"), put("z", "1")];

@@ -1,6 +1,7 @@
 //! The rules, one per file.
 
 pub mod borders;
+pub mod deadlines;
 pub mod dependencies;
 pub mod docs;
 pub mod hooks;

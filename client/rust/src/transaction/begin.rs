@@ -57,7 +57,7 @@ impl Client {
         let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
         let attempts = client.attempts().with_target(Some(Target::Anywhere));
         let begun = client.repeat_with(attempts, |gateway, time| {
-            let (mut rpc, request) = (transactions(gateway), timed(request, time));
+            let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
             async move { rpc.begin(request).await.map_err(classify_status) }
         });
         let begun = begun.await.map_err(|end| end.error)?.into_inner();
@@ -94,6 +94,7 @@ fn begin_request(options: TransactionOptions, pessimistic: bool) -> BeginRequest
         .into(),
         pessimistic,
         timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
+        ..BeginRequest::default()
     }
 }
 

@@ -40,13 +40,13 @@ impl Client {
         }
         self.check_outside_keys(commit.written_keys())?;
         let messages = commit.into_messages();
-        let begin = BeginRequest { isolation: Isolation::Snapshot.into(), ..Default::default() };
+        let begin = || BeginRequest { isolation: Isolation::Snapshot.into(), ..Default::default() };
         let attempts = self.attempts().with_time_share(TimeShare::Long);
         let committed = self.repeat_with(attempts, |gateway, time| {
             let (mut rpc, mut messages) = (transactions(gateway), messages.clone());
             let end = Instant::now() + time;
             async move {
-                let begun = rpc.begin(timed(begin, time)).await.map_err(classify_status)?;
+                let begun = rpc.begin(timed(begin(), time)).await.map_err(classify_status)?;
                 messages[0].token = begun.into_inner().token;
                 messages[0].first_attempt = true;
                 let time = end.saturating_duration_since(Instant::now());

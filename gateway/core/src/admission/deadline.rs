@@ -3,6 +3,7 @@
 //! A longer timeout is reduced to the maximum.
 
 use crate::errors::Failure;
+use rangedb_service::budget::time_to_answer;
 use rangedb_service::grpc::parse_timeout;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -17,9 +18,6 @@ const LONG_CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const STEPS_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// Maximum timeout of one Pipeline operation, which occupies a slot of its stream.
 pub const OPERATION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// The gateway's deadline precedes the caller's by a tenth of the timeout, but by no more than this. The margin lets a
-/// typed error reach the caller before the client or the transport cancels the call, even on a busy machine.
-const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// The deadline of a call that arrives now.
 pub fn for_call(metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
@@ -37,17 +35,6 @@ pub fn for_steps(metadata: &MetadataMap, default: Duration) -> Result<Instant, F
     within(metadata, default, STEPS_TIMEOUT_MAX)
 }
 
-/// The deadline of a call that other writes may delay until its end. The caller may be as far away as any server, and
-/// should still learn that nothing was applied. A short timeout loses little, because its call may need all of it.
-pub fn for_distance(deadline: Instant, now: Instant, longest_round_trip: Duration) -> Instant {
-    deadline - longest_round_trip.min((deadline - now) / 20)
-}
-
-/// As [`for_distance`], for a wait that usually lasts until the `deadline`.
-pub fn for_wait(deadline: Instant, longest_round_trip: Duration) -> Instant {
-    deadline - longest_round_trip.min((deadline - Instant::now()) / 4)
-}
-
 fn within(metadata: &MetadataMap, default: Duration, max: Duration) -> Result<Instant, Failure> {
     let Some(header) = metadata.get("grpc-timeout") else {
         return Ok(Instant::now() + default);
@@ -58,7 +45,7 @@ fn within(metadata: &MetadataMap, default: Duration, max: Duration) -> Result<In
         .and_then(parse_timeout)
         .ok_or_else(|| Failure::invalid("grpc-timeout", "the grpc-timeout header is malformed"))?
         .min(max);
-    Ok(Instant::now() + (timeout - (timeout / 10).min(ANSWER_MARGIN_MAX)))
+    Ok(Instant::now() + time_to_answer(timeout, Duration::ZERO))
 }
 
 /// True if the caller set a deadline.
@@ -78,15 +65,6 @@ mod tests {
         assert!(left(for_call(&metadata, Duration::ZERO)) <= CALL_TIMEOUT_MAX);
         let long = left(for_long_call(&metadata, Duration::ZERO));
         assert!(long > CALL_TIMEOUT_MAX && long <= LONG_CALL_TIMEOUT_MAX);
-    }
-
-    #[test]
-    fn a_distant_caller_gets_its_answer_in_time_unless_its_timeout_is_short() {
-        let (now, millis) = (Instant::now(), Duration::from_millis);
-        for (timeout, round_trip, left) in [(5000, 0, 5000), (5000, 150, 4850), (600, 150, 570)] {
-            let deadline = for_distance(now + millis(timeout), now, millis(round_trip));
-            assert_eq!(deadline - now, millis(left));
-        }
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl HistoryStart {
         oldest.map_or(Ok(()), |oldest| Err(Failure::VersionTooOld { oldest }))
     }
 
-    /// Fails with `OutcomeUnknown` if a retried write was first sent before this cluster's history starts. Another
+    /// Fails with `Unknown` if a retried write was first sent before this cluster's history starts. Another
     /// cluster may have applied that attempt, and a restore does not bring the request id along.
     ///
     /// A retry with `search_kept_only` passes, because it does not ask about versions that are no longer kept.
@@ -65,8 +65,7 @@ impl HistoryStart {
             return Ok(());
         };
         let seen = Timestamp(context.seen_version);
-        self.check(seen)
-            .map_err(|_| Failure::OutcomeUnknown { request_id: context.request_id.clone(), seen })
+        self.check(seen).map_err(|_| Failure::unknown_write(context.request_id.clone(), seen))
     }
 
     /// Fails with `VersionTooOld` if the version of a read precedes this cluster's history. Zero means the latest.

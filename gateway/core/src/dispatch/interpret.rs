@@ -8,27 +8,52 @@ use crate::errors::{Failure, REUSED_ID_FIELD};
 use crate::nodes::RequestOutcome;
 use crate::routing::{Route, Routes};
 use bytes::Bytes;
-use rangedb_proto::internal::RECORDS_COLLECTED;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_error::increment_refused::Reason;
-use rangedb_proto::internal::v1::node_error::{Invalid, Kind};
+use rangedb_proto::internal::v1::node_error::{Cause, Invalid, Kind};
 use rangedb_proto::internal::v1::{EpochMismatch, Intent, NodeError, NodeValue, NotLeader};
 use rangedb_proto::v1::increment_refused::Reason as Refusal;
-use rangedb_types::{NodeId, RangeDescriptor, Timestamp};
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, Timestamp};
 use std::sync::Arc;
 
 /// Larger values are omitted from errors: gRPC sends errors in headers, which clients limit to 8 to 16 KiB in total.
 const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
 
-/// The start of a node's error message for a read version that the oracle has not reached yet.
-const FUTURE_VERSION: &str = "the read version is in the future";
+/// Why an operation has no answer. Only the coordinator of a transaction meets the cases other than `Failed`, and it
+/// continues after them.
+#[derive(Debug, PartialEq, Eq)]
+pub enum StepError {
+    Failed(Failure),
+    /// The operation must be divided: its keys lie in several ranges, or are too many for one request.
+    SeveralRanges,
+    /// A reader has raised the least commit timestamp, so the commit needs a later one.
+    CommitTooEarly,
+}
+
+impl From<Failure> for StepError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// For a caller that has given up repeating the step.
+impl From<StepError> for Failure {
+    fn from(error: StepError) -> Self {
+        let why = match error {
+            StepError::Failed(failure) => return failure,
+            StepError::SeveralRanges => RetryReason::EpochMismatch.to_string(),
+            StepError::CommitTooEarly => "readers kept postponing the commit".to_owned(),
+        };
+        Self::RangeUnavailable { range_id: RangeId(0), why }
+    }
+}
 
 /// The result of one attempt.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all attempts have an answer")]
 pub enum AttemptResult {
     Done(Answer),
-    Failed(Failure),
+    Failed(StepError),
     Retry(Retry),
     /// An intent of a transaction that may still be pending blocks the operation.
     KeyLocked(Box<Intent>),
@@ -84,7 +109,7 @@ fn interpret_error(
     operation: &Operation,
     error: NodeError,
 ) -> AttemptResult {
-    let (range_id, message) = (route.descriptor.range_id, error.message);
+    let (range_id, cause, message) = (route.descriptor.range_id, cause_of(&error), error.message);
     let retry = |reason, redirected| {
         AttemptResult::Retry(Retry { reason, why: None, range_id, redirected })
     };
@@ -107,7 +132,7 @@ fn interpret_error(
         Some(Kind::NotReady(_)) => return not_ready(message),
         Some(Kind::Overloaded(_)) => return retry(RetryReason::Overloaded, false),
         Some(Kind::NoTimestamp(_)) => return retry(RetryReason::NoTimestamp, false),
-        Some(Kind::OutcomeUnknown(_)) if message.ends_with(RECORDS_COLLECTED) => {
+        Some(Kind::OutcomeUnknown(_)) if cause == Cause::RecordsCollected => {
             Failure::TransactionTooOld
         }
         Some(Kind::OutcomeUnknown(_)) | None => return retry(RetryReason::OutcomeUnknown, false),
@@ -124,7 +149,7 @@ fn interpret_error(
         }
         Some(Kind::Aborted(_)) => Failure::Aborted,
         Some(Kind::TransactionTooOld(_)) => Failure::TransactionTooOld,
-        Some(Kind::TooManyKeys(_)) => Failure::SeveralRanges,
+        Some(Kind::TooManyKeys(_)) => return AttemptResult::Failed(StepError::SeveralRanges),
         Some(Kind::WritesMismatch(_)) => {
             let text = "this transaction was committed, or is being committed, with other writes; begin a \
                          new one for these";
@@ -133,9 +158,7 @@ fn interpret_error(
         Some(Kind::Committed(committed)) => {
             Failure::AlreadyCommitted { version: Timestamp(committed.version) }
         }
-        Some(Kind::CommitTooEarly(early)) => {
-            Failure::CommitTooEarly { min_commit_ts: Timestamp(early.min_commit_version) }
-        }
+        Some(Kind::CommitTooEarly(_)) => return AttemptResult::Failed(StepError::CommitTooEarly),
         // The snapshot was garbage collected: the transaction took too long, and may be run again.
         Some(Kind::Invalid(Invalid { too_old: true, .. })) if is_transactional(operation) => {
             Failure::Expired
@@ -147,10 +170,16 @@ fn interpret_error(
             Failure::Invalid { field: REUSED_ID_FIELD, message }
         }
         Some(Kind::Invalid(_))
-            if message.starts_with(FUTURE_VERSION)
+            if cause == Cause::FutureVersion
                 && operation.read_options().is_some_and(|at| at.is_estimated) =>
         {
             return not_ready("the gateway's clock is ahead of placement's".to_owned());
+        }
+        Some(Kind::Invalid(_)) if cause == Cause::RowTooLarge => Failure::TooLarge { message },
+        Some(Kind::Invalid(_)) if cause == Cause::UnknownSql => {
+            let advice =
+                "a storage node runs a release without this form of SQL; upgrade all processes";
+            Failure::NotAvailable { feature: "query", message: format!("{advice} ({message})") }
         }
         Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
         Some(Kind::ReadOnly(guard)) if guard.temporary => Failure::PrefixClosed { message },
@@ -174,7 +203,24 @@ fn interpret_error(
             Failure::Corrupt { message }
         }
     };
-    AttemptResult::Failed(failure)
+    AttemptResult::Failed(failure.into())
+}
+
+/// A node of 0.4.0 names the cause only in its message.
+fn cause_of(error: &NodeError) -> Cause {
+    match (error.cause(), error.message.as_str()) {
+        (Cause::Unspecified, text) if text.starts_with("the read version is in the future") => {
+            Cause::FutureVersion
+        }
+        (Cause::Unspecified, text) if text.starts_with("a row of the result takes") => {
+            Cause::RowTooLarge
+        }
+        (Cause::Unspecified, text) if text.starts_with("line ") => Cause::UnknownSql,
+        (Cause::Unspecified, text) if text.ends_with("its outcome may have been removed") => {
+            Cause::RecordsCollected
+        }
+        (cause, _) => cause,
+    }
 }
 
 /// The failure of a conditional write. `current` is the key's actual value, which is included if it fits into an error.
@@ -245,6 +291,17 @@ mod tests {
     use super::*;
     use rangedb_proto::v1::error_detail::Kind;
     use tonic::Code;
+
+    #[test]
+    fn only_the_text_of_a_node_without_causes_is_read() {
+        let error = |cause: Cause| NodeError {
+            message: "line 1, column 8: unknown function".to_owned(),
+            cause: cause.into(),
+            kind: None,
+        };
+        assert_eq!(cause_of(&error(Cause::Unspecified)), Cause::UnknownSql);
+        assert_eq!(cause_of(&error(Cause::Other)), Cause::Other);
+    }
 
     #[test]
     fn a_failed_condition_carries_the_current_value_unless_it_is_large() {

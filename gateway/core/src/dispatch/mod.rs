@@ -7,7 +7,6 @@
 //! `interpret` classifies the answer. Every other wait (for memory, a route, a retry or an intent) is in `resume`,
 //! whose future is allocated only when it is needed.
 
-mod attempt_failures;
 mod close_ranges;
 mod execution;
 mod failover;
@@ -17,9 +16,8 @@ mod replica_reads;
 mod request;
 mod resolver;
 
-pub use attempt_failures::AttemptFailures;
 pub use execution::{Execution, Retry, RetryReason};
-pub use interpret::{AttemptResult, interpret};
+pub use interpret::{AttemptResult, StepError, interpret};
 pub use operation::{
     KeyBound, Operation, QueryPage, ReadOptions, ReadPolicy, TransactionStep, detached,
     first_attempt,
@@ -34,15 +32,16 @@ use crate::metrics;
 use crate::nodes::{Nodes, RequestOutcome, oneshot_waiter};
 use crate::routing::{KeyPosition, Route, Routes};
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use rangedb_host::{Erased, boxed};
 use rangedb_placement_client::{PlacementError, TimestampClient};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{Intent, ReplicaRead, WriteIdentity};
+use rangedb_service::Budget;
 use rangedb_service::calls::{CALL_BYTES, CallAccount, CallMemory, CallReservation};
 use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{FeatureGate, NodeId, RangeId, Timestamp};
-use request::{attempt_span, out_of_range};
+use request::{attempt_span, is_in_range};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -138,13 +137,14 @@ fn timestamp_failure(error: PlacementError) -> Failure {
 }
 
 impl Dispatcher {
-    /// The deadline of a call on keys that arrives now.
-    pub fn deadline(&self, metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
-        let latest = deadline::for_call(metadata, default)?;
-        if !deadline::is_given(metadata) {
-            return Ok(latest);
-        }
-        Ok(deadline::for_distance(latest, Instant::now(), self.nodes.longest_round_trip()))
+    /// The budget of a call on keys that arrives now.
+    pub fn budget(&self, metadata: &MetadataMap, default: Duration) -> Result<Budget, Failure> {
+        Ok(self.budget_from(Instant::now(), deadline::for_call(metadata, default)?))
+    }
+
+    /// The budget of a call that arrived at `began`, at the distances of this cluster.
+    pub fn budget_from(&self, began: Instant, deadline: Instant) -> Budget {
+        Budget::new(began, deadline, self.nodes.longest_round_trip())
     }
 
     /// Runs work in the background, until it is done or the gateway stops.
@@ -176,17 +176,35 @@ impl Dispatcher {
         self.timestamps.get(deadline).await.map_err(timestamp_failure)
     }
 
+    /// The estimated time of the oracle, slightly late at most. It usually needs no request, and is precise enough for
+    /// timeouts.
+    pub async fn estimated_now(&self, deadline: Instant) -> Result<Timestamp, Failure> {
+        match self.timestamps.estimate() {
+            Some(now) => Ok(now),
+            None => self.timestamp(deadline).await,
+        }
+    }
+
     /// Fetches a new timestamp for an aligned commit: a multiple of 4096, as the etcd API needs.
     pub async fn aligned_timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
         self.timestamps.request(true, deadline).await.map_err(timestamp_failure)
     }
 
     /// Executes an operation with all necessary attempts.
-    pub async fn execute(
+    pub fn execute(
+        &self,
+        operation: &Operation,
+        execution: Execution,
+    ) -> impl Future<Output = Result<OperationAnswer, Failure>> {
+        self.execute_step(operation, execution).err_into()
+    }
+
+    /// As [`Self::execute`], for a coordinator that divides or repeats its steps.
+    pub(crate) async fn execute_step(
         &self,
         operation: &Operation,
         mut execution: Execution,
-    ) -> Result<OperationAnswer, Failure> {
+    ) -> Result<OperationAnswer, StepError> {
         let first = match self.first_route(operation, &mut execution) {
             Some(route) => match self.attempt_on(&route, operation, &execution).await {
                 AttemptResult::Done(answer) => {
@@ -196,7 +214,7 @@ impl Dispatcher {
             },
             None => None,
         };
-        self.resume(operation, execution, first).await
+        self.attempt_until_answered(operation, execution, first).await
     }
 
     /// Returns the cached route for the fast path, and reserves memory for the answer. `None` means that the slow path
@@ -214,22 +232,31 @@ impl Dispatcher {
 
     /// The slow path of [`Self::execute`]: makes attempts until the operation ends. `failed` is the result of the first
     /// attempt, or `None` if there was none yet.
+    pub async fn resume(
+        &self,
+        operation: &Operation,
+        execution: Execution,
+        failed: Option<AttemptResult>,
+    ) -> Result<OperationAnswer, Failure> {
+        Ok(self.attempt_until_answered(operation, execution, failed).await?)
+    }
+
     #[inline(never)]
-    pub fn resume<'a>(
+    fn attempt_until_answered<'a>(
         &'a self,
         operation: &'a Operation,
         execution: Execution,
         failed: Option<AttemptResult>,
-    ) -> BoxFuture<'a, Result<OperationAnswer, Failure>> {
-        Box::pin(self.attempt_until_answered(operation, execution, failed))
+    ) -> BoxFuture<'a, Result<OperationAnswer, StepError>> {
+        Box::pin(self.repeat_attempts(operation, execution, failed))
     }
 
-    async fn attempt_until_answered(
+    async fn repeat_attempts(
         &self,
         operation: &Operation,
         mut execution: Execution,
         mut failed: Option<AttemptResult>,
-    ) -> Result<OperationAnswer, Failure> {
+    ) -> Result<OperationAnswer, StepError> {
         if failed.is_none() {
             if !self.try_reserve_first_answer(operation, &mut execution) {
                 self.reserve_answer(&mut execution, operation.answer_bytes()).await?;
@@ -252,9 +279,10 @@ impl Dispatcher {
                     let route = route.expect("an answer implies a route");
                     return Ok(OperationAnswer::new(answer, route, execution));
                 }
-                AttemptResult::Failed(failure) => {
-                    return Err(execution.failure_after_refusal(&operation, failure));
+                AttemptResult::Failed(StepError::Failed(failure)) => {
+                    return Err(execution.failure_after_refusal(&operation, failure).into());
                 }
+                AttemptResult::Failed(error) => return Err(error),
                 AttemptResult::AnswerTooLarge(bytes) => {
                     self.reserve_answer(&mut execution, bytes).await?;
                 }
@@ -264,15 +292,13 @@ impl Dispatcher {
                 AttemptResult::KeyLocked(intent) => {
                     execution.record_intent(&intent);
                     metrics::RETRIES.with_label_values(&["locked"]).inc();
-                    let began = Instant::now();
                     let resolver = resolver.get_or_insert_with(|| {
-                        (self.new_intent_resolver)(execution.resolution_deadline(&operation, began))
+                        (self.new_intent_resolver)(execution.budget.waits_end)
                     });
                     let resolved = resolver.resolve(self, operation.to_mut(), &intent).await;
-                    execution.after_conflict(&operation, began, resolved, Instant::now())?;
+                    execution.after_conflict(&operation, resolved)?;
                 }
             }
-            execution.check_time_left(&operation, || self.nodes.longest_round_trip())?;
         }
     }
 
@@ -306,7 +332,7 @@ impl Dispatcher {
     /// As [`Self::try_reserve_answer`], but waits for the memory. Fails with `Overloaded` at the deadline, and with
     /// `TooLarge` if the gateway can never provide that much.
     async fn reserve_answer(&self, execution: &mut Execution, bytes: u64) -> Result<(), Failure> {
-        self.memory.grow(&mut execution.reservation, bytes, execution.deadline).await?;
+        self.memory.grow(&mut execution.reservation, bytes, execution.budget.waits_end).await?;
         execution.answer_bytes_max = execution.reservation.bytes();
         Ok(())
     }
@@ -333,7 +359,7 @@ impl Dispatcher {
             tokio::time::sleep(next.pause).await;
         }
         if next.refresh {
-            self.routes.refresh(&operation.position(), execution.deadline).await;
+            self.routes.refresh(&operation.position(), execution.budget.deadline).await;
         }
         Ok(())
     }
@@ -344,7 +370,7 @@ impl Dispatcher {
         operation: &Operation,
         execution: &Execution,
     ) -> (AttemptResult, Option<Arc<Route>>) {
-        match self.routes.try_find(&operation.position(), execution.deadline).await {
+        match self.routes.try_find(&operation.position(), execution.budget.deadline).await {
             Ok(Some(route)) => (self.attempt_on(&route, operation, execution).await, Some(route)),
             Ok(None) => (no_route(RangeId(0)), None),
             Err(error) => {
@@ -360,11 +386,13 @@ impl Dispatcher {
         operation: &Operation,
         execution: &Execution,
     ) -> AttemptResult {
-        if let Some(failure) = out_of_range(operation, route) {
+        if !is_in_range(operation, route) {
             // The keys no longer fit into one range. An earlier attempt may have been applied before the split, and in
             // that case the outcome is reported as unknown.
             let unknown = execution.maybe_applied().then(|| execution.final_failure(operation));
-            return AttemptResult::Failed(unknown.unwrap_or(failure));
+            return AttemptResult::Failed(
+                unknown.map_or(StepError::SeveralRanges, StepError::Failed),
+            );
         }
         let Some(node) = route.target() else { return no_route(route.descriptor.range_id) };
         let mut span = attempt_span(route, node);
@@ -419,6 +447,6 @@ mod tests {
         let writing = dispatcher.run_to_completion(std::future::pending::<Result<(), _>>());
         let writing = tokio::time::timeout(Duration::from_secs(60), writing);
         let (written, ()) = tokio::join!(writing, async { dispatcher.cancel.cancel() });
-        assert!(matches!(written, Ok(Err(Failure::OutcomeUnknown { .. }))), "{written:?}");
+        assert!(matches!(written, Ok(Err(Failure::Unknown(_)))), "{written:?}");
     }
 }

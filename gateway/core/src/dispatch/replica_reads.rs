@@ -2,7 +2,7 @@
 //! (`docs/internals/closed-timestamps.md`).
 
 use super::operation::{Operation, ReadOptions, ReadPolicy};
-use super::request::{attempt_span, out_of_range};
+use super::request::{attempt_span, is_in_range};
 use super::{Dispatcher, Execution};
 use crate::metrics;
 use crate::nodes::{RequestOutcome, is_as_near};
@@ -47,9 +47,9 @@ impl Dispatcher {
         at: &ReadOptions,
         execution: &mut Execution,
     ) -> Option<(Answer, Arc<Route>, NodeId)> {
-        let deadline = execution.deadline;
+        let deadline = execution.budget.deadline;
         let route = self.routes.find(&operation.position(), deadline).await.ok()?;
-        if out_of_range(operation, &route).is_some() {
+        if !is_in_range(operation, &route) {
             return None;
         }
         let measured = |node| (self.nodes.round_trip(node).unwrap_or(Duration::MAX), node);

@@ -1,16 +1,17 @@
 //! Builds the request of one attempt from an operation and its route.
 
 use super::{Dispatcher, Execution, KeyBound, Operation};
-use crate::errors::Failure;
 use crate::nodes::Submission;
 use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
+use rangedb_service::Budget;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use rangedb_types::{NodeId, Span, Timestamp, reaches};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The operation as it is sent to a node. A scan or query is limited to the range of the route: after a split, a node
@@ -60,29 +61,31 @@ impl Dispatcher {
         let cost_bytes = operation.cost_bytes();
         // A write crosses two links: to the leader, and from there to a follower.
         let limit = self.attempt_timeout + operation.planned_wait() + 2 * transfer_time(cost_bytes);
-        let expires = execution.deadline.min(now + limit);
+        let Budget { waits_end, deadline } = execution.budget;
         // No client sets the deadline of a history or of a job's read. A change may have a value and the previous one.
         let is_patient = matches!(operation, Operation::History(..))
             || operation.read_options().is_some_and(|it| it.background);
         let overtime = transfer_time(if is_patient { 2 * VALUE_BYTES_MAX } else { 0 });
-        let timeout = expires.saturating_duration_since(now);
+        let wait = waits_end.saturating_duration_since(now);
         let wire = operation_in_range(operation, route, execution.maybe_applied());
-        Submission {
+        let mut submission = Submission {
             caller: execution.caller,
             priority: operation.priority(execution.priority),
             request: DataRequest {
                 range_id: route.descriptor.range_id.get(),
                 epoch: Some(route.descriptor.epoch.into()),
-                timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
+                wait_ms: Some(u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)),
                 operation: Some(mark_past(wire, self.timestamps.latest_seen())),
                 answer_bytes_max: execution.answer_bytes_max,
                 obeys_job_guards: operation.read_options().is_some_and(|it| !it.background),
                 ..DataRequest::default()
             },
-            expires,
-            deadline: execution.deadline + overtime,
+            expires: deadline.min(now + limit),
+            deadline: deadline + overtime,
             cost_bytes,
-        }
+        };
+        submission.allow_for(Duration::ZERO, now);
+        submission
     }
 }
 
@@ -94,19 +97,18 @@ pub(super) fn attempt_span(route: &Route, node: NodeId) -> TraceSpan {
     span
 }
 
-/// Returns `SeveralRanges` if a step or a `DeleteRange` extends beyond the route's range. The caller must then divide
+/// False if a step or a `DeleteRange` extends beyond the route's range. The caller must then divide
 /// the operation at the end of the range.
-pub(super) fn out_of_range(operation: &Operation, route: &Route) -> Option<Failure> {
+pub(super) fn is_in_range(operation: &Operation, route: &Route) -> bool {
     let range_end = &route.descriptor.span.end;
-    let inside = match operation {
+    match operation {
         Operation::DeleteRange(delete, _) => reaches(range_end, &delete.end),
         Operation::TransactionStep(step) => match &step.upper {
             KeyBound::Included(last) => route.descriptor.span.contains(last),
             KeyBound::Excluded(end) => reaches(range_end, end),
         },
         _ => true,
-    };
-    (!inside).then_some(Failure::SeveralRanges)
+    }
 }
 
 #[cfg(test)]
@@ -130,9 +132,10 @@ mod tests {
             Operation::DeleteRange(delete, first_attempt(Bytes::new(), Timestamp(1)))
         };
         let route = route();
-        assert_eq!(out_of_range(&delete("t"), &route), None);
-        assert_eq!(out_of_range(&delete("u"), &route), Some(Failure::SeveralRanges));
-        assert_eq!(out_of_range(&delete(""), &route), Some(Failure::SeveralRanges));
+        assert_eq!(
+            ["t", "u", ""].map(|end| is_in_range(&delete(end), &route)),
+            [true, false, false]
+        );
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! Invariant: `UNAVAILABLE` and `RESOURCE_EXHAUSTED` mean that nothing was applied; a write that may have been applied
 //! is `UNKNOWN` with an `OutcomeUnknown` detail, never anything else.
 
-use crate::errors::Failure;
+use crate::errors::{Failure, UnknownOutcome};
 use rangedb_proto::error::{MESSAGE_BYTES_MAX, QUEUED_METADATA, status_with_detail};
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{self, ErrorDetail, PipelineError, RetryAdvice};
@@ -39,28 +39,25 @@ impl Failure {
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }
-            | Self::OtherCluster
-            | Self::SeveralRanges => (Code::Unavailable, Safe),
+            | Self::OtherCluster => (Code::Unavailable, Safe),
             Self::Overloaded | Self::QuotaExceeded { .. } | Self::WatchTooSlow => {
                 (Code::ResourceExhausted, Safe)
             }
             Self::StorageFull { .. } | Self::KeyspaceFull { .. } => {
                 (Code::ResourceExhausted, Never)
             }
-            Self::OutcomeUnknown { .. }
-            | Self::TransactionOutcomeUnknown { .. }
-            | Self::AnswerLost => (Code::Unknown, RetryAdvice::OutcomeUnknown),
+            Self::Unknown(_) => (Code::Unknown, RetryAdvice::OutcomeUnknown),
             Self::WriteConflict { .. }
             | Self::Aborted
             | Self::Deadlock { .. }
             | Self::Expired
             | Self::TransactionTooOld
-            | Self::Queued(_)
+            | Self::Lost { .. }
             | Self::KeyLocked { .. } => (Code::Aborted, Safe),
             Self::Fenced { .. } | Self::AlreadyCommitted { .. } => (Code::Aborted, Never),
             Self::Corrupt { .. } => (Code::DataLoss, Never),
             Self::TooLarge { .. } | Self::VersionTooOld { .. } => (Code::OutOfRange, Never),
-            Self::CommitTooEarly { .. } | Self::Internal { .. } => (Code::Internal, Never),
+            Self::Internal { .. } => (Code::Internal, Never),
         }
     }
 
@@ -116,12 +113,14 @@ impl Failure {
             Self::VersionTooOld { oldest } => {
                 Kind::VersionTooOld(v1::VersionTooOld { oldest_version: oldest.0 })
             }
-            Self::OutcomeUnknown { request_id, seen } => Kind::OutcomeUnknown(v1::OutcomeUnknown {
-                request_id: request_id.clone(),
-                seen_version: seen.0,
-                ..v1::OutcomeUnknown::default()
-            }),
-            Self::TransactionOutcomeUnknown { id, primary } => {
+            Self::Unknown(UnknownOutcome::Write { request_id, seen }) => {
+                Kind::OutcomeUnknown(v1::OutcomeUnknown {
+                    request_id: request_id.clone(),
+                    seen_version: seen.0,
+                    ..v1::OutcomeUnknown::default()
+                })
+            }
+            Self::Unknown(UnknownOutcome::Transaction { id, primary }) => {
                 Kind::OutcomeUnknown(v1::OutcomeUnknown {
                     transaction_id: id.0,
                     key: primary.clone(),
@@ -137,20 +136,21 @@ impl Failure {
             Self::Deadlock { cycle } => {
                 Kind::Deadlock(v1::Deadlock { cycle: cycle.iter().map(|id| id.0).collect() })
             }
-            Self::Queued(conflict) if matches!(**conflict, Self::WriteConflict { .. }) => {
+            Self::Lost { conflict, .. } if matches!(**conflict, Self::WriteConflict { .. }) => {
                 return conflict.kind();
             }
-            Self::Aborted | Self::Queued(_) => Kind::TransactionAborted(v1::TransactionAborted {}),
+            // After `KeyLocked`, a client would repeat the Commit instead of the transaction.
+            Self::Aborted | Self::Lost { .. } => {
+                Kind::TransactionAborted(v1::TransactionAborted {})
+            }
             Self::Expired | Self::TransactionTooOld => {
                 Kind::TransactionExpired(v1::TransactionExpired {})
             }
             Self::AlreadyCommitted { version } => {
                 Kind::TransactionCommitted(v1::TransactionCommitted { version: version.0 })
             }
-            Self::CommitTooEarly { .. }
-            | Self::SeveralRanges
-            | Self::ChangeRefused { .. }
-            | Self::AnswerLost
+            Self::ChangeRefused { .. }
+            | Self::Unknown(UnknownOutcome::Forwarded)
             | Self::Relayed { .. }
             | Self::NotFound(_)
             | Self::Fenced { .. }
@@ -162,10 +162,12 @@ impl Failure {
 
     /// The typed detail that travels with the error.
     pub fn detail(&self) -> ErrorDetail {
-        if let Self::Relayed { error, .. } = self {
-            return error.detail.clone().unwrap_or_default();
-        }
-        ErrorDetail { retry: self.class().1.into(), kind: self.kind() }
+        let retry_token = match self {
+            Self::Relayed { error, .. } => return error.detail.clone().unwrap_or_default(),
+            Self::Lost { retry_token, .. } => retry_token.clone(),
+            _ => bytes::Bytes::new(),
+        };
+        ErrorDetail { retry: self.class().1.into(), kind: self.kind(), retry_token }
     }
 
     /// The error of one operation of a Pipeline stream.
@@ -182,7 +184,7 @@ impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         let mut status =
             status_with_detail(failure.code(), &failure.to_string(), &failure.detail());
-        if let Failure::Queued(_) | Failure::Relayed { is_queued: true, .. } = failure {
+        if failure.is_queued() {
             status.metadata_mut().insert(QUEUED_METADATA, MetadataValue::from_static("true"));
         }
         status
@@ -198,10 +200,7 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_is_never_unavailable() {
-        let failure = Failure::OutcomeUnknown {
-            request_id: Bytes::from_static(&[1; 16]),
-            seen: Timestamp(9),
-        };
+        let failure = Failure::unknown_write(Bytes::from_static(&[1; 16]), Timestamp(9));
         let status = Status::from(failure);
         assert_eq!(status.code(), Code::Unknown);
         assert_eq!(retry_advice(&status), RetryAdvice::OutcomeUnknown);

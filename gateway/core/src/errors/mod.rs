@@ -1,4 +1,7 @@
-//! Why an operation failed.
+//! Why a call failed.
+//!
+//! A call is either *refused*, for the reason that its variant names, or its outcome is [`Failure::Unknown`]. A refused
+//! call has applied nothing. What only the gateway's own steps must know is a [`crate::dispatch::StepError`].
 
 mod details;
 
@@ -57,17 +60,9 @@ pub enum Failure {
     /// A storage node is out of space. Nothing was written.
     #[error("{message}")]
     StorageFull { message: String },
-    #[error(
-        "the outcome of the write is unknown; ask CommitStatus or retry with the same request id"
-    )]
-    OutcomeUnknown { request_id: Bytes, seen: Timestamp },
-    #[error("the outcome of the transaction is unknown; ask CommitStatus with its id and this key")]
-    TransactionOutcomeUnknown { id: Timestamp, primary: Bytes },
-    /// A forwarded call without an id may have been applied.
-    #[error(
-        "the outcome of the call is unknown, because the server that coordinated it did not answer; read its keys before you repeat it"
-    )]
-    AnswerLost,
+    /// The call may have been applied.
+    #[error(transparent)]
+    Unknown(UnknownOutcome),
     /// The failure of a call that another gateway has coordinated.
     #[error("{}", .error.message)]
     Relayed { code: tonic::Code, error: Box<PipelineError>, is_queued: bool },
@@ -93,20 +88,14 @@ pub enum Failure {
     /// A step of a transaction found that the transaction is committed.
     #[error("the transaction was committed at {version}")]
     AlreadyCommitted { version: Timestamp },
-    /// A step of a transaction must be repeated with a later commit timestamp.
-    #[error("the transaction cannot commit below {min_commit_ts}")]
-    CommitTooEarly { min_commit_ts: Timestamp },
-    /// An operation on one range must be divided: its keys lie in several ranges, or are too many for one request.
-    #[error("the ranges of the keys kept changing; try again")]
-    SeveralRanges,
     /// An intent of the pending transaction `id` blocks the key. The call has yielded to that transaction, or waited
     /// until its deadline.
     #[error("another transaction, {id}, holds the key `{}`; nothing was written, try again", rangedb_types::text::excerpt(.key))]
     KeyLocked { key: Bytes, id: Timestamp },
-    /// Wraps the `WriteConflict` or `KeyLocked` of a Commit that has already waited in the wait queues of its keys. The
-    /// client should run the transaction again without a pause.
-    #[error("{0}")]
-    Queued(Box<Self>),
+    /// The `conflict` of a client's Commit, which can no longer succeed. With `is_queued`, the transaction has waited
+    /// for its turn, and should run again without a pause.
+    #[error("{conflict}")]
+    Lost { conflict: Box<Self>, is_queued: bool, retry_token: Bytes },
     #[error("corrupt data was found: {message}")]
     Corrupt { message: String },
     #[error("{message}")]
@@ -131,6 +120,22 @@ pub enum Failure {
     PrefixClosed { message: String },
     #[error("internal error: {message}")]
     Internal { message: String },
+}
+
+/// What a caller needs to find out whether its call was applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnknownOutcome {
+    #[error(
+        "the outcome of the write is unknown; ask CommitStatus or retry with the same request id"
+    )]
+    Write { request_id: Bytes, seen: Timestamp },
+    #[error("the outcome of the transaction is unknown; ask CommitStatus with its id and this key")]
+    Transaction { id: Timestamp, primary: Bytes },
+    /// A forwarded call whose ids only its receiver knows.
+    #[error(
+        "the outcome of the call is unknown, because the server that coordinated it did not answer; read its keys before you repeat it"
+    )]
+    Forwarded,
 }
 
 impl Failure {
@@ -161,7 +166,25 @@ impl Failure {
 
     /// The write with this identity may have been applied.
     pub fn outcome_unknown(write: WriteIdentity) -> Self {
-        Self::OutcomeUnknown { request_id: write.request_id, seen: Timestamp(write.seen_version) }
+        Self::unknown_write(write.request_id, Timestamp(write.seen_version))
+    }
+
+    pub const fn unknown_write(request_id: Bytes, seen: Timestamp) -> Self {
+        Self::Unknown(UnknownOutcome::Write { request_id, seen })
+    }
+
+    pub const fn unknown_transaction(id: Timestamp, primary: Bytes) -> Self {
+        Self::Unknown(UnknownOutcome::Transaction { id, primary })
+    }
+
+    /// True if another transaction was in the way, so that a new attempt may succeed.
+    pub const fn is_conflict(&self) -> bool {
+        matches!(self, Self::WriteConflict { .. } | Self::KeyLocked { .. } | Self::Aborted)
+    }
+
+    /// True for the conflict of a Commit that has waited for its turn.
+    pub const fn is_queued(&self) -> bool {
+        matches!(self, Self::Lost { is_queued: true, .. } | Self::Relayed { is_queued: true, .. })
     }
 
     /// An intent of another transaction, which is still pending, blocks the operation.

@@ -22,6 +22,7 @@ use peer::{Peer, PeerState};
 use prost::Message;
 use rangedb_host::{Tasks, poll_pause};
 use rangedb_proto::internal::v1::{ForwardedCall, ForwardedStore};
+use rangedb_service::budget::time_to_answer;
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_service::grpc::Security;
 use rangedb_service::server::is_declined;
@@ -186,7 +187,8 @@ impl<'a> Receiver<'a> {
 
     /// Adds what the task knows about the call. `None` if it is too large, or has no time left.
     fn complete(&self, call: ForwardedCall, deadline: Instant) -> Option<ForwardedCall> {
-        let timeout = (deadline - Instant::now()).checked_sub(self.round_trip)?;
+        let left = Some(deadline - Instant::now()).filter(|left| *left > self.round_trip)?;
+        let timeout = time_to_answer(left, self.round_trip);
         let Requester { priority, caller } = Requester::current();
         let call = ForwardedCall {
             requester: caller,

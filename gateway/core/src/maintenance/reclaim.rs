@@ -105,7 +105,7 @@ async fn remove(
         let retry =
             match remove_once(dispatcher, &route, &operation, (rest, version), deadline).await {
                 Ok(removed) => return Ok(removed),
-                Err(AttemptResult::Failed(failure)) => return Err(failure),
+                Err(AttemptResult::Failed(error)) => return Err(error.into()),
                 Err(AttemptResult::Retry(retry)) => retry,
                 Err(
                     AttemptResult::Done(_)
@@ -150,7 +150,7 @@ async fn remove_once(
             }
             match response.range.as_ref().map(RangeDescriptor::try_from) {
                 Some(Ok(range)) => Ok((range, response)),
-                _ => Err(AttemptResult::Failed(Failure::unexpected_answer())),
+                _ => Err(AttemptResult::Failed(Failure::unexpected_answer().into())),
             }
         }
         Ok(Err(_)) => Err(result_of(RequestOutcome::Lost)),

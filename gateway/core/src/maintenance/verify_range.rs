@@ -67,7 +67,7 @@ async fn start(
         let operation = Operation::get(vec![Bytes::copy_from_slice(&route.descriptor.span.start)]);
         let retry = match start_once(dispatcher, &route, &operation, check_id, deadline).await {
             Ok(begun) => return Ok(begun),
-            Err(AttemptResult::Failed(failure)) => return Err(failure),
+            Err(AttemptResult::Failed(error)) => return Err(error.into()),
             Err(AttemptResult::Retry(retry)) => retry,
             Err(
                 AttemptResult::Done(_)
@@ -108,7 +108,7 @@ async fn start_once(
             let descriptor = response.range.as_ref().map(RangeDescriptor::try_from);
             match descriptor {
                 Some(Ok(descriptor)) => Ok((descriptor, response.index)),
-                _ => Err(AttemptResult::Failed(Failure::unexpected_answer())),
+                _ => Err(AttemptResult::Failed(Failure::unexpected_answer().into())),
             }
         }
         // Starting a check twice is harmless.

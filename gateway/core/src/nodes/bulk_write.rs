@@ -7,6 +7,7 @@ use super::Nodes;
 use crate::metrics;
 use crate::routing::Routes;
 use bytes::Bytes;
+use rangedb_service::budget::halfway;
 use rangedb_types::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,8 +75,7 @@ impl BulkWrite {
     /// the rest for the write.
     pub async fn pace_call(self, nodes: &Nodes, deadline: Instant) {
         if self.bytes >= CALL_BYTES_MIN {
-            let time_left = deadline.saturating_duration_since(Instant::now());
-            self.pace(nodes, CALL_WAIT_MAX.min(time_left / 2)).await;
+            self.pace(nodes, CALL_WAIT_MAX.min(halfway(deadline) - Instant::now())).await;
         }
     }
 }

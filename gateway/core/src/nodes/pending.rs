@@ -8,6 +8,7 @@ use foldhash::fast::FixedState;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::transaction_step::Kind;
+use rangedb_service::budget::time_to_answer;
 use rangedb_types::bandwidth::{SMALL_MESSAGE_BYTES_MAX, transfer_time};
 use rangedb_types::{RangeId, invariant};
 use std::collections::HashMap;
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
 
 /// The most round trips of an attempt: to the node, from there to the oracle and its quorum, and to a follower.
-pub const ATTEMPT_ROUND_TRIPS: u32 = 4;
+const ATTEMPT_ROUND_TRIPS: u32 = 4;
 
 /// The direction in which a request moves much data.
 #[derive(Clone, Copy)]
@@ -53,11 +54,10 @@ impl Submission {
         }
     }
 
-    /// Gives the attempt more time for a distant node, which must give up early enough for its answer to arrive.
-    pub(super) fn allow_for(&mut self, round_trip: Duration, now: Instant) {
+    /// Gives the attempt more time for a distant node, and sets the time within which the node must answer.
+    pub(crate) fn allow_for(&mut self, round_trip: Duration, now: Instant) {
         self.expires = self.deadline.min(self.expires + ATTEMPT_ROUND_TRIPS * round_trip);
-        let left = self.expires.saturating_duration_since(now);
-        let timeout = left.saturating_sub(round_trip).max(left / 2);
+        let timeout = time_to_answer(self.expires.saturating_duration_since(now), round_trip);
         self.request.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
     }
 

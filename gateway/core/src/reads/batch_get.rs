@@ -129,7 +129,7 @@ pub fn batch_get<'a>(
                         found.add(group, page.values);
                     }
                     AttemptResult::Done(_) => return Err(Failure::unexpected_answer()),
-                    AttemptResult::Failed(failure) => return Err(failure),
+                    AttemptResult::Failed(error) => return Err(error.into()),
                     AttemptResult::Retry(again) => retry = Some((operation, again)),
                     AttemptResult::KeyLocked(intent) => locked = Some((operation, intent)),
                     AttemptResult::AnswerTooLarge(bytes) => lacking = lacking.max(bytes),

@@ -17,6 +17,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
+use rangedb_service::budget::halfway;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
 use rangedb_types::{FeatureLevel, RangeDescriptor, Timestamp, reaches};
 use std::sync::Arc;
@@ -216,8 +217,7 @@ impl RangeReader {
     /// the delivery of the first page, after which the version cannot change, and takes at most half of that page's
     /// time.
     async fn check_kept(mut self) -> Result<(), Failure> {
-        let now = Instant::now();
-        let deadline = now + self.page_deadline.deadline().saturating_duration_since(now) / 2;
+        let deadline = halfway(self.page_deadline.deadline());
         let checks_max = self.remaining.limit.map_or(usize::MAX, |_| LIMITED_CHECKS_MAX);
         self.remaining.keys_only = true;
         for checks in 0..checks_max {
@@ -383,7 +383,7 @@ impl RangeReader {
         mut execution: Execution,
     ) -> Result<OperationAnswer, Failure> {
         if let Some(ahead) = &mut self.ahead {
-            match ahead.take(scan, self.ranges_max, execution.deadline).await {
+            match ahead.take(scan, self.ranges_max, execution.budget.deadline).await {
                 EarlyRead::Answered(answered) => return Ok(*answered),
                 EarlyRead::TimedOut(retry) => {
                     self.dispatcher.prepare_retry(scan, &mut execution, retry).await?;

@@ -50,7 +50,7 @@ fn intent_on(key: &Bytes) -> wire::Intent {
 }
 
 fn refusal(kind: Kind) -> Answer {
-    Answer::Error(wire::NodeError { message: String::new(), kind: Some(kind) })
+    Answer::Error(wire::NodeError { kind: Some(kind), ..Default::default() })
 }
 
 /// Finds every transaction pending.

@@ -1,14 +1,14 @@
 //! Batches: blind writes, which depend on no read, committed atomically at one version.
 
-use super::commit::commit_batch;
-use super::contender::Contender;
+use super::commit::{CommitPlan, commit};
 use super::reservation::{MayWrite, ReservationGuard, ReservationPlan, begin_attempt};
-use super::restarts::Restarts;
+use super::restarts::restart_after_conflicts;
 use super::write::Write;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
+use rangedb_service::Budget;
 use rangedb_service::traces::TraceContext;
 use rangedb_types::Timestamp;
 use std::collections::BTreeMap;
@@ -81,45 +81,37 @@ impl BatchIds {
 
 /// Writes all keys at one version, regardless of their current values. `writes` must be sorted by key, without
 /// duplicates, and not empty.
-/// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
+/// After `Unknown` the writes may have been committed; after any other failure they were not.
 pub fn write_all<'a>(
     dispatcher: &'a Arc<Dispatcher>,
     batches: &'a Arc<Batches>,
     writes: Vec<Write>,
     may_write: MayWrite<'a>,
-    deadline: Instant,
+    budget: Budget,
 ) -> BoxFuture<'a, Result<Timestamp, Failure>> {
     Box::pin(async move {
-        let writes = Arc::new(writes);
-        let mut restarts = Restarts::new(deadline);
-        // A traced call fetches its own id, or its trace would show the fetches of ids for other calls.
-        let mut uses_stock = TraceContext::current().is_none();
-        loop {
-            let is_from_stock = std::mem::take(&mut uses_stock);
-            let begun = if is_from_stock {
-                let id = batches.ids.take(|| dispatcher.timestamp(deadline)).await;
-                id.map(|id| (id, ReservationGuard::default()))
+        let (writes, deadline) = (&Arc::new(writes), budget.deadline);
+        let attempt = |losses| async move {
+            // A traced call fetches its own id, or its trace would show the fetches of ids for other calls.
+            let is_from_stock = losses == 0 && TraceContext::current().is_none();
+            let (id, _reserved) = if is_from_stock {
+                let id = batches.ids.take(|| dispatcher.timestamp(deadline)).await?;
+                (id, ReservationGuard::default())
             } else {
                 let spans = || writes.iter().map(Write::span).collect();
-                let plan = ReservationPlan::after(restarts.losses, spans, may_write);
+                let plan = ReservationPlan::after(losses, spans, may_write);
                 let begun = begin_attempt(dispatcher, plan, deadline).await;
-                begun.inspect(|(id, _)| batches.ids.drop_older_than(*id))
+                begun.inspect(|(id, _)| batches.ids.drop_older_than(*id))?
             };
-            let (id, reserved) = begun.map_err(|failure| restarts.failure(failure))?;
-            let done = commit_batch(dispatcher, id, Arc::clone(&writes), deadline).await;
-            drop(reserved);
-            match done {
-                // A safe point has passed the prefetched transaction id, so try again at once with a fresh id.
-                Err(Failure::TransactionTooOld) if is_from_stock => restarts.at_once(),
-                // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
-                // can replace it, because nothing depends on its id.
-                Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
-                    let loser = Contender::new(id, &writes).lose(dispatcher, &failure);
-                    restarts.after(failure, loser, dispatcher.nodes.longest_round_trip()).await?;
+            match commit(dispatcher, CommitPlan::blind(id, Arc::clone(writes)), budget).await {
+                // A safe point has passed the prefetched id. Nothing depends on it, so a new one can replace it.
+                Err(setback) if is_from_stock && setback.failure == Failure::TransactionTooOld => {
+                    Err(Failure::Aborted.into())
                 }
-                done => return done.map_err(|failure| restarts.failure(failure)),
+                done => done,
             }
-        }
+        };
+        restart_after_conflicts(budget, attempt).await
     })
 }
 

@@ -71,6 +71,12 @@ fn covering(first: &[u8], last: &[u8]) -> Span<Bytes> {
     Span { start, end: end.into() }
 }
 
+/// The span itself if its bounds are short, and otherwise a wider one.
+pub(super) fn with_short_bounds(span: &Span<Bytes>) -> Span<Bytes> {
+    let wider = covering(&span.start, &span.end);
+    if span.end.len() <= BOUND_BYTES_MAX { Span { end: span.end.clone(), ..wider } } else { wider }
+}
+
 /// The length of the common prefix of the bounds of the gap between two spans. The longer it is, the fewer keys the gap
 /// probably contains.
 pub(super) fn closeness(pair: &[Span<Bytes>]) -> usize {

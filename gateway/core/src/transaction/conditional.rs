@@ -4,16 +4,16 @@
 //! Such a call is an optimistic transaction: all keys are read at one version, and the commit also checks that the keys
 //! it only read have not changed since. So everything takes effect at the commit timestamp.
 
-use super::contender::Contender;
 use super::reservation::{MayWrite, ReservationPlan, begin_attempt};
-use super::restarts::Restarts;
-use super::{Write, WriteOp, commit_at_snapshot};
+use super::restarts::{Setback, restart_after_conflicts};
+use super::{CommitPlan, Write, WriteOp, commit};
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::reads::batch_get;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::NodeValue;
+use rangedb_service::Budget;
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::{Span, Timestamp};
@@ -77,45 +77,30 @@ pub struct ConditionalResult {
 
 impl Conditional {
     /// Evaluates the conditions, and executes the list that follows from them.
-    /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
+    /// After `Unknown` the writes may have been committed; after any other failure they were not.
     pub fn run<'a>(
         self,
         dispatcher: &'a Arc<Dispatcher>,
         may_write: MayWrite<'a>,
-        deadline: Instant,
+        budget: Budget,
     ) -> BoxFuture<'a, Result<ConditionalResult, Failure>> {
         Box::pin(async move {
-            let mut restarts = Restarts::new(deadline);
-            loop {
-                let plan = ReservationPlan::after(restarts.losses, || self.spans(), may_write);
-                let mut contender = None;
-                match self.try_once(dispatcher, plan, &mut contender, deadline).await {
-                    // Another transaction committed first.
-                    Err(
-                        failure @ (Failure::WriteConflict { .. }
-                        | Failure::KeyLocked { .. }
-                        | Failure::Aborted),
-                    ) => {
-                        let loser = contender.and_then(|it| it.lose(dispatcher, &failure));
-                        restarts
-                            .after(failure, loser, dispatcher.nodes.longest_round_trip())
-                            .await?;
-                    }
-                    done => return done.map_err(|failure| restarts.failure(failure)),
-                }
-            }
+            let plan = |losses| ReservationPlan::after(losses, || self.spans(), may_write);
+            restart_after_conflicts(budget, |losses| {
+                self.try_once(dispatcher, plan(losses), budget)
+            })
+            .await
         })
     }
 
-    /// Makes one attempt: reads, chooses the branch, and commits its writes. Sets `contender` before the commit, so
-    /// that the caller can queue after a conflict.
+    /// Makes one attempt: reads, chooses the branch, and commits its writes.
     async fn try_once(
         &self,
         dispatcher: &Arc<Dispatcher>,
         plan: Option<ReservationPlan>,
-        contender: &mut Option<Contender>,
-        deadline: Instant,
-    ) -> Result<ConditionalResult, Failure> {
+        budget: Budget,
+    ) -> Result<ConditionalResult, Setback> {
+        let deadline = budget.deadline;
         let (id, _reserved) = begin_attempt(dispatcher, plan, deadline).await?;
         let (found, mut reservation) = self.read(dispatcher, id, deadline).await?;
         let succeeded = self.conditions.iter().all(|(key, predicate)| predicate.holds(&found[key]));
@@ -126,8 +111,12 @@ impl Conditional {
         let version = if branch.writes.is_empty() {
             id
         } else {
-            *contender = Some(Contender::new(id, &branch.writes));
-            commit_at_snapshot(dispatcher, id, self.with_checks(branch), deadline).await?
+            commit(
+                dispatcher,
+                CommitPlan::at_snapshot(dispatcher, id, self.with_checks(branch)),
+                budget,
+            )
+            .await?
         };
         let of = |key: &Bytes| found[key].clone();
         Ok(ConditionalResult {

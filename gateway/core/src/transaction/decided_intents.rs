@@ -9,7 +9,7 @@
 //!    transaction again.
 
 use super::steps::{Decided, execute_step, resolve_intent, resolve_keys, transaction_of};
-use crate::dispatch::{Dispatcher, KeyBound, Operation, TransactionStep};
+use crate::dispatch::{Dispatcher, KeyBound, Operation, StepError, TransactionStep};
 use crate::errors::Failure;
 use crate::metrics;
 use crate::routing::KeyPosition;
@@ -135,11 +135,11 @@ async fn resolve_pages(
     for _ in 0..pages {
         let kind = Decided::of(intent, version).span_step(&first, &end);
         let step = TransactionStep { first, upper: KeyBound::Excluded(end.clone()), kind };
-        match execute_step(dispatcher, step, deadline).await.map(|result| result.resume) {
+        match execute_step(dispatcher, step, deadline.into()).await.map(|result| result.resume) {
             Ok(Some(resume)) => first = resume,
             // After a split, the next attempt of the operation meets the remaining intents.
-            Ok(None) | Err(Failure::SeveralRanges) => break,
-            Err(failure) => return Err(failure),
+            Ok(None) | Err(StepError::SeveralRanges) => break,
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(())

@@ -3,115 +3,104 @@
 //! A span in one range takes one request, any other a transaction. Invariant: the request has the caller's id in every
 //! range, so a repeated call finds what an earlier one has done.
 
-use super::commit::delete_span;
+use super::commit::{CommitPlan, commit};
 use super::reservation::{ReservationPlan, begin_attempt};
-use super::restarts::{PAUSE_MAX, Restarts};
-use crate::dispatch::{Dispatcher, Execution, Operation};
+use super::restarts::restart_after_conflicts;
+use super::write::{Write, WriteOp};
+use crate::dispatch::{Dispatcher, Execution, Operation, StepError};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeDeleteRange, WriteIdentity};
+use rangedb_service::Budget;
 use rangedb_types::{Span, Timestamp, reaches};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::time::Instant;
 
 /// Deletes every key of `[start, end)`; an empty `end` is unbounded.
-/// After `OutcomeUnknown` the deletion may have been applied; after any other failure it was not.
+/// After `Unknown` the deletion may have been applied; after any other failure it was not.
 pub fn delete_range(
     dispatcher: &Arc<Dispatcher>,
     start: Bytes,
     end: Bytes,
-    mut identity: WriteIdentity,
-    deadline: Instant,
+    identity: WriteIdentity,
+    budget: Budget,
 ) -> BoxFuture<'_, Result<Timestamp, Failure>> {
     Box::pin(async move {
-        let mut restarts = Restarts::new(deadline);
-        loop {
-            let range_end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await;
-            let range_end = match range_end {
-                Ok(range_end) => range_end,
-                Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
-            };
-            let is_in_one = reaches(&range_end, &end);
-            let span = Span { start: start.clone(), end: end.clone() };
+        let (span, identity) = (&Span { start, end }, &identity);
+        let maybe_applied = &AtomicBool::new(identity.retry);
+        let attempt = |losses| async move {
+            let identity = WriteIdentity { retry: maybe_applied.load(Relaxed), ..identity.clone() };
+            let first = KeyPosition::At(span.start.clone());
+            let is_in_one =
+                reaches(&dispatcher.range_end(&first, budget.deadline).await?, &span.end);
             let deleted = if is_in_one {
-                delete_in_one(dispatcher, span, identity.clone(), deadline).await
+                delete_in_one(dispatcher, span, identity, budget).await
             } else {
-                delete_in_several(dispatcher, span, identity.clone(), restarts.losses, deadline)
-                    .await
+                delete_in_several(dispatcher, span, identity, losses, budget).await
             };
             match deleted {
-                // The ranges have changed, or another transaction was in the way. Nothing was deleted.
-                Err(
-                    failure @ (Failure::SeveralRanges
-                    | Failure::KeyLocked { .. }
-                    | Failure::Aborted),
-                ) => {
-                    // A turn in the wait queue of one key is of no use for a span. The deletion pauses instead, and
-                    // reserves the span after several lost attempts.
-                    restarts
-                        .after(failure, None, dispatcher.nodes.longest_round_trip())
-                        .await
-                        .map_err(|it| final_failure(identity.clone(), it))?;
-                }
                 // The next attempt has the same request id, and so learns the outcome.
-                Err(failure @ Failure::OutcomeUnknown { .. }) => {
-                    if Instant::now() + PAUSE_MAX >= deadline {
-                        return Err(failure);
-                    }
-                    identity.retry = true;
-                    restarts.at_once();
+                Err(Failure::Unknown(_)) => {
+                    maybe_applied.store(true, Relaxed);
+                    return Err(Failure::Aborted.into());
                 }
                 // What a copy of the request may have deleted can no longer be found.
-                Err(Failure::TransactionTooOld) => return Err(Failure::outcome_unknown(identity)),
-                Ok(version) => return Ok(version),
-                // Within one range these refusals are definite: the node has first fenced off all earlier attempts.
-                Err(failure @ (Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }))
-                    if is_in_one =>
-                {
-                    return Err(failure);
+                Err(Failure::TransactionTooOld) => maybe_applied.store(true, Relaxed),
+                Err(Failure::Fenced { .. }) => maybe_applied.store(false, Relaxed),
+                // Within one range, the node has fenced off all earlier attempts before these refusals.
+                Err(Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }) if is_in_one => {
+                    maybe_applied.store(false, Relaxed);
                 }
-                Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
+                _ => {}
             }
+            // A turn on one key is of no use for a span, so the deletion has no loser.
+            Ok(deleted?)
+        };
+        match restart_after_conflicts(budget, attempt).await {
+            Err(_) if maybe_applied.load(Relaxed) => {
+                Err(Failure::outcome_unknown(identity.clone()))
+            }
+            done => done,
         }
     })
 }
 
-/// The failure to report after the last attempt: `OutcomeUnknown` if an earlier attempt may have been applied and was
-/// not fenced.
-fn final_failure(identity: WriteIdentity, failure: Failure) -> Failure {
-    if identity.retry && !matches!(failure, Failure::Fenced { .. }) {
-        return Failure::outcome_unknown(identity);
-    }
-    failure
-}
-
 async fn delete_in_several(
     dispatcher: &Arc<Dispatcher>,
-    span: Span<Bytes>,
+    span: &Span<Bytes>,
     identity: WriteIdentity,
-    losses: usize,
-    deadline: Instant,
+    losses: u32,
+    budget: Budget,
 ) -> Result<Timestamp, Failure> {
     // The reservation needs no permission check: a caller that may delete the span may write all of it.
     let plan = ReservationPlan::after(losses, || vec![span.clone()], &|_, _| true);
-    let (id, _reserved) = begin_attempt(dispatcher, plan, deadline).await?;
-    delete_span(dispatcher, id, span, identity, deadline).await
+    let (id, _reserved) = begin_attempt(dispatcher, plan, budget.deadline).await?;
+    // The start of the span is the primary. An empty start is not a valid key, so the smallest valid key replaces it.
+    let key = if span.start.is_empty() { Bytes::from_static(&[0]) } else { span.start.clone() };
+    let primary = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
+    let plan = CommitPlan::blind(id, primary).deleting(vec![span.clone()], identity);
+    Ok(commit(dispatcher, plan, budget).await?)
 }
 
 async fn delete_in_one(
     dispatcher: &Dispatcher,
-    Span { start, end }: Span<Bytes>,
+    span: &Span<Bytes>,
     identity: WriteIdentity,
-    deadline: Instant,
+    budget: Budget,
 ) -> Result<Timestamp, Failure> {
+    let Span { start, end } = span.clone();
     let operation =
         Operation::DeleteRange(NodeDeleteRange { start, end, identity: None }, identity);
-    let execution = Execution::new(Instant::now(), deadline, false);
-    match dispatcher.execute(&operation, execution).await?.answer {
-        Answer::Write(written) => Ok(Timestamp(written.version)),
-        _ => Err(Failure::unexpected_answer()),
+    let execution = Execution::new(Instant::now(), budget, false);
+    match dispatcher.execute_step(&operation, execution).await.map(|done| done.answer) {
+        Ok(Answer::Write(written)) => Ok(Timestamp(written.version)),
+        Ok(_) => Err(Failure::unexpected_answer()),
+        // The range was split, so the next attempt is a transaction.
+        Err(StepError::SeveralRanges) => Err(Failure::Aborted),
+        Err(error) => Err(error.into()),
     }
 }

@@ -16,8 +16,7 @@ use crate::admission::CountedCall;
 use crate::backoff::Backoff;
 use crate::dispatch::{Dispatcher, IntentResolver, Operation};
 use crate::errors::Failure;
-use crate::nodes::ATTEMPT_ROUND_TRIPS;
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::Intent;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_types::limits::AWAITED_AGE_MAX;
@@ -32,7 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// transactions may keep arriving, and only lost attempts let the deletion reserve the span.
 const OVERTAKEN_MAX: usize = 4;
 
-/// The intents that one operation encounters until its deadline.
+/// The intents that one operation encounters until its waits end.
 struct IntentConflicts {
     deadline: Instant,
     backoff: Backoff,
@@ -43,7 +42,7 @@ struct IntentConflicts {
     awaited_since: Option<Timestamp>,
 }
 
-/// Creates the resolver of an operation that ends at this deadline.
+/// Creates the resolver of an operation whose waits end at this deadline.
 pub fn intent_resolver(deadline: Instant) -> Box<dyn IntentResolver> {
     Box::new(IntentConflicts::new(deadline))
 }
@@ -93,7 +92,7 @@ impl IntentConflicts {
             {
                 return Err(Failure::key_locked(intent));
             }
-            TransactionOutcome::Pending { .. } => return self.wait(dispatcher, intent).await,
+            TransactionOutcome::Pending { .. } => return self.wait(intent).await,
             TransactionOutcome::Committed(version) => Some(version),
             TransactionOutcome::RolledBack => None,
         };
@@ -129,16 +128,9 @@ impl IntentConflicts {
         self.overtaken_by.len() >= OVERTAKEN_MAX
     }
 
-    /// True if the deadline leaves no time for this pause and [`ATTEMPT_ROUND_TRIPS`].
-    fn lacks_time(&self, dispatcher: &Dispatcher, pause: Duration) -> bool {
-        Instant::now() + pause + ATTEMPT_ROUND_TRIPS * dispatcher.nodes.longest_round_trip()
-            >= self.deadline
-    }
-
-    /// Fails instead of allowing a hurried attempt, whose outcome would be unknown.
-    async fn wait(&mut self, dispatcher: &Dispatcher, intent: &Intent) -> Result<(), Failure> {
+    async fn wait(&mut self, intent: &Intent) -> Result<(), Failure> {
         let pause = self.backoff.pause();
-        if self.lacks_time(dispatcher, pause) {
+        if Instant::now() + pause >= self.deadline {
             return Err(Failure::key_locked(intent));
         }
         CountedCall::current().wait_for_key(tokio::time::sleep(pause)).await;
@@ -183,21 +175,7 @@ impl IntentResolver for IntentConflicts {
         operation: &'a mut Operation,
         intent: &'a Intent,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        let resolved = async move {
-            let is_hurried = self.lacks_time(dispatcher, Duration::ZERO);
-            self.try_resolve(dispatcher, operation, intent).await.map_err(|failure| match failure {
-                // Only a step for the blocking transaction has an unknown outcome. This operation was merely blocked,
-                // so it reports the intent.
-                Failure::OutcomeUnknown { .. } => Failure::key_locked(intent),
-                Failure::PlacementUnavailable { .. } | Failure::RangeUnavailable { .. }
-                    if is_hurried =>
-                {
-                    Failure::key_locked(intent)
-                }
-                failure => failure,
-            })
-        };
-        resolved.boxed()
+        Box::pin(self.try_resolve(dispatcher, operation, intent))
     }
 }
 

@@ -14,8 +14,8 @@ use crate::errors::Failure;
 use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind, PlacedLock};
+use rangedb_service::Budget;
 use rangedb_types::{Timestamp, planted};
-use tokio::time::Instant;
 
 /// A wait for a single key is fair, but costs a round. After so many, a call waits for whole batches.
 const SINGLE_WAITS_MAX: usize = 64;
@@ -26,7 +26,7 @@ pub(super) struct Locking<'a> {
     transaction: transaction_step::Transaction,
     /// Sorted by key, without duplicates.
     writes: &'a [Write],
-    deadline: Instant,
+    budget: Budget,
     /// The values of the first writes, which are locked.
     pub(super) values: Vec<NodeValue>,
     /// The greatest version at which one of them was read.
@@ -44,13 +44,13 @@ impl<'a> Locking<'a> {
         dispatcher: &'a Dispatcher,
         transaction: transaction_step::Transaction,
         writes: &'a [Write],
-        deadline: Instant,
+        budget: Budget,
     ) -> Self {
         Self {
             dispatcher,
             transaction,
             writes,
-            deadline,
+            budget,
             values: Vec::new(),
             version: Timestamp::ZERO,
             first_version: Timestamp::MAX,
@@ -109,7 +109,7 @@ impl<'a> Locking<'a> {
     /// The index after the next writes that fit into one step.
     async fn batch_end(&self) -> Result<usize, Failure> {
         let next = self.values.len();
-        Ok(next + next_batch(self.dispatcher, &self.writes[next..], self.deadline).await?)
+        Ok(next + next_batch(self.dispatcher, &self.writes[next..], self.budget.deadline).await?)
     }
 
     /// Sends the writes that are not locked yet, up to the index `end`, in steps of this kind.
@@ -125,7 +125,7 @@ impl<'a> Locking<'a> {
             })
         };
         let wanted = (self.values.len()..end).collect();
-        let done = for_each_batch(self.dispatcher, self.writes, wanted, self.deadline, &step).await;
+        let done = for_each_batch(self.dispatcher, self.writes, wanted, self.budget, &step).await;
         self.record(done.results);
         done.failure.map_or(Ok(()), Err)
     }
@@ -161,7 +161,7 @@ impl<'a> Locking<'a> {
             Kind::Unlock(transaction_step::Unlock { id: self.transaction.id, locks })
         };
         let all = (0..keys.len()).collect();
-        let done = for_each_batch(self.dispatcher, &keys, all, self.deadline, &step).await;
+        let done = for_each_batch(self.dispatcher, &keys, all, self.budget, &step).await;
         done.failure.map_or(Ok(()), Err)
     }
 }

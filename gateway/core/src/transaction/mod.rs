@@ -4,18 +4,19 @@
 //! other keys; no result depends on state that is kept between calls.
 
 mod abandoned;
+mod attempt;
 mod batch;
 mod batch_size;
 mod commit;
 mod commit_window;
 mod condensed_spans;
 mod conditional;
-mod contender;
 mod decided_intents;
 mod delete_range;
 mod digest;
 mod intent_conflict;
 mod locking;
+mod loser;
 #[cfg(test)]
 mod model;
 mod outcome;
@@ -24,6 +25,7 @@ mod range_batches;
 mod read_set;
 mod reservation;
 mod restarts;
+mod retry_token;
 mod runs;
 mod status_check;
 mod steps;
@@ -32,26 +34,23 @@ mod write;
 mod write_guards;
 
 pub use abandoned::resolve_abandoned;
+pub use attempt::{CommitInput, commit_transaction};
 pub use batch::{Batches, write_all};
-pub use commit::{
-    ASYNC_KEYS_MAX, CommitInput, StepContent, StepHooks, commit, commit_aligned,
-    commit_at_snapshot, commit_urgent,
-};
+pub use commit::{ASYNC_KEYS_MAX, CommitPlan, StepContent, StepHooks, commit};
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
-pub use contender::{Contender, Loser};
 pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
-pub use outcome::{confirm_refusal, decide_outcome, resolve_failed_commit, roll_back};
-pub use pessimistic::{
-    acquire, commit_pessimistic, renew, resolve_failed_pessimistic_commit, roll_back_pessimistic,
-};
+pub use loser::Loser;
+pub use outcome::{decide_outcome, roll_back};
+pub use pessimistic::{acquire, renew, roll_back_pessimistic};
 pub use range_batches::Keyed;
 pub use read_set::ReadSet;
 pub use reservation::{
     MayWrite, ReservationGuard, ReservationPlan, SpanReservation, begin_attempt,
 };
-pub use restarts::Restarts;
+pub use restarts::{Setback, restart_after_conflicts};
+pub use retry_token::{LostAttempts, RetryToken};
 pub use runs::{RUN_BYTES_MAX, RUN_KEYS_MAX, RunOptions, write_runs};
 pub use token::{Isolation, PessimisticState, Token, TokenSigner, sign_token_again};
 pub use write::{Write, WriteOp};

@@ -4,29 +4,22 @@
 //! A caller may lose a token or use an old one, so every Acquire that writes is recorded at the primary first.
 
 use super::Keyed as _;
-use super::commit::{CLEAN_UP_TIMEOUT, CommitInput, INTENT_LIFETIME};
+use super::commit::CLEAN_UP_TIMEOUT;
 use super::digest::{combine, digest};
 use super::locking::Locking;
-use super::outcome::{
-    confirm_refusal, decide_outcome, may_hide_commit, resolve_failed_commit, unknown_outcome,
-};
-use super::range_batches::for_each_range;
-use super::read_set::{ReadCheck, ReadSet};
+use super::outcome::unknown_outcome;
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{
-    Decided, commit_primary, execute_step, mark_in_background, resolve_spans, single_key_step,
-    undecided,
-};
+use super::steps::{Decided, execute_at, resolve_spans};
 use super::token::{Isolation, PessimisticState, Token};
 use super::write::{Write, WriteOp};
-use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
+use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::NodeValue;
-use rangedb_proto::internal::v1::transaction_step::{self, Kind, LockedSpan};
+use rangedb_proto::internal::v1::transaction_step::{self, Kind};
+use rangedb_service::Budget;
 use rangedb_types::limits::{BATCH_BYTES_MAX, LOCKED_WRITES_BYTES_MAX, LOCKED_WRITES_MAX};
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -36,8 +29,6 @@ pub const PRIMARY_BYTES_MAX: usize = 1_500;
 /// Lifetime of a transaction that is not renewed, in the oracle's time. It is shorter than the default timeout of a
 /// call in the SDK, so that a call outlives the locks of a crashed client.
 const PESSIMISTIC_LIFETIME: Duration = Duration::from_secs(4);
-/// Maximum number of keys for a one-phase commit, if they lie in one range.
-const ONE_PHASE_KEYS_MAX: u32 = 256;
 
 /// Locks keys by pessimistic intents, and waits for other transactions that hold them. `writes` are sorted by key,
 /// without duplicates. Returns the keys' current values and the updated token. With `read`, the values count as read
@@ -49,10 +40,10 @@ pub fn acquire<'a>(
     token: &'a Token,
     now: Timestamp,
     (writes, read): (Vec<Write>, bool),
-    deadline: Instant,
+    budget: Budget,
 ) -> BoxFuture<'a, Result<(Vec<NodeValue>, Token), Failure>> {
     Box::pin(async move {
-        let began = Instant::now();
+        let (began, deadline) = (Instant::now(), budget.deadline);
         let mut token = token.clone();
         let Some(state) = &mut token.pessimistic else { return Err(not_pessimistic()) };
         let first = state.primary.is_empty();
@@ -78,7 +69,7 @@ pub fn acquire<'a>(
             let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
             renew(dispatcher, &token, now, deadline)
         };
-        let mut locking = Locking::new(dispatcher, wire(&token, now), &writes, deadline);
+        let mut locking = Locking::new(dispatcher, wire(&token, now), &writes, budget);
         let locked = if first {
             lock_first_keys(&mut locking, &renew_now).await
         } else {
@@ -160,14 +151,14 @@ async fn renew_primary(
         digest_before,
         digest_after,
     });
-    execute_step(dispatcher, single_key_step(&state.primary, kind), deadline).await.map(|_| ())
+    execute_at(dispatcher, &state.primary, kind, deadline).await.map(drop)
 }
 
 fn lifetime_ms(token: &Token, now: Timestamp) -> u64 {
     u64::try_from((now.since(token.id) + PESSIMISTIC_LIFETIME).as_millis()).unwrap_or(u64::MAX)
 }
 
-fn wire(token: &Token, now: Timestamp) -> transaction_step::Transaction {
+pub(super) fn wire(token: &Token, now: Timestamp) -> transaction_step::Transaction {
     let state = token.pessimistic.clone().unwrap_or_default();
     transaction_step::Transaction {
         id: Some(TransactionId::new(token.id).into()),
@@ -186,104 +177,11 @@ fn not_pessimistic() -> Failure {
     Failure::invalid("token", message)
 }
 
-/// Commits a pessimistic transaction. The writes of `input`, if any, replace the content of its locks.
-/// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
-pub fn commit_pessimistic<'a>(
-    dispatcher: &'a Arc<Dispatcher>,
-    token: &'a Token,
-    now: Timestamp,
-    input: CommitInput,
-    deadline: Instant,
-) -> BoxFuture<'a, Result<Timestamp, Failure>> {
-    Box::pin(async move {
-        let CommitInput { writes, digest, reads, is_first } = input;
-        let state = token.pessimistic.as_ref().ok_or_else(not_pessimistic)?;
-        check_commit_writes(state, &writes)?;
-        if state.primary.is_empty() {
-            return Ok(token.id);
-        }
-        let reads = reads.filter(|reads| !reads.is_empty());
-        let id = token.commit_id(digest);
-        let transaction = transaction_step::Transaction { id: Some(id.into()), ..wire(token, now) };
-        let commit =
-            PessimisticCommitter { dispatcher, token, state, id, transaction, writes, deadline };
-        let few_reads = reads.as_ref().is_none_or(ReadSet::fit_in_one_request);
-        let one_phase = if few_reads && state.keys <= ONE_PHASE_KEYS_MAX {
-            commit.one_phase(reads.as_ref()).await
-        } else {
-            Err(Failure::SeveralRanges)
-        };
-        let is_whole = !matches!(one_phase, Err(Failure::SeveralRanges));
-        let done = if is_whole { one_phase } else { commit.two_phase(reads.as_ref()).await };
-        let done = match done.or_else(|failure| commit.result_after(failure)) {
-            Err(failure) if !is_first => {
-                resolve_failed_pessimistic_commit(dispatcher, id, &state.primary, failure, deadline)
-                    .await
-            }
-            // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed.
-            Err(failure) if !is_whole || may_hide_commit(&failure) => {
-                confirm_refusal(dispatcher, id, &state.primary, failure, deadline).await
-            }
-            done => done,
-        };
-        match &done {
-            Ok(_) if is_whole => {}
-            Ok(version) => commit.resolve_in_background(*version),
-            // A read has changed, the transaction yields to another one, or its keys cannot be written. Release its locks,
-            // which would only make other transactions wait.
-            Err(
-                Failure::WriteConflict { .. }
-                | Failure::KeyLocked { .. }
-                | Failure::ReadOnly { .. }
-                | Failure::PrefixClosed { .. },
-            ) => {
-                roll_back_in_background(dispatcher, token);
-            }
-            Err(Failure::TransactionOutcomeUnknown { .. }) => {}
-            // The locks stay: the client may roll the transaction back, or try again.
-            Err(_) => {}
-        }
-        done
-    })
-}
-
-/// As [`resolve_failed_commit`]. A Commit with another token of the transaction has another id, but may have the same
-/// writes. So `failure` is returned only if none of the transaction's Commits can succeed.
-pub fn resolve_failed_pessimistic_commit<'a>(
-    dispatcher: &'a Dispatcher,
-    id: TransactionId,
-    primary: &'a Bytes,
-    failure: Failure,
-    deadline: Instant,
-) -> BoxFuture<'a, Result<Timestamp, Failure>> {
-    Box::pin(async move {
-        let failure = match resolve_failed_commit(dispatcher, id, primary, failure, deadline).await
-        {
-            done @ (Ok(_)
-            | Err(Failure::TransactionOutcomeUnknown { .. } | Failure::Invalid { .. })) => {
-                return done;
-            }
-            Err(failure) => failure,
-        };
-        Err(
-            match decide_outcome(dispatcher, TransactionId::new(id.start_ts), primary, deadline)
-                .await
-            {
-                Ok(None) => failure,
-                Ok(Some(_)) => Failure::invalid(
-                    "token",
-                    "this transaction was committed with another token or other writes",
-                ),
-                Err(_) => {
-                    Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() }
-                }
-            },
-        )
-    })
-}
-
 /// Checks the writes of a Commit as far as the token allows. The nodes check that each key is locked.
-fn check_commit_writes(state: &PessimisticState, writes: &[Write]) -> Result<(), Failure> {
+pub(super) fn check_commit_writes(
+    state: &PessimisticState,
+    writes: &[Write],
+) -> Result<(), Failure> {
     let is_covered =
         |write: &Write| state.spans.as_slice().iter().any(|it| it.contains(&write.key));
     let bytes: usize = writes.iter().map(Write::byte_size).sum();
@@ -331,7 +229,7 @@ fn record_call(state: &mut PessimisticState, writes: &[Write]) -> Result<(), Fai
 }
 
 /// Rolls a transaction back after the client has its answer.
-fn roll_back_in_background(dispatcher: &Arc<Dispatcher>, token: &Token) {
+pub(super) fn roll_back_in_background(dispatcher: &Arc<Dispatcher>, token: &Token) {
     let (background, token) = (Arc::clone(dispatcher), token.clone());
     dispatcher.spawn_background(async move {
         let deadline = Instant::now() + CLEAN_UP_TIMEOUT;
@@ -342,7 +240,7 @@ fn roll_back_in_background(dispatcher: &Arc<Dispatcher>, token: &Token) {
 }
 
 /// Rolls a transaction back, and removes its locks. Fails with `AlreadyCommitted` if the transaction has committed,
-/// and with `TransactionOutcomeUnknown` if it may have.
+/// and with `Unknown` if it may have.
 pub fn roll_back_pessimistic<'a>(
     dispatcher: &'a Arc<Dispatcher>,
     token: &'a Token,
@@ -371,102 +269,4 @@ pub fn roll_back_pessimistic<'a>(
         let decided = Decided { id, primary, version: None };
         resolve_spans(dispatcher, decided, state.spans.as_slice(), deadline).await
     })
-}
-
-struct PessimisticCommitter<'a> {
-    dispatcher: &'a Arc<Dispatcher>,
-    token: &'a Token,
-    state: &'a PessimisticState,
-    id: TransactionId,
-    transaction: transaction_step::Transaction,
-    writes: Vec<Write>,
-    deadline: Instant,
-}
-
-impl PessimisticCommitter<'_> {
-    fn result_after(&self, failure: Failure) -> Result<Timestamp, Failure> {
-        match failure {
-            Failure::AlreadyCommitted { version } => Ok(version),
-            Failure::OutcomeUnknown { .. } => Err(Failure::TransactionOutcomeUnknown {
-                id: self.token.id,
-                primary: self.state.primary.clone(),
-            }),
-            failure => Err(failure),
-        }
-    }
-
-    fn locked_span(&self, start: &Bytes, end: &Bytes) -> LockedSpan {
-        let transaction = Some(self.transaction.clone());
-        let span = Span { start: start.clone(), end: end.clone() };
-        let inside = self.writes.iter().filter(|write| span.contains(&write.key));
-        let writes = inside.map(Write::to_wire).collect();
-        LockedSpan { transaction, start: span.start, end: span.end, writes, ..Default::default() }
-    }
-
-    /// One-phase commit, if all spans lie in one range.
-    async fn one_phase(&self, reads: Option<&ReadSet>) -> Result<Timestamp, Failure> {
-        let spans = self.state.spans.as_slice();
-        let Some((Span { start, .. }, Span { end, .. })) = spans.first().zip(spans.last()) else {
-            return Ok(self.token.id);
-        };
-        let parts = self.state.spans.to_wire();
-        let own = LockedSpan {
-            parts,
-            reads: reads.map(ReadSet::to_wire),
-            ..self.locked_span(start, end)
-        };
-        let (first, upper) = (start.clone(), KeyBound::Excluded(end.clone()));
-        let (first, upper) = match reads {
-            Some(reads) => reads.extend_bounds(first, upper),
-            None => (first, upper),
-        };
-        let step = TransactionStep { first, upper, kind: Kind::CommitSpan(own) };
-        let result = execute_step(self.dispatcher, step, self.deadline).await?;
-        Ok(Timestamp(result.version))
-    }
-
-    async fn two_phase(&self, reads: Option<&ReadSet>) -> Result<Timestamp, Failure> {
-        let prewrite =
-            |start: &Bytes, end: &Bytes| Kind::PrewriteSpan(self.locked_span(start, end));
-        let spans = self.state.spans.as_slice();
-        for_each_range(self.dispatcher, spans, self.deadline, &prewrite)
-            .await
-            .map_err(undecided)?;
-        loop {
-            let version = self.dispatcher.timestamp(self.deadline).await?;
-            if let Some(reads) = reads {
-                let check = ReadCheck {
-                    dispatcher: self.dispatcher,
-                    id: self.id,
-                    snapshot: self.token.read_version(),
-                    version,
-                    waits_for_older: false,
-                    deadline: self.deadline,
-                };
-                check.run(reads).await.map_err(undecided)?;
-            }
-            let (id, primary, spans) = (self.id, &self.state.primary, &self.state.spans);
-            match commit_primary(self.dispatcher, id, primary, version, spans, self.deadline).await
-            {
-                Err(Failure::CommitTooEarly { .. }) => {}
-                done => return done,
-            }
-        }
-    }
-
-    /// Resolves the remaining intents after the client has its answer.
-    fn resolve_in_background(&self, version: Timestamp) {
-        let (dispatcher, id, state) = (Arc::clone(self.dispatcher), self.id, self.state.clone());
-        self.dispatcher.spawn_background(async move {
-            let deadline = Instant::now() + CLEAN_UP_TIMEOUT.max(INTENT_LIFETIME);
-            let resolved = async {
-                let decided = Decided { id, primary: &state.primary, version: Some(version) };
-                resolve_spans(&dispatcher, decided, state.spans.as_slice(), deadline).await?;
-                mark_in_background(&dispatcher, id, &state.primary, version, deadline).await
-            };
-            if let Err(error) = resolved.await {
-                tracing::debug!(%error, %id, "some intents of a transaction were not resolved");
-            }
-        });
-    }
 }

@@ -4,13 +4,14 @@
 
 use super::batch_size::{BatchLimits, BatchSize};
 use super::steps::execute_step;
-use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
+use crate::dispatch::{Dispatcher, KeyBound, StepError, TransactionStep};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, FuturesUnordered, StreamExt as _};
 use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::transaction_step::Kind;
+use rangedb_service::Budget;
 use rangedb_types::{Span, is_before_end, reaches};
 use tokio::time::Instant;
 
@@ -174,10 +175,10 @@ pub(super) async fn for_each_batch<T: Keyed>(
     dispatcher: &Dispatcher,
     items: &[T],
     wanted: Vec<usize>,
-    deadline: Instant,
+    budget: Budget,
     step: &(dyn Fn(&[usize]) -> Kind + Sync),
 ) -> BatchResults {
-    for_each_batch_paced(dispatcher, items, wanted, true, deadline, step).await
+    for_each_batch_paced(dispatcher, items, wanted, true, budget, step).await
 }
 
 /// As [`for_each_batch`], but pacing is optional. Without `is_paced`, even the batches of large writes are sent
@@ -187,10 +188,10 @@ pub(super) async fn for_each_batch_paced<T: Keyed>(
     items: &[T],
     wanted: Vec<usize>,
     is_paced: bool,
-    deadline: Instant,
+    budget: Budget,
     step: &(dyn Fn(&[usize]) -> Kind + Sync),
 ) -> BatchResults {
-    let steps = BatchRunner { dispatcher, items, deadline, step };
+    let steps = BatchRunner { dispatcher, items, budget, step };
     let mut results = Vec::new();
     let done = if is_paced && is_large(items, &wanted) {
         Box::pin(steps.run_paced(&wanted, &mut results)).await
@@ -204,7 +205,7 @@ pub(super) async fn for_each_batch_paced<T: Keyed>(
 struct BatchRunner<'a, T> {
     dispatcher: &'a Dispatcher,
     items: &'a [T],
-    deadline: Instant,
+    budget: Budget,
     step: &'a (dyn Fn(&[usize]) -> Kind + Sync),
 }
 
@@ -226,15 +227,16 @@ impl<T: Keyed> BatchRunner<'_, T> {
     ) -> Result<(), Failure> {
         let mut left = wanted;
         for _ in 0..REGROUPINGS_MAX {
-            let parts =
-                Batcher::new(self.dispatcher, self.deadline).all_batches(self.items, &left).await?;
+            let parts = Batcher::new(self.dispatcher, self.budget.deadline)
+                .all_batches(self.items, &left)
+                .await?;
             left = self.run_all(parts, done).await?;
             if left.is_empty() {
                 return Ok(());
             }
             left.sort_unstable();
         }
-        Err(Failure::SeveralRanges)
+        Err(StepError::SeveralRanges.into())
     }
 
     /// Executes batches concurrently, within [`IN_FLIGHT`]. Returns the indexes of the items that must be divided again
@@ -257,7 +259,7 @@ impl<T: Keyed> BatchRunner<'_, T> {
             let Some((result, part)) = running.next().await else { return Ok(left) };
             (keys, bytes) = (keys - keys_of(&part), bytes - self.bytes_of(&part));
             match result {
-                Err(Failure::SeveralRanges) => left.extend(part),
+                Err(StepError::SeveralRanges) => left.extend(part),
                 result => done.push((part, result?)),
             }
         }
@@ -267,7 +269,7 @@ impl<T: Keyed> BatchRunner<'_, T> {
     async fn run_paced(&self, mut left: &[usize], done: &mut Results) -> Result<(), Failure> {
         let mut batch_size = BatchSize::new(self.dispatcher.nodes.longest_round_trip());
         while !left.is_empty() {
-            let mut batcher = Batcher::new(self.dispatcher, self.deadline);
+            let mut batcher = Batcher::new(self.dispatcher, self.budget.deadline);
             let (mut parts, mut keys, mut bytes) = (Vec::new(), 0, 0);
             while !left.is_empty() && keys < IN_FLIGHT.keys && batch_size.has_room(keys, bytes) {
                 let count = batcher.next_batch(self.items, left, batch_size.limits()).await?;
@@ -284,12 +286,12 @@ impl<T: Keyed> BatchRunner<'_, T> {
         Ok(())
     }
 
-    async fn execute(&self, part: &[usize]) -> Result<TransactionStepResult, Failure> {
+    async fn execute(&self, part: &[usize]) -> Result<TransactionStepResult, StepError> {
         let key = |index: usize| self.items[index].key().clone();
         let (first, last) = (key(part[0]), key(part[part.len() - 1]));
         let step =
             TransactionStep { first, upper: KeyBound::Included(last), kind: (self.step)(part) };
-        execute_step(self.dispatcher, step, self.deadline).await
+        execute_step(self.dispatcher, step, self.budget).await
     }
 }
 
@@ -298,13 +300,13 @@ impl<T: Keyed> BatchRunner<'_, T> {
 pub(super) async fn for_each_range(
     dispatcher: &Dispatcher,
     spans: &[Span<Bytes>],
-    deadline: Instant,
+    budget: Budget,
     step: &(dyn Fn(&Bytes, &Bytes) -> Kind + Sync),
 ) -> Result<(), Failure> {
     for spans in spans.chunks(KEYS_PER_YIELD) {
         let mut running = FuturesOrdered::new();
-        for part in cut_at_ranges(dispatcher, spans, deadline).await? {
-            running.push_back(for_each_page(dispatcher, part, deadline, step));
+        for part in cut_at_ranges(dispatcher, spans, budget.deadline).await? {
+            running.push_back(for_each_page(dispatcher, part, budget, step));
             if running.len() == SPAN_STEPS_MAX {
                 running.next().await.transpose()?;
             }
@@ -339,22 +341,23 @@ async fn cut_at_ranges(
 async fn for_each_page(
     dispatcher: &Dispatcher,
     Span { mut start, end }: Span<Bytes>,
-    deadline: Instant,
+    budget: Budget,
     step: &(dyn Fn(&Bytes, &Bytes) -> Kind + Sync),
 ) -> Result<(), Failure> {
     let mut regroupings = 0;
     loop {
-        let range_end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await?;
+        let range_end =
+            dispatcher.range_end(&KeyPosition::At(start.clone()), budget.deadline).await?;
         let is_last = reaches(&range_end, &end);
         let part_end = if is_last { end.clone() } else { range_end };
         let upper = KeyBound::Excluded(part_end.clone());
         let step = TransactionStep { first: start.clone(), upper, kind: step(&start, &part_end) };
-        match execute_step(dispatcher, step, deadline).await {
+        match execute_step(dispatcher, step, budget).await {
             Ok(TransactionStepResult { resume: Some(resume), .. }) => start = resume,
             Ok(_) if is_last => return Ok(()),
             Ok(_) => start = part_end,
-            Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => regroupings += 1,
-            Err(failure) => return Err(failure),
+            Err(StepError::SeveralRanges) if regroupings < REGROUPINGS_MAX => regroupings += 1,
+            Err(error) => return Err(error.into()),
         }
     }
 }

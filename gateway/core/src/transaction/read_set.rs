@@ -6,8 +6,8 @@ use crate::dispatch::{Dispatcher, KeyBound};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, CheckReads, Kind};
+use rangedb_service::Budget;
 use rangedb_types::{Span, Timestamp, Touching, TransactionId, merge_spans};
-use tokio::time::Instant;
 
 /// Maximum number and size of reads that are checked by a one-phase commit, if they lie in the range of its writes.
 const ONE_REQUEST_READS_MAX: usize = 1_000;
@@ -92,7 +92,7 @@ pub(super) struct ReadCheck<'a> {
     /// True if the check waits for older transactions and yields to younger ones. Must match the transaction's
     /// prewrites.
     pub(super) waits_for_older: bool,
-    pub(super) deadline: Instant,
+    pub(super) budget: Budget,
 }
 
 impl ReadCheck<'_> {
@@ -104,15 +104,14 @@ impl ReadCheck<'_> {
         };
         let all = (0..reads.keys.len()).collect();
         let keys = async {
-            let done =
-                for_each_batch(self.dispatcher, &reads.keys, all, self.deadline, &step).await;
+            let done = for_each_batch(self.dispatcher, &reads.keys, all, self.budget, &step).await;
             done.failure.map_or(Ok(()), Err)
         };
         let step = |start: &Bytes, end: &Bytes| {
             let span = transaction_step::Span { start: start.clone(), end: end.clone() };
             Kind::CheckReads(CheckReads { spans: vec![span], ..self.wire() })
         };
-        let spans = for_each_range(self.dispatcher, &reads.spans, self.deadline, &step);
+        let spans = for_each_range(self.dispatcher, &reads.spans, self.budget, &step);
         futures::future::try_join(keys, spans).await.map(drop)
     }
 

@@ -1,114 +1,103 @@
-//! Retries a transaction that the gateway runs itself, such as a batch, after conflicts and until the deadline of its
-//! call.
+//! Runs a transaction of the gateway's own, such as a batch, again after conflicts (`docs/internals/contention.md`).
 
-use super::contender::Loser;
+use super::loser::Loser;
+use super::retry_token::LostAttempts;
 use crate::admission::CountedCall;
 use crate::backoff::Backoff;
-use crate::dispatch::AttemptFailures;
 use crate::errors::Failure;
-use rangedb_types::Timestamp;
+use rangedb_service::Budget;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// The pauses of a transaction that cannot wait for its turn in a queue.
 const PAUSE_FIRST: Duration = Duration::from_millis(4);
-pub(super) const PAUSE_MAX: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// The attempts of one call. The caller decides which failures are conflicts, because that depends on what its
-/// transaction has read.
-pub struct Restarts {
-    backoff: Backoff,
-    failures: AttemptFailures,
-    attempt_began: Instant,
-    deadline: Instant,
-    /// The transaction whose intent has ended the last attempt.
-    last_holder: Option<Timestamp>,
-    /// The number of lost attempts, which decides when to reserve. Consecutive losses to the same transaction count
-    /// once: a reservation would not end that transaction, and would only make other writers wait for it too.
-    pub losses: usize,
+/// The failure of one attempt of a transaction.
+pub struct Setback {
+    pub failure: Failure,
+    /// Present after a conflict against which waiting for a turn helps.
+    pub loser: Option<Loser>,
 }
 
-impl Restarts {
-    /// Creates the state for a call whose first attempt begins now.
-    pub fn new(deadline: Instant) -> Self {
-        Self::with_pauses_up_to(PAUSE_MAX, deadline)
+impl From<Failure> for Setback {
+    fn from(failure: Failure) -> Self {
+        Self { failure, loser: None }
     }
+}
 
-    pub fn with_pauses_up_to(pause_max: Duration, deadline: Instant) -> Self {
-        let attempt_began = Instant::now();
-        Self {
-            backoff: Backoff::new(PAUSE_FIRST, pause_max),
-            failures: AttemptFailures::new(attempt_began, deadline),
-            attempt_began,
-            deadline,
-            last_holder: None,
-            losses: 0,
+impl From<Setback> for Failure {
+    fn from(setback: Setback) -> Self {
+        setback.failure
+    }
+}
+
+/// Repeats `attempt` while it ends in a conflict and the budget allows waiting. Between two attempts, the transaction
+/// waits for its turn, or else pauses. An attempt gets the number of lost ones, which decides whether it reserves.
+pub async fn restart_after_conflicts<T, F: Future<Output = Result<T, Setback>>>(
+    budget: Budget,
+    mut attempt: impl FnMut(u32) -> F,
+) -> Result<T, Failure> {
+    let (mut lost, mut last_holder) = (LostAttempts::default(), None);
+    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    loop {
+        let began = Instant::now();
+        let Setback { failure, loser } = match attempt(lost.count).await {
+            Err(setback) if setback.failure.is_conflict() => setback,
+            done => return done.map_err(Failure::from),
+        };
+        // Losses to the same transaction count once: a reservation would not end that transaction, and would only
+        // make other writers wait for it too.
+        let holder = if let Failure::KeyLocked { id, .. } = failure { Some(id) } else { None };
+        if holder.is_none() || holder != last_holder {
+            lost = lost.and(loser.as_ref().map(Loser::id).unwrap_or_default());
         }
-    }
-
-    /// Records a conflict, and waits before the next attempt: for the loser's turn if it can queue, and otherwise for a
-    /// backoff. Fails if that leaves no time for an attempt. `round_trip` is the longest between servers.
-    pub async fn after(
-        &mut self,
-        conflict: Failure,
-        loser: Option<Loser>,
-        round_trip: Duration,
-    ) -> Result<(), Failure> {
-        let resume = Instant::now() + self.pause_for(conflict)?;
-        let is_queued = match loser {
-            Some(loser) => {
-                let turn = loser.wait_for_turn(self.attempt_began.elapsed(), self.deadline);
-                CountedCall::current().wait_for_key(turn).await
-            }
+        last_holder = holder;
+        let resume = budget.waits_end.min(Instant::now() + backoff.pause());
+        let turn = loser.map(|it| it.wait_for_turn(lost, began.elapsed(), budget.waits_end));
+        let is_queued = match turn {
+            Some(turn) => CountedCall::current().wait_for_key(turn).await,
             None => false,
         };
         if !is_queued {
             sleep_until(resume).await;
         }
-        self.at_once();
-        self.failures.check_time_after_conflict(|| round_trip)
-    }
-
-    /// Records a conflict, and returns the pause before the next attempt, which the caller takes itself. Fails if the
-    /// pause would reach the deadline.
-    pub fn pause_for(&mut self, conflict: Failure) -> Result<Duration, Failure> {
-        let holder = if let Failure::KeyLocked { id, .. } = conflict { Some(id) } else { None };
-        self.losses += usize::from(holder.is_none() || holder != self.last_holder);
-        self.last_holder = holder;
-        let (failure, pause) = (self.failure(conflict), self.backoff.pause());
-        if Instant::now() + pause >= self.deadline { Err(failure) } else { Ok(pause) }
-    }
-
-    /// Records that the next attempt begins now.
-    pub fn at_once(&mut self) {
-        self.attempt_began = Instant::now();
-    }
-
-    /// The failure to report if the attempt that has just failed is the last one.
-    pub fn failure(&mut self, failure: Failure) -> Failure {
-        self.failures.add(self.attempt_began, failure)
+        if !budget.may_wait() {
+            return Err(failure);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_types::Timestamp;
+    use std::future::ready;
 
     #[tokio::test(start_paused = true)]
-    async fn conflicts_are_retried_until_the_deadline_and_then_reported() {
-        let (pause, deadline) =
-            (Duration::from_millis(10), Instant::now() + Duration::from_secs(1));
-        let mut restarts = Restarts::with_pauses_up_to(pause, deadline);
-        let overwritten = Failure::WriteConflict { key: "k".into(), version: Timestamp(1) };
-        assert_eq!(restarts.after(overwritten, None, Duration::ZERO).await, Ok(()));
-        assert_eq!(restarts.after(Failure::Aborted, None, Duration::ZERO).await, Ok(()));
-        for _ in 0..3 {
-            let locked = Failure::KeyLocked { key: "k".into(), id: Timestamp(2) };
-            assert_eq!(restarts.after(locked, None, Duration::ZERO).await, Ok(()));
-        }
-        assert_eq!(restarts.losses, 3, "one holder counts once");
-        while restarts.after(Failure::Aborted, None, Duration::ZERO).await.is_ok() {}
-        let lacked_time = Failure::PlacementUnavailable { why: String::new() };
-        assert_eq!(restarts.failure(lacked_time), Failure::Aborted);
+    async fn conflicts_are_retried_until_the_waits_end_and_one_holder_counts_once() {
+        let budget = Budget::from(Instant::now() + Duration::from_secs(5));
+        let locked = Failure::KeyLocked { key: "k".into(), id: Timestamp(2) };
+        let mut seen = Vec::new();
+        let ended = restart_after_conflicts(budget, |losses| {
+            assert!(budget.may_wait());
+            seen.push(losses);
+            let conflict = if seen.len() <= 2 { Failure::Aborted } else { locked.clone() };
+            ready(Err::<(), _>(conflict.into()))
+        });
+        assert_eq!(ended.await, Err(locked));
+        assert_eq!(seen[..6], [0, 1, 2, 3, 3, 3]);
+        assert!(!budget.may_wait() && Instant::now() < budget.deadline);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_that_may_have_committed_is_not_repeated() {
+        let unknown = Failure::unknown_transaction(Timestamp(1), "k".into());
+        let budget = Budget::from(Instant::now() + Duration::from_secs(5));
+        let ended = restart_after_conflicts(budget, |losses| {
+            assert_eq!(losses, 0);
+            ready(Err::<(), _>(unknown.clone().into()))
+        });
+        assert_eq!(ended.await, Err(unknown));
     }
 }

@@ -7,15 +7,15 @@
 use super::range_batches::Keyed as _;
 use super::steps::execute_step;
 use super::write::Write;
-use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
+use crate::dispatch::{Dispatcher, KeyBound, StepError, TransactionStep};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
+use rangedb_service::Budget;
 use rangedb_types::{Random as _, Timestamp, TransactionId, is_before_end};
-use tokio::time::Instant;
 
 /// Limits of a run, which blocks other writes of its span; a single value may be larger.
 ///
@@ -45,7 +45,7 @@ pub fn write_runs<'a>(
     snapshot: Timestamp,
     writes: &'a [Write],
     options: RunOptions,
-    deadline: Instant,
+    budget: Budget,
 ) -> BoxFuture<'a, Result<Timestamp, Failure>> {
     Box::pin(async move {
         // The digest only has to differ from that of another call with this snapshot.
@@ -59,28 +59,30 @@ pub fn write_runs<'a>(
                 && let Some(part) = undivided.pop()
             {
                 let Some(first) = part.first() else { continue };
-                let end =
-                    dispatcher.range_end(&KeyPosition::At(first.key.clone()), deadline).await?;
+                let end = dispatcher
+                    .range_end(&KeyPosition::At(first.key.clone()), budget.deadline)
+                    .await?;
                 let (run, rest) = part.split_at(run_length(part, &end));
                 undivided.push(rest);
-                running.push(commit_run(dispatcher, id, run, options, deadline));
+                running.push(commit_run(dispatcher, id, run, options, budget));
             }
             let Some((run, committed)) = running.next().await else { return Ok(version) };
             match committed {
-                Ok(at) | Err(Failure::AlreadyCommitted { version: at }) => {
+                Ok(at) | Err(StepError::Failed(Failure::AlreadyCommitted { version: at })) => {
                     version = version.max(at)
                 }
-                Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => {
+                Err(StepError::SeveralRanges) if regroupings < REGROUPINGS_MAX => {
                     regroupings += 1;
                     undivided.push(run);
                 }
                 // The token is refused if a copy of this call has written a key of the run. That copy may have divided the
                 // keys differently, so the other keys are in doubt.
-                Err(Failure::OutcomeUnknown { .. } | Failure::Invalid { field: "token", .. }) => {
-                    let primary = run[0].key.clone();
-                    return Err(Failure::TransactionOutcomeUnknown { id: snapshot, primary });
+                Err(StepError::Failed(
+                    Failure::Unknown(_) | Failure::Invalid { field: "token", .. },
+                )) => {
+                    return Err(Failure::unknown_transaction(snapshot, run[0].key.clone()));
                 }
-                Err(failure) => return Err(failure),
+                Err(error) => return Err(error.into()),
             }
         }
     })
@@ -104,8 +106,8 @@ async fn commit_run<'a>(
     id: TransactionId,
     run: &'a [Write],
     options: RunOptions,
-    deadline: Instant,
-) -> (&'a [Write], Result<Timestamp, Failure>) {
+    budget: Budget,
+) -> (&'a [Write], Result<Timestamp, StepError>) {
     let (first, last) = (run[0].key.clone(), run[run.len() - 1].key.clone());
     let transaction = transaction_step::Transaction {
         id: Some(id.into()),
@@ -124,7 +126,7 @@ async fn commit_run<'a>(
         reads: None,
     });
     let step = TransactionStep { first, upper: KeyBound::Included(last), kind };
-    let result = execute_step(dispatcher, step, deadline).await;
+    let result = execute_step(dispatcher, step, budget).await;
     (run, result.map(|result| Timestamp(result.version)))
 }
 

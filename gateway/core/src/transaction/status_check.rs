@@ -128,7 +128,7 @@ impl StatusCheck<'_> {
             })
         };
         let all = (0..keys.len()).collect();
-        let done = for_each_batch(self.dispatcher, &keys, all, self.deadline, &step).await;
+        let done = for_each_batch(self.dispatcher, &keys, all, self.deadline.into(), &step).await;
         if let Some(failure) = done.failure {
             return Err(failure);
         }
@@ -167,7 +167,7 @@ impl StatusCheck<'_> {
             commit_primary(self.dispatcher, id, primary, version, &spans, self.deadline).await;
         let version = match committed {
             Ok(version) => version,
-            Err(failure) => return self.outcome_after(failure),
+            Err(error) => return self.outcome_after(error.into()),
         };
         if resolve_others && let Err(error) = self.resolve_secondaries(keys, version).await {
             // The transaction is committed regardless. Transactions that encounter the remaining intents resolve them.

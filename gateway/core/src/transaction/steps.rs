@@ -3,13 +3,16 @@
 use super::condensed_spans::CondensedSpans;
 use super::range_batches::{for_each_batch, for_each_range};
 use super::write::Write;
-use crate::dispatch::{Dispatcher, Execution, KeyBound, Operation, Resolution, TransactionStep};
+use crate::dispatch::{
+    Dispatcher, Execution, KeyBound, Operation, Resolution, StepError, TransactionStep,
+};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::{Intent, TransactionStepResult};
+use rangedb_service::Budget;
 use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -19,13 +22,23 @@ use wire::transaction_step::{self, Kind};
 pub(super) async fn execute_step(
     dispatcher: &Dispatcher,
     step: TransactionStep,
+    budget: Budget,
+) -> Result<TransactionStepResult, StepError> {
+    let execution = Execution::new(Instant::now(), budget, true);
+    match dispatcher.execute_step(&Operation::TransactionStep(step), execution).await?.answer {
+        Answer::TransactionStep(result) => Ok(result),
+        _ => Err(Failure::unexpected_answer().into()),
+    }
+}
+
+/// Executes a step on one key.
+pub(super) async fn execute_at(
+    dispatcher: &Dispatcher,
+    key: &Bytes,
+    kind: Kind,
     deadline: Instant,
 ) -> Result<TransactionStepResult, Failure> {
-    let execution = Execution::new(Instant::now(), deadline, true);
-    match dispatcher.execute(&Operation::TransactionStep(step), execution).await?.answer {
-        Answer::TransactionStep(result) => Ok(result),
-        _ => Err(Failure::unexpected_answer()),
-    }
+    Ok(execute_step(dispatcher, single_key_step(key, kind), deadline.into()).await?)
 }
 
 pub(super) fn single_key_step(key: &Bytes, kind: Kind) -> TransactionStep {
@@ -39,9 +52,7 @@ pub(super) async fn primary_status(
     query: transaction_step::CheckStatus,
     deadline: Instant,
 ) -> Result<State, Failure> {
-    let result =
-        execute_step(dispatcher, single_key_step(primary, Kind::CheckStatus(query)), deadline)
-            .await?;
+    let result = execute_at(dispatcher, primary, Kind::CheckStatus(query), deadline).await?;
     result.state.and_then(|state| state.state).ok_or_else(Failure::unexpected_answer)
 }
 
@@ -54,12 +65,12 @@ pub(super) async fn commit_primary(
     version: Timestamp,
     spans: &CondensedSpans,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
+) -> Result<Timestamp, StepError> {
     let step = commit(id, (key, &[]), version, spans);
-    match execute_step(dispatcher, step.into(), deadline).await {
+    match execute_step(dispatcher, step.into(), deadline.into()).await {
         Ok(_) => Ok(version),
-        Err(Failure::AlreadyCommitted { version }) => Ok(version),
-        Err(failure) => Err(failure),
+        Err(StepError::Failed(Failure::AlreadyCommitted { version })) => Ok(version),
+        Err(error) => Err(error),
     }
 }
 
@@ -78,15 +89,14 @@ pub(super) async fn commit_primary_with(
     if dispatcher.try_resolve(step(), deadline).await {
         return Ok(count);
     }
-    match Box::pin(execute_step(dispatcher, step().into(), deadline)).await {
+    match Box::pin(execute_step(dispatcher, step().into(), deadline.into())).await {
         Ok(result) if result.secondaries_committed => Ok(count),
-        Ok(_) | Err(Failure::AlreadyCommitted { .. }) => Ok(0),
-        Err(Failure::SeveralRanges) => {
-            Box::pin(commit_primary(dispatcher, id, primary, version, spans, deadline))
-                .await
-                .map(|_| 0)
+        Ok(_) | Err(StepError::Failed(Failure::AlreadyCommitted { .. })) => Ok(0),
+        Err(StepError::SeveralRanges) => {
+            Box::pin(commit_primary(dispatcher, id, primary, version, spans, deadline)).await?;
+            Ok(0)
         }
-        Err(failure) => Err(failure),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -117,7 +127,7 @@ pub(super) async fn roll_back_key(
 ) -> Result<(), Failure> {
     let kind =
         Kind::Rollback(transaction_step::Rollback { id: Some(id.into()), keys: vec![key.clone()] });
-    execute_step(dispatcher, single_key_step(key, kind), deadline).await.map(|_| ())
+    execute_at(dispatcher, key, kind, deadline).await.map(drop)
 }
 
 /// A transaction whose primary is resolved.
@@ -165,7 +175,7 @@ pub(super) async fn resolve_keys(
     let step =
         |part: &[usize]| decided.keys_step(part.iter().map(|at| keys[*at].clone()).collect());
     let all = (0..keys.len()).collect();
-    for_each_batch(dispatcher, keys, all, deadline, &step).await.failure.map_or(Ok(()), Err)
+    for_each_batch(dispatcher, keys, all, deadline.into(), &step).await.failure.map_or(Ok(()), Err)
 }
 
 /// Resolves an intent of a transaction whose primary is resolved.
@@ -178,8 +188,8 @@ pub(super) async fn resolve_intent(
     let decided = Decided::of(intent, version);
     match &intent.span_end {
         None => {
-            let step = single_key_step(&intent.key, decided.keys_step(vec![intent.key.clone()]));
-            execute_step(dispatcher, step, deadline).await.map(|_| ())
+            let step = decided.keys_step(vec![intent.key.clone()]);
+            execute_at(dispatcher, &intent.key, step, deadline).await.map(drop)
         }
         Some(end) => {
             let span = Span { start: intent.key.clone(), end: end.clone() };
@@ -196,7 +206,7 @@ pub(super) async fn resolve_spans(
     deadline: Instant,
 ) -> Result<(), Failure> {
     let resolve = |start: &Bytes, end: &Bytes| decided.span_step(start, end);
-    for_each_range(dispatcher, spans, deadline, &resolve).await
+    for_each_range(dispatcher, spans, deadline.into(), &resolve).await
 }
 
 /// Records at the primary that all other keys of a committed transaction are resolved.
@@ -207,7 +217,7 @@ pub(super) async fn mark_resolved(
     version: Timestamp,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    execute_step(dispatcher, mark(id, primary, version).into(), deadline).await.map(|_| ())
+    execute_at(dispatcher, primary, mark(id, primary, version).kind, deadline).await.map(drop)
 }
 
 /// As [`mark_resolved`], but lets the range's resolver batch the step with those of other transactions.
@@ -244,7 +254,7 @@ pub(super) fn transaction_of(intent: &Intent) -> TransactionId {
 /// the primary decides.
 pub(super) fn undecided(failure: Failure) -> Failure {
     match failure {
-        Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
+        Failure::Unknown(_) => Failure::RangeUnavailable {
             range_id: rangedb_types::RangeId(0),
             why: "its writes could not be prewritten in time".to_owned(),
         },

@@ -6,6 +6,7 @@
 use super::condensed_spans::CondensedSpans;
 use super::digest::combine;
 use super::reservation::SpanReservation;
+use super::retry_token::LostAttempts;
 use crate::errors::Failure;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -44,6 +45,7 @@ pub struct Token {
     pub pessimistic: Option<PessimisticState>,
     /// The spans that were reserved for this attempt. Only an optimistic transaction may have a reservation.
     pub reservation: Option<SpanReservation>,
+    pub lost: LostAttempts,
 }
 
 /// The state of a pessimistic transaction.
@@ -190,6 +192,8 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
         spans: spans.map(|Span { start, end }| TokenSpan { start, end }).collect(),
         owner: token.owner.clone(),
         reservation: reservation.map_or(0, |it| it.id.0),
+        first_id: token.lost.first_id.0,
+        losses: token.lost.count,
     };
     let mut bytes = vec![FORMAT];
     bytes.extend(message.encode_to_vec());
@@ -227,6 +231,7 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
             spans: state.spans.clone(),
         }),
         pessimistic: message.pessimistic.then_some(state),
+        lost: LostAttempts { first_id: Timestamp(message.first_id), count: message.losses },
     })
 }
 
@@ -238,6 +243,7 @@ mod tests {
     fn tokens_are_verified_and_modified_ones_refused() {
         let key = |byte| hmac::Key::new(hmac::HMAC_SHA256, &[byte; 32]);
         let token = Token {
+            lost: LostAttempts { first_id: Timestamp(3), count: 2 },
             id: Timestamp(12_345),
             isolation: Isolation::Serializable,
             timeout: Duration::from_secs(60),

@@ -12,6 +12,7 @@ use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
 use rangedb_proto::internal::v1::transaction_step::{CheckIntents, Kind};
 use rangedb_proto::internal::v1::{CheckWriteGuardsRequest, CheckWriteGuardsResponse};
+use rangedb_service::Budget;
 use rangedb_types::{NodeId, RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,10 +64,10 @@ pub async fn await_earlier_writes(
         Kind::CheckIntents(CheckIntents { start: start.clone(), end: end.clone(), version })
     };
     let spans = [Span::<Bytes>::from(span.clone())];
-    let checked = Box::pin(for_each_range(dispatcher, &spans, deadline, &step)).await;
+    let checked = Box::pin(for_each_range(dispatcher, &spans, deadline.into(), &step)).await;
     checked.map_err(|failure| match failure {
         // `CheckIntents` writes nothing, so a missing answer only means that the range is unavailable.
-        Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
+        Failure::Unknown(_) => Failure::RangeUnavailable {
             range_id: RangeId(0),
             why: "its open transactions could not be checked".to_owned(),
         },
@@ -81,9 +82,7 @@ async fn unconfirmed_nodes(
     needs_all: bool,
     deadline: Instant,
 ) -> Result<Vec<NodeId>, Failure> {
-    let now = Instant::now();
-    // Leave a quarter of the time for the last call to placement.
-    let until = now + CONFIRMATION_TIMEOUT.min(deadline.saturating_duration_since(now) * 3 / 4);
+    let until = Budget::from(deadline).waits_end.min(Instant::now() + CONFIRMATION_TIMEOUT);
     let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     loop {
         let attempt = |channel| async move {

@@ -19,6 +19,7 @@ use prost::Message as _;
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_proto::v1::{Change, ChangeKind, PreviousValue, WatchResponse};
+use rangedb_service::budget::halfway;
 use rangedb_service::calls::{CALL_BYTES, CallReservation};
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::VecDeque;
@@ -191,8 +192,7 @@ impl Watcher {
         first: Timestamp,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let now = Instant::now();
-        let end = now + TURN_MAX.min(deadline.saturating_duration_since(now) / 2);
+        let end = halfway(deadline).min(Instant::now() + TURN_MAX);
         while self.version == first
             && let Some(until) = self.catch_up.as_ref().map(|(_, until)| *until)
         {
@@ -380,7 +380,6 @@ pub const fn is_temporary(failure: &Failure) -> bool {
         failure,
         Failure::RangeUnavailable { .. }
             | Failure::PlacementUnavailable { .. }
-            | Failure::SeveralRanges
             | Failure::KeyLocked { .. }
             | Failure::Overloaded
     )

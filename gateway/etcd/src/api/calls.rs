@@ -79,8 +79,8 @@ impl Port {
     async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
         let method = exchange.method;
         let writes = method.writes();
-        let deadline =
-            self.parts.dispatcher.deadline(&exchange.metadata, self.settings.request_timeout)?;
+        let budget =
+            self.parts.dispatcher.budget(&exchange.metadata, self.settings.request_timeout)?;
         let (request, requests) = if method.streams_requests() {
             (Bytes::new(), Some(requests))
         } else {
@@ -98,7 +98,7 @@ impl Port {
         if method.needs_root() && caller.store_user().is_some() {
             caller.may_administer()?;
         }
-        let call = &Call::new(Some(caller.clone()), deadline);
+        let call = &Call::new(Some(caller.clone()), budget);
         if method.streams_responses() {
             return self.begin_stream(exchange, (caller, call), request, requests);
         }

@@ -8,9 +8,9 @@ use axum::http::Extensions;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::{ForwardedCall, ForwardedStore};
+use rangedb_service::Budget;
 use rangedb_service::calls::CallReservation;
 use std::sync::Arc;
-use tokio::time::Instant;
 use tonic::Code;
 
 /// An encoded response with its memory, or the error of the call.
@@ -30,13 +30,13 @@ impl ForwardedPort {
         &self,
         call: &ForwardedCall,
         extensions: &Extensions,
-        deadline: Instant,
+        budget: Budget,
     ) -> Option<Answering<'_>> {
         let method = Method::of_grpc_path(&call.method).filter(|_| call.store == self.offer())?;
         let caller = self.0.parts.access.client(extensions, method.audited_name())?;
         let request = call.request.clone();
         Some(Box::pin(async move {
-            let call = Call::new(Some(caller.clone()), deadline);
+            let call = Call::new(Some(caller.clone()), budget);
             match self.0.answer_in_store(method, (&caller, &call), request).await? {
                 Answer::One { frame, memory, .. } => Ok((frame.slice(PREFIX_BYTES..), memory)),
                 Answer::Many(..) => Err(Error::other(Code::Internal, "a stream was forwarded")),

@@ -12,8 +12,8 @@ use rangedb_gateway_core::dispatch::{
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader, batch_get};
 use rangedb_gateway_core::transaction::{
-    Contender, ReadSet, ReservationGuard, ReservationPlan, Write, WriteOp, begin_attempt,
-    commit_aligned,
+    self, CommitPlan, ReadSet, ReservationGuard, ReservationPlan, Setback, Write, WriteOp,
+    begin_attempt,
 };
 use rangedb_gateway_core::watch::Hub;
 use rangedb_host::SystemRandom;
@@ -59,7 +59,7 @@ impl NativeBackend {
         version: Timestamp,
     ) -> Result<Vec<NodeValue>, Failure> {
         let operation = Operation::Get { keys: vec![key.clone()], at: self.at(version) };
-        let execution = Execution::new(Instant::now(), call.deadline, false);
+        let execution = Execution::new(Instant::now(), call.budget(), false);
         let answered = self.dispatcher.execute(&operation, execution).await?;
         call.hold(answered.reservation);
         match answered.answer {
@@ -127,20 +127,19 @@ impl NativeBackend {
         let is_one_key = writes.len() == 1
             && reads.spans.is_empty()
             && reads.keys.iter().all(|key| *key == writes[0].key);
-        let (dispatcher, deadline) = (Arc::clone(&self.dispatcher), call.deadline);
-        let contender = Contender::new(snapshot, &writes);
-        let commit =
-            async move { commit_aligned(&dispatcher, snapshot, writes, reads, deadline).await };
+        let (dispatcher, budget) = (Arc::clone(&self.dispatcher), call.budget());
+        let plan = CommitPlan::aligned(&dispatcher, snapshot, writes, reads);
+        let commit = async move { Ok(transaction::commit(&dispatcher, plan, budget).await) };
         // A commit of several keys may have intents, which would block others if it were dropped with its call.
         let committed =
             if is_one_key { commit.await } else { self.dispatcher.run_to_completion(commit).await };
-        if let Err(failure) = &committed {
-            *call.loser.lock() = contender.lose(&self.dispatcher, failure);
-        }
-        let version = committed.map_err(|failure| match failure {
-            // The safe point has passed the snapshot.
-            Failure::VersionTooOld { .. } => Error::Conflict,
-            failure => Error::from(failure),
+        let version = committed?.map_err(|Setback { failure, loser }| {
+            *call.loser.lock() = loser;
+            match failure {
+                // The safe point has passed the snapshot.
+                Failure::VersionTooOld { .. } => Error::Conflict,
+                failure => Error::from(failure),
+            }
         })?;
         self.dispatcher.timestamps.observe(version);
         Ok(version)
@@ -240,7 +239,7 @@ impl Backend for NativeBackend {
         write: ConditionalWrite,
     ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>> {
         Box::pin(async move {
-            let execution = Execution::new(Instant::now(), call.deadline, false);
+            let execution = Execution::new(Instant::now(), call.budget(), false);
             let answered = self.dispatcher.execute(&to_operation(write), execution).await;
             let version = match answered.map(|it| it.answer) {
                 Ok(Answer::Write(written)) => Timestamp(written.version),

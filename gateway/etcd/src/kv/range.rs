@@ -10,6 +10,7 @@ use crate::revision::Revisions;
 use crate::store::Store;
 use crate::wire::range_request::SortOrder;
 use crate::wire::{KeyValue, RangeRequest, RangeResponse};
+use rangedb_service::budget::halfway;
 use rangedb_types::Timestamp;
 use rangedb_types::key::next_key;
 use std::time::Duration;
@@ -58,11 +59,9 @@ impl Store {
         if self.backend.newest_timestamp().is_zero() {
             return self.backend.timestamp(call).await;
         }
-        let now = Instant::now();
-        let patience = call.deadline.saturating_duration_since(now) / 2;
         let until_lost = PLACEMENT_SILENCE_MIN.saturating_sub(self.backend.placement_silence());
         let timeout = until_lost.max(SERIALIZABLE_TIMESTAMP_TIMEOUT);
-        let brief = Call::new(None, now + patience.min(timeout));
+        let brief = Call::new(None, halfway(call.deadline).min(Instant::now() + timeout));
         match self.backend.timestamp(&brief).await {
             Err(Error::NoLeader) => Ok(self.backend.newest_timestamp()),
             fetched => fetched,

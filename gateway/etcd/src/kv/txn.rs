@@ -136,7 +136,7 @@ impl Store {
         &self,
         call: &Call,
         program: &Program,
-        conflicts: usize,
+        conflicts: u32,
     ) -> Result<(Present, ReservationGuard), Error> {
         let Some(plan) = reservation_plan(call, program, conflicts) else {
             let present = self.present(call, program.is_serializable_read()).await?;
@@ -148,7 +148,7 @@ impl Store {
     }
 }
 
-fn reservation_plan(call: &Call, program: &Program, conflicts: usize) -> Option<ReservationPlan> {
+fn reservation_plan(call: &Call, program: &Program, conflicts: u32) -> Option<ReservationPlan> {
     let spans = || {
         let mut spans = Vec::new();
         program.visit(&mut |part| spans.extend(part.access().map(|(_, it)| it.clone())));

@@ -158,7 +158,7 @@ impl Store {
     }
 
     /// A put that detaches one of the keys meanwhile writes the key, and so conflicts.
-    async fn delete_part(&self, call: &Call, id: LeaseId, conflicts: usize) -> Result<Part, Error> {
+    async fn delete_part(&self, call: &Call, id: LeaseId, conflicts: u32) -> Result<Part, Error> {
         self.revisions(call).await?;
         let (now, lease) = self.read_lease(call, id).await?;
         // The id may have been granted again.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::batch_get;
-use rangedb_gateway_core::transaction::{ReadSet, Write, WriteOp, commit_aligned};
+use rangedb_gateway_core::transaction::{CommitPlan, ReadSet, Write, WriteOp, commit};
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -55,7 +55,12 @@ pub async fn restart_history(
     deadline: Instant,
 ) -> Result<(), Failure> {
     if let Some((now, write)) = restarting_write(dispatcher, keys, revision_min, deadline).await? {
-        commit_aligned(dispatcher, now, vec![write], ReadSet::default(), deadline).await?;
+        commit(
+            dispatcher,
+            CommitPlan::aligned(dispatcher, now, vec![write], ReadSet::default()),
+            deadline.into(),
+        )
+        .await?;
     }
     Ok(())
 }

@@ -13,7 +13,9 @@ use rangedb_gateway_core::cluster::Cluster;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, first_attempt};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader};
-use rangedb_gateway_core::transaction::{ReadSet, Write, WriteOp, commit_aligned, delete_range};
+use rangedb_gateway_core::transaction::{
+    CommitPlan, ReadSet, Write, WriteOp, commit, delete_range,
+};
 use rangedb_host::Backoff;
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::AddEtcdStoreRequest;
@@ -62,13 +64,7 @@ const fn refused(message: String) -> Failure {
 
 /// True if the next attempt finds out what has happened.
 const fn is_race(failure: &Failure) -> bool {
-    matches!(
-        failure,
-        Failure::WriteConflict { .. }
-            | Failure::KeyLocked { .. }
-            | Failure::Aborted
-            | Failure::TransactionOutcomeUnknown { .. }
-    )
+    failure.is_conflict() || matches!(failure, Failure::Unknown(_))
 }
 
 impl Stores {
@@ -159,11 +155,21 @@ impl Stores {
             let done = Write { key: keys.import_progress(), write_op: WriteOp::Delete, ttl_ms: 0 };
             let first = metadata::put(&keys, metadata::beginning(imported_revision + 1, now)?);
             let writes = vec![done, first];
-            commit_aligned(dispatcher, now, writes, ReadSet::default(), deadline).await?;
+            commit(
+                dispatcher,
+                CommitPlan::aligned(dispatcher, now, writes, ReadSet::default()),
+                deadline.into(),
+            )
+            .await?;
         } else if contents == Contents::Nothing {
             let empty = ReadSet { keys: Vec::new(), spans: vec![Span::of_prefix(&prefix).into()] };
             let writes = vec![metadata::put(&keys, Metadata::new(now))];
-            commit_aligned(dispatcher, now, writes, empty, deadline).await?;
+            commit(
+                dispatcher,
+                CommitPlan::aligned(dispatcher, now, writes, empty),
+                deadline.into(),
+            )
+            .await?;
         }
         Ok(store)
     }
@@ -238,7 +244,9 @@ impl Stores {
         let request_id = Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes());
         let identity = first_attempt(request_id, self.dispatcher.timestamp(deadline).await?);
         let Span { start, end } = Span::of_prefix(prefix);
-        delete_range(&self.dispatcher, start.into(), end.into(), identity, deadline).await.map(drop)
+        delete_range(&self.dispatcher, start.into(), end.into(), identity, deadline.into())
+            .await
+            .map(drop)
     }
 }
 

@@ -206,7 +206,7 @@ pub(super) async fn restart_history(
     let restart = metadata::restarting_write(&jobs.dispatcher, keys, revision_min, deadline());
     if let Some((snapshot, write)) = restart.await? {
         let options = RunOptions { is_aligned: true, ..run.write_options() };
-        write_runs(&jobs.dispatcher, snapshot, &[write], options, deadline()).await?;
+        write_runs(&jobs.dispatcher, snapshot, &[write], options, deadline().into()).await?;
     }
     Ok(registry::renew_id(&jobs.placement, keys.prefix().clone(), deadline()).await?)
 }

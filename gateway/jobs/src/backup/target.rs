@@ -190,7 +190,8 @@ async fn write_batch(
 async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError> {
     let (dispatcher, snapshot) = (&run.jobs.dispatcher, run.timestamp_in_lease().await?);
     let deadline = deadline() + transfer_time(writes.iter().map(|it| it.key_and_size().1).sum());
-    let version = write_runs(dispatcher, snapshot, writes, run.write_options(), deadline).await?;
+    let version =
+        write_runs(dispatcher, snapshot, writes, run.write_options(), deadline.into()).await?;
     // A rewind writes only differences, so its batches rarely have all keys of their spans.
     let is_restore = matches!(run.job.task, Task::Restore(_));
     if is_restore && read_back::span_matches(dispatcher, writes, version).await {

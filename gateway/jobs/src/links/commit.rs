@@ -8,15 +8,15 @@ use bytes::Bytes;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, first_attempt};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::batch_get;
-use rangedb_gateway_core::transaction::{Restarts, Write, commit_urgent};
+use rangedb_gateway_core::transaction::{CommitPlan, Write, commit, restart_after_conflicts};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Timestamp, invariant};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The longest pause before a chunk is tried again after a conflict.
+/// The longest pause between two looks at the oracle's time.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The position of a link; `None` if it has committed nothing.
@@ -56,26 +56,23 @@ pub(super) async fn commit_chunk(
     // A two-way chunk must commit above all of its origins. Otherwise a later local write could have a version below an
     // origin: that write would win in this cluster, and lose in the other one.
     let origin = if chunk.two_way.is_some() { chunk.greatest_origin() } else { Timestamp::ZERO };
-    let mut id = await_oracle(dispatcher, origin, deadline).await?;
-    let mut restarts = Restarts::with_pauses_up_to(PAUSE_MAX, deadline);
-    loop {
-        match try_commit(dispatcher, &chunk, id, deadline).await {
-            Err(
-                failure @ (Failure::WriteConflict { .. }
-                | Failure::KeyLocked { .. }
-                | Failure::Aborted
-                | Failure::TransactionTooOld
-                | Failure::TransactionOutcomeUnknown { .. }),
-            ) => {
-                let pause = restarts.pause_for(failure)?;
-                // Fetch the next id before the pause. A chunk yields only to older transactions, which can end during
-                // the pause.
-                id = dispatcher.timestamp(deadline).await?;
-                sleep(pause).await;
-            }
-            done => return done,
+    let next_id = &AtomicU64::new(await_oracle(dispatcher, origin, deadline).await?.0);
+    let chunk = &chunk;
+    let attempt = |_| async move {
+        let id = Timestamp(next_id.load(Ordering::Relaxed));
+        let failure = match try_commit(dispatcher, chunk, id, deadline).await {
+            Ok(lost) => return Ok(lost),
+            // The position tells the next attempt whether this one has committed.
+            Err(Failure::TransactionTooOld | Failure::Unknown(_)) => Failure::Aborted,
+            Err(failure) => failure,
+        };
+        if failure.is_conflict() {
+            // The next id is fetched before the pause. A chunk yields only to older transactions, which can end during it.
+            next_id.store(dispatcher.timestamp(deadline).await?.0, Ordering::Relaxed);
         }
-    }
+        Err(failure.into())
+    };
+    restart_after_conflicts(deadline.into(), attempt).await
 }
 
 async fn try_commit(
@@ -101,8 +98,10 @@ async fn try_commit(
     // The link's position already keeps a deletion from being applied twice, so the request id only has to be unique.
     let request_id = (u128::from(chunk.link_id) << 64) | u128::from(id.0);
     let identity = first_attempt(Bytes::copy_from_slice(&request_id.to_be_bytes()), id);
-    let (deletion, link) = ((chunk.deleted_spans(), identity), Arc::new(link));
-    commit_urgent(dispatcher, id, writes, deletion, link.clone(), deadline).await?;
+    let link = Arc::new(link);
+    let plan =
+        CommitPlan::at_snapshot(dispatcher, id, writes).deleting(chunk.deleted_spans(), identity);
+    commit(dispatcher, plan.urgent(link.clone()), deadline.into()).await?;
     Ok(link.lost.load(Ordering::Relaxed))
 }
 

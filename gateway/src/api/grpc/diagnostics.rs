@@ -8,9 +8,9 @@ use rangedb_proto::v1::{
     InspectProcessRequest, InspectProcessResponse, ListContendedKeysRequest,
     ListContendedKeysResponse, ListProcessesRequest, ListProcessesResponse,
 };
+use rangedb_service::budget::halfway;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Time limit of a call without a deadline.
@@ -48,9 +48,8 @@ impl Diagnostics for DiagnosticsService {
         request: Request<ListContendedKeysRequest>,
     ) -> Result<Response<ListContendedKeysResponse>, Status> {
         let request = Authorized::check(request)?;
-        let (now, deadline) =
-            (Instant::now(), deadline::for_call(request.metadata(), INSPECT_TIMEOUT)?);
+        let deadline = deadline::for_call(request.metadata(), INSPECT_TIMEOUT)?;
         // Nodes get half of the time, so that a frozen one does not fail the call.
-        Ok(Response::new(self.0.contended_keys(now + (deadline - now) / 2).await))
+        Ok(Response::new(self.0.contended_keys(halfway(deadline)).await))
     }
 }

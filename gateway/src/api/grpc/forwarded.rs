@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use prost::{Message, Name as _};
 use rangedb_etcd::api::ForwardedPort;
-use rangedb_gateway_core::admission::{Priority, Requester, deadline};
+use rangedb_gateway_core::admission::{Priority, Requester};
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::FORWARDED_BYTES_MAX;
@@ -71,9 +71,9 @@ impl ForwardingService {
 
     /// `head` has the caller and the timeout. `None` if this gateway cannot begin the call.
     async fn answer(&self, call: &ForwardedCall, head: Request<()>) -> Option<Answered> {
-        let deadline = deadline::for_call(head.metadata(), Duration::ZERO).ok()?;
+        let budget = self.dispatcher.budget(head.metadata(), Duration::ZERO).ok()?;
         if call.store.is_some() {
-            let answering = self.etcd.as_ref()?.answer(call, head.extensions(), deadline)?;
+            let answering = self.etcd.as_ref()?.answer(call, head.extensions(), budget)?;
             return Some(answering.await.map_err(|error| {
                 let (code, message) = (error.code().into(), error.to_string());
                 Failure::relayed(PipelineError { code, message, detail: None }, false)
@@ -82,12 +82,12 @@ impl ForwardingService {
         Some(match call.method.as_str() {
             ConditionalRequest::NAME => {
                 let request = Authorized::check(decoded(call, head)?).ok()?;
-                let done = Box::pin(self.key_value.handle_conditional(request, deadline)).await;
+                let done = Box::pin(self.key_value.handle_conditional(request, budget)).await;
                 done.map(|it| (it.answer.encode_to_vec().into(), it.reservation))
             }
             DeleteRangeRequest::NAME => {
                 let request = Authorized::check(decoded(call, head)?).ok()?;
-                let done = Box::pin(self.key_value.handle_delete_range(request, deadline)).await;
+                let done = Box::pin(self.key_value.handle_delete_range(request, budget)).await;
                 done.map(|it| (it.encode_to_vec().into(), CallReservation::default()))
             }
             AcquireRequest::NAME => {
@@ -114,7 +114,7 @@ impl ForwardingService {
             leader_node_id: leader.map_or(0, NodeId::get),
             seen_version: self.dispatcher.timestamps.latest_seen().0,
             error: answered.as_ref().err().map(Failure::to_pipeline),
-            is_queued: matches!(answered, Err(Failure::Queued(_))),
+            is_queued: answered.as_ref().is_err_and(Failure::is_queued),
             ..ForwardedAnswer::default()
         };
         let (mut response, memory) = answered.unwrap_or_default();

@@ -42,6 +42,7 @@ use rangedb_proto::v1::{
     IncrementResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestContext, WatchRequest, WatchResponse,
 };
+use rangedb_service::Budget;
 use rangedb_service::calls::ResponseReservation;
 use rangedb_service::traces::{self, TraceContext};
 use rangedb_types::{Span, Timestamp, TransactionId};
@@ -106,14 +107,13 @@ impl KeyValueService {
         &self,
         method: Method,
         request: Request<T>,
-        serve: impl FnOnce(Authorized<T>, Instant) -> F,
+        serve: impl FnOnce(Authorized<T>, Budget) -> F,
     ) -> Result<Response<R>, Status> {
         let call = CallTimer::start(method);
         let served = async {
             let request = Authorized::check(request)?;
-            let deadline =
-                self.dispatcher.deadline(request.metadata(), self.limits.request_timeout)?;
-            serve(request, deadline).await
+            let budget = self.dispatcher.budget(request.metadata(), self.limits.request_timeout)?;
+            serve(request, budget).await
         };
         call.finish(served.await)
     }
@@ -168,14 +168,14 @@ impl KeyValueService {
     async fn execute(
         &self,
         operation: &Operation,
-        deadline: Instant,
+        budget: Budget,
     ) -> Result<OperationAnswer, Failure> {
-        let execution = Execution::new(Instant::now(), deadline, false);
+        let execution = Execution::new(Instant::now(), budget, false);
         self.dispatcher.execute(operation, execution).await
     }
 
-    async fn write(&self, operation: &Operation, deadline: Instant) -> Result<u64, Failure> {
-        match self.execute(operation, deadline).await?.answer {
+    async fn write(&self, operation: &Operation, budget: Budget) -> Result<u64, Failure> {
+        match self.execute(operation, budget).await?.answer {
             Answer::Write(written) => Ok(written.version),
             _ => Err(Failure::unexpected_answer()),
         }
@@ -184,21 +184,24 @@ impl KeyValueService {
     pub(super) async fn handle_delete_range(
         &self,
         request: Authorized<DeleteRangeRequest>,
-        deadline: Instant,
+        budget: Budget,
     ) -> Result<DeleteRangeResponse, Failure> {
         let (caller, request) = request.into_parts();
         validation::span(&request.start, &request.end)?;
-        let mut identity = self.identity(request.context.as_ref(), deadline).await?;
+        let mut identity = self.identity(request.context.as_ref(), budget.deadline).await?;
         if self.forwarder.is_active() {
-            let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };
+            let call = NativeCall {
+                forwarder: &self.forwarder,
+                caller: &caller,
+                deadline: budget.deadline,
+            };
             if let Some(response) = Box::pin(call.delete_range(&request, &mut identity)).await? {
                 return Ok(response);
             }
         }
         let (start, end) = (request.start, request.end);
         let dispatcher = Arc::clone(&self.dispatcher);
-        let deleting =
-            async move { delete_range(&dispatcher, start, end, identity, deadline).await };
+        let deleting = async move { delete_range(&dispatcher, start, end, identity, budget).await };
         let version = self.dispatcher.run_to_completion(deleting).await?;
         Ok(DeleteRangeResponse { version: version.0 })
     }
@@ -206,11 +209,12 @@ impl KeyValueService {
     pub(super) async fn handle_conditional(
         &self,
         request: Authorized<ConditionalRequest>,
-        deadline: Instant,
+        budget: Budget,
     ) -> Result<ReadAnswer<ConditionalResponse>, Failure> {
         let memory = RequestMemory::new(&request, &self.dispatcher);
         let (caller, request) = request.into_parts();
-        let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };
+        let call =
+            NativeCall { forwarder: &self.forwarder, caller: &caller, deadline: budget.deadline };
         if self.forwarder.is_active()
             && let Some((answer, reservation)) = Box::pin(call.conditional(&request)).await?
         {
@@ -221,7 +225,7 @@ impl KeyValueService {
         let done = async move {
             let _until_done = memory;
             let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
-            conditional.run(&dispatcher, &may_write, deadline).await
+            conditional.run(&dispatcher, &may_write, budget).await
         };
         let outcome = self.dispatcher.run_to_completion(done).await?;
         let (answer, reservation) = conditional::to_wire(outcome, &self.dispatcher.timestamps);
@@ -300,14 +304,14 @@ impl KeyValue for KeyValueService {
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        self.unary(Method::Get, request, |request, deadline| async move {
+        self.unary(Method::Get, request, |request, budget @ Budget { deadline, .. }| async move {
             let (caller, request) = request.into_parts();
             validation::key("key", &request.key)?;
             let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
             let at = outside_copies(&caller, at, |span| span.contains(&request.key))?;
             let read = |at| {
                 let operation = Operation::Get { keys: vec![request.key.clone()], at };
-                async move { self.execute(&operation, deadline).await }
+                async move { self.execute(&operation, budget).await }
             };
             let (OperationAnswer { answer, reservation, .. }, version) =
                 read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
@@ -325,7 +329,7 @@ impl KeyValue for KeyValueService {
         request: Request<BatchGetRequest>,
     ) -> Result<Response<BatchGetResponse>, Status> {
         let served = self
-            .unary(Method::BatchGet, request, |request, deadline| async move {
+            .unary(Method::BatchGet, request, |request, Budget { deadline, .. }| async move {
                 let (caller, request) = request.into_parts();
                 validation::batch_get(&request)?;
                 if request.keys.is_empty() {
@@ -349,12 +353,12 @@ impl KeyValue for KeyValueService {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.unary(Method::Put, request, |request, deadline| async move {
+        self.unary(Method::Put, request, |request, budget| async move {
             let request = request.into_inner();
             let put = validation::put("key", &request)?;
-            let identity = self.identity(request.context.as_ref(), deadline).await?;
+            let identity = self.identity(request.context.as_ref(), budget.deadline).await?;
             let operation = Operation::Put(put, identity);
-            Ok(PutResponse { version: self.write(&operation, deadline).await? })
+            Ok(PutResponse { version: self.write(&operation, budget).await? })
         })
         .await
     }
@@ -363,12 +367,12 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<DeleteResponse>, Status> {
-        self.unary(Method::Delete, request, |request, deadline| async move {
+        self.unary(Method::Delete, request, |request, budget| async move {
             let request = request.into_inner();
             let delete = validation::delete("key", &request)?;
-            let identity = self.identity(request.context.as_ref(), deadline).await?;
+            let identity = self.identity(request.context.as_ref(), budget.deadline).await?;
             let operation = Operation::Delete(delete, identity);
-            Ok(DeleteResponse { version: self.write(&operation, deadline).await? })
+            Ok(DeleteResponse { version: self.write(&operation, budget).await? })
         })
         .await
     }
@@ -377,12 +381,12 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<IncrementRequest>,
     ) -> Result<Response<IncrementResponse>, Status> {
-        self.unary(Method::Increment, request, |request, deadline| async move {
+        self.unary(Method::Increment, request, |request, budget| async move {
             let request = request.into_inner();
             let increment = validation::increment("key", &request)?;
-            let identity = self.identity(request.context.as_ref(), deadline).await?;
+            let identity = self.identity(request.context.as_ref(), budget.deadline).await?;
             let operation = Operation::Increment(increment, identity);
-            match self.execute(&operation, deadline).await?.answer {
+            match self.execute(&operation, budget).await?.answer {
                 Answer::Increment(sum) => {
                     Ok(IncrementResponse { value: sum.value, version: sum.version })
                 }
@@ -396,10 +400,10 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.unary(Method::DeleteRange, request, |request, deadline| async move {
+        self.unary(Method::DeleteRange, request, |request, budget| async move {
             // Not checked for a forwarded call, because a gateway of 0.4.0 drops the flags.
             validation::deleted_bounds(request.get_ref())?;
-            self.handle_delete_range(request, deadline).await
+            self.handle_delete_range(request, budget).await
         })
         .await
     }
@@ -408,7 +412,7 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<BatchRequest>,
     ) -> Result<Response<BatchResponse>, Status> {
-        self.unary(Method::Batch, request, |request, deadline| async move {
+        self.unary(Method::Batch, request, |request, budget @ Budget { deadline, .. }| async move {
             let mut memory = RequestMemory::new(&request, &self.dispatcher);
             let (caller, request) = request.into_parts();
             memory.reserve_elements(request.writes.len(), deadline).await?;
@@ -424,7 +428,7 @@ impl KeyValue for KeyValueService {
             let writing = async move {
                 let _until_written = memory;
                 let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
-                write_all(&dispatcher, &batches, writes, &may_write, deadline).await
+                write_all(&dispatcher, &batches, writes, &may_write, budget).await
             };
             let version = self.dispatcher.run_to_completion(writing).await?;
             Ok(BatchResponse { version: version.0 })
@@ -497,8 +501,8 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<ConditionalRequest>,
     ) -> Result<Response<ConditionalResponse>, Status> {
-        self.unary(Method::Conditional, request, |request, deadline| {
-            self.handle_conditional(request, deadline)
+        self.unary(Method::Conditional, request, |request, budget| {
+            self.handle_conditional(request, budget)
         })
         .await
         .map(ReadAnswer::response)
@@ -508,42 +512,47 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<CommitStatusRequest>,
     ) -> Result<Response<CommitStatusResponse>, Status> {
-        self.unary(Method::CommitStatus, request, |request, deadline| async move {
-            let request = request.into_inner();
-            validation::key("key", &request.key)?;
-            if request.transaction_id != 0 {
-                let id = TransactionId::new(Timestamp(request.transaction_id));
-                // The id becomes the version of a rollback record. One in the future would block the writes of its range.
-                if id.start_ts > self.dispatcher.timestamps.latest_seen()
-                    && id.start_ts > self.dispatcher.timestamp(deadline).await?
-                {
-                    let message = "the id is in the future; use one that Begin returned";
-                    return Err(Failure::invalid("transaction_id", message));
+        self.unary(
+            Method::CommitStatus,
+            request,
+            |request, budget @ Budget { deadline, .. }| async move {
+                let request = request.into_inner();
+                validation::key("key", &request.key)?;
+                if request.transaction_id != 0 {
+                    let id = TransactionId::new(Timestamp(request.transaction_id));
+                    // The id becomes the version of a rollback record. One in the future would block the writes of its range.
+                    if id.start_ts > self.dispatcher.timestamps.latest_seen()
+                        && id.start_ts > self.dispatcher.timestamp(deadline).await?
+                    {
+                        let message = "the id is in the future; use one that Begin returned";
+                        return Err(Failure::invalid("transaction_id", message));
+                    }
+                    // The transaction may have committed in a cluster from which this one was restored.
+                    if self.dispatcher.cluster.history_start.check(id.start_ts).is_err() {
+                        return Err(Failure::unknown_transaction(id.start_ts, request.key));
+                    }
+                    let version =
+                        decide_outcome(&self.dispatcher, id, &request.key, deadline).await?;
+                    let (committed, version) = (version.is_some(), version.unwrap_or_default().0);
+                    return Ok(CommitStatusResponse { committed, version });
                 }
-                // The transaction may have committed in a cluster from which this one was restored.
-                if self.dispatcher.cluster.history_start.check(id.start_ts).is_err() {
-                    let (id, primary) = (id.start_ts, request.key);
-                    return Err(Failure::TransactionOutcomeUnknown { id, primary });
+                let request_id = validation::request_id("request_id", &request.request_id)?;
+                let seen = validation::seen_version("seen_version", request.seen_version)?;
+                if self.dispatcher.cluster.history_start.check(seen).is_err() {
+                    return Err(Failure::unknown_write(request_id, seen));
                 }
-                let version = decide_outcome(&self.dispatcher, id, &request.key, deadline).await?;
-                let (committed, version) = (version.is_some(), version.unwrap_or_default().0);
-                return Ok(CommitStatusResponse { committed, version });
-            }
-            let request_id = validation::request_id("request_id", &request.request_id)?;
-            let seen = validation::seen_version("seen_version", request.seen_version)?;
-            if self.dispatcher.cluster.history_start.check(seen).is_err() {
-                return Err(Failure::OutcomeUnknown { request_id, seen });
-            }
-            let status = NodeCommitStatus { key: request.key, request_id, seen_version: seen.0 };
-            let operation = Operation::CommitStatus(status);
-            match self.execute(&operation, deadline).await?.answer {
-                Answer::CommitStatus(status) => Ok(CommitStatusResponse {
-                    committed: status.committed,
-                    version: status.version,
-                }),
-                _ => Err(Failure::unexpected_answer()),
-            }
-        })
+                let status =
+                    NodeCommitStatus { key: request.key, request_id, seen_version: seen.0 };
+                let operation = Operation::CommitStatus(status);
+                match self.execute(&operation, budget).await?.answer {
+                    Answer::CommitStatus(status) => Ok(CommitStatusResponse {
+                        committed: status.committed,
+                        version: status.version,
+                    }),
+                    _ => Err(Failure::unexpected_answer()),
+                }
+            },
+        )
         .await
     }
 

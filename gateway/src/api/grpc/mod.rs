@@ -4,7 +4,6 @@ mod admin;
 mod auth;
 mod backups;
 mod call_timer;
-mod crowded_keys;
 mod diagnostics;
 mod forwarded;
 mod key_value;

@@ -261,6 +261,7 @@ const fn of_code(code: Code) -> (StatusCode, &'static str) {
 mod tests {
     use super::*;
     use bytes::Bytes;
+    use rangedb_gateway_core::errors::UnknownOutcome;
     use rangedb_types::{RangeId, Timestamp};
 
     fn document(failure: Failure) -> serde_json::Value {
@@ -271,8 +272,7 @@ mod tests {
     fn every_advice_agrees_with_the_status() {
         let unavailable =
             Failure::RangeUnavailable { range_id: RangeId(3), why: "no leader".to_owned() };
-        let unknown =
-            Failure::OutcomeUnknown { request_id: vec![0xab; 16].into(), seen: Timestamp(9) };
+        let unknown = Failure::unknown_write(vec![0xab; 16].into(), Timestamp(9));
         let committed = Failure::AlreadyCommitted { version: Timestamp(9) };
         for (failure, status, code, retry) in [
             (Failure::invalid("key", "empty"), 400, "invalid_request", "never"),
@@ -284,7 +284,12 @@ mod tests {
             (Failure::Overloaded, 503, "overloaded", "safe"),
             (unavailable, 503, "range_unavailable", "safe"),
             (unknown, 504, "outcome_unknown", "outcome_unknown"),
-            (Failure::AnswerLost, 504, "outcome_unknown", "outcome_unknown"),
+            (
+                Failure::Unknown(UnknownOutcome::Forwarded),
+                504,
+                "outcome_unknown",
+                "outcome_unknown",
+            ),
             (Failure::StorageFull { message: String::new() }, 507, "storage_full", "never"),
             (Failure::KeyspaceFull { message: String::new() }, 507, "keyspace_full", "never"),
             (Failure::ReadOnly { message: String::new() }, 409, "read_only", "never"),
@@ -311,13 +316,14 @@ mod tests {
         let oldest = Timestamp(1 << 60);
         let gone = document(Failure::VersionTooOld { oldest });
         assert_eq!(gone["oldest_version"], "1152921504606846976");
-        let unknown =
-            Failure::OutcomeUnknown { request_id: vec![0xab; 16].into(), seen: Timestamp(9) };
+        let unknown = Failure::unknown_write(vec![0xab; 16].into(), Timestamp(9));
         assert_eq!(document(unknown)["idempotency_key"], "ab".repeat(16));
-        let transaction =
-            Failure::TransactionOutcomeUnknown { id: Timestamp(7), primary: Bytes::new() };
+        let transaction = Failure::unknown_transaction(Timestamp(7), Bytes::new());
         assert!(document(transaction).get("idempotency_key").is_none());
-        assert_eq!(document(Failure::AnswerLost)["detail"], Failure::AnswerLost.to_string());
+        assert_eq!(
+            document(Failure::Unknown(UnknownOutcome::Forwarded))["detail"],
+            UnknownOutcome::Forwarded.to_string()
+        );
     }
 
     #[test]

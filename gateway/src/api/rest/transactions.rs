@@ -174,7 +174,7 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let timeout_ms = wanted.timeout_ms.unwrap_or_default();
     let reserve = spans_to_reserve(wanted.reserve.unwrap_or_default())?;
     let (token, id, reserved) = if reserve.is_empty() {
-        let message = BeginRequest { isolation, pessimistic: false, timeout_ms };
+        let message = BeginRequest { isolation, timeout_ms, ..BeginRequest::default() };
         let begun = rest.transactions.begin(call.request(message)).await?.into_inner();
         (begun.token, begun.id, None)
     } else {

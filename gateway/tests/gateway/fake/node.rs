@@ -141,6 +141,7 @@ impl Node for FakeNode {
             kind: Some(rangedb_proto::internal::v1::node_error::Kind::NotLeader(
                 rangedb_proto::internal::v1::NotLeader { range_id, leader: None, range: None },
             )),
+            ..Default::default()
         });
         Ok(Response::new(StartConsistencyCheckResponse { range: route.range, error, index: 0 }))
     }

@@ -367,11 +367,15 @@ fn value(found: Option<&(Bytes, u64)>) -> wire::NodeValue {
 
 pub fn invalid(message: &str) -> Answer {
     let kind = Some(Kind::Invalid(wire::node_error::Invalid::default()));
-    Answer::Error(wire::NodeError { message: message.to_owned(), kind })
+    Answer::Error(wire::NodeError { message: message.to_owned(), kind, ..Default::default() })
 }
 
 pub fn refusal(kind: Kind) -> Answer {
-    Answer::Error(wire::NodeError { message: "a fake refusal".to_owned(), kind: Some(kind) })
+    Answer::Error(wire::NodeError {
+        message: "a fake refusal".to_owned(),
+        kind: Some(kind),
+        ..Default::default()
+    })
 }
 
 fn descriptor(

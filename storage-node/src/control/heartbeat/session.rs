@@ -5,6 +5,7 @@ use rangedb_host::blocking;
 use rangedb_placement_client::{
     Leader, PlacementClient, PlacementError, is_misdirected, placement_client,
 };
+use rangedb_proto::NODE_REMOVED_METADATA;
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::internal::v1::node_report::Report;
 use rangedb_proto::internal::v1::{
@@ -25,7 +26,7 @@ use tonic::{Code, Request, Status, Streaming};
 const OPEN_LIMIT: Duration = Duration::from_secs(3);
 /// Maximum number of reports that wait to be sent.
 const REPORTS_QUEUED_MAX: usize = 16;
-/// Placement of every release refuses a removed node with these words, and with a code that other refusals have too.
+/// Placement of 0.4.0 refuses a removed node with these words, and without the metadata that says so.
 const REMOVED: &str = "was removed from the cluster";
 
 /// What a node reports about itself when it registers.
@@ -64,7 +65,8 @@ impl SessionError {
         let message = status.message();
         if !is_permanent_refusal(status) {
             Self::Unreachable(format!("placement: {message}"))
-        } else if message.contains(REMOVED) {
+        } else if status.metadata().contains_key(NODE_REMOVED_METADATA) || message.contains(REMOVED)
+        {
             Self::Removed(message.to_owned())
         } else {
             Self::Refused(message.to_owned())

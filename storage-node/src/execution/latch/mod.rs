@@ -20,7 +20,6 @@ pub use scope::{Mode, Part, ReadKeys, Scope};
 
 use super::error::RequestError;
 use parking_lot::Mutex;
-use rangedb_proto::internal::KEYS_HELD;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{RequestId, invariant, planted};
 use smallvec::SmallVec;
@@ -35,7 +34,8 @@ pub const WAITING_MAX: usize = 16_384;
 
 const TOO_MANY_WAITING: RequestError =
     RequestError::Overloaded("too many writes wait for the same keys");
-pub(super) const NOT_GRANTED_IN_TIME: RequestError = RequestError::NotReady(KEYS_HELD);
+pub(super) const NOT_GRANTED_IN_TIME: RequestError =
+    RequestError::NotReady("the deadline passed while other writes held the same keys");
 
 /// The latches of one range.
 #[derive(Clone, Default)]

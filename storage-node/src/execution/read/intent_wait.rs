@@ -35,9 +35,8 @@ pub(super) async fn waiting_for_intents<T, Read: Future<Output = Result<T, Reque
         let (Some(target), Err(RequestError::KeyLocked { key, lock })) = (leader, &result) else {
             return result;
         };
-        // Half of the time is left for the gateway's status check.
-        let (now, wait) = (Instant::now(), target.limit(WAIT_MAX));
-        let until = *until.get_or_insert(now + wait.min((deadline - now) / 2));
+        let longest = Instant::now() + target.limit(WAIT_MAX);
+        let until = *until.get_or_insert(target.wait_until(deadline.min(longest)));
         if repeats == REPEATS_MAX
             || lock.span.is_some()
             || fault_point!(refuse "a read does not wait for an intent")

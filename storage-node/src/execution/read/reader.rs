@@ -322,8 +322,7 @@ impl Reader {
         if version > self.timestamps.latest_seen()
             && version > self.timestamps.get(deadline).await?
         {
-            let message = "the read version is in the future; use one that was returned";
-            return Err(RequestError::Invalid(message.to_owned()));
+            return Err(RequestError::FutureVersion);
         }
         Ok(())
     }

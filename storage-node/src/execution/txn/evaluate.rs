@@ -14,7 +14,6 @@ use rangedb_mvcc::txn::{
     prepare_write, renew, resolve, resolve_keys, roll_back, unlock, untouched_keys,
 };
 use rangedb_mvcc::{Mutation, ReadContext, Value, check_no_intents, expire};
-use rangedb_proto::internal::RECORDS_COLLECTED;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -151,7 +150,7 @@ impl TransactionStep {
     ) -> Result<(), RequestError> {
         let is_provable = id.start_ts > self.safe_point(view)
             || load_intent(&*view.snapshot, primary)?.is_some_and(|it| it.start_ts == id.start_ts);
-        if is_provable { Ok(()) } else { Err(RequestError::OutcomeUnknown(RECORDS_COLLECTED)) }
+        if is_provable { Ok(()) } else { Err(RequestError::RecordsCollected) }
     }
 
     /// The transaction that this step may commit.

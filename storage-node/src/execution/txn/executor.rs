@@ -30,7 +30,7 @@ use super::from_memory::record_proposal;
 use super::resolutions::execute_resolutions;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
-use crate::execution::error::RequestError;
+use crate::execution::error::{KEYS_AWAITED, RequestError};
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader, confirm_lease, needs_confirmation};
 use crate::execution::state::{WaitGuard, WaitKind};
@@ -41,7 +41,6 @@ use futures::FutureExt as _;
 use rangedb_host::{boxed, fault_point};
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
-use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::limits::{AWAITED_AGE_MAX, WaitTime};
 use rangedb_types::{Timestamp, planted};
 use std::slice;
@@ -57,8 +56,6 @@ const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 18 };
 /// The same behind the head of the queue, where the place delays no others yet.
 const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 22 };
-/// A commit stops waiting this long before its deadline, so that it fails with the intent instead of timing out.
-const COMMIT_TIME: WaitTime = WaitTime { millis: 300, round_trips: 2 };
 
 const TOO_MANY_WAITING: RequestError =
     RequestError::Overloaded("too many transactions wait in the range");
@@ -241,7 +238,7 @@ impl TransactionExecutor {
                 // The gateway checks the status of the holder and repeats the step.
                 let time = if is_head { HANDOVER_TIME } else { QUEUED_HANDOVER_TIME };
                 hand_over(waiter, is_head.then_some(edge), target.limit(time));
-                let others = RequestError::NotReady(KEYS_AWAITED);
+                let others = KEYS_AWAITED;
                 return Err(holder.map_or(others, |lock| RequestError::KeyLocked { key, lock }));
             }
             target.refresh()?;
@@ -319,6 +316,7 @@ impl TransactionExecutor {
         deadline: Instant,
     ) -> Result<(Latched, Option<Evaluation>), RequestError> {
         let scope = step.scope().expect("a step that writes has a scope");
+        let deadline = target.wait_until(deadline);
         if step.is_blind_commit() {
             let latch = target.state().latches.enqueue(scope.clone(), Mode::Shared)?;
             let latched = Latched::wait(target, latch, deadline).await?;
@@ -516,6 +514,6 @@ fn wait_for_older(
         state.intents.age(target.leadership, keys, |it| it.start_ts < id && !it.pessimistic)?
     };
     let (now, wait) = (Instant::now(), target.limit(AWAITED_AGE_MAX).saturating_sub(age));
-    let until = (now + wait).min(deadline - target.limit(COMMIT_TIME));
+    let until = deadline.min(now + wait);
     (now < until).then_some((id, until))
 }

@@ -2,7 +2,7 @@
 
 use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
-use crate::execution::error::RequestError;
+use crate::execution::error::{KEYS_AWAITED, RequestError};
 use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME};
 use crate::execution::read::{RangeSnapshot, Reader, needs_confirmation};
 use crate::execution::state::RangeMetadata;
@@ -15,7 +15,6 @@ use rangedb_mvcc::{
     ConditionError, DeleteRangeProgress, ExpectedWrite, TombstoneSet, check_condition,
     current_value, fence, find_delete_range, find_request, is_other_write,
 };
-use rangedb_proto::internal::KEYS_AWAITED;
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::Arc;
 
@@ -72,13 +71,14 @@ impl Writer {
         latch: Latch,
     ) -> Result<Timestamp, RequestError> {
         let applied = write.target.replica().applied_index();
-        let latched = Latched::wait(&mut write.target, latch, write.deadline).await;
+        let until = write.target.wait_until(write.deadline);
+        let latched = Latched::wait(&mut write.target, latch, until).await;
         let latched = latched.map_err(|refusal| {
             // A range that has applied other writes meanwhile works, and only the keys are busy.
             let is_busy = refusal == NOT_GRANTED_IN_TIME
                 && write.target.replica().applied_index() > applied
                 && write.target.is_current();
-            if is_busy { RequestError::NotReady(KEYS_AWAITED) } else { refusal }
+            if is_busy { KEYS_AWAITED } else { refusal }
         })?;
         let mut decision = self.check_preconditions(&write, Timestamp::ZERO).await;
         if let Ok(WriteDecision::TimeNeeded) = decision {

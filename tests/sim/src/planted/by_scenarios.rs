@@ -201,13 +201,6 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "--scenario=contention",
     },
     Bug {
-        name: "first-attempts-overtake",
-        description: "a Commit of a crowded key does not pause",
-        workload: Workload::Transactions,
-        checkers: &["scenario"],
-        flags: "--scenario=contention --contenders=256",
-    },
-    Bug {
         name: "owner-refuses-nothing",
         description: "a reservation lets all writes pass",
         workload: Workload::Transactions,

@@ -74,8 +74,11 @@ async fn transact(client: &Client, number: usize) -> Result<Vec<Offer>> {
     let padding = "-".repeat(*random::pick(&[0, 100]));
     let places = [("a", 0), ("a", 1), ("m", 0), ("z", 0), ("z", 1)];
     let keys = places.map(|(range, at)| format!("{range}/{number}/{padding}{at}").into()).to_vec();
-    let begin =
-        BeginRequest { isolation: Isolation::Snapshot.into(), pessimistic: true, timeout_ms: 0 };
+    let begin = BeginRequest {
+        isolation: Isolation::Snapshot.into(),
+        pessimistic: true,
+        ..Default::default()
+    };
     let token = TransactionsClient::new(client.channel()).begin(begin).await?.into_inner().token;
     let mut caller = Caller { client, keys, branches: vec![Branch { token, ..Branch::default() }] };
     for call in 0..random::number(2..=6) {

@@ -5,29 +5,28 @@
 //! carries what is known from one attempt to the next. It does no I/O; the dispatcher sends, sleeps and looks up routes.
 //!
 //! Invariants:
-//! 1. Once an attempt may have been applied, a write ends with a node's definite answer or with `OutcomeUnknown`.
-//! 2. No retry is scheduled at or after the deadline. A write that certainly was not applied stops a little earlier,
-//!    so that a last, hurried attempt does not turn a definite failure into an unknown outcome.
+//! 1. Once an attempt may have been applied, a write ends with a node's definite answer or with `Unknown`.
+//! 2. A retry begins after the [`Budget`]'s waits have ended only to learn whether an earlier attempt was applied.
 //!
 //! Example: a put to a range with replicas on the nodes A, B and C.
 //!
 //! | attempt | result | what follows | failure if no time is left |
 //! |---|---|---|---|
 //! | 1, to A | not the leader, names B | a redirect without a pause | `RangeUnavailable` |
-//! | 2, to B | the connection breaks | a pause; later attempts are marked as retries | `OutcomeUnknown` |
-//! | 3, to C | knows no leader | a pause | still `OutcomeUnknown` |
+//! | 2, to B | the connection breaks | a pause; later attempts are marked as retries | `Unknown` |
+//! | 3, to C | knows no leader | a pause | still `Unknown` |
 //! | 4, to A | leads now, and finds the request id | success, with the version of attempt 2 | |
 
 #[cfg(test)]
 mod tests;
 
-use super::attempt_failures::AttemptFailures;
 use super::operation::Operation;
 use crate::admission::{Priority, Requester};
 use crate::backoff::Backoff;
 use crate::errors::Failure;
 use crate::nodes::CallerId;
 use rangedb_proto::internal::v1::{Intent, transaction_step};
+use rangedb_service::Budget;
 use rangedb_service::calls::CallReservation;
 use rangedb_types::RangeId;
 use std::time::Duration;
@@ -50,9 +49,6 @@ const ELECTION_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// election leaves no outcome unknown. So is a prewrite: giving it up would only leave a rollback that waits for the
 /// same range.
 const OUTCOME_WAIT_MIN: Duration = Duration::from_secs(3);
-/// A commit that waits for an intent keeps an eighth of its time, and at most this much. If it fails, its outcome may have to
-/// be decided at its primary, or would be unknown.
-const DECISION_TIME_MAX: Duration = Duration::from_millis(500);
 /// Failed attempts that take this long indicate an unavailable range, not only a stale route.
 const INTERRUPTION_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between an operation's lookups of a route that is only suspected to be stale.
@@ -130,7 +126,7 @@ pub struct NextAttempt {
 #[derive(Debug)]
 pub struct Execution {
     began: Instant,
-    pub deadline: Instant,
+    pub budget: Budget,
     /// True if the operation keeps retrying while nodes are overloaded. A stream sets this flag to slow its client down
     /// instead of returning errors.
     retry_overload: bool,
@@ -152,14 +148,11 @@ struct FailedAttempts {
     redirects: u32,
     overloads: u32,
     backoff: Backoff,
-    attempt_began: Instant,
     /// When an attempt first found no leader.
     leaderless_since: Option<Instant>,
     refreshed_at: Option<Instant>,
-    /// The failure to report, and the start of the final phase before the deadline. A write that certainly was not
-    /// applied is not retried in that phase, because a late answer would make its outcome unknown. Nodes reserve the
-    /// same time for returning an answer, so no attempt follows one that used all of its time.
-    failures: AttemptFailures,
+    /// The failure to report unless the outcome is unknown.
+    reported: Option<Failure>,
 }
 
 impl FailedAttempts {
@@ -195,11 +188,11 @@ impl Retry {
 
 impl Execution {
     /// The state of an operation that began at `began`. The caller and the priority are those of the current task.
-    pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
+    pub fn new(began: Instant, budget: impl Into<Budget>, retry_overload: bool) -> Self {
         let Requester { priority, caller } = Requester::current();
         Self {
             began,
-            deadline,
+            budget: budget.into(),
             retry_overload,
             caller: CallerId::Call(caller),
             priority,
@@ -226,7 +219,6 @@ impl Execution {
     }
 
     fn failed(&mut self) -> &mut FailedAttempts {
-        let (began, deadline) = (self.began, self.deadline);
         self.failed.get_or_insert_with(|| {
             Box::new(FailedAttempts {
                 maybe_applied: false,
@@ -234,10 +226,9 @@ impl Execution {
                 redirects: 0,
                 overloads: 0,
                 backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
-                attempt_began: began,
                 leaderless_since: None,
                 refreshed_at: None,
-                failures: AttemptFailures::new(began, deadline),
+                reported: None,
             })
         })
     }
@@ -251,11 +242,15 @@ impl Execution {
         now: Instant,
     ) -> Result<NextAttempt, Failure> {
         self.failed().maybe_applied |= retry.reason.may_be_applied();
-        let nothing_applied = may_write(operation) && !self.has_unknown_outcome(operation);
-        let (overloads_max, deadline) = (self.overloads_max(retry.reason), self.deadline);
+        let Budget { waits_end, deadline } = self.budget;
+        let last_start = if self.has_unknown_outcome(operation) { deadline } else { waits_end };
+        let overloads_max = self.overloads_max(retry.reason);
         let failed = self.failed();
         failed.attempts += 1;
-        failed.failures.add(failed.attempt_began, retry.failure());
+        // An attempt that ends this late may only have lacked time, so the intent that delayed it says more.
+        if now < waits_end || !failed.reported.as_ref().is_some_and(Failure::is_conflict) {
+            failed.reported = Some(retry.failure());
+        }
         if let Some(overloads_max) = overloads_max
             && !failed.maybe_applied
         {
@@ -271,7 +266,7 @@ impl Execution {
         } else {
             failed.pause(retry.reason, now)
         };
-        if now + pause >= if nothing_applied { failed.failures.final_phase } else { deadline } {
+        if now + pause >= last_start {
             return Err(self.final_failure(operation));
         }
         let is_refresh_due = failed.attempts.is_multiple_of(REFRESH_EVERY)
@@ -282,7 +277,6 @@ impl Execution {
         if refresh {
             failed.refreshed_at = Some(now);
         }
-        failed.attempt_began = now + pause;
         Ok(NextAttempt { pause, refresh })
     }
 
@@ -306,52 +300,27 @@ impl Execution {
 
     /// Records that an attempt encountered an intent; nothing was applied by it.
     pub fn record_intent(&mut self, intent: &Intent) {
-        let failed = self.failed();
-        failed.failures.add(failed.attempt_began, Failure::key_locked(intent));
+        self.failed().reported = Some(Failure::key_locked(intent));
     }
 
-    /// When an operation that meets its first intent at `now` gives up resolving intents.
-    pub(super) fn resolution_deadline(&self, operation: &Operation, now: Instant) -> Instant {
-        use transaction_step::Kind::{OnePhaseCommit, Prewrite};
-        match operation {
-            Operation::TransactionStep(step)
-                if matches!(step.kind, OnePhaseCommit(_) | Prewrite(_)) =>
-            {
-                self.deadline - ((self.deadline - now) / 8).min(DECISION_TIME_MAX)
-            }
-            _ => self.deadline,
-        }
-    }
-
-    /// Records the result of resolving an intent, which took from `began` to `now`. An error ends the operation.
+    /// Takes the result of resolving the recorded intent. An error ends the operation.
     pub fn after_conflict(
         &mut self,
         operation: &Operation,
-        began: Instant,
         resolved: Result<(), Failure>,
-        now: Instant,
     ) -> Result<(), Failure> {
-        let Err(failure) = resolved else {
-            self.failed().attempt_began = now;
-            return Ok(());
-        };
-        self.failed().failures.add(began, failure);
-        // `failure` is not returned directly: if an earlier attempt may be applied, the outcome is unknown.
-        Err(self.final_failure(operation))
-    }
-
-    /// Ends a write that certainly was not applied, if a conflict has left it too little time.
-    pub(super) fn check_time_left(
-        &self,
-        operation: &Operation,
-        round_trip: impl FnOnce() -> Duration,
-    ) -> Result<(), Failure> {
-        match &self.failed {
-            Some(failed) if may_write(operation) && !self.has_unknown_outcome(operation) => {
-                failed.failures.check_time_after_conflict(round_trip)
-            }
-            _ => Ok(()),
+        match resolved {
+            Ok(()) if self.budget.may_wait() => return Ok(()),
+            // A step for the other transaction has failed. This operation was only blocked, and reports the intent.
+            Ok(())
+            | Err(
+                Failure::Unknown(_)
+                | Failure::RangeUnavailable { .. }
+                | Failure::PlacementUnavailable { .. },
+            ) => {}
+            Err(failure) => self.failed().reported = Some(failure),
         }
+        Err(self.final_failure(operation))
     }
 
     /// The final failure after a node refused the operation definitively.
@@ -391,7 +360,7 @@ impl Execution {
         if self.has_unknown_outcome(operation) {
             return Failure::outcome_unknown(operation.identity().cloned().unwrap_or_default());
         }
-        let reported = self.failed.as_ref().and_then(|failed| failed.failures.reported.clone());
+        let reported = self.failed.as_ref().and_then(|failed| failed.reported.clone());
         reported.unwrap_or_else(|| Retry::new(RetryReason::TimedOut, RangeId(0)).failure())
     }
 }

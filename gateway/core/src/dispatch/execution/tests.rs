@@ -1,8 +1,7 @@
 use super::*;
-use crate::dispatch::{KeyBound, TransactionStep, first_attempt};
+use crate::dispatch::first_attempt;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::{NodePut, WriteIdentity};
-use rangedb_proto::internal::{KEYS_AWAITED, KEYS_RESERVED};
 use rangedb_types::{Timestamp, TransactionId};
 use tonic::Code;
 
@@ -21,20 +20,6 @@ fn retry(reason: RetryReason, redirected: bool) -> Retry {
 }
 
 #[test]
-fn only_a_commit_stops_waiting_for_intents_before_its_deadline() {
-    let (now, millis) = (Instant::now(), Duration::from_millis);
-    let kind = transaction_step::Kind::OnePhaseCommit(Default::default());
-    let (first, upper) = (Bytes::new(), KeyBound::Included(Bytes::new()));
-    let commit = Operation::TransactionStep(TransactionStep { first, upper, kind });
-    for (operation, timeout, waited) in
-        [(&commit, 800, 700), (&commit, 9000, 8500), (&put(false), 800, 800)]
-    {
-        let execution = Execution::new(now, now + millis(timeout), false);
-        assert_eq!(execution.resolution_deadline(operation, now), now + millis(waited));
-    }
-}
-
-#[test]
 fn a_write_that_may_be_applied_ends_unknown_and_a_read_unavailable() {
     let now = Instant::now();
     for reason in [RetryReason::Lost, RetryReason::TimedOut, RetryReason::OutcomeUnknown] {
@@ -45,10 +30,10 @@ fn a_write_that_may_be_applied_ends_unknown_and_a_read_unavailable() {
         let end = execution.next_attempt(
             &put(false),
             &retry(RetryReason::NotSent, false),
-            execution.deadline,
+            execution.budget.deadline,
         );
         assert_eq!(end.unwrap_err().code(), Code::Unknown);
-        let end = execution.next_attempt(&get(), &retry(reason, false), execution.deadline);
+        let end = execution.next_attempt(&get(), &retry(reason, false), execution.budget.deadline);
         assert_eq!(end.unwrap_err().code(), Code::Unavailable);
     }
 }
@@ -132,78 +117,45 @@ fn overload_is_reported_unless_the_caller_waits_for_it_to_end() {
     assert!(next.is_ok(), "an earlier attempt may have been applied");
 }
 
-#[test]
-fn a_write_that_was_not_applied_is_not_retried_just_before_the_deadline() {
-    let now = Instant::now();
-    let second = Duration::from_secs(1);
-    // The answer arrives when the node's time is used up, and slightly earlier.
-    for (late, tried_again) in
-        [(Duration::from_millis(900), false), (Duration::from_millis(850), true)]
-    {
-        let mut execution = Execution::new(now, now + second, true);
-        let next = execution.next_attempt(
-            &put(false),
-            &retry(RetryReason::NoTimestamp, false),
-            now + late,
-        );
-        assert_eq!(next.is_ok(), tried_again);
-        for (operation, reason) in [
-            (get(), RetryReason::NoTimestamp),
-            (put(true), RetryReason::NoTimestamp),
-            (put(false), RetryReason::Lost),
-        ] {
-            let mut execution = Execution::new(now, now + second, true);
-            execution.next_attempt(&operation, &retry(reason, false), now + late).unwrap();
-        }
-    }
-    let mut long = Execution::new(now, now + 60 * second, true);
-    long.next_attempt(&put(false), &retry(RetryReason::NotReady, false), now + second * 59)
-        .unwrap();
+/// A budget whose waits have just ended.
+fn after_waits(now: Instant) -> Execution {
+    Execution::new(now, Budget { waits_end: now, deadline: now + Duration::from_secs(1) }, true)
 }
 
 #[test]
-fn the_most_informative_failure_is_reported() {
-    let (began, minute) = (Instant::now(), Duration::from_secs(60));
-    let (deadline, moment) = (began + minute, Duration::from_millis(5));
-    let intent = Intent {
-        key: Bytes::from_static(b"k"),
-        id: Some(TransactionId::new(Timestamp(9)).into()),
-        ..Intent::default()
+fn only_a_write_that_may_be_applied_is_retried_after_the_waits_have_ended() {
+    let now = Instant::now();
+    for (operation, reason, is_retried) in [
+        (put(false), RetryReason::NoTimestamp, false),
+        (get(), RetryReason::Lost, false),
+        (put(true), RetryReason::NoTimestamp, true),
+        (put(false), RetryReason::Lost, true),
+    ] {
+        let next = after_waits(now).next_attempt(&operation, &retry(reason, false), now);
+        assert_eq!(next.is_ok(), is_retried, "{reason}");
+    }
+}
+
+#[test]
+fn a_write_that_has_only_waited_reports_the_intent() {
+    let now = Instant::now();
+    let id = Some(TransactionId::new(Timestamp(9)).into());
+    let intent = Intent { key: Bytes::from_static(b"k"), id, ..Intent::default() };
+    let blocked = || {
+        let mut execution = after_waits(now);
+        execution.record_intent(&intent);
+        execution
     };
     let locked = Failure::key_locked(&intent);
-    let placement_unavailable =
-        || Err(Failure::PlacementUnavailable { why: "no answer".to_owned() });
-    // The status check of the other transaction fails because too little time is left.
-    let mut execution = Execution::new(began, deadline, false);
-    execution.record_intent(&intent);
-    execution.after_conflict(&put(false), began, Ok(()), deadline - 2 * moment).unwrap();
-    execution.record_intent(&intent);
-    let end =
-        execution.after_conflict(&put(false), deadline - moment, placement_unavailable(), deadline);
-    assert_eq!(end.unwrap_err(), locked);
-    // Another attempt fails for the same reason.
-    let mut execution = Execution::new(began, deadline, false);
-    execution.record_intent(&intent);
-    execution.after_conflict(&put(false), began, Ok(()), deadline - moment).unwrap();
-    let end =
-        execution.next_attempt(&put(false), &retry(RetryReason::NoTimestamp, false), deadline);
-    assert_eq!(end.unwrap_err(), locked);
-    // A long outage of placement is reported, and an earlier attempt that may have been applied is never reported
-    // as failed.
-    let mut execution = Execution::new(began, deadline, false);
-    execution.record_intent(&intent);
-    let end = execution
-        .after_conflict(&put(false), began, placement_unavailable(), deadline)
-        .unwrap_err();
-    assert!(matches!(end, Failure::PlacementUnavailable { .. }), "{end}");
-    let end =
-        execution.after_conflict(&put(true), began, placement_unavailable(), deadline).unwrap_err();
-    assert_eq!(end.code(), Code::Unknown);
-    // The node's own explanation is reported.
-    let why = Some("other writes held the same keys".to_owned());
-    let busy = Retry { why, ..retry(RetryReason::NotReady, false) };
-    let end = Execution::new(began, deadline, false).next_attempt(&put(false), &busy, deadline);
-    assert!(end.unwrap_err().to_string().contains("other writes held the same keys"));
+    let unavailable = Failure::PlacementUnavailable { why: "no answer".to_owned() };
+    for resolved in [Ok(()), Err(unavailable), Err(Failure::unknown_write("".into(), Timestamp(1)))]
+    {
+        assert_eq!(blocked().after_conflict(&put(false), resolved.clone()), Err(locked.clone()));
+        let repeated = blocked().after_conflict(&put(true), resolved);
+        assert_eq!(repeated.unwrap_err().code(), Code::Unknown);
+    }
+    let hurried = blocked().next_attempt(&put(false), &retry(RetryReason::NoTimestamp, false), now);
+    assert_eq!(hurried, Err(locked));
 }
 
 /// After ABORTED, scripts take a condition for false, and a caller runs its transaction again although a proxy's copy
@@ -211,12 +163,12 @@ fn the_most_informative_failure_is_reported() {
 #[test]
 fn a_write_behind_other_writers_ends_as_unavailable() {
     let now = Instant::now();
-    for why in [KEYS_RESERVED, KEYS_AWAITED] {
-        let refused = Retry { why: Some(why.into()), ..retry(RetryReason::NotReady, false) };
-        let end = |put| Execution::new(now, now, false).next_attempt(&put, &refused, now);
-        assert_eq!(end(put(false)).unwrap_err().code(), Code::Unavailable);
-        assert_eq!(end(put(true)).unwrap_err().code(), Code::Unknown);
-    }
+    let why = Some("the keys are reserved".to_owned());
+    let refused = Retry { why, ..retry(RetryReason::NotReady, false) };
+    let end = |put| Execution::new(now, now, false).next_attempt(&put, &refused, now).unwrap_err();
+    assert_eq!(end(put(false)).code(), Code::Unavailable);
+    assert!(end(put(false)).to_string().ends_with("the keys are reserved"));
+    assert_eq!(end(put(true)).code(), Code::Unknown);
 }
 
 #[test]

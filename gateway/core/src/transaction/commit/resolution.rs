@@ -3,11 +3,12 @@
 //! A committed transaction takes three stages: commit the primary, resolve the other keys, and mark the primary as
 //! resolved. Each stage waits for the previous one, so the primary holds the outcome for as long as any intent is left.
 
-use super::{ASYNC_KEYS_MAX, CLEAN_UP_TIMEOUT, Committer, INLINE_BYTES_MAX};
+use super::{ASYNC_KEYS_MAX, CLEAN_UP_TIMEOUT, Committer};
 use crate::dispatch::Resolution;
 use crate::errors::Failure;
+use crate::transaction::pessimistic::roll_back_in_background;
 use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch_paced, small_batches};
-use crate::transaction::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
+use crate::transaction::status_check::TransactionOutcome;
 use crate::transaction::steps::{Decided, commit_primary_with, mark_in_background, resolve_spans};
 use crate::transaction::write::Write;
 use bytes::Bytes;
@@ -15,6 +16,9 @@ use futures::future::join_all;
 use rangedb_host::fault_point;
 use rangedb_types::{Timestamp, planted};
 use tokio::time::Instant;
+
+/// Values up to about this size are stored inside their intents, so resolving such an intent writes the value again.
+const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// A write whose intent is to be resolved. Resolving does not write a long value again, so only its key counts towards
 /// the size of a batch.
@@ -32,56 +36,56 @@ impl Keyed for ResolvedWrite<'_> {
 }
 
 impl Committer {
-    /// Resolves the intents after the client has its answer.
-    pub(super) fn resolve_in_background(&self, state: CommitState) {
-        let committer = Self { deadline: Instant::now() + CLEAN_UP_TIMEOUT, ..self.clone() };
-        self.dispatcher.spawn_background(async move {
-            if let Err(error) = committer.resolve_intents(state).await {
-                tracing::debug!(%error, id = %committer.id, "some intents of a transaction were not resolved");
+    /// Resolves the intents after the client has its answer, which is `failure` unless the commit has succeeded.
+    pub(super) fn resolve_in_background(&self, state: CommitState, failure: Option<&Failure>) {
+        if let (Some(locks), Some(failure)) = (&self.plan.locks, failure) {
+            // After other failures the locks stay, because the client may try again.
+            if failure.is_conflict()
+                || matches!(failure, Failure::ReadOnly { .. } | Failure::PrefixClosed { .. })
+            {
+                roll_back_in_background(&self.dispatcher, &locks.token);
             }
-        });
+        } else if !matches!(state, CommitState::NothingPrewritten) {
+            let committer =
+                Self { budget: (Instant::now() + CLEAN_UP_TIMEOUT).into(), ..self.clone() };
+            self.dispatcher.spawn_background(async move {
+                if let Err(error) = committer.resolve_intents(state).await {
+                    tracing::debug!(%error, id = %committer.plan.id, "some intents of a transaction were not resolved");
+                }
+            });
+        }
     }
 
     async fn resolve_intents(&self, state: CommitState) -> Result<(), Failure> {
         fault_point!(task "before intents are resolved");
-        let Self { dispatcher, id, deadline, .. } = self;
+        let (Self { dispatcher, plan, .. }, deadline) = (self, self.budget.deadline);
         match state {
+            CommitState::NothingPrewritten => Ok(()),
             // The primary must be resolved first. Garbage collection may remove the committed version of another key,
             // and then only the primary shows that the transaction was committed.
             CommitState::AllPrewritten(version) => {
-                let in_range = first_batch(dispatcher, &self.writes, *deadline).await?;
+                let in_range = first_batch(dispatcher, &plan.writes, deadline).await?;
                 let (keys, spans) =
-                    ((self.primary(), &self.writes[1..in_range]), self.intent_spans());
+                    ((plan.primary(), &plan.writes[1..in_range]), plan.intent_spans());
                 let with =
-                    commit_primary_with(dispatcher, *id, keys, version, &spans, *deadline).await?;
+                    commit_primary_with(dispatcher, plan.id, keys, version, &spans, deadline)
+                        .await?;
                 self.resolve_committed(1 + with, version).await
             }
             CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,
             CommitState::Overwritten(key) => {
-                let others = self.writes.iter().filter(|write| write.key != key);
+                let others = plan.writes.iter().filter(|write| write.key != key);
                 self.resolve_writes(others.map(ResolvedWrite).collect(), None).await
             }
-            CommitState::Unknown if planted!("resolver-assumes-rollback") => {
+            CommitState::RolledBack => self.resolve_secondaries(1, None).await,
+            CommitState::Undecided if planted!("resolver-assumes-rollback") => {
                 self.resolve_secondaries(1, None).await
             }
-            CommitState::Unknown => {
-                let check = StatusCheck {
-                    dispatcher,
-                    id: *id,
-                    primary: self.primary(),
-                    push_above: Timestamp::ZERO,
-                    rollback: RollbackPolicy::Always,
-                    without_intent: false,
-                    deadline: *deadline,
-                };
-                match Box::pin(check.run()).await? {
-                    TransactionOutcome::Committed(version) => {
-                        self.resolve_committed(1, version).await
-                    }
-                    TransactionOutcome::RolledBack => self.resolve_secondaries(1, None).await,
-                    TransactionOutcome::Pending { .. } => Ok(()),
-                }
-            }
+            CommitState::Undecided => match Box::pin(self.status_check().run()).await? {
+                TransactionOutcome::Committed(version) => self.resolve_committed(1, version).await,
+                TransactionOutcome::RolledBack => self.resolve_secondaries(1, None).await,
+                TransactionOutcome::Pending { .. } => Ok(()),
+            },
         }
     }
 
@@ -89,7 +93,8 @@ impl Committer {
     /// collection to remove the primary's version. The writes before the index `from` are resolved already.
     async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
         self.resolve_secondaries(from, Some(version)).await?;
-        mark_in_background(&self.dispatcher, self.id, self.primary(), version, self.deadline).await
+        let Self { dispatcher, plan, budget } = self;
+        mark_in_background(dispatcher, plan.id, plan.primary(), version, budget.deadline).await
     }
 
     async fn resolve_secondaries(
@@ -98,7 +103,13 @@ impl Committer {
         version: Option<Timestamp>,
     ) -> Result<(), Failure> {
         debug_assert!(from > 0, "the primary is decided before the other keys are resolved");
-        self.resolve_writes(self.writes[from..].iter().map(ResolvedWrite).collect(), version).await
+        let Self { dispatcher, plan, budget } = self;
+        if let Some(locks) = &plan.locks {
+            let decided = Decided { id: plan.id, primary: plan.primary(), version };
+            let spans = locks.state.spans.as_slice();
+            return Box::pin(resolve_spans(dispatcher, decided, spans, budget.deadline)).await;
+        }
+        self.resolve_writes(plan.writes[from..].iter().map(ResolvedWrite).collect(), version).await
     }
 
     /// Commits the intents of the writes `others`, and of any spans that the transaction deletes, at `version`. Rolls
@@ -108,18 +119,18 @@ impl Committer {
         others: Vec<ResolvedWrite<'_>>,
         version: Option<Timestamp>,
     ) -> Result<(), Failure> {
-        let decided = Decided { id: self.id, primary: self.primary(), version };
+        let decided = Decided { id: self.plan.id, primary: self.plan.primary(), version };
         let step = |part: &[usize]| {
             decided.keys_step(part.iter().map(|at| others[*at].key().clone()).collect())
         };
-        let (dispatcher, is_paced) = (&self.dispatcher, !self.is_urgent);
+        let (dispatcher, is_paced) = (&self.dispatcher, self.plan.hooks.is_none());
         let left = if others.len() <= ASYNC_KEYS_MAX {
-            let parts = small_batches(dispatcher, &others, self.deadline).await?;
+            let parts = small_batches(dispatcher, &others, self.budget.deadline).await?;
             let mut queued = Vec::with_capacity(parts.len());
             for part in &parts {
                 let [first, last] = [0, part.len() - 1].map(|at| others[part[at]].key().clone());
                 let step = Resolution { first, last, kind: step(part) };
-                queued.push(dispatcher.try_resolve(step, self.deadline));
+                queued.push(dispatcher.try_resolve(step, self.budget.deadline));
             }
             let results = join_all(queued).await.into_iter().zip(parts);
             results.filter(|(is_executed, _)| !is_executed).flat_map(|(_, part)| part).collect()
@@ -127,9 +138,10 @@ impl Committer {
             (0..others.len()).collect()
         };
         let done =
-            for_each_batch_paced(dispatcher, &others, left, is_paced, self.deadline, &step).await;
-        if let Some(deletion) = &self.deletion {
-            Box::pin(resolve_spans(dispatcher, decided, &deletion.spans, self.deadline)).await?;
+            for_each_batch_paced(dispatcher, &others, left, is_paced, self.budget, &step).await;
+        if let Some(deletion) = &self.plan.deletion {
+            Box::pin(resolve_spans(dispatcher, decided, &deletion.spans, self.budget.deadline))
+                .await?;
         }
         done.failure.map_or(Ok(()), Err)
     }
@@ -138,11 +150,15 @@ impl Committer {
 /// The state of the transaction, as far as it is known when the client gets its answer.
 #[derive(Debug)]
 pub(super) enum CommitState {
+    /// The commit has taken one phase, or has not begun.
+    NothingPrewritten,
     /// An async commit has written all of its intents, and so is committed at this timestamp.
     AllPrewritten(Timestamp),
     PrimaryCommitted(Timestamp),
     /// This key of an async commit has a version above the snapshot, and no intent. No Commit of the transaction can ever
     /// place that intent, so the other keys are rolled back in one round, without asking the primary.
     Overwritten(Bytes),
-    Unknown,
+    /// The primary is rolled back.
+    RolledBack,
+    Undecided,
 }

@@ -145,7 +145,7 @@ impl Checker<'_> {
     fn may_have_committed(&self, number: usize, failure: &Failure) -> bool {
         let shared = self.scripts[number].is_shared();
         match failure {
-            Failure::TransactionOutcomeUnknown { .. } => true,
+            Failure::Unknown(_) => true,
             Failure::KeyLocked { .. }
             | Failure::RangeUnavailable { .. }
             | Failure::PlacementUnavailable { .. } => shared,

@@ -5,10 +5,9 @@ use super::pessimistic::PessimisticCall;
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::reads::batch_get;
-use crate::transaction::commit::commit_two_phase;
 use crate::transaction::{
-    CommitInput, Isolation, ReadSet, Token, Write, WriteOp, commit, commit_aligned, decide_outcome,
-    digest, outcome, write_all,
+    CommitInput, CommitPlan, Isolation, LostAttempts, ReadSet, Token, Write, WriteOp, commit,
+    decide_outcome, digest, outcome, write_all,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -219,8 +218,10 @@ impl Client {
                     Ok(()) if how == CommitMode::Aligned => {
                         let reads = ReadSet { keys: keys(reads), spans: Vec::new() };
                         let (dispatcher, writes) = (&self.dispatcher, puts(writes, &own));
-                        let done = commit_aligned(dispatcher, id, writes, reads, deadline);
-                        Event::Committed(done.await)
+                        let plan = CommitPlan::aligned(dispatcher, id, writes, reads);
+                        Event::Committed(
+                            commit(dispatcher, plan, deadline.into()).await.map_err(Into::into),
+                        )
                     }
                     Ok(()) => {
                         let reads = if how == CommitMode::Serializable { reads } else { &[] };
@@ -242,7 +243,7 @@ impl Client {
                     &Arc::default(),
                     puts(names, &own),
                     &|_, _| true,
-                    deadline,
+                    deadline.into(),
                 )
                 .await;
                 Event::Committed(done)
@@ -407,15 +408,16 @@ impl Client {
             owner: String::new(),
             reservation: None,
             pessimistic: None,
+            lost: LostAttempts::default(),
         };
         let reads = (how == CommitMode::Serializable)
             .then(|| ReadSet { keys: keys(reads), spans: Vec::new() });
         let digest = digest(&writes, reads.as_ref());
         let input = CommitInput { writes, digest, reads, is_first };
-        if how == CommitMode::TwoPhase {
-            return commit_two_phase(dispatcher, &token, now, input, deadline).await;
-        }
-        commit(dispatcher, &token, now, input, deadline).await
+        let mut plan = CommitPlan::of_transaction(&token, now, input)?.expect("it has writes");
+        // The model has too few keys to reach that protocol by size.
+        plan.needs_two_phases = how == CommitMode::TwoPhase;
+        Ok(commit(dispatcher, plan, deadline.into()).await?)
     }
 
     pub(super) fn record(&self, event: Event) {

@@ -5,10 +5,9 @@
 
 use super::client::{Client, CommitMode, Event, Keys, keys, puts};
 use super::pessimistic::checks;
+use super::pessimistic::commit_pessimistic;
 use super::store::Version;
-use crate::transaction::{
-    CommitInput, Token, acquire, commit_pessimistic, digest, roll_back_pessimistic,
-};
+use crate::transaction::{CommitInput, Token, acquire, digest, roll_back_pessimistic};
 use bytes::Bytes;
 use futures::future::join_all;
 use rangedb_mvcc::record::WriteKind;
@@ -104,7 +103,7 @@ impl Client {
         };
         let now = self.estimated_now(deadline).await.ok()?;
         let acquired =
-            acquire(&self.dispatcher, &branch.token, now, (writes, false), deadline).await;
+            acquire(&self.dispatcher, &branch.token, now, (writes, false), deadline.into()).await;
         branch.token = acquired.ok()?.1;
         Some(branch)
     }

@@ -6,9 +6,10 @@ use super::client::{Client, CommitMode, Ending, Event, Keys, OTHER_VALUE, keys, 
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::transaction::{
-    CommitInput, PessimisticState, ReadSet, Token, Write, WriteOp, acquire, commit_pessimistic,
-    digest, renew, roll_back_pessimistic,
+    CommitInput, CommitPlan, LostAttempts, PessimisticState, ReadSet, Token, Write, WriteOp,
+    acquire, commit, digest, renew, roll_back_pessimistic,
 };
+use rangedb_types::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -53,6 +54,17 @@ fn unsent(calls: &[PessimisticCall], value: &str) -> Vec<Write> {
     locks.flat_map(|call| puts(call.writes(), value)).collect()
 }
 
+pub(super) async fn commit_pessimistic(
+    dispatcher: &Arc<Dispatcher>,
+    token: &Token,
+    now: Timestamp,
+    input: CommitInput,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    let Some(plan) = CommitPlan::of_transaction(token, now, input)? else { return Ok(token.id) };
+    Ok(commit(dispatcher, plan, deadline.into()).await?)
+}
+
 impl Client {
     pub(super) async fn begin_pessimistic(
         &self,
@@ -60,6 +72,7 @@ impl Client {
         deadline: Instant,
     ) -> Option<Token> {
         Some(Token {
+            lost: LostAttempts::default(),
             id: self.begin(deadline).await?,
             isolation: how.isolation(),
             timeout: Duration::from_secs(60),
@@ -81,7 +94,8 @@ impl Client {
         let copy = async {
             if let [PessimisticCall::LockWithCopy(names), ..] = calls {
                 let writes = (checks(names), true);
-                let _unread = acquire(&self.other_dispatcher, &token, id, writes, deadline).await;
+                let _unread =
+                    acquire(&self.other_dispatcher, &token, id, writes, deadline.into()).await;
             }
         };
         futures::join!(self.make_calls(token.clone(), calls, value, (how, end), deadline), copy);
@@ -171,7 +185,7 @@ impl Client {
                 let is_put = matches!(call, PessimisticCall::Acquire(_));
                 let writes = (if is_put { puts(names, value) } else { checks(names) }, true);
                 let (values, next) =
-                    acquire(&self.dispatcher, token, now, writes, deadline).await?;
+                    acquire(&self.dispatcher, token, now, writes, deadline.into()).await?;
                 *token = next;
                 let found = values.into_iter().map(|it| (it.found, it.value, it.version));
                 self.record_read(names, found, token.read_version());

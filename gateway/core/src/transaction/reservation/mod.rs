@@ -20,6 +20,7 @@ use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::transaction_step::{Kind, Reserve, Span};
+use rangedb_service::budget::halfway;
 use rangedb_types::{Timestamp, reaches};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -97,8 +98,7 @@ pub async fn begin_attempt(
     deadline: Instant,
 ) -> Result<(Timestamp, ReservationGuard), Failure> {
     if let Some(plan) = plan {
-        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-        let begun = Box::pin(begin_reserved(dispatcher, plan, until)).await;
+        let begun = Box::pin(begin_reserved(dispatcher, plan, halfway(deadline))).await;
         let result = if begun.is_some() { "granted" } else { "refused" };
         metrics::RESERVATIONS.with_label_values(&[result]).inc();
         if let Some(begun) = begun {
@@ -137,7 +137,7 @@ async fn begin_reserved(
     let now = Instant::now();
     let age = pending.last().map_or(Duration::ZERO, |newest| id.since(Timestamp(*newest)));
     let wait = INTENTS_WAIT_MAX.saturating_sub(age).max(INTENTS_WAIT_MIN);
-    let until = now + wait.min(deadline.saturating_duration_since(now) / 2);
+    let until = halfway(deadline).min(now + wait);
     let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     while !pending.is_empty() && Instant::now() < until {
         if step.admitted == pending {

@@ -1,18 +1,20 @@
 //! Decides whether an attempt of a transaction reserves, and which spans. Pure.
 
-use crate::transaction::condensed_spans::closeness;
+use crate::transaction::condensed_spans::{closeness, with_short_bounds};
 use bytes::Bytes;
 use rangedb_types::limits::QUEUED_KEYS_MAX;
 use rangedb_types::{Span, Touching, merge_spans};
 
 /// A transaction reserves its spans after it has lost this many attempts.
-const LOSSES_MIN: usize = 3;
+const LOSSES_MIN: u32 = 3;
 /// A transaction of a few single keys reserves only after this many lost attempts. Unless it is slow, it soon wins a
 /// turn in the wait queue, which costs other writers less than a reservation.
-const SMALL_LOSSES_MIN: usize = 6;
+const SMALL_LOSSES_MIN: u32 = 6;
 /// Limits of the spans of a reservation, and of the size of their bounds.
 const SPANS_MAX: usize = 128;
 const BYTES_MAX: usize = 64 << 10;
+/// The tags and lengths of a span in a message.
+const SPAN_FRAMING_BYTES: usize = 7;
 
 /// Whether the caller may write all keys from a start to an exclusive end; an empty end is unbounded.
 pub type MayWrite<'a> = &'a (dyn Fn(&[u8], &[u8]) -> bool + Sync);
@@ -28,7 +30,7 @@ impl ReservationPlan {
     /// The plan after `losses` lost attempts; `None` if the next attempt should not reserve. `spans` returns what the
     /// transaction reads and writes, in any order.
     pub fn after(
-        losses: usize,
+        losses: u32,
         spans: impl FnOnce() -> Vec<Span<Bytes>>,
         may_write: MayWrite<'_>,
     ) -> Option<Self> {
@@ -42,10 +44,29 @@ impl ReservationPlan {
         if is_small && losses < SMALL_LOSSES_MIN {
             return None;
         }
-        let longest = spans.iter().map(|span| span.start.len() + span.end.len()).max()?;
-        let count = (BYTES_MAX / longest.max(1)).min(SPANS_MAX);
-        (count > 0).then(|| Self { spans: joined(spans, count, may_write) })
+        let spans = joined_within(spans, BYTES_MAX, may_write);
+        (!spans.is_empty()).then_some(Self { spans })
     }
+
+    /// Wider and fewer spans, which take at most `bytes_max` in a message.
+    pub(in crate::transaction) fn condensed(
+        self,
+        bytes_max: usize,
+        may_write: MayWrite<'_>,
+    ) -> Vec<Span<Bytes>> {
+        let spans = self.spans.iter().map(with_short_bounds).collect();
+        joined_within(merge_spans(spans, Touching::KeepApart), bytes_max, may_write)
+    }
+}
+
+fn joined_within(
+    spans: Vec<Span<Bytes>>,
+    bytes_max: usize,
+    may_write: MayWrite<'_>,
+) -> Vec<Span<Bytes>> {
+    let longest = spans.iter().map(|span| span.start.len().max(span.end.len())).max();
+    let span_bytes = 2 * longest.unwrap_or(0) + SPAN_FRAMING_BYTES;
+    joined(spans, (bytes_max / span_bytes).min(SPANS_MAX), may_write)
 }
 
 /// Joins neighbouring spans until at most `count` are left. The gaps whose bounds have the longest common prefix are

@@ -12,6 +12,7 @@ use rangedb_gateway_core::nodes::{RequestWaiter, SMALL_ANSWER_BYTES_MAX, Submiss
 use rangedb_gateway_core::routing::Route;
 use rangedb_types::NodeId;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Keys per request. Larger groups save little, and a group is answered only when its last value has been read.
@@ -22,8 +23,8 @@ const GROUP_BYTES_MAX: usize = SMALL_ANSWER_BYTES_MAX as usize - GROUP_SPARE_BYT
 const OPEN_GROUPS_MAX: usize = 16;
 /// How many bytes the values of a group may exceed their expected size by. Few values differ much from the others.
 const GROUP_SPARE_BYTES: usize = 4 << 10;
-/// A read may join a group whose time is shorter by one part in this many.
-const TIME_PART: u32 = 16;
+/// A read may join a group whose deadline is earlier by this much.
+const DEADLINE_SLACK: Duration = Duration::from_millis(100);
 
 struct ReadGroup {
     route: Arc<Route>,
@@ -71,11 +72,10 @@ impl<'a> RequestBatch<'a> {
             group.keys.push(key);
             group.tickets.push(ticket);
         } else {
-            let slack = ticket.deadline.saturating_duration_since(self.now) / TIME_PART;
             self.groups.push(ReadGroup {
                 route: Arc::clone(&route),
                 node,
-                deadlines: (ticket.deadline, ticket.deadline + slack),
+                deadlines: (ticket.deadline, ticket.deadline + DEADLINE_SLACK),
                 answer_bytes: ticket.answer_bytes,
                 keys: vec![key],
                 tickets: vec![ticket],

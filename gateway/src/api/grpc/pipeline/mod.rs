@@ -21,7 +21,7 @@ use crate::metrics;
 use batch::RequestBatch;
 use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
-use rangedb_gateway_core::admission::{Requester, deadline};
+use rangedb_gateway_core::admission::Requester;
 use rangedb_gateway_core::dispatch::{Dispatcher, Operation};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
@@ -250,7 +250,6 @@ impl PipelineStream {
         };
         let refusal = memory.err().map(Failure::from);
         let recent = context.dispatcher.timestamps.latest_seen();
-        let round_trip = context.dispatcher.nodes.longest_round_trip();
         let mut batch = RequestBatch::new(&context, now);
         let (mut count, mut bytes) = (0, 0);
         while let Some(answer_bytes) = self.next_answer_bytes(expected)
@@ -267,7 +266,6 @@ impl PipelineStream {
             } else if let Some(operation) = self.backlog.next() {
                 let mut ticket =
                     OperationTicket::new(&operation, now, self.limits.request_timeout, expected);
-                ticket.deadline = deadline::for_distance(ticket.deadline, now, round_trip);
                 ticket.is_traced = traces::sample(context.caller_trace);
                 (count, bytes) = (count + ticket.places(), bytes + ticket.cost_bytes());
                 let added = match &refusal {

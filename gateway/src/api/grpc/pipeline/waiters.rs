@@ -52,7 +52,8 @@ impl StreamContext {
     /// The execution state of an operation. It starts with the ticket, because the first attempt may have been made
     /// already.
     pub fn execution(&self, ticket: &OperationTicket) -> Execution {
-        let mut execution = Execution::new(ticket.began, ticket.deadline, true);
+        let budget = self.dispatcher.budget_from(ticket.began, ticket.deadline);
+        let mut execution = Execution::new(ticket.began, budget, true);
         (execution.caller, execution.priority) = (CallerId::Stream(self.id), self.priority);
         execution.answer_bytes_max = ticket.answer_bytes as u64;
         execution
@@ -184,8 +185,8 @@ impl StreamWaiter for FirstAttempt<OperationTicket> {
         let result = match interpret(&context.dispatcher.routes, &route, node, &operation, outcome)
         {
             AttemptResult::Done(answer) => context.result(ticket.method, answer),
-            AttemptResult::Failed(failure) => {
-                Err(context.execution(&ticket).failure_after_refusal(&operation, failure))
+            AttemptResult::Failed(error) => {
+                Err(context.execution(&ticket).failure_after_refusal(&operation, error.into()))
             }
             failed => return context.run_operation(ticket, operation, Some(failed)),
         };
@@ -226,7 +227,7 @@ impl StreamWaiter for FirstAttempt<Vec<OperationTicket>> {
                 context.results.defer(reads.map(|(ticket, key)| (ticket, detached(&key))), bytes);
             }
             AttemptResult::Done(_) => fail_all(Failure::unexpected_answer()),
-            AttemptResult::Failed(failure) => fail_all(failure),
+            AttemptResult::Failed(error) => fail_all(error.into()),
             // By now the keys may lie in different ranges, and each may fail alone.
             AttemptResult::Retry(retry) => reads.for_each(|(ticket, key)| {
                 let failed = Some(AttemptResult::Retry(retry.clone()));

@@ -3,7 +3,6 @@
 use super::TransactionsService;
 use crate::api::forwarding::{CommitCopy, NativeCall};
 use crate::api::grpc::call_timer::CallTimer;
-use crate::api::grpc::crowded_keys::{WrittenKeys, expected_commit_time};
 use crate::api::grpc::request_memory::RequestMemory;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
@@ -15,14 +14,13 @@ use rangedb_gateway_core::forwarding::Forwarded;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{
-    CommitInput, Contender, Isolation, ReadSet, ReservationGuard, RunOptions, Token, Write, commit,
-    commit_pessimistic, confirm_refusal, resolve_failed_commit, resolve_failed_pessimistic_commit,
-    write_runs,
+    CommitInput, Isolation, ReadSet, ReservationGuard, RunOptions, Token, Write,
+    commit_transaction, write_runs,
 };
 use rangedb_proto::v1::{CommitRequest, CommitResponse};
-use rangedb_types::{Timestamp, TransactionId};
-use std::sync::Arc;
-use tokio::time::{Instant, sleep, timeout_at};
+use rangedb_service::Budget;
+use rangedb_types::Timestamp;
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
 /// Metadata of a Commit whose writes need not be atomic.
@@ -62,7 +60,8 @@ impl TransactionsService {
         &self,
         request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
     ) -> Result<CommitResponse, Failure> {
-        let deadline = self.dispatcher.deadline(request.metadata(), self.request_timeout)?;
+        let budget = self.dispatcher.budget(request.metadata(), self.request_timeout)?;
+        let deadline = budget.deadline;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
         let caller = caller_of(&request, "Commit")?;
         let is_non_atomic =
@@ -77,14 +76,14 @@ impl TransactionsService {
             )
         })??;
         if is_non_atomic {
-            return self.commit_runs(&caller, received, deadline).await;
+            return self.commit_runs(&caller, received, budget).await;
         }
         let (is_first, primary) = (received.is_first, received.writes.first_key());
-        let committed = self.commit_received(&caller, received, memory, deadline).await;
+        let committed = self.commit_received(&caller, received, memory, budget).await;
         committed.map_err(|failure| match failure {
             // An earlier Commit may have succeeded, and its outcome cannot be determined.
             Failure::PlacementUnavailable { .. } if !is_first => {
-                Failure::TransactionOutcomeUnknown { id: Timestamp::ZERO, primary }
+                Failure::unknown_transaction(Timestamp::ZERO, primary)
             }
             failure => failure,
         })
@@ -95,15 +94,16 @@ impl TransactionsService {
         &self,
         caller: &Caller,
         received: ReceivedCommit,
-        deadline: Instant,
+        budget: Budget,
     ) -> Result<CommitResponse, Failure> {
+        let deadline = budget.deadline;
         let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
         let _reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
         if !matches!(token.isolation, Isolation::Snapshot) || token.pessimistic.is_some() {
             let message = "a Commit that is not atomic needs an optimistic transaction with snapshot isolation";
             return Err(Failure::invalid("token", message));
         }
-        if token.is_expired(self.estimated_now(deadline).await?) {
+        if token.is_expired(self.dispatcher.estimated_now(deadline).await?) {
             return Err(Failure::Expired);
         }
         let writes = received.writes.sorted_off_thread().await?;
@@ -115,8 +115,7 @@ impl TransactionsService {
         let bulk = BulkWrite::new(&self.dispatcher.routes, writes.iter().map(Write::key_and_size));
         bulk.pace_call(&self.dispatcher.nodes, deadline).await;
         let version =
-            write_runs(&self.dispatcher, token.id, &writes, RunOptions::default(), deadline)
-                .await?;
+            write_runs(&self.dispatcher, token.id, &writes, RunOptions::default(), budget).await?;
         Ok(CommitResponse { version: version.0 })
     }
 
@@ -125,8 +124,9 @@ impl TransactionsService {
         caller: &Caller,
         received: ReceivedCommit,
         memory: RequestMemory,
-        deadline: Instant,
+        budget: Budget,
     ) -> Result<CommitResponse, Failure> {
+        let deadline = budget.deadline;
         let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
         let reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
         let reads = self.reads_to_check(&token, received.reads)?;
@@ -139,7 +139,6 @@ impl TransactionsService {
             return Ok(CommitResponse { version: token.id.0 });
         }
         let mut input = CommitInput { writes, digest, reads, is_first: received.is_first };
-        let mut now = self.estimated_now(deadline).await?;
         if let Some(copy) = received.copy {
             let call = NativeCall { forwarder: &self.forwarder, caller, deadline };
             match Box::pin(call.commit(copy, &token, &input)).await {
@@ -149,65 +148,12 @@ impl TransactionsService {
                 // From here on, a failure is reported only after the primary has decided it.
                 Forwarded::Lost => input.is_first = false,
             }
-            now = self.dispatcher.timestamps.estimate().unwrap_or(now);
         }
-        if token.pessimistic.is_some() {
-            return self.commit_pessimistic(token, now, input, memory, deadline).await;
-        }
-        if token.is_expired(now) {
-            let id = TransactionId { start_ts: token.id, writes_digest: digest };
-            return self.earlier_outcome(id, &input.writes[0].key, input.is_first, deadline).await;
-        }
-        let version = self.commit_or_queue(token, now, input, (memory, reserved), deadline).await?;
+        let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
+        let held = (memory, reserved);
+        let version =
+            commit_transaction(&self.dispatcher, &token, input, &may_write, held, budget).await?;
         Ok(CommitResponse { version: version.0 })
-    }
-
-    /// Commits an optimistic transaction. After a conflict, drops what the call has `held`, and waits for the turn of the
-    /// transaction before it reports the conflict.
-    async fn commit_or_queue(
-        &self,
-        token: Token,
-        mut now: Timestamp,
-        input: CommitInput,
-        held: (RequestMemory, ReservationGuard),
-        deadline: Instant,
-    ) -> Result<Timestamp, Failure> {
-        let (received_at, age) = (Instant::now(), now.since(token.id));
-        let waits_end = deadline.min(received_at + token.timeout.saturating_sub(age));
-        let keys = WrittenKeys::new(&input.writes);
-        // An owner goes ahead of all losers, and a read-committed transaction would not lose by a pause.
-        let may_pause =
-            token.reservation.is_none() && !matches!(token.isolation, Isolation::ReadCommitted);
-        let pause = if may_pause {
-            self.crowded_keys.pause_for(token.id, &keys, waits_end - received_at)
-        } else {
-            None
-        };
-        if let Some(pause) = pause {
-            sleep(pause).await;
-            now = self.estimated_now(deadline).await?;
-        }
-        let id = TransactionId { start_ts: token.id, writes_digest: input.digest };
-        let primary = input.writes[0].key.clone();
-        let contender = Contender::new(token.id, &input.writes);
-        let dispatcher = Arc::clone(&self.dispatcher);
-        let committing = async move {
-            let _until_committed = held;
-            commit(&dispatcher, &token, now, input, deadline).await
-        };
-        let failure = match self.dispatcher.run_to_completion(committing).await {
-            Ok(version) => return Ok(version),
-            Err(failure) => failure,
-        };
-        let Some(loser) = contender.lose(&self.dispatcher, &failure) else { return Err(failure) };
-        let duration = age + expected_commit_time(received_at.elapsed(), pause);
-        let turn = loser.delay_conflict(failure, (id, primary), duration, waits_end);
-        let round_trip = self.dispatcher.nodes.longest_round_trip();
-        let result = Box::pin(self.crowded_keys.wait(&keys, round_trip, turn)).await;
-        if let Err(Failure::Queued(_)) = result {
-            self.crowded_keys.leave_ticket(keys, self.dispatcher.timestamps.latest_seen());
-        }
-        result
     }
 
     /// The reads that a Commit checks.
@@ -225,55 +171,6 @@ impl TransactionsService {
             }
             (Isolation::Snapshot | Isolation::ReadCommitted, _) => Ok(None),
         }
-    }
-
-    async fn commit_pessimistic(
-        &self,
-        token: Token,
-        now: Timestamp,
-        input: CommitInput,
-        memory: RequestMemory,
-        deadline: Instant,
-    ) -> Result<CommitResponse, Failure> {
-        // Without locks it commits at any time, as an optimistic one without writes does: a late copy gets the same result.
-        if let Some(state) = &token.pessimistic
-            && !state.primary.is_empty()
-            && token.is_expired(now)
-        {
-            let (dispatcher, id) = (&self.dispatcher, token.commit_id(input.digest));
-            let earlier = resolve_failed_pessimistic_commit(
-                dispatcher,
-                id,
-                &state.primary,
-                Failure::Expired,
-                deadline,
-            );
-            return Ok(CommitResponse { version: earlier.await?.0 });
-        }
-        let dispatcher = Arc::clone(&self.dispatcher);
-        let committing = async move {
-            let _until_committed = memory;
-            commit_pessimistic(&dispatcher, &token, now, input, deadline).await
-        };
-        let version = self.dispatcher.run_to_completion(committing).await?;
-        Ok(CommitResponse { version: version.0 })
-    }
-
-    /// The outcome of an earlier Commit of a transaction that has expired since. If there was none, the transaction
-    /// can no longer commit.
-    async fn earlier_outcome(
-        &self,
-        id: TransactionId,
-        primary: &Bytes,
-        is_first: bool,
-        deadline: Instant,
-    ) -> Result<CommitResponse, Failure> {
-        let version = if is_first {
-            confirm_refusal(&self.dispatcher, id, primary, Failure::Expired, deadline).await?
-        } else {
-            resolve_failed_commit(&self.dispatcher, id, primary, Failure::Expired, deadline).await?
-        };
-        Ok(CommitResponse { version: version.0 })
     }
 }
 

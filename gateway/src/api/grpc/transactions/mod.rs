@@ -3,7 +3,6 @@
 mod commit;
 
 use super::call_timer::CallTimer;
-use super::crowded_keys::CrowdedKeys;
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::WriteBuffer;
@@ -17,8 +16,8 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::transaction::{
-    Isolation, PessimisticState, ReservationGuard, ReservationPlan, Token, TokenSigner, acquire,
-    begin_attempt, renew, roll_back, roll_back_pessimistic,
+    Isolation, LostAttempts, PessimisticState, ReservationGuard, ReservationPlan, RetryToken,
+    Token, TokenSigner, acquire, begin_attempt, renew, roll_back, roll_back_pessimistic,
 };
 use rangedb_proto::COMMIT_WRITES_METADATA;
 use rangedb_proto::internal::gateway::transactions_server::Transactions;
@@ -45,7 +44,6 @@ pub struct TransactionsService {
     tokens: Arc<TokenSigner>,
     forwarder: Arc<Forwarder>,
     request_timeout: Duration,
-    crowded_keys: CrowdedKeys,
 }
 
 impl TransactionsService {
@@ -55,13 +53,7 @@ impl TransactionsService {
         forwarder: Arc<Forwarder>,
         request_timeout: Duration,
     ) -> Self {
-        Self {
-            dispatcher,
-            tokens,
-            forwarder,
-            request_timeout,
-            crowded_keys: CrowdedKeys::default(),
-        }
+        Self { dispatcher, tokens, forwarder, request_timeout }
     }
 
     async fn handle_begin(
@@ -70,31 +62,34 @@ impl TransactionsService {
     ) -> Result<BeginResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
-        let pessimistic =
-            request.pessimistic.then(|| PessimisticState::new(&self.dispatcher.levels));
-        let begun = self.issue_token(&caller, request, pessimistic, None, deadline).await?;
-        Ok(BeginResponse { token: begun.token, id: begun.id })
+        let retry = RetryToken::decode(request.retry_token.clone())?;
+        self.issue_token(&caller, request, retry, deadline).await
     }
 
     async fn handle_begin_again(
         &self,
         request: Authorized<BeginAgainRequest>,
     ) -> Result<BeginAgainResponse, Failure> {
-        let deadline = self.dispatcher.deadline(request.metadata(), self.request_timeout)?;
-        let (caller, request) = request.into_parts();
-        let BeginAgainRequest { isolation, timeout_ms, .. } = request;
-        let begin = BeginRequest { isolation, pessimistic: false, timeout_ms };
-        self.issue_token(&caller, begin, None, reservation_plan(&request, &caller), deadline).await
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve }) =
+            request.into_parts();
+        let retry = RetryToken {
+            lost: LostAttempts { count: lost_attempts, ..LostAttempts::default() },
+            spans: reserve.into_iter().map(|it| Span { start: it.start, end: it.end }).collect(),
+        };
+        let begin = BeginRequest { isolation, timeout_ms, ..BeginRequest::default() };
+        let BeginResponse { token, id, reserved } =
+            self.issue_token(&caller, begin, retry, deadline).await?;
+        Ok(BeginAgainResponse { token, id, reserved })
     }
 
     async fn issue_token(
         &self,
         caller: &Caller,
         request: BeginRequest,
-        pessimistic: Option<PessimisticState>,
-        plan: Option<ReservationPlan>,
+        RetryToken { lost, spans }: RetryToken,
         deadline: Instant,
-    ) -> Result<BeginAgainResponse, Failure> {
+    ) -> Result<BeginResponse, Failure> {
         let known = v1::Isolation::try_from(request.isolation)
             .map_err(|_| Failure::invalid("isolation", "unknown isolation level"))?;
         let isolation = match known {
@@ -110,6 +105,12 @@ impl TransactionsService {
             let message = format!("the timeout may be at most {} s", TIMEOUT_MAX.as_secs());
             return Err(Failure::invalid("timeout_ms", message));
         }
+        let pessimistic =
+            request.pessimistic.then(|| PessimisticState::new(&self.dispatcher.levels));
+        let plan = ReservationPlan::after(lost.count, || spans, &|start, end| {
+            caller.writes_all(start, end)
+        });
+        let plan = plan.filter(|_| pessimistic.is_none());
         let (id, reserved) = begin_attempt(&self.dispatcher, plan, deadline).await?;
         let token = Token {
             id,
@@ -118,19 +119,11 @@ impl TransactionsService {
             owner: caller.owner(),
             pessimistic,
             reservation: reserved.keep(),
+            lost,
         };
         let reserved = token.reservation.is_some();
         let token = self.tokens.sign(&token, deadline).await?;
-        Ok(BeginAgainResponse { token, id: id.0, reserved })
-    }
-
-    /// The estimated time of the oracle, slightly late at most. It needs no request, and is precise enough for
-    /// timeouts.
-    async fn estimated_now(&self, deadline: Instant) -> Result<Timestamp, Failure> {
-        match self.dispatcher.timestamps.estimate() {
-            Some(now) => Ok(now),
-            None => self.dispatcher.timestamp(deadline).await,
-        }
+        Ok(BeginResponse { token, id: id.0, reserved })
     }
 
     /// The estimated time, or `Expired`.
@@ -139,7 +132,7 @@ impl TransactionsService {
         token: &Token,
         deadline: Instant,
     ) -> Result<Timestamp, Failure> {
-        let now = self.estimated_now(deadline).await?;
+        let now = self.dispatcher.estimated_now(deadline).await?;
         if token.is_expired(now) { Err(Failure::Expired) } else { Ok(now) }
     }
 
@@ -157,8 +150,8 @@ impl TransactionsService {
         &self,
         request: Authorized<AcquireRequest>,
     ) -> Result<AcquireResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let deadline = deadline::for_wait(deadline, self.dispatcher.nodes.longest_round_trip());
+        let budget = self.dispatcher.budget(request.metadata(), self.request_timeout)?;
+        let deadline = budget.deadline;
         let (caller, request) = request.into_parts();
         let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
         let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };
@@ -179,7 +172,7 @@ impl TransactionsService {
         let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
         let now = self.estimated_now_unless_expired(&token, deadline).await?;
         let taken = (writes, request.read);
-        let (values, token) = acquire(&self.dispatcher, &token, now, taken, deadline).await?;
+        let (values, token) = acquire(&self.dispatcher, &token, now, taken, budget).await?;
         let values = asked.iter().filter_map(|key| keys.binary_search(key).ok()).map(|at| {
             let value = values[at].clone();
             let ttl_ms = remaining_ttl_ms(value.expiry_version, &self.dispatcher.timestamps);
@@ -242,13 +235,6 @@ impl TransactionsService {
         roll_back(&self.dispatcher, TransactionId::new(token.id), &request.key, deadline).await?;
         Ok(RollbackResponse {})
     }
-}
-
-fn reservation_plan(request: &BeginAgainRequest, caller: &Caller) -> Option<ReservationPlan> {
-    let losses = request.lost_attempts as usize;
-    let wanted = request.reserve.iter().cloned();
-    let spans = || wanted.map(|it| Span { start: it.start, end: it.end }).collect();
-    ReservationPlan::after(losses, spans, &|start, end| caller.writes_all(start, end))
 }
 
 impl Transactions for TransactionsService {

@@ -15,6 +15,7 @@ use super::intent_wait::waiting_for_intents;
 use super::reader::{DEADLINE_PASSED, Reader};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
+use rangedb_service::budget::halfway;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -66,15 +67,15 @@ impl Reader {
             return Err(RequestError::Overloaded("too many queries wait"));
         }
         let job = self.query_pool.run(move || {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let now = Instant::now();
+            if now >= deadline {
                 return Err(DEADLINE_PASSED);
             }
             // The more pages are queued, the less time each gets. Use the queue length at this page's arrival or now,
             // whichever is greater: the first page of a burst finds no queue, and the last one leaves none.
             let sharing = queued.max(length.per_thread()) as u32 + 1;
             let time = (TURNS_TIME / sharing).min(PAGE_TIME_MAX);
-            page::execute(&view, &request, time.min(left / 2))
+            page::execute(&view, &request, time.min(halfway(deadline) - now))
         });
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
     }

@@ -147,8 +147,8 @@ pub(super) fn execute(
 }
 
 fn parse(options: &QueryOptions) -> Result<Query, RequestError> {
-    let mut query =
-        Query::parse(&options.sql, &options.parameters, options.dialect).map_err(invalid)?;
+    let mut query = Query::parse(&options.sql, &options.parameters, options.dialect)
+        .map_err(|error| RequestError::UnknownSql(error.to_string()))?;
     if !options.cursor.is_empty() {
         query.continue_after(&options.cursor).map_err(invalid)?;
     }

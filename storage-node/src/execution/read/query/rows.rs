@@ -230,7 +230,10 @@ impl<'a> Rows<'a> {
         value: &[u8],
         version: Timestamp,
     ) -> Result<bool, RequestError> {
-        let progress = self.collector.add(key, value, version.0).map_err(invalid)?;
+        let progress = self.collector.add(key, value, version.0).map_err(|error| match error {
+            rangedb_query::ResultError::RowTooLarge => RequestError::RowTooLarge,
+            error => invalid(error),
+        })?;
         self.is_full = progress == Progress::Full;
         Ok(self.is_full || self.count_examined(value) || progress == Progress::Complete)
     }

@@ -57,7 +57,18 @@ pub struct WaitGuard {
 impl WaitTable {
     /// Joins the queues of the keys; `None` if the table is full.
     pub fn join(&self, kind: WaitKind, id: Timestamp, keys: &[Bytes]) -> Option<WaitGuard> {
-        self.change(|it| it.queues.join(kind, id, keys)).map(|joined| self.guard(joined))
+        self.change(|it| it.queues.join(kind, id, id, keys)).map(|joined| self.guard(joined))
+    }
+
+    /// As [`Self::join`], for the lost attempt `id` of a transaction that first began at `first_id`.
+    pub fn join_losers(
+        &self,
+        id: Timestamp,
+        first_id: Timestamp,
+        keys: &[Bytes],
+    ) -> Option<WaitGuard> {
+        self.change(|it| it.queues.join(WaitKind::Loser, id, first_id, keys))
+            .map(|it| self.guard(it))
     }
 
     /// The oldest of the transactions that are first in the queues of these keys.

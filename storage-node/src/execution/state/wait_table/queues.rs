@@ -21,7 +21,7 @@ pub enum WaitKind {
     Commit,
     /// A pessimistic lock, in the order of arrival. The next call of its transaction takes over the place.
     Lock,
-    /// A transaction that has lost a conflict, in the order of the ids of the lost attempts. That order is the same in
+    /// A transaction that has lost a conflict, in the order of the ids of the first attempts. That order is the same in
     /// all ranges, so a loser can wait in several at once without a cycle.
     Loser,
 }
@@ -77,6 +77,7 @@ impl Queues {
         &mut self,
         kind: WaitKind,
         transaction: Timestamp,
+        first_id: Timestamp,
         keys: &[Bytes],
     ) -> Option<(EntryId, Arc<Notify>)> {
         if let WaitKind::Lock | WaitKind::Loser = kind {
@@ -88,7 +89,7 @@ impl Queues {
         if self.places[kind as usize] + keys.len() > PLACES_MAX {
             return None;
         }
-        let rank = Some(if kind == WaitKind::Lock { self.arrivals } else { transaction.0 });
+        let rank = Some(if kind == WaitKind::Lock { self.arrivals } else { first_id.0 });
         // Keys are copied, because a slice would keep its whole message in memory.
         let keys = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
         let entry = Entry { keys, rank, ..Entry::default() };

@@ -106,6 +106,6 @@ async fn gets_ask_the_oracle_for_a_while_after_one_has_overtaken_a_write() {
     assert!(node.put("c", "1").await > read);
     // Only a get that asks the oracle finds out that these versions are in the future.
     let [soon, later] = [1_000, 60_000].map(|ms| Timestamp::new(read.physical_ms() + ms, 0));
-    assert!(matches!(get(soon).await, Err(RequestError::Invalid(_))));
+    assert!(matches!(get(soon).await, Err(RequestError::FutureVersion)));
     get(later).await.unwrap();
 }

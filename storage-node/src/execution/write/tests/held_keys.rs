@@ -1,8 +1,8 @@
 //! Writes that do not get their latch in time.
 
 use super::*;
+use crate::execution::error::KEYS_AWAITED;
 use crate::execution::latch::{Mode, NOT_GRANTED_IN_TIME, Scope};
-use rangedb_proto::internal::KEYS_AWAITED;
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_waits_in_vain_while_its_range_applies_nothing_has_no_conflict() {
@@ -25,5 +25,5 @@ async fn a_write_that_waits_in_vain_while_its_range_applies_others_has_a_conflic
         tokio::time::pause();
     };
     let (waited, ()) = tokio::join!(node.run(vec![work]), other);
-    assert_eq!(waited, [Err(RequestError::NotReady(KEYS_AWAITED))]);
+    assert_eq!(waited, [Err(KEYS_AWAITED)]);
 }

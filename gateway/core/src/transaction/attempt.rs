@@ -1,0 +1,67 @@
+//! The Commit of a client's transaction: commits it, or prepares its next attempt.
+
+use super::commit::{CommitPlan, commit};
+use super::read_set::ReadSet;
+use super::reservation::MayWrite;
+use super::restarts::Setback;
+use super::retry_token::RetryToken;
+use super::token::Token;
+use super::write::Write;
+use crate::dispatch::Dispatcher;
+use crate::errors::Failure;
+use futures::future::BoxFuture;
+use rangedb_service::Budget;
+use rangedb_types::Timestamp;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The arguments of a Commit.
+pub struct CommitInput {
+    /// The writes, sorted by key, without duplicates. Only a pessimistic transaction may have none.
+    pub writes: Vec<Write>,
+    /// Digest of the writes: see [`rangedb_types::TransactionId`].
+    pub digest: u64,
+    /// The reads of a serializable transaction.
+    pub reads: Option<ReadSet>,
+    /// The caller states that this is the first Commit with its token. A proxy may still repeat it.
+    pub is_first: bool,
+}
+
+/// Commits a transaction, even if the call is cancelled. After a conflict, an optimistic transaction drops what the call
+/// has `held`, and waits for its turn before it fails with `Lost`.
+pub fn commit_transaction<'a>(
+    dispatcher: &'a Arc<Dispatcher>,
+    token: &'a Token,
+    input: CommitInput,
+    may_write: MayWrite<'a>,
+    held: impl Send + 'static,
+    budget: Budget,
+) -> BoxFuture<'a, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let now = dispatcher.estimated_now(budget.deadline).await?;
+        let (received_at, age) = (Instant::now(), now.since(token.id));
+        let Some(plan) = CommitPlan::of_transaction(token, now, input)? else {
+            return Ok(token.id);
+        };
+        let (background, committed) = (Arc::clone(dispatcher), plan.clone());
+        let committing = dispatcher.run_to_completion(async move {
+            let _until_committed = held;
+            Ok(commit(&background, committed, budget).await)
+        });
+        let Setback { failure, loser } = match committing.await? {
+            Ok(version) => return Ok(version),
+            Err(setback) => setback,
+        };
+        if !failure.is_conflict() || token.pessimistic.is_some() {
+            return Err(failure);
+        }
+        let lost = token.lost.and(token.id);
+        let retry_token = RetryToken::new(lost, move || plan.spans(), may_write).encode();
+        let until = budget.waits_end.min(received_at + token.timeout.saturating_sub(age));
+        let is_queued = match loser {
+            Some(loser) => loser.wait_for_turn(lost, age + received_at.elapsed(), until).await,
+            None => false,
+        };
+        Err(Failure::Lost { conflict: Box::new(failure), is_queued, retry_token })
+    })
+}
