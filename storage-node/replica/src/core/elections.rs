@@ -20,8 +20,8 @@ const SYNCS_PER_ELECTION: u32 = 3;
 pub(super) struct ElectionState {
     /// When the replica was started in this process.
     pub started: MonotonicTime,
-    /// The replica cannot have been bound before this process started: a split created it, or it was uninitialised and
-    /// started without a log. It may therefore vote without waiting for earlier promises to expire.
+    /// No promise from before the start of this process binds the replica: a split created it, it was uninitialised and
+    /// started without a log, or it has led since. It may therefore vote without waiting for earlier promises to expire.
     pub has_no_earlier_promises: bool,
     /// No log of the replica was found when it was started. So it has never answered a message, because its term
     /// would have been written to the log before.

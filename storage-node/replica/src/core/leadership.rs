@@ -112,6 +112,7 @@ impl Replica {
         if let Some(term) = term {
             self.leadership.lease.term = term;
             self.elections.binding = None;
+            self.elections.has_no_earlier_promises = true;
             self.log_retention.snapshots_sending.clear();
             self.update_followers();
         }

@@ -115,6 +115,34 @@ fn a_restarted_replica_is_silent_for_as_long_as_a_promise_lasts() {
     assert!(!cluster.network.is_empty(), "the replica votes after the silence");
 }
 
+/// The first leader of a new cluster gets a second voter at once, and a transfer to that one needs its vote.
+#[test]
+fn a_replica_that_has_led_since_its_start_votes_for_its_successor() {
+    let successor = member(2, ReplicaRole::Learner);
+    let mut cluster = Cluster::new(&[member(1, ReplicaRole::Voter), successor]);
+    let started = cluster.now;
+    cluster.elect();
+    cluster.propose(1, 7);
+    cluster.deliver_all();
+    let (epoch, changes) =
+        (Epoch { version: 1, conf_version: 1 }, vec![(ReplicaChangeKind::Promote, successor)]);
+    cluster.step(1, Input::ChangeReplicas { epoch, changes, leave_joint: false });
+    cluster.deliver_all();
+    assert!(cluster.replica(1).descriptor().is_joint());
+    assert!(cluster.now.since(started) < crate::options::LEASE_PROMISE_MAX);
+    let mut vote = Message::default();
+    vote.set_msg_type(MessageType::MsgRequestVote);
+    (vote.from, vote.to, vote.index) = (2, 1, 1000);
+    vote.term = cluster.replica(1).term() + 1;
+    vote.log_term = vote.term;
+    vote.context = raft::CAMPAIGN_TRANSFER.into();
+    cluster.deliver(vote);
+    cluster.process(1);
+    let is_vote =
+        |it: &Message| it.get_msg_type() == MessageType::MsgRequestVoteResponse && !it.reject;
+    assert!(cluster.network.iter().any(is_vote), "{:?}", cluster.network);
+}
+
 #[test]
 fn a_sole_voter_leads_at_once_after_a_restart() {
     let mut cluster = Cluster::voters(1);
