@@ -6,11 +6,12 @@
 use super::measured::{Measured, Recorder};
 use super::target::Answer;
 use super::workload::{Caller, Workload};
-use super::{LoadArguments, cpu, open_loop};
+use super::{LoadArguments, open_loop};
 use crate::support::exit::{Exit, Failure};
 use indicatif::ProgressBar;
 use rand::rngs::SmallRng;
 use rangedb_host::boxed;
+use rangedb_service::process_metrics;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -57,7 +58,7 @@ pub(super) async fn run(
     }
     progress.set_message("warming up");
     tokio::time::sleep_until(start).await;
-    let cpu_before = cpu::seconds();
+    let cpu_before = process_metrics::cpu_seconds();
     load.workload.conflicts.store(0, Ordering::Relaxed);
     let edge = EDGE_MAX.min(arguments.seconds / 5);
     let edges = async {
@@ -67,7 +68,8 @@ pub(super) async fn run(
     };
     let ((start_rate, end_rate), rates) = tokio::join!(edges, rates_by_second(&load, &progress));
     let conflicts = load.workload.conflicts.load(Ordering::Relaxed);
-    let cpu_seconds = cpu_before.zip(cpu::seconds()).map(|(before, after)| after - before);
+    let cpu_seconds =
+        cpu_before.zip(process_metrics::cpu_seconds()).map(|(before, after)| after - before);
     while let Some(result) = clients.join_next().await {
         result.map_err(|error| Failure::other(format!("a client task failed: {error}")))?;
     }

@@ -3,7 +3,6 @@
 //! Invariants: the warm-up is not measured; failed operations and wrong answers count as errors only.
 
 mod counted;
-mod cpu;
 mod fsync;
 mod keys;
 mod load;

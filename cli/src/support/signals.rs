@@ -5,6 +5,8 @@
 use nix::fcntl::OFlag;
 use nix::sys::termios::{SetArg, Termios, tcgetattr, tcsetattr};
 use nix::unistd::{getpgrp, tcgetpgrp};
+use procfs_core::FromRead as _;
+use procfs_core::process::Status;
 use rangedb_host::boxed;
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -18,12 +20,8 @@ const RESET: &[u8] = b"\x1b[?2004l\n";
 
 /// The signals that would end this process at once. Without `/proc`, none is known to.
 pub fn fatal() -> impl Iterator<Item = SignalKind> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = |name: &str| {
-        let digits = status.lines().find_map(|line| line.strip_prefix(name));
-        digits.and_then(|it| u64::from_str_radix(it.trim(), 16).ok()).unwrap_or(u64::MAX)
-    };
-    let taken = mask("SigIgn:") | mask("SigCgt:");
+    let status = Status::from_file("/proc/self/status");
+    let taken = status.map_or(u64::MAX, |it| it.sigign | it.sigcgt);
     ENDING.into_iter().filter(move |kind| taken & (1 << (kind.as_raw_value() - 1)) == 0)
 }
 

@@ -13,6 +13,7 @@ use crate::recent_log;
 use crate::redaction::{redact_json, redact_text};
 use crate::request_counts::request_counts;
 use crate::security::expiry;
+use procfs_core::{FromRead as _, process};
 use prometheus::TextEncoder;
 use prometheus::proto::{MetricFamily, MetricType};
 use rangedb_host::{ProcessorUse, SystemClock, SystemRandom, blocking, catch_panic};
@@ -161,13 +162,15 @@ fn threads() -> String {
     let threads = rangedb_host::proc_path("/proc/self/task").and_then(|it| it.read_dir().ok());
     let threads = threads.into_iter().flatten().flatten();
     let lines = threads.take(THREADS_MAX).map(|thread| {
-        let [name, status, times, waits_in] = ["comm", "status", "schedstat", "wchan"]
-            .map(|file| std::fs::read_to_string(thread.path().join(file)).unwrap_or_default());
-        let state = status.lines().find_map(|line| line.strip_prefix("State:"));
-        let mut times = times.split(' ');
-        let fields = [Some(&*name), state, times.next(), times.next(), Some(&*waits_in)];
-        let fields = fields.map(|field| field.unwrap_or_default().trim()).join("\t");
-        format!("{}\t{fields}\n", thread.file_name().to_string_lossy())
+        let file = |name: &str| thread.path().join(name);
+        let status = process::Status::from_file(file("status"));
+        let (name, state) = status.map(|it| (it.name, it.state)).unwrap_or_default();
+        let times = process::Schedstat::from_file(file("schedstat")).map_or_else(
+            |_| "\t".to_owned(),
+            |it| format!("{}\t{}", it.sum_exec_runtime, it.run_delay),
+        );
+        let waits_in = std::fs::read_to_string(file("wchan")).unwrap_or_default();
+        format!("{}\t{name}\t{state}\t{times}\t{}\n", thread.file_name().display(), waits_in.trim())
     });
     format!("id\tname\tstate\trunning_ns\trunnable_ns\twaits_in\n{}", lines.collect::<String>())
 }

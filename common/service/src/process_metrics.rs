@@ -4,15 +4,15 @@
 //! metric keeps its last value.
 
 use parking_lot::Mutex;
+use procfs_core::process::{Stat, StatM};
+use procfs_core::{ExplicitSystemInfo, FromRead as _, KernelStats};
 use prometheus::core::{Collector, Desc};
 use prometheus::{Counter, Gauge, IntGauge, proto};
 use rangedb_host::{ProcessorUse, proc_path};
+use rustix::param::{clock_ticks_per_second, page_size};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Once, OnceLock};
-
-/// Clock ticks per second in /proc. Always 100 for user space on the Linux platforms that RangeDB supports.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 mod load {
     rangedb_types::metrics! {
@@ -107,23 +107,29 @@ impl Collector for ProcessCollector {
     }
 }
 
-/// A field of /proc/self/stat, numbered as in proc(5). The fields are counted after the process name, which may contain
-/// blanks and brackets; the first one after it is field 3.
-fn stat_field(number: usize) -> Option<f64> {
-    let stat = std::fs::read_to_string(proc_path("/proc/self/stat")?).ok()?;
-    let (_, rest) = stat.rsplit_once(')')?;
-    rest.split_whitespace().nth(number - 3)?.parse().ok()
+fn own_stat() -> Option<Stat> {
+    Stat::from_file(proc_path("/proc/self/stat")?).ok()
 }
 
-fn cpu_seconds() -> Option<f64> {
-    Some((stat_field(14)? + stat_field(15)?) / TICKS_PER_SECOND)
+fn seconds_of(ticks: u64) -> f64 {
+    ticks as f64 / clock_ticks_per_second() as f64
+}
+
+/// The processor time of all threads of this process.
+pub fn cpu_seconds() -> Option<f64> {
+    own_stat().map(|stat| seconds_of(stat.utime + stat.stime))
 }
 
 fn start_time_seconds() -> Option<f64> {
-    let boot = std::fs::read_to_string(proc_path("/proc/stat")?).ok()?;
-    let boot: f64 =
-        boot.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    Some(boot + stat_field(22)? / TICKS_PER_SECOND)
+    let system = ExplicitSystemInfo {
+        boot_time_secs: 0,
+        ticks_per_second: clock_ticks_per_second(),
+        page_size: page_size() as u64,
+        is_little_endian: cfg!(target_endian = "little"),
+    };
+    let kernel: KernelStats =
+        procfs_core::FromReadSI::from_file(proc_path("/proc/stat")?, &system).ok()?;
+    Some(kernel.btime as f64 + seconds_of(own_stat()?.starttime))
 }
 
 /// A leader asks for this with most frames, so it takes one read of the shortest file that has the figure.
@@ -133,8 +139,8 @@ pub(crate) fn resident_bytes() -> Option<i64> {
     let (path, mut line) = (proc_path("/proc/self/statm")?, [0; 256]);
     let file = FILE.get().or_else(|| File::open(path).ok().map(|it| FILE.get_or_init(|| it)))?;
     let length = file.read_at(&mut line, 0).ok()?;
-    let pages: i64 = str::from_utf8(&line[..length]).ok()?.split(' ').nth(1)?.parse().ok()?;
-    pages.checked_mul(rustix::param::page_size().try_into().ok()?)
+    let pages = StatM::from_read(&line[..length]).ok()?.resident;
+    i64::try_from(pages.checked_mul(page_size() as u64)?).ok()
 }
 
 fn open_files() -> Option<i64> {

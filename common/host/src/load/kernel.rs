@@ -1,5 +1,7 @@
 //! Reads processor times and quotas from /proc and from control groups of versions 1 and 2.
 
+use procfs_core::process::Status;
+use procfs_core::{FromRead, ProcessCGroups};
 use std::io::{self, Read as _};
 use std::path::Path;
 use std::time::Duration;
@@ -26,54 +28,46 @@ pub(super) fn read_file(path: &Path) -> io::Result<String> {
     Ok(text)
 }
 
-/// From a `schedstat` file: how long the thread has run, and how long it has waited for a processor.
-pub(super) fn thread_times(text: &str) -> Option<(Duration, Duration)> {
-    let mut times = text.split(' ').map(|nanos| nanos.parse().ok().map(Duration::from_nanos));
-    Some((times.next()??, times.next()??))
+fn parse<T: FromRead>(files: Files<'_>, path: &str) -> Option<T> {
+    T::from_read(files(Path::new(path))?.as_bytes()).ok()
 }
 
 /// The smallest quota of the process's control group and its ancestors. In a container the group's own folder may be
 /// mounted as the root, which is one of the ancestors.
 pub(super) fn quota(files: Files<'_>) -> Option<Quota> {
-    let groups = files(Path::new("/proc/self/cgroup"))?;
-    let group_of = |controller: &str| {
-        let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(":/"));
-        lines.find(|(names, _)| names.split(',').any(|it| it == controller)).map(|(_, path)| path)
-    };
-    let first_version = group_of("cpu");
+    let ProcessCGroups(groups) = parse(files, "/proc/self/cgroup")?;
+    let first_version = groups.iter().find(|it| it.controllers.iter().any(|name| name == "cpu"));
+    let own = first_version.or_else(|| groups.iter().find(|it| it.controllers.is_empty()))?;
     let root = if first_version.is_some() { "/sys/fs/cgroup/cpu" } else { "/sys/fs/cgroup" };
-    let quotas =
-        Path::new(first_version.or_else(|| group_of(""))?).ancestors().filter_map(|group| {
-            let file = |name: &str| files(&Path::new(root).join(group).join(name));
-            // Without a quota the files have `-1` or `max`.
-            let (time, period) = if first_version.is_some() {
-                (number(&file("cpu.cfs_quota_us")?)?, number(&file("cpu.cfs_period_us")?)?)
-            } else {
-                let text = file("cpu.max")?;
-                let (time, period) = text.split_once(' ')?;
-                (number(time)?, number(period)?)
-            };
-            let periods = file("cpu.stat").and_then(|text| number(field(&text, "nr_throttled")?));
-            Some(Quota {
-                micros: time.saturating_mul(1_000_000).checked_div(period)?.max(1),
-                throttled: Duration::from_micros(periods.unwrap_or(0).saturating_mul(period)),
-            })
-        });
+    let quotas = Path::new(own.pathname.trim_start_matches('/')).ancestors().filter_map(|group| {
+        let file = |name: &str| files(&Path::new(root).join(group).join(name));
+        // Without a quota the files have `-1` or `max`.
+        let (time, period) = if first_version.is_some() {
+            (number(&file("cpu.cfs_quota_us")?)?, number(&file("cpu.cfs_period_us")?)?)
+        } else {
+            let text = file("cpu.max")?;
+            let (time, period) = text.split_once(' ')?;
+            (number(time)?, number(period)?)
+        };
+        let periods = file("cpu.stat").and_then(|text| number(field(&text, "nr_throttled")?));
+        Some(Quota {
+            micros: time.saturating_mul(1_000_000).checked_div(period)?.max(1),
+            throttled: Duration::from_micros(periods.unwrap_or(0).saturating_mul(period)),
+        })
+    });
     quotas.min_by_key(|quota| quota.micros)
 }
 
 /// The number of processors on which the process may run, and the sum of their idle times.
 pub(super) fn processors(files: Files<'_>) -> Option<(u32, Duration)> {
-    let status = files(Path::new("/proc/self/status"))?;
-    let allowed = field(&status, "Cpus_allowed_list:")?.split(',').map(|part| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(number(first)?..=number(last)?)
-    });
-    let allowed: Vec<_> = allowed.collect::<Option<_>>()?;
+    let allowed = parse::<Status>(files, "/proc/self/status")?.cpus_allowed_list?;
+    let is_allowed =
+        |id: &u64| allowed.iter().any(|it| (u64::from(it.0)..=u64::from(it.1)).contains(id));
+    // The library's `KernelStats` drops the numbers of the processors, which have gaps while some are offline.
     let stat = files(Path::new("/proc/stat"))?;
     let idle_ticks = stat.lines().filter_map(|line| {
         let mut fields = line.strip_prefix("cpu")?.split(' ').map(number);
-        fields.next()?.filter(|id| allowed.iter().any(|ids| ids.contains(id)))?;
+        fields.next()?.filter(is_allowed)?;
         // A processor that waits for a disk is idle too.
         fields.skip(3).take(2).sum::<Option<u64>>()
     });
@@ -93,8 +87,9 @@ fn number(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn files(all: &'static [(&str, &str)]) -> impl Fn(&Path) -> Option<String> {
-        move |path| all.iter().find(|it| Path::new(it.0) == path).map(|it| it.1.to_owned())
+    fn files(all: &[(&str, &str)]) -> impl Fn(&Path) -> Option<String> + use<> {
+        let all: Vec<_> = all.iter().map(|it| (it.0.to_owned(), it.1.to_owned())).collect();
+        move |path| all.iter().find(|it| Path::new(&it.0) == path).map(|it| it.1.clone())
     }
 
     #[test]
@@ -120,8 +115,9 @@ mod tests {
 
     #[test]
     fn only_the_allowed_processors_count() {
+        let status = read_file(Path::new("/proc/self/status")).unwrap();
         let machine = files(&[
-            ("/proc/self/status", "Cpus_allowed:\td\nCpus_allowed_list:\t0,2-7\n"),
+            ("/proc/self/status", &format!("{status}Cpus_allowed_list:\t0,2-7\n")),
             ("/proc/stat", "cpu  0 9 9 9 9\ncpu0 1 1 1 70 5 1\ncpu1 1 1 1 9 9\ncpu2 1 1 1 20 5\n"),
         ]);
         assert_eq!(processors(&machine), Some((2, Duration::from_secs(1))));

@@ -1,14 +1,10 @@
 //! From readings of the kernel's counters to the use of the process's fullest limit. Pure.
 
 use super::kernel::Quota;
+use super::{ASYNC_POOL, SATURATED_PERMILLE};
 use crate::host::ProcessorUse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-
-/// The pool of tokio's workers.
-pub const ASYNC_POOL: &str = "async";
-/// From this use on requests queue. Bursts keep the average of a saturated process below its limit.
-pub const SATURATED_PERMILLE: u32 = 850;
 
 /// Older readings are dropped, except the last one.
 const WINDOW: Duration = Duration::from_millis(4_500);

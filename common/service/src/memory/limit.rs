@@ -1,6 +1,8 @@
 //! The memory limit of a process: a setting, or a share of the available memory.
 
 use crate::Bytes;
+use procfs_core::{FromRead as _, Meminfo, ProcessCGroups};
+use rangedb_host::proc_path;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -40,10 +42,13 @@ impl MemoryLimit {
 
 /// The memory of the machine, or the limit of the container if that is smaller.
 pub fn available() -> u64 {
-    let read = |path| fs::read_to_string(rangedb_host::proc_path(path)?).ok();
-    let machine = read("/proc/meminfo").and_then(|text| total(&text));
-    let groups = read("/proc/self/cgroup").unwrap_or_default();
-    let limits = group_files(&groups);
+    let machine = proc_path("/proc/meminfo").and_then(|path| {
+        // The parser requires lines that the emulated kernels of some sandboxes lack.
+        let of_kernel = || nix::sys::sysinfo::sysinfo().ok().map(|it| it.ram_total());
+        Meminfo::from_file(path).ok().map(|it| it.mem_total).or_else(of_kernel)
+    });
+    let groups = proc_path("/proc/self/cgroup").and_then(|it| ProcessCGroups::from_file(it).ok());
+    let limits = groups.map(group_files).unwrap_or_default();
     let container =
         limits.iter().filter_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok());
     machine
@@ -54,29 +59,18 @@ pub fn available() -> u64 {
         .unwrap_or(AVAILABLE_UNKNOWN)
 }
 
-/// Parses the first line of /proc/meminfo.
-fn total(meminfo: &str) -> Option<u64> {
-    let kib = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    kib.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1 << 10)
-}
-
 /// The files with the memory limits of the process's control groups. The limits of parent groups apply, too.
-fn group_files(groups: &str) -> Vec<PathBuf> {
+fn group_files(groups: ProcessCGroups) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for line in groups.lines() {
-        let mut parts = line.splitn(3, ':');
-        let (Some(_), Some(controllers), Some(path)) = (parts.next(), parts.next(), parts.next())
-        else {
-            continue;
-        };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
+    for group in groups {
+        let (root, file) = match group.controllers.as_slice() {
+            [] => ("/sys/fs/cgroup", "memory.max"),
+            names if names.iter().any(|name| name == "memory") => {
                 ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
             }
             _ => continue,
         };
-        let path = Path::new(path.trim_start_matches('/'));
+        let path = Path::new(group.pathname.trim_start_matches('/'));
         files.extend(path.ancestors().map(|group| Path::new(root).join(group).join(file)));
     }
     files
@@ -96,14 +90,9 @@ mod tests {
     }
 
     #[test]
-    fn the_machines_memory_is_read() {
-        assert_eq!(total("MemTotal:       24567 kB\nMemFree: 1 kB\n"), Some(24_567 << 10));
-        assert_eq!(total("nothing"), None);
-    }
-
-    #[test]
     fn the_limits_of_parent_groups_apply() {
-        let files = group_files("4:cpu:/x\n3:memory:/old\n0::/a/b\n");
+        let groups = ProcessCGroups::from_read(&b"4:cpu:/x\n3:memory:/old\n0::/a/b\n"[..]);
+        let files = group_files(groups.unwrap());
         let shown: Vec<_> = files.iter().map(|file| file.to_str().unwrap()).collect();
         assert_eq!(
             shown,
