@@ -4,7 +4,7 @@
 
 use super::calls::{Answer, Exchange, REQUEST_STEP_BYTES};
 use super::{Admission, Port, chunks_of};
-use crate::encoding::{Chunks, Method, PREFIX_BYTES, read_body, refusal};
+use crate::encoding::{Chunks, Method, PREFIX_BYTES, read_body, refusal, tree_bytes};
 use crate::{Call, Error};
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 /// Writing the JSON of so many bytes of a response counts as one step of a computation.
-const TEXT_STEP_BYTES: usize = 32;
+const TEXT_STEP_BYTES: usize = 8;
 
 /// Calls that need no identity.
 static OPEN_PATHS: [&str; 4] = [
@@ -94,7 +94,11 @@ async fn call(port: &Arc<Port>, method: Method, request: Request) -> Result<Resp
     // base64 takes a third more.
     let body = read_body(chunks_of(body), port.message_bytes_max / 3 * 4).await?;
     let (shape, steps) = (port.schema.request(method), body.len() / REQUEST_STEP_BYTES);
-    let mut requests = port.store.computations.run(steps, move || shape.read_json(&body)).await?;
+    let computations = &port.store.computations;
+    let tree = computations.run(steps, || tree_bytes(&body)).await;
+    let tree = port.reserve_copy(false, tree, 0).await?;
+    let mut requests = computations.run(steps, move || shape.read_json(&body)).await?;
+    drop(tree);
     if requests.is_empty() && method != Method::LeaseKeepAlive {
         requests.push(Bytes::new());
     }
@@ -138,20 +142,20 @@ fn to_lines(
 async fn to_text(
     port: &Port,
     (method, writes): (Method, bool),
-    frame: &[u8],
+    frame: &Bytes,
     memory: &mut CallReservation,
-) -> Result<String, Error> {
-    let (shape, encoded) = (port.schema.response(method), &frame[PREFIX_BYTES..]);
+) -> Result<Vec<u8>, Error> {
+    let (shape, encoded) = (port.schema.response(method), &frame.slice(PREFIX_BYTES..));
     let (before, after) =
         if method.streams_responses() { ("{\"result\":", "}\n") } else { ("", "") };
     let (computations, steps) = (&port.store.computations, frame.len() / TEXT_STEP_BYTES);
     let length =
         before.len() + computations.run(steps, || shape.json_bytes(encoded)).await + after.len();
     let reserved = port.reserve_copy(writes, length, memory.bytes()).await?;
-    let mut text = String::with_capacity(length);
-    text.push_str(before);
+    let mut text = Vec::with_capacity(length);
+    text.extend_from_slice(before.as_bytes());
     computations.run(steps, || shape.write_json(encoded, &mut text)).await;
-    text.push_str(after);
+    text.extend_from_slice(after.as_bytes());
     invariant!(text.len() <= length, "a text fits into the memory that was reserved for it");
     if let Some(reserved) = reserved {
         *memory = reserved;

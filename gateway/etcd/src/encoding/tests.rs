@@ -14,17 +14,17 @@ fn read<T: Message + Default>(method: Method, json: &str) -> Result<Vec<T>, Erro
 }
 
 fn written(method: Method, response: &impl Message) -> String {
-    let (schema, encoded, mut text) = (Schema::default(), response.encode_to_vec(), String::new());
+    let (schema, mut text) = (Schema::default(), Vec::new());
+    let encoded = Bytes::from(response.encode_to_vec());
     schema.response(method).write_json(&encoded, &mut text);
     assert_eq!(schema.response(method).json_bytes(&encoded), text.len());
-    text
+    String::from_utf8(text).unwrap()
 }
 
 #[test]
 fn every_call_is_offered_or_names_a_replacement() {
-    let files = prost_types::FileDescriptorSet::decode(wire::FILE_DESCRIPTOR_SET).unwrap();
-    let services = files.file.iter().flat_map(|file| &file.service);
-    assert_eq!(services.map(|service| service.method.len()).sum::<usize>(), ROUTES.len());
+    let pool = prost_reflect::DescriptorPool::decode(wire::FILE_DESCRIPTOR_SET).unwrap();
+    assert_eq!(pool.services().map(|service| service.methods().len()).sum::<usize>(), ROUTES.len());
     for (index, route) in ROUTES.iter().enumerate() {
         assert_eq!(route.method as usize, index);
         assert_eq!(Method::of_grpc_path(route.grpc_path), Some(route.method));
@@ -64,7 +64,13 @@ fn requests_are_read_in_every_form_that_clients_send() {
         txn[0].success.iter().map(|it| it.request.is_some()).collect::<Vec<_>>(),
         [true, false]
     );
-    assert_eq!(Schema::default().request(Method::Txn).count_nested(&txn[0].encode_to_vec()), 4);
+    assert_eq!(
+        Schema::default().request(Method::Txn).count_nested(&txn[0].encode_to_vec().into()),
+        4
+    );
+    let json = r#"{"compare":[null,{"create_revision":null,"mod_revision":7,"version":7}]}"#;
+    let txn: Vec<wire::TxnRequest> = read(Method::Txn, json).unwrap();
+    assert_eq!(txn[0].compare[0].target_union, Some(wire::compare::TargetUnion::ModRevision(7)));
     let renewals = read(Method::LeaseKeepAlive, r#"{"ID":-5} {"ID":"6"}"#);
     assert_eq!(renewals, Ok([-5, 6].map(|id| wire::LeaseKeepAliveRequest { id }).to_vec()));
     assert_eq!(read::<wire::PutRequest>(Method::Put, " "), Ok(Vec::new()));
@@ -75,15 +81,17 @@ fn a_wrong_request_is_refused_with_its_cause() {
     let deep = r#"{"success":[{"request_txn":"#.repeat(1000);
     for (method, json, cause) in [
         (Method::Put, r#"{"key":"foo"}"#, "base64 in `key`, not `foo`"),
-        (Method::Put, r#"{"key":1}"#, "base64 in `key`"),
-        (Method::Put, r#"{"lease":9223372036854775808}"#, "`lease`"),
+        (Method::Put, r#"{"key":1}"#, "a base64-encoded string"),
+        (Method::Put, r#"{"key":"a b!"}"#, "invalid base64"),
+        (Method::Put, r#"{"lease":9223372036854775808}"#, "out of range"),
         (Method::Put, r#"{"lease":7.587857e18}"#, "`lease`"),
-        (Method::Put, r#"{"lease":[1]}"#, "`lease`"),
-        (Method::Put, r#"{"prev_kv":"1"}"#, "true or false"),
+        (Method::Put, r#"{"lease":[1]}"#, "a 64-bit signed integer"),
+        (Method::Put, r#"{"prev_kv":"1"}"#, "a boolean"),
         (Method::Put, "{", "EOF"),
-        (Method::Put, "[]", "a JSON object"),
-        (Method::Range, r#"{"sort_order":"UP"}"#, "`sort_order`"),
-        (Method::Txn, r#"{"success":{}}"#, "a list in `success`"),
+        (Method::Put, "[]", "a map"),
+        (Method::Range, r#"{"sort_order":"UP"}"#, "enum value 'UP'"),
+        (Method::Txn, r#"{"compare":[{"result":"GRATER"}],"x":1}"#, "enum value 'GRATER'"),
+        (Method::Txn, r#"{"success":{}}"#, "a list"),
         (Method::Txn, deep.as_str(), "recursion"),
         (Method::Watch, "{}".repeat(257).as_str(), "at most 256"),
     ] {
@@ -113,6 +121,13 @@ fn responses_are_written_as_etcd_writes_them() {
     let errors = vec!["a\"\n".to_owned(), String::new()];
     let status = wire::StatusResponse { errors, is_learner: true, ..Default::default() };
     assert_eq!(written(Method::Status, &status), r#"{"errors":["a\"\n",""],"isLearner":true}"#);
+}
+
+#[test]
+fn the_memory_of_a_tree_follows_the_structure_and_not_the_values() {
+    let put = |value: &str| tree_bytes(format!(r#"{{"key":"YQ==","value":"{value}"}}"#).as_bytes());
+    assert_eq!(put(""), put(&"YWFh".repeat(100_000)));
+    assert!(tree_bytes(r#"{"a":0},"#.repeat(1_000).as_bytes()) > 1_000_000);
 }
 
 #[tokio::test]
