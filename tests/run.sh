@@ -125,7 +125,7 @@ say "=== tests: $part"
 case $part in
     sim) run_steps sim-seeds sim-lasting sim-links sim-checks sim-layers ;;
     faults) run_steps rounds engines narrow-links credentials distant-logins ;;
-    load) run_steps load-clients load-cache load-backups ;;
+    load) run_steps load-clients load-floods load-cache load-backups ;;
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console nginx go ;;
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-kept-logins etcd-watches etcd-connections etcd-patroni etcd-clients ;;
@@ -218,6 +218,10 @@ case $part in
         RANGEDB_TEST_ROUNDS=5000 run_long 'test(many_watches)'
         RANGEDB_TEST_ROUNDS=1000 run_long 'test(a_watch_of_idle_ranges)'
         RANGEDB_TEST_ROUNDS=100000 run_long 'test(the_last_trims_of_a_queue_cost)'
+        ;;
+    load-floods)
+        build_tests dev
+        tests/ecosystem/floods/run.sh "$programs"
         ;;
     load-cache)
         build_tests dev

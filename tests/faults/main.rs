@@ -34,6 +34,7 @@ mod overload;
 mod placement;
 mod power;
 mod properties;
+mod queues;
 mod raw;
 mod recover;
 mod recover_placement;

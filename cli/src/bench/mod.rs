@@ -119,7 +119,7 @@ enum Api {
     Unary,
     /// Many requests per message, over --streams streams
     Stream,
-    /// One Rust client that has all endpoints, with its retries; for puts, gets, scans and transfers
+    /// One Rust client that has all endpoints, with its retries; for puts, gets, batches, scans and transfers
     Client,
 }
 
@@ -243,11 +243,11 @@ impl LoadArguments {
                 Err("each run fills a new queue in order; leave out --no-fill and --distribution")
             }
             (Watch, ..) if self.rate.is_some() => Err("watch has no open loop; leave out --rate"),
-            (Put | Get | Scan | ShortScan | Transfer, TargetSystem::Rangedb, Api::Client)
-                if !has_updates =>
-            {
-                Ok(Protocol::Client)
-            }
+            (
+                Put | Get | Batch | Scan | ShortScan | Transfer,
+                TargetSystem::Rangedb,
+                Api::Client,
+            ) if !has_updates => Ok(Protocol::Client),
             (.., Api::Client) => {
                 Err("--api client has only RangeDB's puts, gets, scans and transfers")
             }

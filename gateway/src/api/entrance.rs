@@ -1,14 +1,16 @@
 //! What every call passes before its service, over gRPC and HTTP: its caller is recognised, it gets a place and
 //! memory, and its trace begins. Under overload it waits or is refused here, before its request is decoded.
 
+use super::call_kind::CallKind;
 use super::expected_cluster::OwnCluster;
 use super::waiting_call;
 use crate::auth::{AuditEvent, Auth, Caller, Outcome, StoreAccess};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::response::Response;
 use rangedb_gateway_core::admission::{
-    CallPlace, CallPlaces, CallQueue, CountedCall, OpenCalls, Priority, Requester,
+    CallPlace, CallPlaces, CountedCall, OpenCalls, Priority, Requester,
 };
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
@@ -21,8 +23,6 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-const KEY_VALUE: &str = "/rangedb.v1.KeyValue";
-const ETCD: &str = "/etcdserverpb.KV";
 const WATCHES: [&str; 4] = ["/rangedb.v1.KeyValue/Watch", "/watch", "/v3/watch", "/v3beta/watch"];
 
 /// Limits of a request that needs no identity.
@@ -94,6 +94,7 @@ impl Entrance {
     pub async fn serve<F: Future<Output = Response>>(
         &self,
         interface: Interface,
+        kind: CallKind,
         mut request: Request,
         held: impl Send + Unpin + 'static,
         service: impl FnOnce(Request) -> F,
@@ -108,46 +109,45 @@ impl Entrance {
         };
         let (requester, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
-        let counted = match (self.queue(request.uri().path()), interface.protocol) {
-            (Some(queue), Protocol::Grpc { message_bytes_max: max }) => {
-                let started = match queue.try_start(requester) {
-                    Some(counted) => Ok(counted),
-                    None => Box::pin(waiting_call::wait(queue, requester, &mut request, max)).await,
-                };
-                match started {
-                    Ok(counted) => counted,
-                    Err(status) => {
-                        let delay_max = waiting_call::delay_max(&request);
-                        drop((request, call, place));
-                        if let Some(delay) = queue.delay_refusal(delay_max).map(Box::pin) {
-                            delay.await;
-                        }
-                        return Err(status);
-                    }
+        let mut counted = CountedCall::default();
+        for queue in kind.queues(&self.open_calls).into_iter().flatten() {
+            drop(counted);
+            let started = match queue.try_start(requester) {
+                Some(counted) => Ok(counted),
+                None => {
+                    let protocol = interface.protocol;
+                    Box::pin(waiting_call::wait(queue, requester, kind, &mut request, protocol))
+                        .await
                 }
-            }
-            _ => CountedCall::default(),
-        };
+            };
+            counted = match started {
+                // A Begin keeps its place only under overload, where that limits how many transactions begin before
+                // the Commit of the first one arrives.
+                Ok(_) if kind == CallKind::Begin && !queue.is_overloaded() => {
+                    CountedCall::default()
+                }
+                Ok(counted) => counted,
+                Err(status) => {
+                    let delay_max = waiting_call::delay_max(&request);
+                    drop((request, call, place));
+                    if let Some(delay) = queue.delay_refusal(delay_max).map(Box::pin) {
+                        delay.await;
+                    }
+                    return Err(status);
+                }
+            };
+        }
         let of_task = counted.clone();
         // Only known callers can have their calls traced.
         let mut response = CallAccount::default()
             .scope(of_task.scope(requester.scope(traces::serve_call(request, !is_open, service))))
             .await;
-        // Only an error has its status in the head.
-        let status = response.headers().get(Status::GRPC_STATUS);
-        counted.end(status.map_or(Code::Ok, |it| Code::from_bytes(it.as_bytes())));
+        // A Begin reaches no storage node, so its prompt answer would hide that the others are late.
+        if kind != CallKind::Begin {
+            counted.end(code_of(&response));
+        }
         call.finish(&mut response, (place, held));
         Ok(response)
-    }
-
-    /// `None` for streams, and for calls that end transactions, keep leases or administer.
-    fn queue(&self, path: &str) -> Option<&Arc<CallQueue>> {
-        match path.rsplit_once('/')? {
-            (KEY_VALUE, "Get" | "BatchGet") | (ETCD, "Range") => Some(&self.open_calls.reads),
-            (KEY_VALUE, "Put" | "Delete" | "Increment" | "Batch" | "Conditional")
-            | (ETCD, "Put" | "DeleteRange" | "Txn") => Some(&self.open_calls.writes),
-            _ => None,
-        }
     }
 
     /// Receives the whole request first: an outsider must not hold memory by a request that never ends.
@@ -210,5 +210,17 @@ impl Entrance {
         let place = place.map(|place| place.ok_or(Failure::Overloaded)).transpose()?;
         request.extensions_mut().insert(caller);
         Ok((requester, place))
+    }
+}
+
+/// The status of a response, as far as a queue tells them apart.
+fn code_of(response: &Response) -> Code {
+    match (response.headers().get(Status::GRPC_STATUS), response.status()) {
+        // Only an error of gRPC has its status in the head.
+        (Some(status), _) => Code::from_bytes(status.as_bytes()),
+        (None, StatusCode::OK | StatusCode::NOT_MODIFIED | StatusCode::NOT_FOUND) => Code::Ok,
+        (None, StatusCode::CONFLICT) => Code::Aborted,
+        (None, StatusCode::PRECONDITION_FAILED) => Code::FailedPrecondition,
+        _ => Code::Unknown,
     }
 }

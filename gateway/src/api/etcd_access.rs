@@ -3,7 +3,7 @@
 
 use super::grpc::AuthService;
 use super::rest::{self, HttpCalls};
-use super::{Entrance, Interface};
+use super::{CallKind, Entrance, Interface};
 use crate::auth::{AuditEvent, Auth, Caller, Outcome, StoreAccess};
 use axum::Router;
 use axum::extract::Request;
@@ -17,6 +17,7 @@ use rangedb_auth::{
     hash_store_password,
 };
 use rangedb_etcd::api::{AccessControl, Client, Handler, STREAMS};
+use rangedb_etcd::encoding::Method;
 use rangedb_etcd::{Access, Error, KeySpan};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::internal::gateway::auth_server::Auth as _;
@@ -78,10 +79,18 @@ impl AccessControl for EtcdAccess {
         &'a self,
         protocol: Protocol,
         open_paths: &'static [&'static str],
+        method: Option<Method>,
         request: Request,
         handler: Handler<'a>,
     ) -> BoxFuture<'a, Result<Response, Status>> {
-        Box::pin(self.entrance.serve(Interface { protocol, open_paths }, request, (), handler))
+        let kind = method.map(CallKind::of_etcd).unwrap_or_default();
+        Box::pin(self.entrance.serve(
+            Interface { protocol, open_paths },
+            kind,
+            request,
+            (),
+            handler,
+        ))
     }
 
     fn client(&self, request: &Extensions, call: &'static str) -> Option<Arc<dyn Client>> {

@@ -3,6 +3,7 @@
 //! Every call passes the `entrance`. `grpc` has the services, `rest` the routes that call them, and `console` the pages
 //! for browsers; `etcd_access` admits the calls of the etcd port. The other modules are shared by the transports.
 
+mod call_kind;
 pub mod conditional;
 pub mod console;
 mod cursors;
@@ -19,4 +20,5 @@ pub mod validation;
 pub mod values;
 mod waiting_call;
 
+pub use call_kind::CallKind;
 pub use entrance::{Entrance, Interface};

@@ -1,23 +1,23 @@
-//! The request of a gRPC call that cannot start at once.
+//! The request of a call that cannot start at once.
 
-use axum::body::{Body, BodyDataStream, Bytes};
+use super::call_kind::{CallKind, Treatment, parameter};
+use axum::body::{Body, Bytes, HttpBody as _};
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use prost::Message as _;
 use rangedb_gateway_core::admission::{CallQueue, CountedCall, Requester};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::REFUSED;
-use rangedb_proto::v1::PutRequest;
+use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::parse_timeout;
+use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-const PUT: &str = "/rangedb.v1.KeyValue/Put";
-const TIMEOUT_HEADER: &str = "grpc-timeout";
+pub(super) const TIMEOUT_HEADER: &str = "grpc-timeout";
 /// A flag and the length precede a message.
 const PREFIX_BYTES: usize = 5;
 /// A call waits for at most half of its timeout, and at most this long.
@@ -28,29 +28,32 @@ static REFUSAL: LazyLock<Status> = LazyLock::new(|| Failure::Overloaded.into());
 static REFUSAL_HEADERS: LazyLock<HeaderMap> =
     LazyLock::new(|| REFUSAL.clone().into_http::<Body>().into_parts().0.headers);
 
-/// Waits until the call may start, and deducts the wait from its timeout. The renewal of a lock starts at once.
+/// Waits until the call may start, and deducts the wait from its timeout.
 pub(super) async fn wait(
     queue: &Arc<CallQueue>,
     requester: Requester,
+    kind: CallKind,
     request: &mut Request,
-    message_bytes_max: usize,
+    protocol: Protocol,
 ) -> Result<CountedCall, Status> {
     let began = Instant::now();
-    let mut frames = std::mem::take(request.body_mut()).into_data_stream();
-    let message = receive(&mut frames, message_bytes_max).await;
-    let message = message.map_err(|it| Status::from_error(it.into()))?;
-    let is_renewal = request.uri().path() == PUT
-        && PutRequest::decode(message.slice(PREFIX_BYTES.min(message.len())..))
-            .is_ok_and(|put| put.keep_value && put.condition.is_some());
     let timeout = timeout_of(request);
     let until = began + timeout.map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
-    let counted =
-        if is_renewal { Ok(CountedCall::default()) } else { queue.wait(requester, until).await };
-    let Ok(counted) = counted else {
-        REFUSED[requester.priority as usize].inc();
-        return Err(REFUSAL.clone());
+    let whole = receive(request.body_mut(), protocol, until).await;
+    let whole = whole.map_err(|it| Status::from_error(it.into()))?;
+    let is_whole = whole.is_some();
+    let message = whole.filter(|it| protocol != Protocol::Http && it.len() >= PREFIX_BYTES);
+    let counted = match kind.treatment(request, message.map(|it| it.slice(PREFIX_BYTES..))) {
+        Treatment::Renewal => CountedCall::default(),
+        // The rest of a long Commit would block its connection during a wait.
+        Treatment::LaterStep => {
+            queue.wait_without_refusal(requester, if is_whole { until } else { began }).await
+        }
+        Treatment::NewWork => queue.wait(requester, until).await.map_err(|_| {
+            REFUSED[requester.priority as usize].inc();
+            REFUSAL.clone()
+        })?,
     };
-    *request.body_mut() = Body::from_stream(stream::iter([Ok(message)]).chain(frames));
     if let Some(timeout) = timeout {
         // The header has at most eight digits.
         let millis = timeout.saturating_sub(began.elapsed()).as_millis().min(99_999_999);
@@ -76,32 +79,70 @@ pub(super) fn error_response(status: Status) -> Response {
     response
 }
 
+/// The timeout of gRPC, which is what remains after an earlier wait, or else that of REST.
 fn timeout_of(request: &Request) -> Option<Duration> {
-    parse_timeout(request.headers().get(TIMEOUT_HEADER)?.to_str().ok()?)
+    let header = |name: &str| request.headers().get(name)?.to_str().ok();
+    header(TIMEOUT_HEADER).and_then(parse_timeout).or_else(|| {
+        let millis = parameter(request.uri(), "timeout_ms").or_else(|| header("timeout-ms"))?;
+        millis.parse().ok().map(Duration::from_millis)
+    })
 }
 
-/// Receives a request, unless it has too long a message or several. Unread requests would fill the window of their
-/// connection, which running calls need too, and `h2` closes a connection after too many frames for refused calls.
-async fn receive(frames: &mut BodyDataStream, bytes_max: usize) -> Result<Bytes, axum::Error> {
-    let mut bytes = Vec::new();
-    while let Some(frame) = frames.try_next().await? {
-        bytes.extend_from_slice(&frame);
-        if let Some(&[_, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() {
-            let length = u32::from_be_bytes(length) as usize;
-            if length > bytes_max || bytes.len() > PREFIX_BYTES + length {
-                break;
-            }
-            bytes.reserve_exact(PREFIX_BYTES + length - bytes.len());
-        }
+/// Receives a request and puts it back. `None` if it is too long, has several messages, or is not whole at `until`.
+///
+/// Unread requests would fill the window of their connection, which running calls need too, and `h2` closes a
+/// connection after too many frames for refused calls.
+async fn receive(
+    body: &mut Body,
+    protocol: Protocol,
+    until: Instant,
+) -> Result<Option<Bytes>, axum::Error> {
+    let announced = body.size_hint().exact().map(|length| length as usize);
+    if announced.is_some_and(|length| length > MESSAGE_BYTES_MAX) {
+        return Ok(None);
     }
-    Ok(bytes.into())
+    let (mut frames, mut bytes) = (std::mem::take(body).into_data_stream(), Vec::new());
+    while let Ok(frame) = timeout_at(until, frames.try_next()).await {
+        let Some(frame) = frame? else {
+            let bytes = Bytes::from(bytes);
+            *body = Body::from(bytes.clone());
+            return Ok(Some(bytes));
+        };
+        bytes.extend_from_slice(&frame);
+        let (length, bytes_max) = match (protocol, bytes.first_chunk::<PREFIX_BYTES>()) {
+            (Protocol::Grpc { message_bytes_max }, Some(&[_, length @ ..])) => {
+                let length = u32::from_be_bytes(length) as usize;
+                (PREFIX_BYTES + length, PREFIX_BYTES + message_bytes_max)
+            }
+            _ => (announced.unwrap_or(bytes.len()), MESSAGE_BYTES_MAX),
+        };
+        if length > bytes_max || bytes.len() > length {
+            break;
+        }
+        bytes.reserve_exact(length - bytes.len());
+    }
+    *body = Body::from_stream(stream::iter([Ok(Bytes::from(bytes))]).chain(frames));
+    Ok(None)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prost::Message as _;
     use rangedb_gateway_core::admission::OpenCalls;
+    use rangedb_proto::v1::PutRequest;
     use tokio::time::advance;
+
+    const PUT: &str = "/rangedb.v1.KeyValue/Put";
+    const GRPC: Protocol = Protocol::Grpc { message_bytes_max: 100 };
+
+    /// A queue in which no further call of the default caller can start, and its running calls.
+    async fn full_queue() -> (Arc<CallQueue>, Vec<Option<CountedCall>>) {
+        let queue = OpenCalls::default().writes;
+        let running = (0..300).map(|_| queue.try_start(Requester::default())).collect();
+        advance(Duration::from_secs(1)).await;
+        (queue, running)
+    }
 
     fn put(keep_value: bool) -> (Request, Vec<u8>) {
         let condition = Some(Default::default());
@@ -114,21 +155,41 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_renewal_passes_and_another_put_waits_within_its_timeout() {
-        let (queue, requester) = (OpenCalls::default().writes, Requester::default());
-        let running: Vec<_> = (0..300).map(|_| queue.try_start(requester)).collect();
-        advance(Duration::from_secs(1)).await;
+        let ((queue, running), requester) = (full_queue().await, Requester::default());
         let began = Instant::now();
-        assert!(wait(&queue, requester, &mut put(true).0, 100).await.is_ok());
-        assert!(wait(&queue, requester, &mut put(false).0, 100).await.is_err());
+        assert!(wait(&queue, requester, CallKind::Write, &mut put(true).0, GRPC).await.is_ok());
+        assert!(wait(&queue, requester, CallKind::Write, &mut put(false).0, GRPC).await.is_err());
         assert_eq!(began.elapsed().as_secs(), 2);
         let (mut request, sent) = put(false);
-        let (started, ()) = tokio::join!(wait(&queue, requester, &mut request, 100), async {
-            advance(Duration::from_secs(1)).await;
-            drop(running);
-        });
+        let (started, ()) =
+            tokio::join!(wait(&queue, requester, CallKind::Write, &mut request, GRPC), async {
+                advance(Duration::from_secs(1)).await;
+                drop(running);
+            });
         assert!(started.is_ok());
         assert_eq!(request.headers()[TIMEOUT_HEADER], "3000m");
         assert_eq!(axum::body::to_bytes(request.into_body(), 100).await.unwrap(), sent);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_begin_over_rest_is_refused_and_a_commit_only_waits() {
+        let ((queue, _running), requester) = (full_queue().await, Requester::default());
+        for (kind, starts) in [(CallKind::Begin, false), (CallKind::Commit, true)] {
+            let mut request = Request::post("/?timeout_ms=4000").body(Body::from("{}")).unwrap();
+            let started = wait(&queue, requester, kind, &mut request, Protocol::Http).await;
+            assert_eq!((started.is_ok(), request.body().size_hint().exact()), (starts, Some(2)));
+            assert_eq!(timeout_of(&request).unwrap().as_secs(), if starts { 2 } else { 4 });
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_with_several_messages_starts_at_once() {
+        let ((queue, _running), began) = (full_queue().await, Instant::now());
+        let frames = stream::iter([[0_u8; PREFIX_BYTES]; 3]).map(|it| Ok::<_, Status>(it.to_vec()));
+        let mut request = Request::new(Body::from_stream(frames));
+        wait(&queue, Requester::default(), CallKind::Commit, &mut request, GRPC).await.unwrap();
+        assert!(began.elapsed() < Duration::from_millis(10));
+        assert_eq!(axum::body::to_bytes(request.into_body(), 100).await.unwrap().len(), 15);
     }
 
     #[test]
@@ -142,8 +203,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_for_which_no_memory_is_reserved_is_not_received() {
-        let frames = stream::iter([[0_u8, 0, 0, 0, 101]; 2]).map(|it| Ok::<_, Status>(it.to_vec()));
-        let received = receive(&mut Body::from_stream(frames).into_data_stream(), 100).await;
-        assert_eq!(received.unwrap().len(), PREFIX_BYTES);
+        let frames = stream::iter([Ok(vec![0_u8, 0, 0, 0, 101]), Err(Status::internal("read"))]);
+        let until = Instant::now() + WAIT_MAX;
+        assert_eq!(receive(&mut Body::from_stream(frames), GRPC, until).await.unwrap(), None);
     }
 }

@@ -31,6 +31,10 @@ impl ClientCalls {
         Ok(got.map(|got| Found { version: got.version.0, value_bytes: got.value.len() }))
     }
 
+    pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
+        Ok(self.0.batch(writes.into_iter().map(|(key, value)| (key, Some(value)))).await?.0)
+    }
+
     pub async fn scan(&self, start: Bytes, end: Bytes, mut visit: impl FnMut(&[u8])) -> Answer<()> {
         let mut entries = self.0.range(RangeQuery::between(start, end)).await?;
         while let Some(entry) = entries.try_next().await? {

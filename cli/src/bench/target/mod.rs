@@ -228,6 +228,7 @@ impl BenchTarget {
     pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
         match self {
             Self::Unary(target) => target.batch(writes).await,
+            Self::Client(target) => Box::pin(target.batch(writes)).await,
             Self::Etcd(target) => target.batch(writes).await,
             _ => unsupported(),
         }

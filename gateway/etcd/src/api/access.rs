@@ -1,6 +1,7 @@
 //! What the port asks of its gateway. Through these calls, etcd's clients are recognised, limited and audited by the same
 //! means as native ones.
 
+use crate::encoding::Method;
 use crate::{Caller, Error};
 use axum::Router;
 use axum::extract::Request;
@@ -21,11 +22,12 @@ pub type Handler<'a> = Box<dyn FnOnce(Request) -> BoxFuture<'a, Response> + Send
 /// The admission and the logins of a gateway.
 pub trait AccessControl: Send + Sync {
     /// Recognises the caller, reserves memory for the call, and passes it to `handler`; or refuses it. Calls of
-    /// `open_paths` need no identity.
+    /// `open_paths` need no identity, and `method` decides in which queue a call waits.
     fn admit<'a>(
         &'a self,
         protocol: Protocol,
         open_paths: &'static [&'static str],
+        method: Option<Method>,
         request: Request,
         handler: Handler<'a>,
     ) -> BoxFuture<'a, Result<Response, Status>>;

@@ -148,7 +148,7 @@ impl Port {
         }
         self.members.set_ids(&self.store);
         let has_token = write_as_bearer(request.headers_mut());
-        let served = self.parts.access.admit(protocol, open_paths, request, handler).await;
+        let served = self.parts.access.admit(protocol, open_paths, method, request, handler).await;
         served.map_err(|status| {
             let refusal = match status.code() {
                 // Clients log in after this error.

@@ -5,7 +5,7 @@
 
 use super::KeyValueService;
 use super::short_errors::ErrorLength;
-use crate::api::{Entrance, Interface, waiting_call};
+use crate::api::{CallKind, Entrance, Interface, waiting_call};
 use axum::body::{Body, HttpBody as _};
 use axum::http::{Request, Response};
 use futures::FutureExt as _;
@@ -22,7 +22,6 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 const KEY_VALUE: &str = "/rangedb.v1.KeyValue/";
-const COMMIT: &str = "/rangedb.v1.Transactions/Commit";
 const ETCD: &str = "/etcdserverpb.";
 const ETCD_ADVICE: &str = "rangedb: this port serves RangeDB's own API; etcd's is at --etcd-listen";
 
@@ -58,8 +57,6 @@ impl GrpcRouter {
         }
         let served = if request.uri().path().starts_with(ETCD) {
             async { Status::unimplemented(ETCD_ADVICE).into_http::<Body>() }.boxed()
-        } else if request.uri().path() == COMMIT {
-            Arc::clone(&self.others).serve(request.map(fail_if_cut))
         } else {
             Arc::clone(&self.others).serve(request)
         };
@@ -87,7 +84,9 @@ fn fail_if_cut(mut body: Body) -> Body {
 impl PortService for GrpcRouter {
     fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
-            let served = self.entrance.serve(GRPC, request, (), |it| self.call(it)).await;
+            let kind = CallKind::of_grpc(request.uri().path()).unwrap_or_default();
+            let request = if kind == CallKind::Commit { request.map(fail_if_cut) } else { request };
+            let served = self.entrance.serve(GRPC, kind, request, (), |it| self.call(it)).await;
             served.unwrap_or_else(waiting_call::error_response)
         })
     }

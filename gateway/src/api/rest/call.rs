@@ -6,6 +6,7 @@
 use super::decode::{Part, percent_decode};
 use super::problem::Problem;
 use super::query::Query;
+use crate::api::waiting_call;
 use crate::auth::Caller;
 use axum::body::Body;
 use axum::extract::Request;
@@ -13,6 +14,7 @@ use axum::http::{Extensions, HeaderMap, HeaderName, Method, Uri, header};
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{CallReservation, RequestReservation};
+use rangedb_service::grpc::parse_timeout;
 use std::num::NonZeroU64;
 use std::time::Duration;
 use tonic::metadata::MetadataMap;
@@ -138,7 +140,11 @@ fn timeout(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Failu
     if millis == Some(0) {
         return Err(Failure::invalid("timeout_ms", "the timeout must be at least 1 ms"));
     }
-    Ok(millis.map(|millis| Duration::from_millis(millis).min(TIMEOUT_MAX)))
+    // What a wait at the entrance has left of it.
+    let left =
+        headers.get(waiting_call::TIMEOUT_HEADER).and_then(|it| parse_timeout(it.to_str().ok()?));
+    let longest = left.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
+    Ok(millis.map(|millis| Duration::from_millis(millis).min(longest)))
 }
 
 #[cfg(test)]

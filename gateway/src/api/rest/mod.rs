@@ -38,7 +38,7 @@ use super::grpc::{
     AdminService, AuthService, BackupsService, CLUSTER_ID_METADATA, KeyValueService, QueryService,
     ReplicationService, SEEN_VERSION_METADATA, TransactionsService,
 };
-use super::{Entrance, Interface};
+use super::{CallKind, Entrance, Interface};
 use crate::api::console::Surveyor;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -111,7 +111,8 @@ async fn admit(State(calls): State<Arc<HttpCalls>>, request: Request, next: Next
     if calls.stop.is_cancelled() {
         return refuse(Status::unavailable("this server is stopping; use another one"));
     }
-    calls.entrance.serve(HTTP, request, open, |it| next.run(it)).await.unwrap_or_else(refuse)
+    let kind = CallKind::of_rest(request.method(), request.uri().path()).unwrap_or_default();
+    calls.entrance.serve(HTTP, kind, request, open, |it| next.run(it)).await.unwrap_or_else(refuse)
 }
 
 /// The routes. `is_loopback`: the server listens on loopback only.
@@ -200,6 +201,17 @@ async fn refuse_method() -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_route_of_rest_has_a_kind() {
+        let document = openapi::document();
+        for (path, methods) in document["paths"].as_object().unwrap() {
+            for method in methods.as_object().unwrap().keys() {
+                let kind = CallKind::of_rest(&method.to_uppercase().parse().unwrap(), path);
+                assert!(kind.is_some(), "choose the queue of {method} {path}");
+            }
+        }
+    }
 
     #[test]
     fn the_description_has_every_route() {

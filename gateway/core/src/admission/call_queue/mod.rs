@@ -6,6 +6,7 @@
 //! 1. A caller that runs less than an equal share of the limit does not wait.
 //! 2. An overload begins only with more than [`CALLS_MIN`] open calls, and lasts only with more than [`RUNNING_MIN`].
 //! 3. A call that waits for a leader or a key is *parked*, and does not count as running.
+//! 4. The later steps of a transaction wait like other calls, and are never refused.
 
 mod limit;
 
@@ -92,8 +93,7 @@ struct DelayedRefusal<'a>(&'a CallQueue);
 
 impl OpenCalls {
     pub fn is_overloaded(&self) -> bool {
-        let now = Instant::now();
-        [&self.reads, &self.writes].iter().any(|it| it.state.lock().is_overloaded(now))
+        self.reads.is_overloaded() || self.writes.is_overloaded()
     }
 }
 
@@ -108,6 +108,10 @@ impl Default for OpenCalls {
 }
 
 impl CallQueue {
+    pub fn is_overloaded(&self) -> bool {
+        self.state.lock().is_overloaded(Instant::now())
+    }
+
     /// Starts a call unless it has to [wait](Self::wait). One of batch priority is not counted, because it yields to
     /// all others on its way to a node.
     pub fn try_start(self: &Arc<Self>, requester: Requester) -> Option<CountedCall> {
@@ -131,18 +135,47 @@ impl CallQueue {
         requester: Requester,
         until: Instant,
     ) -> Result<CountedCall, Failure> {
+        if requester.priority == Priority::Batch || self.state.lock().refuses(requester.caller) {
+            return Err(Failure::Overloaded);
+        }
+        self.take_turn(requester.caller, until, true).await.ok_or(Failure::Overloaded)
+    }
+
+    /// Waits until a later step of a transaction may start, which it does at `until` in any case. The memory for calls
+    /// limits how many wait.
+    pub async fn wait_without_refusal(
+        self: &Arc<Self>,
+        requester: Requester,
+        until: Instant,
+    ) -> CountedCall {
+        if requester.priority == Priority::Batch {
+            return CountedCall::default();
+        }
+        self.take_turn(requester.caller, until, false).await.unwrap_or_default()
+    }
+
+    async fn take_turn(
+        self: &Arc<Self>,
+        caller: u64,
+        until: Instant,
+        may_refuse: bool,
+    ) -> Option<CountedCall> {
         let (mut now, (start, mut started)) = (Instant::now(), oneshot::channel());
-        let (tag, patience) = self.state.lock().push(requester, start, now)?;
-        let mut entry = self.entry(requester.caller, tag, (now, 0));
+        let (tag, patience) = self.state.lock().push(caller, start, now);
+        let mut entry = self.entry(caller, tag, (now, 0));
         loop {
             let running = timeout_at(until.min(now + patience), &mut started).await;
             now = Instant::now();
             if let Ok(Ok(running)) = running {
                 entry.started = (now, running);
-                return Ok(CountedCall(Some(Arc::new(entry))));
+                return Some(CountedCall(Some(Arc::new(entry))));
             }
-            if now >= until || self.state.lock().try_shed(now) {
-                return Err(Failure::Overloaded);
+            // A later step that waits long begins an overload too, in which no further transactions begin.
+            if (now >= until || self.state.lock().try_shed(now)) && may_refuse {
+                return None;
+            }
+            if now >= until {
+                self.state.lock().start(tag, now);
             }
         }
     }
@@ -220,33 +253,41 @@ impl QueueState {
             || self.order.is_full_for(caller)
     }
 
+    /// True if a further call of this caller is refused without a wait.
+    fn refuses(&mut self, caller: u64) -> bool {
+        let now = Instant::now();
+        self.order.compact(self.waiting.len(), |tag| self.waiting.contains_key(&tag));
+        self.is_futile(CallerId::Call(caller), now) && self.try_shed(now)
+    }
+
     /// Queues a call. Returns its tag, and how long it may wait under overload.
     fn push(
         &mut self,
-        Requester { priority, caller }: Requester,
+        caller: u64,
         start: oneshot::Sender<usize>,
         now: Instant,
-    ) -> Result<(u64, Duration), Failure> {
+    ) -> (u64, Duration) {
         self.order.compact(self.waiting.len(), |tag| self.waiting.contains_key(&tag));
-        let is_futile = self.is_futile(CallerId::Call(caller), now);
-        if priority == Priority::Batch || (is_futile && self.try_shed(now)) {
-            return Err(Failure::Overloaded);
-        }
         self.last_tag += 1;
         self.order.push(CallerId::Call(caller), self.last_tag);
         self.waiting.insert(self.last_tag, (caller, start));
         self.start_waiting(now);
-        Ok((self.last_tag, self.limit.target(self.is_overloaded(now))))
+        (self.last_tag, self.limit.target(self.is_overloaded(now)))
     }
 
     fn start_waiting(&mut self, now: Instant) {
         while self.running < self.running_max(now)
             && let Some(tag) = self.order.pop()
         {
-            if let Some((caller, start)) = self.waiting.remove(&tag) {
-                // If the call is being cancelled, the drop of its entry ends it.
-                let _received = start.send(self.add_running(caller, now));
-            }
+            self.start(tag, now);
+        }
+    }
+
+    /// Starts a call, if it still waits.
+    fn start(&mut self, tag: u64, now: Instant) {
+        if let Some((caller, start)) = self.waiting.remove(&tag) {
+            // If the call is being cancelled, the drop of its entry ends it.
+            let _received = start.send(self.add_running(caller, now));
         }
     }
 

@@ -104,6 +104,25 @@ async fn at_twice_the_capacity_calls_are_served_in_time_and_a_modest_caller_lose
 }
 
 #[tokio::test(start_paused = true)]
+async fn later_steps_are_never_refused_and_keep_new_work_of_their_caller_out() {
+    let queue = OpenCalls::default().writes;
+    let running = start(&queue, 1, RUNNING_MIN);
+    pass(STALL_AFTER).await;
+    let until = Instant::now() + 5 * SECOND;
+    let steps = join_all((0..2_000).map(|_| queue.wait_without_refusal(normal(1), until)));
+    let (steps, ()) = tokio::join!(steps, async {
+        pass(SECOND).await;
+        assert_eq!(queue.state.lock().running, RUNNING_MIN);
+        assert!(queue.is_overloaded());
+        assert!(matches!(queue.wait(normal(1), until).now_or_never(), Some(Err(_))));
+        assert_eq!(start(&queue, 2, 100).len(), 100);
+    });
+    assert_eq!(queue.state.lock().running, RUNNING_MIN + 2_000);
+    drop((running, steps));
+    assert_empty(&queue);
+}
+
+#[tokio::test(start_paused = true)]
 async fn under_overload_only_the_caller_with_a_long_queue_is_refused_without_a_wait() {
     let queue = OpenCalls::default().writes;
     open_loop(&queue, 1, &backend(10, 20), 1_000).await;
