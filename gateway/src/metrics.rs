@@ -92,7 +92,6 @@ mod tests {
             "rangedb_gateway_span_reservations_total",
             "rangedb_gateway_watch_changes_total",
             "rangedb_gateway_watch_feeds",
-            "rangedb_gateway_watch_pushes_total",
             "rangedb_gateway_watch_queue_bytes",
             "rangedb_gateway_watches",
             "rangedb_gateway_watches_too_slow_total",

@@ -32,8 +32,6 @@ rangedb_types::metrics! {
         "Spans whose changes the gateway follows for all watches together.";
     pub static WATCH_CHANGES: IntCounter("rangedb_gateway_watch_changes_total"),
         "Changes that were sent to clients of watches.";
-    pub static WATCH_PUSHES: IntCounter("rangedb_gateway_watch_pushes_total"),
-        "Reads of changes that were saved, because a distant leader sent them with its notification.";
     pub static WATCH_QUEUE_BYTES: IntGauge("rangedb_gateway_watch_queue_bytes"),
         "Size of the changes that wait for clients of watches.";
     pub static WATCHES_TOO_SLOW: IntCounter("rangedb_gateway_watches_too_slow_total"),

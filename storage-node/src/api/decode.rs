@@ -317,7 +317,7 @@ fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
     Ok(DataOperation::Get { keys: get.keys, at })
 }
 
-pub(super) fn history_options(history: &wire::NodeHistory) -> Result<HistoryOptions, RequestError> {
+fn history_options(history: &wire::NodeHistory) -> Result<HistoryOptions, RequestError> {
     let spans = history.spans.iter().map(|part| span(&part.start, &part.end));
     Ok(HistoryOptions {
         spans: spans.collect::<Result<_, _>>()?,

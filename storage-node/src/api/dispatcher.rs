@@ -405,7 +405,7 @@ impl RequestDispatcher {
     }
 
     /// The target of a range, if this node leads it with these bounds.
-    pub(super) fn led_range(&self, range_id: RangeId, bounds_version: u64) -> Option<Target> {
+    fn led_range(&self, range_id: RangeId, bounds_version: u64) -> Option<Target> {
         let epoch = Epoch { version: bounds_version, ..Epoch::default() };
         // The error is not sent, so it need not list the ranges.
         resolve_target(&self.replicas, &self.states, range_id, epoch, || Span::of_key(&[])).ok()

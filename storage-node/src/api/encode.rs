@@ -32,18 +32,14 @@ pub(super) fn value(value: Option<Value>) -> wire::NodeValue {
     })
 }
 
-pub(super) fn history(page: (HistoryPage, u64)) -> Answer {
-    Answer::History(history_page(page))
-}
-
-pub(super) fn history_page((page, log_index): (HistoryPage, u64)) -> wire::NodeHistoryResult {
+pub(super) fn history((page, log_index): (HistoryPage, u64)) -> Answer {
     let resume = page.resume.map(|position| wire::HistoryPosition {
         after_version: position.after.0,
         from_key: position.from_key.map(Into::into),
     });
     let changes = page.changes.into_iter().map(change).collect();
     let searched_end = page.searched_end.map(Into::into);
-    wire::NodeHistoryResult { changes, resume, log_index, searched_end }
+    Answer::History(wire::NodeHistoryResult { changes, resume, log_index, searched_end })
 }
 
 fn change(change: Change) -> wire::NodeChange {

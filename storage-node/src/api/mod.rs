@@ -18,7 +18,6 @@ mod notify_changes;
 mod reservations;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;
-mod standing_reads;
 mod steps;
 mod traced;
 mod turns;
@@ -124,8 +123,8 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<wire::NotifyChangesRequest>>,
     ) -> Result<Response<Self::NotifyChangesStream>, Status> {
-        let (store, dispatcher) = (self.store.clone(), Arc::clone(&self.dispatcher));
-        Ok(Response::new(notify_changes::serve(store, request.into_inner(), dispatcher)))
+        let (store, stop) = (self.store.clone(), self.dispatcher.stop.clone());
+        Ok(Response::new(notify_changes::serve(store, request.into_inner(), stop)))
     }
 
     async fn detect_deadlocks(

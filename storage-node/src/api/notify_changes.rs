@@ -2,8 +2,6 @@
 //!
 //! Invariant: after a change of a span there is a message about it, unless the stream ends.
 
-use super::RequestDispatcher;
-use super::standing_reads::StandingReads;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use rangedb_multiraft::store::{ChangeFeed, Store};
@@ -14,6 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 /// A change that comes this soon after a message waits as long, so that frequent changes are combined.
@@ -64,9 +63,8 @@ struct Notifications<S> {
     requests: Pin<Box<S>>,
     feed: Arc<ChangeFeed>,
     spans: NotifiedSpans,
-    reads: StandingReads,
     store: Store,
-    dispatcher: Arc<RequestDispatcher>,
+    stop: CancellationToken,
     sent_at: Instant,
 }
 
@@ -74,12 +72,12 @@ struct Notifications<S> {
 pub(super) fn serve(
     store: Store,
     requests: Streaming<NotifyChangesRequest>,
-    dispatcher: Arc<RequestDispatcher>,
+    stop: CancellationToken,
 ) -> BoxStream<'static, Result<ChangedSpans, Status>> {
     let feed = store.subscribe_changes();
-    let (spans, reads) = (NotifiedSpans::default(), StandingReads::default());
+    let spans = NotifiedSpans::default();
     let (requests, sent_at) = (Box::pin(requests), Instant::now());
-    let notifications = Notifications { requests, feed, spans, reads, store, dispatcher, sent_at };
+    let notifications = Notifications { requests, feed, spans, store, stop, sent_at };
     // The gateway waits for the first message: from then on it hears of every change.
     let first = stream::once(async { Ok(ChangedSpans::default()) });
     let rest = stream::unfold(Some(notifications), |open| async {
@@ -99,19 +97,16 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
         loop {
             tokio::select! {
                 biased;
-                () = self.dispatcher.stop.cancelled() => return Ok(None),
+                () = self.stop.cancelled() => return Ok(None),
                 request = self.requests.next() => {
                     let Some(request) = request else { return Ok(None) };
                     let request = request?;
                     // What changed before this message arrived was not notified for the new spans.
                     let added = request.added.iter();
                     let spans: Vec<_> = added.filter_map(|span| self.present_state(span)).collect();
-                    if let Some(read) = &request.standing_read {
-                        self.reads.update(read);
-                    }
                     self.spans.update(request)?;
                     if !spans.is_empty() {
-                        return Ok(Some(ChangedSpans { spans, pushed: Vec::new() }));
+                        return Ok(Some(ChangedSpans { spans }));
                     }
                 }
                 changed = self.feed.take() => {
@@ -120,9 +115,8 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
                         if self.sent_at.elapsed() < PAUSE {
                             tokio::time::sleep(PAUSE).await;
                         }
-                        let pushed = self.reads.execute(&self.dispatcher, &changed).await;
                         self.sent_at = Instant::now();
-                        return Ok(Some(ChangedSpans { spans, pushed }));
+                        return Ok(Some(ChangedSpans { spans }));
                     }
                 }
             }

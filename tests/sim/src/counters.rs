@@ -14,7 +14,6 @@ const MARKS: &str = include_str!("marks.txt");
 /// A path and its counter. The value of a label may follow after a blank.
 const METRICS: &[(&str, &str)] = &[
     ("gateway: abandoned intent resolved", "rangedb_gateway_abandoned_resolved_total"),
-    ("gateway: changes pushed to a feed", "rangedb_gateway_watch_pushes_total"),
     ("gateway: read from any replica", "rangedb_gateway_replica_reads_total replica"),
     ("gateway: read through intents", "rangedb_gateway_reads_through_intents_total"),
     ("gateway: resolver took a step", "rangedb_gateway_resolver_steps_total"),

@@ -5,7 +5,6 @@
 
 use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
-use super::standing_read::{ReadSubject, StandingRead, distant_ranges};
 use super::subscriber::{Subscriber, Subscribers, widen};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
@@ -13,9 +12,6 @@ use crate::errors::Failure;
 use crate::metrics;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
-use parking_lot::Mutex;
-use rangedb_host::fault_point;
-use rangedb_proto::internal::v1::PushedChanges;
 use rangedb_types::{Span, Timestamp, reaches};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,15 +42,12 @@ const CLOSED_PAUSE: Duration = Duration::from_millis(100);
 const PAGE_BYTES: u64 = 4 << 20;
 /// Subscriptions that are queued for one feed. Further watches wait for a place.
 const SUBSCRIPTIONS_MAX: usize = 1024;
-/// Pushed changes that wait while the feed reads. Together they are smaller than one page.
-const PUSHED_MAX: usize = 128;
 
 /// The part of a feed that watches and the notifier use.
 pub(super) struct FeedHandle {
     pub id: u64,
     pub span: Span,
     wanted: AtomicU64,
-    pushed: Mutex<Vec<PushedChanges>>,
     notify: Notify,
     subscriptions: mpsc::Sender<Subscription>,
 }
@@ -86,15 +79,6 @@ impl FeedHandle {
         }
     }
 
-    /// Queues changes that a node has pushed. The notification that comes with them wakes the feed.
-    pub(super) fn push(&self, changes: PushedChanges) {
-        let is_dropped = fault_point!(refuse "pushed changes are dropped");
-        let mut pushed = self.pushed.lock();
-        if pushed.len() < PUSHED_MAX && !is_dropped {
-            pushed.push(changes);
-        }
-    }
-
     pub(super) async fn subscribe(
         &self,
         span: Span,
@@ -118,7 +102,6 @@ pub(super) struct Feed {
     subscriptions: mpsc::Receiver<Subscription>,
     hub: Arc<Hub>,
     reader: HistoryReader,
-    standing_read: StandingRead,
     subscribers: Subscribers,
     /// The spans whose changes storage nodes report to this feed. They cover the spans of all its watches.
     notified: Vec<Span>,
@@ -138,7 +121,6 @@ impl Feed {
             id,
             span,
             wanted: AtomicU64::new(0),
-            pushed: Mutex::default(),
             notify: Notify::new(),
             subscriptions: sender,
         });
@@ -149,7 +131,6 @@ impl Feed {
             handle,
             subscriptions,
             reader,
-            standing_read: StandingRead::default(),
             subscribers: Subscribers::new(hub.memory.clone()),
             hub: Arc::clone(hub),
             moved_at: now,
@@ -175,7 +156,6 @@ impl Feed {
                 break;
             }
             let wanted = Timestamp(self.handle.wanted.load(Ordering::Acquire));
-            self.publish_pushed();
             let is_behind = wanted > self.reader.reached() && !self.subscribers.is_empty();
             let idle_at = self.moved_at + IDLE_INTERVAL;
             let mut arrived = Vec::new();
@@ -191,7 +171,6 @@ impl Feed {
                 () = self.handle.notify.notified() => continue,
                 () = sleep_until(idle_at) => {}
             }
-            self.standing_read.is_outdated = true;
             if !self.run_round(is_behind.then_some(wanted), &mut backoff).await {
                 break;
             }
@@ -260,35 +239,6 @@ impl Feed {
             }
         }
         true
-    }
-
-    /// Brings the standing read up to date, and publishes the changes that were pushed for it.
-    fn publish_pushed(&mut self) {
-        let pushed = std::mem::take(&mut *self.handle.pushed.lock());
-        self.register_standing_read();
-        if pushed.is_empty() {
-            return;
-        }
-        for pushed in pushed {
-            if let Some(changes) = self.standing_read.accept(&mut self.reader, pushed) {
-                metrics::WATCH_PUSHES.inc();
-                self.subscribers.publish(changes, self.reader.reached());
-                self.moved_at = Instant::now();
-            }
-        }
-        self.subscribers.has_backlog &=
-            self.handle.wanted.load(Ordering::Acquire) > self.reader.reached().0;
-        self.narrow_notified();
-        self.register_standing_read();
-    }
-
-    fn register_standing_read(&mut self) {
-        let ranges = distant_ranges(&self.hub, &self.reader, &self.handle.span);
-        let subject = ranges.filter(|_| !self.subscribers.is_empty()).map(|(leader, ranges)| {
-            let previous_values = self.subscribers.need_previous_values();
-            ReadSubject { leader, ranges, spans: self.notified.clone(), previous_values }
-        });
-        self.standing_read.register(&self.hub, self.handle.id, &self.reader, subject);
     }
 
     /// Ends the notifications for keys that are no longer watched.

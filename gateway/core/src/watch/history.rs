@@ -19,9 +19,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
-use rangedb_proto::internal::v1::{
-    NodeChange, NodeHistory, NodeHistoryResult, PushedChanges, transaction_step,
-};
+use rangedb_proto::internal::v1::{NodeChange, NodeHistory, NodeHistoryResult, transaction_step};
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp, planted, reaches};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -32,7 +30,7 @@ use tokio::time::Instant;
 const CONCURRENT_MAX: usize = 16;
 /// Up to this many parts are read directly. With more parts, one extra round trip first asks the nodes which ranges
 /// have changed.
-pub(super) const FEW_PARTS: usize = 3;
+const FEW_PARTS: usize = 3;
 /// Time limit for each request of a history reader to a range or to the oracle. After a timeout, the reader's caller
 /// tries again.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -219,56 +217,6 @@ impl HistoryReader {
             join_parts(&mut self.parts);
             Ok(changes)
         })
-    }
-
-    /// The request for the changes of `spans` in one range above [`Self::reached`], without a last version.
-    pub(super) fn next_request(
-        &self,
-        range: &RangeDescriptor,
-        spans: &[Span],
-        previous_values: bool,
-    ) -> NodeHistory {
-        let (reached, of_range) = (self.reached(), LogCursor::new(range, 0));
-        let index = |part: &Part| {
-            let log = part.log.filter(|log| log.continues(&of_range) && part.reached == reached);
-            log.map_or(0, |log| log.index)
-        };
-        let parts = self.parts.iter().filter(|part| part.span.overlaps(&range.span));
-        let spans = spans.iter().filter_map(|span| span.intersect(&range.span));
-        NodeHistory {
-            spans: spans.map(transaction_step::Span::from).collect(),
-            after_version: reached.0,
-            previous_values,
-            log_index: parts.map(index).min().unwrap_or(0),
-            log_range_id: range.range_id.get(),
-            log_epoch_version: range.epoch.version,
-            ..NodeHistory::default()
-        }
-    }
-
-    /// As [`Self::advance`], with a complete page of each of `ranges`. `None`, without any effect, unless the pages
-    /// cover the span and continue where all parts stand.
-    pub(super) fn advance_by(
-        &mut self,
-        pushed: PushedChanges,
-        ranges: &[RangeDescriptor],
-    ) -> Option<Vec<NodeChange>> {
-        let (after, until) = (self.reached(), Timestamp(pushed.version));
-        let position = HistoryPosition { after, from_key: None };
-        let is_even = self.parts.iter().all(|it| it.position == position && it.changes.is_empty());
-        let has_gap = pushed.after_version > after.0 && !planted!("watch-takes-push-after-gap");
-        if !is_even || has_gap || until <= after {
-            return None;
-        }
-        let mut parts = Vec::with_capacity(ranges.len());
-        for (range, mut page) in ranges.iter().zip(pushed.pages) {
-            page.changes.retain(|change| change.version > after.0);
-            let part = self.parts.first()?.with_span(self.span.intersect(&range.span)?);
-            parts.extend(part.advance(page, range, None, until));
-        }
-        check_coverage(&self.span, parts.iter().map(|part| &part.span)).ok()?;
-        self.parts = parts;
-        Some(self.take_complete())
     }
 
     /// Divides the parts at the bounds of the known ranges, and advances those whose ranges have no change up to `until`.

@@ -2,7 +2,7 @@
 //!
 //! * A [`Feed`](feed) follows one range or several adjacent ones, for all watches of the gateway that overlap just
 //!   these. Storage nodes notify it of changes ([`notifier`]); it then reads the history up to the notified version,
-//!   which closes that version in all of its ranges. A distant leader makes that read by itself ([`standing_read`]).
+//!   which closes that version in all of its ranges.
 //! * A [`Watcher`] belongs to one client. It catches up with what happened since the version from which its client goes
 //!   on, and then takes the changes of its feed.
 //!
@@ -15,7 +15,6 @@ mod hub;
 mod notified_spans;
 mod notifier;
 mod progress;
-mod standing_read;
 mod subscriber;
 mod watcher;
 

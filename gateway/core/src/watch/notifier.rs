@@ -10,8 +10,8 @@ use crate::nodes::Nodes;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_host::{Tasks, boxed, poll_pause};
+use rangedb_proto::internal::v1::NotifyChangesRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
-use rangedb_proto::internal::v1::{ChangedSpans, NotifyChangesRequest, StandingRead};
 use rangedb_types::{NodeId, Span, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -43,8 +43,6 @@ pub(super) struct Notifier {
 struct State {
     feeds: BTreeMap<u64, Arc<FeedHandle>>,
     spans: NotifiedSpans,
-    /// By the ids of their feeds.
-    standing_reads: BTreeMap<u64, (NodeId, StandingRead)>,
     /// The sending side of the open stream to each node.
     streams: HashMap<NodeId, mpsc::Sender<NotifyChangesRequest>>,
 }
@@ -56,16 +54,6 @@ impl State {
             self.streams.retain(|_, stream| stream.try_send(request.clone()).is_ok());
         }
     }
-
-    fn send_standing_read(&mut self, node: NodeId, read: StandingRead) {
-        if self.streams.get(&node).is_some_and(|it| it.try_send(registration(read)).is_err()) {
-            self.streams.remove(&node);
-        }
-    }
-}
-
-fn registration(read: StandingRead) -> NotifyChangesRequest {
-    NotifyChangesRequest { standing_read: Some(read), ..Default::default() }
 }
 
 impl Notifier {
@@ -86,22 +74,7 @@ impl Notifier {
         state.send_changes();
     }
 
-    /// Replaces or ends the standing read of a feed.
-    pub(super) fn set_standing_read(&self, id: u64, read: Option<(NodeId, StandingRead)>) {
-        let mut state = self.state.lock();
-        if let Some((old, _)) = state.standing_reads.remove(&id)
-            && read.as_ref().is_none_or(|(node, _)| *node != old)
-        {
-            state.send_standing_read(old, StandingRead { id, ..StandingRead::default() });
-        }
-        if let Some((node, read)) = read {
-            state.send_standing_read(node, read.clone());
-            state.standing_reads.insert(id, (node, read));
-        }
-    }
-
     pub(super) fn remove(&self, id: u64, spans: &[Span]) {
-        self.set_standing_read(id, None);
         self.replace_spans(id, spans, &[]);
         self.state.lock().feeds.remove(&id);
     }
@@ -159,10 +132,7 @@ impl Notifier {
         let all = {
             let mut state = self.state.lock();
             state.streams.insert(node, requests);
-            let reads = state.standing_reads.values().filter(|(leader, _)| *leader == node);
-            let mut all = state.spans.all();
-            all.extend(reads.map(|(_, read)| registration(read.clone())));
-            all
+            state.spans.all()
         };
         let mut client = NodeClient::new(listed.channel());
         let opened = client.notify_changes(stream::iter(all).chain(ReceiverStream::new(outgoing)));
@@ -171,14 +141,7 @@ impl Notifier {
             opened.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
         while let Some(message) = messages.next().await {
             let state = self.state.lock();
-            let ChangedSpans { spans, pushed } = message?;
-            // These come first, so that a feed finds them when it wakes.
-            for changes in pushed {
-                if let Some(feed) = state.feeds.get(&changes.id) {
-                    feed.push(changes);
-                }
-            }
-            for span in spans {
+            for span in message?.spans {
                 let feeds = state.spans.feeds(span.id).filter_map(|id| state.feeds.get(&id));
                 feeds.for_each(|feed| feed.want(Timestamp(span.version)));
             }

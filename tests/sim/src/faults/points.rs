@@ -35,7 +35,6 @@ pub const POINTS: [(&str, u64); 27] = [
     ("before a forwarded call is answered", 10),
     ("before intents are resolved", 5),
     ("a read does not wait for an intent", 1),
-    ("pushed changes are dropped", 4),
     ("inside a round of closed timestamps", 10),
     ("between the read and the write of one etcd key", 3),
 ];

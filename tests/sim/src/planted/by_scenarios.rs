@@ -61,27 +61,6 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "--scenario=distant-reads --leases",
     },
     Bug {
-        name: "watch-takes-push-after-gap",
-        description: "a feed takes pushed changes although it lacks earlier ones",
-        workload: Workload::Watches,
-        checkers: &["scenario"],
-        flags: "--scenario=distant-reads --leases",
-    },
-    Bug {
-        name: "push-hides-failed-read",
-        description: "a leader pushes no changes for a range whose history it could not read",
-        workload: Workload::Watches,
-        checkers: &["scenario"],
-        flags: "--scenario=distant-reads --leases",
-    },
-    Bug {
-        name: "watch-takes-push-of-old-keys",
-        description: "a feed takes changes that were pushed for the keys of its earlier watches",
-        workload: Workload::Watches,
-        checkers: &["scenario"],
-        flags: "--scenario=distant-reads --leases",
-    },
-    Bug {
         name: "late-answer-confirms-leader",
         description: "the answer to an earlier round confirms placement's leader",
         workload: Workload::Pipelines,

@@ -1,15 +1,14 @@
-//! Gets and watches at the moments at which their shortcuts for long links must not apply.
+//! Gets and watches over long links, while a write is on its way.
 //!
 //! The gateway and the nodes are distant from each other, and placement is near all of them. So a write reaches its leader
-//! after one delay and is committed after three, and its pushed change reaches the gateway after four.
+//! after one delay and is committed after three, and its notification reaches the gateway after four.
 
 use super::{conclude, setup};
 use crate::cluster::Role;
-use crate::counters::metric;
 use crate::faults::points;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::future::{try_join, try_join_all};
+use futures::future::try_join;
 use futures::{Stream, TryStreamExt as _};
 use rangedb_client::{Change, Client, Error, TransactionOptions, WatchQuery};
 use rangedb_sim_world::network;
@@ -19,7 +18,7 @@ use tokio::time::{sleep, timeout};
 const DELAY: Duration = Duration::from_millis(50);
 /// Enough for the gateway to measure the links.
 const MEASURING_TIME: Duration = Duration::from_secs(12);
-/// Enough for a feed to catch up and to register its standing read.
+/// Enough for a feed to catch up.
 const PAUSE: Duration = Duration::from_secs(1);
 const SECOND_RANGE: &str = "z";
 
@@ -38,12 +37,9 @@ pub async fn run() -> Result<()> {
     client.batch(puts(["first", SECOND_RANGE])).await?;
     sleep(PAUSE).await;
     get_during_write(&client).await.context("a get during a write")?;
-    join_during_push(&client).await.context("a new watch during a push")?;
-    drop_pushes(&client).await.context("dropped pushes")?;
+    join_during_notification(&client).await.context("a new watch during a notification")?;
     change_behind_intent(&client).await.context("a change behind an intent")?;
-    let pushes = metric("rangedb_gateway_watch_pushes_total");
-    ensure!(pushes > 0, "no changes were pushed");
-    conclude(&[], format!("{pushes} pushes were used"))
+    conclude(&[], "no write was missed".to_owned())
 }
 
 async fn get_during_write(client: &Client) -> Result<()> {
@@ -58,8 +54,8 @@ async fn get_during_write(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// The change of the second watch is committed, and the push for only the first one is on its way.
-async fn join_during_push(client: &Client) -> Result<()> {
+/// The change of the second watch is committed, and the notification for only the first one is on its way.
+async fn join_during_notification(client: &Client) -> Result<()> {
     let first = client.watch(WatchQuery::key("join/a")).await?;
     sleep(PAUSE).await;
     let query = WatchQuery::key("join/b").after(client.put("join/a", "").await?);
@@ -71,27 +67,6 @@ async fn join_during_push(client: &Client) -> Result<()> {
     let (_, second) = try_join(client.batch(puts(["join/a", "join/b"])), join).await?;
     expect_changes(first, &["join/a", "join/a"]).await?;
     expect_changes(second, &["join/b"]).await
-}
-
-/// While the feed reads the first change by itself, the push of the second is dropped too, and that of the third arrives.
-async fn drop_pushes(client: &Client) -> Result<()> {
-    let mut changes = client.watch(WatchQuery::prefix("drop/")).await?;
-    sleep(PAUSE).await;
-    // At its next change the feed forgets the keys of ended watches, which outdates the pushes that are on their way.
-    client.put("drop/first", "").await?;
-    expect_changes(&mut changes, &["drop/first"]).await?;
-    sleep(PAUSE).await;
-    let dropped =
-        [(); 2].map(|()| points::stall_next("pushed changes are dropped", Duration::ZERO));
-    let keys = ["drop/a", "drop/b", "drop/c"];
-    let writes = (0_u32..).zip(keys).map(|(number, key)| async move {
-        sleep(DELAY / 2 * number).await;
-        client.put(key, "").await
-    });
-    try_join_all(writes).await?;
-    expect_changes(changes, &keys).await?;
-    ensure!(dropped.into_iter().all(|mut it| it.try_recv().is_ok()), "too few were dropped");
-    Ok(())
 }
 
 async fn change_behind_intent(client: &Client) -> Result<()> {
