@@ -216,6 +216,7 @@ case $part in
         build_tests dev
         RANGEDB_TEST_SECONDS=60 run_long 'test(twice_the_possible_load)'
         RANGEDB_TEST_ROUNDS=5000 run_long 'test(many_watches)'
+        RANGEDB_TEST_ROUNDS=10 run_long 'test(/^large_answers::/)'
         RANGEDB_TEST_ROUNDS=1000 run_long 'test(a_watch_of_idle_ranges)'
         RANGEDB_TEST_ROUNDS=100000 run_long 'test(the_last_trims_of_a_queue_cost)'
         ;;

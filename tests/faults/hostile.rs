@@ -170,6 +170,8 @@ async fn idle_streams_leave_room_for_calls_without_logins() -> Result<()> {
         }
     };
     ensure!(refusal.code() == Code::ResourceExhausted, "{refusal:?}");
+    let names = |text: &str| refusal.message().contains(text);
+    ensure!(names(&format!("has {} ", streams.len())) && names("memory_limit"), "{refusal:?}");
     ensure!(streams.len() > 4_000, "only {} streams were opened", streams.len());
     let client = cluster.client().await?;
     client.put("small", "v").await?;

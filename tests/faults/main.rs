@@ -26,6 +26,7 @@ mod ingestion;
 mod interval_sync;
 mod isolated_leader;
 mod kills;
+mod large_answers;
 mod long_count;
 mod memory;
 mod monitoring;

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use rangedb_gateway_core::transaction::Loser;
 use rangedb_proto::internal::v1::ForwardedCaller;
 use rangedb_service::Budget;
-use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
+use rangedb_service::calls::{CallMemory, CallReservation, GrowthTurn, RESERVATION_TIMEOUT};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -58,6 +58,7 @@ pub struct Call {
     pub(crate) steps: Steps,
     /// For what the call has read.
     memory: Mutex<CallReservation>,
+    turn: Mutex<Option<GrowthTurn>>,
     /// Its last commit, if that has lost a conflict. The call waits for its turn when it has released all that it holds.
     pub(crate) loser: Mutex<Option<Loser>>,
 }
@@ -71,6 +72,7 @@ impl Call {
             waits_end,
             steps: Steps::until(deadline),
             memory: Mutex::default(),
+            turn: Mutex::default(),
             loser: Mutex::default(),
         }
     }
@@ -112,12 +114,30 @@ impl Call {
         Ok(())
     }
 
+    /// Releases what the call holds beyond `bytes`.
+    pub fn shrink_to(&self, bytes: u64) {
+        self.memory.lock().shrink_to(bytes);
+    }
+
+    /// False if the call must drop what it can and [wait for its turn](Self::wait_for_turn) before it reads more.
+    pub fn may_grow(&self, memory: &CallMemory) -> bool {
+        memory.may_grow(self.held_bytes(), &mut self.turn.lock())
+    }
+
+    /// The call keeps the turn until [`Self::take_memory`], or its end.
+    pub async fn wait_for_turn(&self, memory: &CallMemory) -> Result<(), Error> {
+        let turn = memory.turn_before(self.deadline).await?;
+        *self.turn.lock() = Some(turn);
+        Ok(())
+    }
+
     pub fn held_bytes(&self) -> u64 {
         self.memory.lock().bytes()
     }
 
     /// The memory of the answer, to be kept until the answer is sent.
     pub fn take_memory(&self) -> CallReservation {
+        *self.turn.lock() = None;
         std::mem::take(&mut *self.memory.lock())
     }
 }

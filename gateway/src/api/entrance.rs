@@ -162,7 +162,7 @@ impl Entrance {
         }
         let address = request.extensions().get::<ConnectionInfo>().and_then(|it| it.address);
         let caller = BuildHasherDefault::<DefaultHasher>::new().hash_one(address.map(|it| it.ip()));
-        let place = self.anonymous.take(caller).ok_or(Failure::Overloaded)?;
+        let place = self.anonymous.take_or_refuse(caller)?;
         let body = std::mem::take(request.body_mut());
         let body = timeout(ANONYMOUS_TIMEOUT, to_bytes(body, ANONYMOUS_BYTES_MAX)).await;
         // If the connection has failed instead, the response is not sent.
@@ -206,8 +206,8 @@ impl Entrance {
         } else {
             self.limits.streams.contains(&path) || WATCHES.contains(&path)
         };
-        let place = is_limited.then(|| self.identified.take(requester.caller));
-        let place = place.map(|place| place.ok_or(Failure::Overloaded)).transpose()?;
+        let place =
+            is_limited.then(|| self.identified.take_or_refuse(requester.caller)).transpose()?;
         request.extensions_mut().insert(caller);
         Ok((requester, place))
     }

@@ -38,7 +38,7 @@ use rangedb_proto::internal::gateway::replication_server::ReplicationServer;
 use rangedb_proto::internal::gateway::replication_source_server::ReplicationSourceServer;
 use rangedb_proto::internal::gateway::transactions_server::TransactionsServer;
 use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
-use rangedb_service::calls::{CallLimits, CallMemory};
+use rangedb_service::calls::{CALL_BYTES, CallLimits, CallMemory};
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{GrpcPort, Ports, PortsError, Running, SharedProcess};
@@ -450,7 +450,17 @@ fn call_limits(memory: CallMemory) -> CallLimits {
         server: NAME,
         memory,
         streams: &STREAMS,
-        refusal: |exhausted| Failure::from(*exhausted).into(),
+        refusal: |exhausted| {
+            // Only a call that is starting wants so little.
+            if exhausted.wanted_bytes > CALL_BYTES {
+                return Failure::from(*exhausted).into();
+            }
+            let message = format!(
+                "the gateway's memory_limit allows {} open calls and watches, and that memory is in use; raise memory_limit, or use another gateway",
+                exhausted.bytes_max / CALL_BYTES
+            );
+            Failure::AtCapacity { message }.into()
+        },
     }
 }
 

@@ -14,7 +14,7 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{NewerVersions, PageDeadline, RangeWindow};
 use rangedb_proto::internal::v1::NodeQuery;
 use rangedb_query::{Cells, Dialect, Merger, Query, ResultError};
-use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
+use rangedb_service::calls::{CALL_BYTES, CallReservation, GrowthTurn};
 use rangedb_types::Timestamp;
 pub use report::{EXPLAIN_COLUMNS, QueryReport};
 use std::sync::Arc;
@@ -43,6 +43,7 @@ pub struct QueryReader {
     merger: Merger,
     /// The memory of the merger.
     held: CallReservation,
+    turn: Option<GrowthTurn>,
     is_merged: bool,
     report: QueryReport,
     /// Present while the query may begin again at a newer version.
@@ -86,6 +87,7 @@ impl QueryReader {
             query,
             deadline,
             held: CallReservation::default(),
+            turn: None,
             is_merged: false,
             report: QueryReport::default(),
             read_began: Instant::now(),
@@ -225,6 +227,7 @@ impl QueryReader {
             self.check_rows()?;
             self.merger.finish().map_err(result_failure)?;
             self.reserve_held().await?;
+            self.turn = None;
         }
         let rows = self
             .merger
@@ -237,6 +240,13 @@ impl QueryReader {
     /// Reads as many pages as the window has places, or until the next page in key order is there.
     async fn read_pages(&mut self) -> Result<(), Failure> {
         for _ in 0..RangeWindow::WIDTH_MAX {
+            let memory = self.dispatcher.memory.clone();
+            // Groups and sorted rows grow until the last page, and none was sent before it.
+            let may_restart = !self.query.is_in_key_order() && memory.is_short();
+            if may_restart && !memory.may_grow(self.held.bytes(), &mut self.turn) {
+                self.restart(self.parts.template.at.version);
+                self.turn = Some(memory.turn_before(self.deadline.deadline()).await?);
+            }
             let rows_max = self.merger.rows_wanted().unwrap_or(0);
             self.parts.start_reads(rows_max, self.deadline.deadline()).await;
             if !self.receive_page().await? {
@@ -284,10 +294,8 @@ impl QueryReader {
 
     async fn reserve_held(&mut self) -> Result<(), Failure> {
         if !self.try_reserve_held() {
-            let (bytes, memory) = (self.merger.held_bytes() as u64, &self.dispatcher.memory);
-            let deadline = self.deadline.deadline().min(Instant::now() + RESERVATION_TIMEOUT);
-            let more = memory.wait_for(bytes, self.held.bytes(), deadline).await?;
-            self.held.merge(more);
+            let (bytes, deadline) = (self.merger.held_bytes() as u64, self.deadline.deadline());
+            self.dispatcher.memory.extend(&mut self.held, bytes, deadline).await?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 use super::feed::Feed;
 use super::{Services, unexpected};
 use crate::consensus::Release;
-use crate::leader::{Gateway, LeaderState, Upgrade};
+use crate::leader::{GATEWAYS_MAX, Gateway, LeaderState, Upgrade};
 use crate::state::{Command, Response, State};
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
@@ -62,7 +62,9 @@ pub(super) async fn serve(
         etcd_store: first.etcd_store.to_vec(),
         etcd_url: first.etcd_url.clone(),
     });
-    let stream = stream.ok_or_else(|| Status::resource_exhausted("too many gateways"))?;
+    let stream = stream.ok_or_else(|| {
+        Status::resource_exhausted(format!("a cluster has at most {GATEWAYS_MAX} gateways"))
+    })?;
     let _connected = ConnectedGateway { leader: Arc::clone(&leader), stream };
     // The target may have been raised before the gateway was registered, and then did not wait for it.
     check_levels()?;

@@ -7,7 +7,7 @@ use rangedb_types::FeatureLevel;
 use std::collections::BTreeMap;
 
 /// Maximum number of gateways that can be connected.
-const GATEWAYS_MAX: usize = 10_000;
+pub const GATEWAYS_MAX: usize = 10_000;
 
 /// A connected gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -259,7 +259,9 @@ fn grpc_services(services: &Services, consensus: &Consensus, memory: CallMemory)
         server: NAME,
         memory,
         streams: &STREAMS,
-        refusal: |exhausted| Status::resource_exhausted(exhausted.to_string()),
+        refusal: |exhausted| {
+            Status::resource_exhausted(format!("{exhausted}, by placement's memory_limit"))
+        },
     };
     let limited = Routes::new(services.placement_server())
         .add_service(services.admin_server())

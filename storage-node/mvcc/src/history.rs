@@ -75,6 +75,18 @@ pub struct Change {
     pub origin: Timestamp,
 }
 
+impl Change {
+    /// The size of its keys and values.
+    pub fn size_bytes(&self) -> usize {
+        let value = match &self.kind {
+            ChangeKind::Put { value, .. } => value.len(),
+            ChangeKind::DeleteRange { end } => end.len(),
+            ChangeKind::Delete | ChangeKind::Expire => 0,
+        };
+        self.key.len() + value + self.previous.as_ref().map_or(0, |value| value.bytes.len())
+    }
+}
+
 /// A question for the history.
 #[derive(Clone, Copy)]
 pub struct HistoryQuery<'a> {
@@ -286,7 +298,7 @@ fn page(
     let (mut bytes, is_late) = (0, query.begin_step());
     for candidate in &oldest.kept {
         let Some(change) = load(snapshot, tombstones, query, candidate)? else { continue };
-        bytes += size(&change);
+        bytes += change.size_bytes();
         if !page.changes.is_empty() && (bytes > query.bytes_max || is_late()) {
             page.resume = Some(resume_at(candidate));
             return Ok(page);
@@ -295,15 +307,6 @@ fn page(
     }
     page.resume = oldest.left_out.as_ref().map(resume_at);
     Ok(page)
-}
-
-fn size(change: &Change) -> usize {
-    let value = match &change.kind {
-        ChangeKind::Put { value, .. } => value.len(),
-        ChangeKind::DeleteRange { end } => end.len(),
-        ChangeKind::Delete | ChangeKind::Expire => 0,
-    };
-    change.key.len() + value + change.previous.as_ref().map_or(0, |value| value.bytes.len())
 }
 
 /// Reads a change; `None` if the record is no version or does not exist.

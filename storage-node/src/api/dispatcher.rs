@@ -485,7 +485,10 @@ impl RequestDispatcher {
             }
             DataOperation::History { options, at } => {
                 self.read(tag, kind, message, move |reader| async move {
-                    reader.history(&source, options, at, deadline).await.map(encode::history)
+                    Ok(encode::history(
+                        reader.history(&source, options, at, deadline).await?,
+                        bytes_max,
+                    ))
                 });
             }
             _ => return Err(super::fields::invalid("only reads may be sent to any replica")),

@@ -5,7 +5,7 @@ use crate::execution::write::Incremented;
 use crate::execution::{IncrementRefusal, RequestError};
 use bytes::Bytes;
 use rangedb_index::Plan;
-use rangedb_mvcc::history::{Change, ChangeKind, HistoryPage};
+use rangedb_mvcc::history::{Change, ChangeKind, HistoryPage, Position};
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::{Page, Value};
 use rangedb_proto::internal::v1 as wire;
@@ -32,14 +32,29 @@ pub(super) fn value(value: Option<Value>) -> wire::NodeValue {
     })
 }
 
-pub(super) fn history((page, log_index): (HistoryPage, u64)) -> Answer {
+/// Only a page of one change can exceed `bytes_max`. The gateway then learns its position and its size.
+pub(super) fn history((mut page, log_index): (HistoryPage, u64), bytes_max: usize) -> Answer {
+    let mut next_bytes = 0;
+    if let [only] = &page.changes[..]
+        && only.size_bytes() > bytes_max
+    {
+        next_bytes = only.size_bytes() as u64;
+        page.resume = Some(Position { after: only.version, from_key: Some(only.key.to_vec()) });
+        page.changes.clear();
+    }
     let resume = page.resume.map(|position| wire::HistoryPosition {
         after_version: position.after.0,
         from_key: position.from_key.map(Into::into),
     });
     let changes = page.changes.into_iter().map(change).collect();
     let searched_end = page.searched_end.map(Into::into);
-    Answer::History(wire::NodeHistoryResult { changes, resume, log_index, searched_end })
+    Answer::History(wire::NodeHistoryResult {
+        changes,
+        resume,
+        log_index,
+        searched_end,
+        next_bytes,
+    })
 }
 
 fn change(change: Change) -> wire::NodeChange {

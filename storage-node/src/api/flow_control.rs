@@ -109,8 +109,10 @@ impl ResponseSender {
         let (mut bytes, mut memory) = (response.encoded_len(), None);
         if bytes > SMALL_ANSWER_BYTES {
             memory = self.admission.reserve_answer(bytes);
-            if let (None, Some(Answer::Get(_) | Answer::Scan(_) | Answer::Query(_))) =
-                (&memory, &response.result)
+            if let (
+                None,
+                Some(Answer::Get(_) | Answer::Scan(_) | Answer::Query(_) | Answer::History(_)),
+            ) = (&memory, &response.result)
             {
                 let error = RequestError::Overloaded("the node has no memory for this answer now");
                 response.result = Some(super::encode::error(error));

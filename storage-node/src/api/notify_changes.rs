@@ -42,7 +42,9 @@ impl NotifiedSpans {
             self.by_start.insert(start, (end, span.id));
         }
         if self.by_start.len() > SPANS_MAX {
-            return Err(Status::resource_exhausted("the stream has too many spans"));
+            return Err(Status::resource_exhausted(format!(
+                "a stream has at most {SPANS_MAX} spans"
+            )));
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use super::response_body::UnsentResponses;
 use crate::memory::{ByteBudget, MemoryLimit, MemoryUsage, Reservation};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Calls that reserve at most this much use the budget for small calls.
@@ -36,6 +37,8 @@ struct Shared {
     usage: MemoryUsage,
     /// Each caller holds a clone while it waits for memory.
     waiting: Arc<()>,
+    /// The one [`GrowthTurn`].
+    turn: Arc<Semaphore>,
     unsent: UnsentResponses,
 }
 
@@ -45,6 +48,15 @@ pub struct CallReservation {
     small: Reservation,
     large: CountedReservation,
     administrators: Reservation,
+}
+
+/// The right to keep the beginning of an answer while waiting for the memory of its rest.
+///
+/// Answers of unknown size that all did so would fill the budget with their beginnings, and none would be completed. So
+/// they grow together only while memory is spare. Beyond that, all but one drop what they have read and wait for this turn.
+#[derive(Debug)]
+pub struct GrowthTurn {
+    _permit: OwnedSemaphorePermit,
 }
 
 /// The memory limit refuses a call. The call had no effect.
@@ -111,7 +123,8 @@ impl CallMemory {
         let [small, large, administrators] =
             [SMALL_SHARE, LARGE_SHARE, ADMINISTRATORS_SHARE].map(budget);
         let (waiting, unsent) = (Arc::new(()), UnsentResponses::default());
-        let budgets = Shared { limit, small, large, administrators, usage, waiting, unsent };
+        let turn = Arc::new(Semaphore::new(1));
+        let budgets = Shared { limit, small, large, administrators, usage, waiting, turn, unsent };
         Self(Arc::new(budgets))
     }
 
@@ -146,6 +159,35 @@ impl CallMemory {
     /// True if callers are waiting for memory.
     pub fn is_short(&self) -> bool {
         Arc::strong_count(&self.0.waiting) > 1
+    }
+
+    /// True if more than half of the budget for large calls is free. Only then may a caller keep data that it could read
+    /// again while it waits for more memory, so that the other half always serves calls that can finish.
+    pub fn has_spare(&self) -> bool {
+        self.0.large.free_bytes() > self.0.large.bytes_max() / 2
+    }
+
+    /// True if an answer that has reached `bytes` may go on growing. Takes the turn if that is needed and free.
+    pub fn may_grow(&self, bytes: u64, turn: &mut Option<GrowthTurn>) -> bool {
+        if bytes <= SMALL_BYTES_MAX || turn.is_some() || self.has_spare() {
+            return true;
+        }
+        let permit = Arc::clone(&self.0.turn).try_acquire_owned();
+        *turn = permit.ok().map(|_permit| GrowthTurn { _permit });
+        turn.is_some()
+    }
+
+    /// Waits for the turn to grow, in the order of arrival.
+    pub async fn turn(&self) -> GrowthTurn {
+        let permit = Arc::clone(&self.0.turn).acquire_owned().await;
+        GrowthTurn { _permit: permit.expect("the semaphore is never closed") }
+    }
+
+    /// As [`Self::turn`], for a call. The wait is short, because a call that got the turn just before its deadline would
+    /// waste it.
+    pub async fn turn_before(&self, deadline: Instant) -> Result<GrowthTurn, CallMemoryExhausted> {
+        let turn = timeout_at(short_wait(deadline), self.turn()).await;
+        turn.map_err(|_| self.exhausted(self.large_bytes_max()))
     }
 
     fn budget_for(&self, bytes: u64) -> &ByteBudget {
@@ -221,6 +263,20 @@ impl CallMemory {
         Ok(())
     }
 
+    /// Grows a reservation to `bytes` for a caller that keeps its data, so the wait is short. Fails as [`Self::grow`] does.
+    pub async fn extend(
+        &self,
+        reservation: &mut CallReservation,
+        bytes: u64,
+        deadline: Instant,
+    ) -> Result<(), CallMemoryExhausted> {
+        if bytes > CALL_BYTES && self.try_grow(reservation, bytes).is_err() {
+            let more = self.wait_for(bytes, reservation.bytes(), short_wait(deadline)).await?;
+            reservation.merge(more);
+        }
+        Ok(())
+    }
+
     /// Reserves the difference between `held` and `bytes`; waits until `deadline` if necessary. Fails as [`Self::grow`]
     /// does.
     pub async fn wait_for(
@@ -250,6 +306,10 @@ impl CallMemory {
             _ => self.exhausted(bytes.max(CallAccount::current().bytes() + missing)),
         })
     }
+}
+
+fn short_wait(deadline: Instant) -> Instant {
+    deadline.min(Instant::now() + RESERVATION_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -331,6 +391,22 @@ mod tests {
         assert!(!other_call().await.unwrap_err().is_final());
         held.shrink_to(0);
         other_call().await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn answers_grow_together_only_while_memory_is_spare() {
+        let (memory, large) = (memory(), SMALL_BYTES_MAX + 1);
+        let (mut first, mut second) = (None, None);
+        assert!(memory.may_grow(large, &mut first) && first.is_none());
+        let mut half = CallReservation::default();
+        memory.try_grow(&mut half, memory.large_bytes_max() / 2 + 1).unwrap();
+        assert!(memory.may_grow(large, &mut first) && memory.may_grow(large, &mut first));
+        assert!(!memory.may_grow(large, &mut second) && memory.may_grow(1, &mut second));
+        let deadline = Instant::now() + 10 * RESERVATION_TIMEOUT;
+        assert!(!memory.turn_before(deadline).await.unwrap_err().is_final());
+        assert!(Instant::now() < deadline);
+        drop(first);
+        memory.turn_before(deadline).await.unwrap();
     }
 
     #[test]

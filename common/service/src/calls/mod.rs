@@ -21,7 +21,8 @@ mod response_body;
 pub use account::CallAccount;
 pub use layer::{ADMINISTRATION, CallLimits, LimitedCall, Protocol, limit};
 pub use memory::{
-    CallMemory, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, SMALL_BYTES_MAX,
+    CallMemory, CallMemoryExhausted, CallReservation, GrowthTurn, RESERVATION_TIMEOUT,
+    SMALL_BYTES_MAX,
 };
 pub use request_body::RequestReservation;
 pub use response_body::ResponseReservation;

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a caller holds at most a fixed share of the places that the others have left.
 
+use crate::errors::Failure;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 pub struct CallPlaces(Arc<Mutex<PlacesState>>);
 
 struct PlacesState {
+    count: usize,
     free: usize,
     /// A caller may open another call only while it holds fewer than this many times the places that are still free.
     held_per_free_max: usize,
@@ -33,6 +35,7 @@ impl CallPlaces {
     pub fn leaving_one_in(divisor: usize, count: usize) -> Self {
         let held_per_free_max = divisor - 1;
         Self(Arc::new(Mutex::new(PlacesState {
+            count,
             free: count,
             held_per_free_max,
             held: HashMap::new(),
@@ -49,6 +52,18 @@ impl CallPlaces {
         state.held.insert(caller, held + 1);
         state.free -= 1;
         Some(CallPlace { places: self.clone(), caller })
+    }
+
+    /// As [`Self::take`], for places whose number follows from `memory_limit`.
+    pub fn take_or_refuse(&self, caller: u64) -> Result<CallPlace, Failure> {
+        self.take(caller).ok_or_else(|| {
+            let state = self.0.lock();
+            let (held, count) = (state.held.get(&caller).copied().unwrap_or(0), state.count);
+            let message = format!(
+                "this caller has {held} watches and other calls open, which is its share of the {count} that the gateway's memory_limit allows; close some, raise memory_limit, or use another gateway"
+            );
+            Failure::AtCapacity { message }
+        })
     }
 }
 

@@ -244,7 +244,7 @@ impl Operation {
             Self::Get { .. } => SMALL_BYTES_MAX,
             Self::Scan(scan, _) => scan.bytes_max,
             Self::Query(page) => page.wire.bytes_max,
-            // The answer to `History` may be large too, but the code that reads histories limits their memory itself.
+            // The reader of a `History` reserves the memory of its pages itself.
             _ => 0,
         }
     }

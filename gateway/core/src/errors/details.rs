@@ -40,9 +40,10 @@ impl Failure {
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }
             | Self::OtherCluster => (Code::Unavailable, Safe),
-            Self::Overloaded | Self::QuotaExceeded { .. } | Self::WatchTooSlow => {
-                (Code::ResourceExhausted, Safe)
-            }
+            Self::Overloaded
+            | Self::AtCapacity { .. }
+            | Self::QuotaExceeded { .. }
+            | Self::WatchTooSlow => (Code::ResourceExhausted, Safe),
             Self::StorageFull { .. } | Self::KeyspaceFull { .. } => {
                 (Code::ResourceExhausted, Never)
             }
@@ -105,7 +106,9 @@ impl Failure {
             Self::PlacementUnavailable { .. } | Self::OtherCluster => {
                 Kind::PlacementUnavailable(v1::PlacementUnavailable {})
             }
-            Self::Overloaded => Kind::Overloaded(v1::Overloaded { retry_after_ms: RETRY_AFTER_MS }),
+            Self::Overloaded | Self::AtCapacity { .. } => {
+                Kind::Overloaded(v1::Overloaded { retry_after_ms: RETRY_AFTER_MS })
+            }
             Self::StorageFull { .. } => Kind::StorageFull(v1::StorageFull {}),
             Self::KeyspaceFull { .. } => Kind::KeyspaceFull(v1::KeyspaceFull {}),
             Self::ReadOnly { .. } => Kind::ReadOnly(v1::ReadOnly {}),

@@ -57,6 +57,9 @@ pub enum Failure {
     OtherCluster,
     #[error("too many requests are waiting; nothing was written, try again after a pause")]
     Overloaded,
+    /// Open calls occupy a fixed capacity, and may keep it for ever. The message names the capacity and its setting.
+    #[error("{message}; nothing was done")]
+    AtCapacity { message: String },
     /// A storage node is out of space. Nothing was written.
     #[error("{message}")]
     StorageFull { message: String },

@@ -41,7 +41,7 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// A history has no limit for its answer, and contains every large value that is written.
+    /// A history from a node of 0.4.0 may exceed the limit of its answer by a large value.
     pub(super) const fn large_transfer(&self) -> Option<LargeTransfer> {
         if self.cost_bytes > SMALL_MESSAGE_BYTES_MAX {
             Some(LargeTransfer::Request)

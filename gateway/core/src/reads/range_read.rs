@@ -162,6 +162,11 @@ impl RangeReader {
         self
     }
 
+    /// True if no further page follows.
+    pub const fn is_finished(&self) -> bool {
+        self.finished
+    }
+
     /// Reads the first page. If the read's version is no longer kept and the client accepts a newer one, the read
     /// starts again at a newer version.
     pub fn first_page(&mut self) -> BoxFuture<'_, Result<Option<RangePage>, Failure>> {

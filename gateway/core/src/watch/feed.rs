@@ -9,7 +9,6 @@ use super::subscriber::{Subscriber, Subscribers, widen};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
-use crate::metrics;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use rangedb_types::{Span, Timestamp, reaches};
@@ -272,8 +271,8 @@ impl Feed {
         let previous_values = self.subscribers.need_previous_values();
         self.narrow_notified();
         let filter = HistoryFilter { spans: &self.notified, previous_values, policy };
-        let changes = self.reader.advance(until, filter).await?;
-        self.subscribers.publish(changes, self.reader.reached());
+        let page = self.reader.advance(until, filter).await?;
+        self.subscribers.publish(page.changes, self.reader.reached());
         self.moved_at = Instant::now();
         Ok(())
     }

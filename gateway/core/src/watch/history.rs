@@ -1,13 +1,17 @@
 //! Reads the changes of a span that may lie in several ranges, in the order of their versions.
 //!
 //! The span is divided into parts, usually one for each range, which are read page by page and advance independently. A
-//! change is buffered until every part has reached its version. For example, if two parts have reached the versions 7
-//! and 9, the changes up to 7 are returned, and a change at 8 waits for the first part.
+//! change is held back until no part can have an earlier one. For example, if two parts have reached the versions 7
+//! and 9, the changes up to 7 are returned, and a change at 8 waits for the first part. A large version is returned in
+//! several pages.
 //!
 //! A node finds changes cheaply in its Raft log if the request has a [`LogCursor`]. Otherwise the node scans the span.
 //!
-//! Invariant: the changes that are returned are complete up to the returned version.
+//! Invariants: the changes that are returned are complete up to [`HistoryReader::reached`], and those beyond it belong to
+//! the next version. A page above [`CALL_BYTES`] is requested only with reserved memory. Changes are held back only while
+//! memory is spare, and are otherwise read again, so readers cannot wait for each other.
 
+mod part;
 #[cfg(test)]
 mod tests;
 
@@ -16,12 +20,18 @@ use crate::errors::Failure;
 use crate::routing::{KeyPosition, Route};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+pub(super) use part::change_bytes;
+use part::{LogCursor, Part, join_parts};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
-use rangedb_proto::internal::v1::{NodeChange, NodeHistory, NodeHistoryResult, transaction_step};
-use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp, planted, reaches};
-use std::collections::{HashMap, VecDeque};
+use rangedb_proto::internal::v1::{NodeChange, NodeHistory, transaction_step};
+use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation, SMALL_BYTES_MAX};
+use rangedb_types::limits::PAGE_BYTES_MAX;
+use rangedb_types::{Span, Timestamp, reaches};
+use std::collections::HashMap;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -37,69 +47,32 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The parts share the page size of the reader, but each may return at least this many bytes.
 const PART_BYTES_MIN: u64 = 64 << 10;
 
-/// The index from which a node searches a range's Raft log instead of scanning the keys. All changes that the part has
-/// not read yet were written after this index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct LogCursor {
-    range_id: RangeId,
-    /// The range's `epoch.version`. A split or merge invalidates the cursor, because it brings changes that are not in
-    /// this log.
-    bounds_version: u64,
-    index: u64,
-}
-
-impl LogCursor {
-    fn new(range: &RangeDescriptor, index: u64) -> Self {
-        Self { range_id: range.range_id, bounds_version: range.epoch.version, index }
-    }
-
-    /// True if both cursors belong to the same range with the same bounds, so that their indexes are comparable.
-    fn continues(&self, other: &Self) -> bool {
-        (self.range_id, self.bounds_version) == (other.range_id, other.bounds_version)
-    }
-}
-
-/// Where the next page of a part's history begins.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct HistoryPosition {
-    /// The changes above this version are still to be read.
-    after: Timestamp,
-    /// Set if a page ended within the version `after`: its changes from this key on are still to be read, too.
-    from_key: Option<Bytes>,
-}
-
-/// The part of the span that lies in one range. A range with very many versions has several parts at first.
-#[derive(Debug)]
-struct Part {
-    span: Span,
-    position: HistoryPosition,
-    /// The version up to which this part of the span was read completely. Each change up to there was either returned
-    /// to the caller or is buffered in `changes`.
-    reached: Timestamp,
-    log: Option<LogCursor>,
-    /// A position in the range's Raft log, and a timestamp that was fetched after that position was applied. All
-    /// changes above the timestamp lie after the position, so the position can become `log` once `reached` gets to the
-    /// timestamp.
-    next_log: Option<(LogCursor, Timestamp)>,
-    /// Changes that are held back until all other parts have reached their versions.
-    changes: VecDeque<NodeChange>,
-}
-
 /// Reads the history of a span, version by version.
 pub struct HistoryReader {
     dispatcher: Arc<Dispatcher>,
     span: Span,
     /// The parts that together cover `span`, in key order.
     parts: Vec<Part>,
-    /// The budget in bytes for one round of reads, which is divided among the ranges. Very many ranges exceed the
-    /// budget, because each gets at least [`PART_BYTES_MIN`].
+    /// The size of one round of reads, which is divided among the ranges. Very many ranges exceed it while memory is
+    /// spare, because each gets at least [`PART_BYTES_MIN`].
     page_bytes: u64,
+    /// For the changes that the parts hold back.
+    memory: CallReservation,
+    /// The last change of an incomplete version, if it is a deletion that the next range may continue.
+    open_deletion: Option<NodeChange>,
     /// True if the reader keeps following new changes. It then fetches a log index before it scans a part, so that
     /// later reads can use the log.
     follows: bool,
     has_read: bool,
     /// False for the readers of jobs and links, which may read keys that a restore or a rewind has closed.
     is_of_watch: bool,
+}
+
+/// Changes in the order of versions and keys, with their memory. The last version may be incomplete.
+#[derive(Debug, Default)]
+pub struct HistoryPage {
+    pub changes: Vec<NodeChange>,
+    pub memory: CallReservation,
 }
 
 /// Which changes a read of the history returns, and which replicas may answer it.
@@ -120,20 +93,13 @@ impl HistoryReader {
         page_bytes: u64,
         follows: bool,
     ) -> Self {
-        let position = HistoryPosition { after, from_key: None };
-        let part = Part {
-            span: span.clone(),
-            position,
-            reached: after,
-            log: None,
-            next_log: None,
-            changes: VecDeque::new(),
-        };
         Self {
             dispatcher,
+            parts: vec![Part::new(span.clone(), after)],
             span,
-            parts: vec![part],
             page_bytes,
+            memory: CallReservation::default(),
+            open_deletion: None,
             follows,
             has_read: false,
             is_of_watch: false,
@@ -161,62 +127,108 @@ impl HistoryReader {
         self.parts.len()
     }
 
-    /// Reads the next pages towards `until`, and returns the changes up to [`Self::reached`]. Call it again while that
-    /// version is below `until`. After a failure, the pages that were read stay buffered.
+    /// Reads the next pages towards `until`, and returns the next changes. Call it again while [`Self::reached`] is
+    /// below `until`, also after a temporary failure such as `Overloaded`.
     pub fn advance<'a>(
         &'a mut self,
         mut until: Timestamp,
         filter: HistoryFilter<'a>,
-    ) -> BoxFuture<'a, Result<Vec<NodeChange>, Failure>> {
+    ) -> BoxFuture<'a, Result<HistoryPage, Failure>> {
         Box::pin(async move {
             // `skip_unchanged` may contact every range. A reader that catches up omits it on the first call, and reads one
             // range only, so that its first page arrives in time however many ranges there are.
             if std::mem::replace(&mut self.has_read, true) || self.follows {
                 self.skip_unchanged(until).await;
             }
-            let (mut floors, slowest) = (HashMap::new(), self.reached());
+            let mut floors = HashMap::new();
             if self.follows && filter.policy == ReadPolicy::Leader {
                 floors = self
                     .log_floors(|part| {
                         part.log.is_none()
-                            && part.is_due(slowest, until)
+                            && part.is_due(until)
                             && !part.spans(filter.spans).is_empty()
                     })
                     .await?;
             }
-            let due: Vec<bool> =
-                self.parts.iter().map(|part| part.is_due(slowest, until)).collect();
+            let due: Vec<bool> = self.parts.iter().map(|part| part.is_due(until)).collect();
             if !floors.is_empty() {
                 // Read up to a new timestamp. It is above every change up to the fetched log indexes (`floors`), so the
                 // next read can search the logs from there.
                 until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
             }
-            let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
-            // Parts of the span that still buffer a page count when the byte budget is divided. A new reader discovers its
-            // ranges one at a time, and each would otherwise get the whole budget.
-            let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
-            let bytes_max = (self.page_bytes / due_count.max(waiting)).max(PART_BYTES_MIN);
-            let (parts, reader) = (std::mem::take(&mut self.parts), &*self);
+            let (parts, mut memory) = (take(&mut self.parts), take(&mut self.memory));
             let (mut next, mut reads) = (Vec::with_capacity(parts.len()), Vec::new());
             for (at, part) in parts.into_iter().enumerate() {
                 if due[at] { reads.push((part, floors.remove(&at))) } else { next.push(part) }
             }
-            let reads = stream::iter(reads)
-                .map(|(part, floor)| reader.read(part, floor, (until, bytes_max), filter));
-            let read: Vec<_> = reads.buffer_unordered(CONCURRENT_MAX).collect().await;
-            let mut failure = Ok(());
-            for (parts, done) in read {
-                next.extend(parts);
-                failure = failure.and(done);
-            }
+            let read = self.read_round(reads, &mut next, &mut memory, until, filter).await;
             next.sort_by(|a, b| a.span.start.cmp(&b.span.start));
             self.parts = next;
-            failure?;
-            check_coverage(&self.span, self.parts.iter().map(|part| &part.span))?;
-            let changes = self.take_complete();
+            let read = read
+                .and_then(|()| check_coverage(&self.span, self.parts.iter().map(|it| &it.span)));
+            let changes = read.map(|()| self.take_complete());
+            if memory.bytes() > 0 && !self.dispatcher.memory.has_spare() {
+                self.parts.iter_mut().for_each(|part| part.rewind_to(0));
+            }
             join_parts(&mut self.parts);
-            Ok(changes)
+            let mut returned = memory.split_surplus(held_bytes(&self.parts));
+            self.memory = memory;
+            let changes = changes?;
+            returned.shrink_to(changes.iter().map(change_bytes).sum());
+            Ok(HistoryPage { changes, memory: returned })
         })
+    }
+
+    /// Reads a page of each part in `due` for which there is memory, and adds all of them to `parts`. Only the part that
+    /// is furthest behind waits for memory, because no later change can be returned without it.
+    async fn read_round(
+        &self,
+        mut due: Vec<(Part, Option<LogCursor>)>,
+        parts: &mut Vec<Part>,
+        reserved: &mut CallReservation,
+        until: Timestamp,
+        filter: HistoryFilter<'_>,
+    ) -> Result<(), Failure> {
+        due.sort_by(|(a, _), (b, _)| a.unread_from().cmp(&b.unread_from()));
+        // Parts that still hold a page count, too. A new reader discovers its ranges one at a time, and each would
+        // otherwise get the whole size.
+        let holding = parts.iter().filter(|part| !part.changes.is_empty()).count();
+        let share = self.page_bytes / due.len().max(holding).max(1) as u64;
+        let share = share.clamp(PART_BYTES_MIN, PAGE_BYTES_MAX as u64);
+        let (memory, mut used, mut result) = (&self.dispatcher.memory, held_bytes(parts), Ok(()));
+        let (mut due, mut reads) = (due.into_iter().enumerate(), FuturesUnordered::new());
+        loop {
+            while reads.len() < CONCURRENT_MAX
+                && let Some((rank, (part, floor))) = due.next()
+            {
+                let bytes = part.page_bytes(share);
+                let counted = if bytes > CALL_BYTES { bytes } else { 0 };
+                let has_room = if rank > 0 {
+                    (used + counted <= self.page_bytes || memory.has_spare())
+                        && try_reserve(memory, reserved, used + counted)
+                } else {
+                    counted == 0 || reserve(memory, reserved, used + counted).await
+                };
+                if has_room {
+                    used += counted;
+                    let read = self.read(part, floor, (until, bytes), filter);
+                    reads.push(async move { (read.await, counted) });
+                } else {
+                    result = if rank > 0 { result } else { Err(Failure::Overloaded) };
+                    parts.push(part);
+                }
+            }
+            let Some(((read, done), counted)) = reads.next().await else { return result };
+            (used, result) = (used - counted, result.and(done));
+            for mut part in read {
+                // Short changes take many times the size that the node has counted.
+                if !try_reserve(memory, reserved, used + part.held_bytes) {
+                    part.keep(counted.max(CALL_BYTES));
+                }
+                used += part.held_bytes;
+                parts.push(part);
+            }
+        }
     }
 
     /// Divides the parts at the bounds of the known ranges, and advances those whose ranges have no change up to `until`.
@@ -268,15 +280,16 @@ impl HistoryReader {
         })
     }
 
-    /// Removes and returns the buffered changes up to the version that every part has reached, in order.
+    /// Removes and returns the held changes before which no part can have an unread one, in order.
     fn take_complete(&mut self) -> Vec<NodeChange> {
-        let reached = self.reached();
-        let mut changes = Vec::new();
+        let (version, key) = self.parts.iter().map(Part::unread_from).min().unwrap_or_default();
+        let (key, mut changes) = (key.to_vec(), Vec::from_iter(self.open_deletion.take()));
         for part in &mut self.parts {
-            let complete = part.changes.partition_point(|change| change.version <= reached.0);
-            changes.extend(part.changes.drain(..complete));
+            part.take_below((version, &key[..]), &mut changes);
         }
         order_changes(&mut changes);
+        self.open_deletion =
+            changes.pop_if(|last| last.version == version && last.kind() == Kind::DeleteRange);
         changes
     }
 
@@ -336,7 +349,9 @@ impl HistoryReader {
             background: !self.is_of_watch,
             ..ReadOptions::default()
         };
-        let answered = self.dispatcher.execute(&Operation::History(history, at), execution()).await;
+        let mut execution = execution();
+        execution.answer_bytes_max = bytes_max;
+        let answered = self.dispatcher.execute(&Operation::History(history, at), execution).await;
         match answered.map(|answered| (answered.answer, answered.route)) {
             Ok((Answer::History(result), route)) => {
                 (part.advance(result, &route.descriptor, floor, until), Ok(()))
@@ -345,6 +360,28 @@ impl HistoryReader {
             Err(failure) => (vec![part], Err(failure)),
         }
     }
+}
+
+fn held_bytes(parts: &[Part]) -> u64 {
+    parts.iter().map(|part| part.held_bytes).sum()
+}
+
+/// Histories use only the budget for large calls: reads that wait for a range must not keep other calls from starting.
+fn try_reserve(memory: &CallMemory, reserved: &mut CallReservation, bytes: u64) -> bool {
+    bytes <= CALL_BYTES || memory.try_grow(reserved, bytes.max(SMALL_BYTES_MAX + 1)).is_ok()
+}
+
+/// As [`try_reserve`], but waits for the memory.
+async fn reserve(memory: &CallMemory, reserved: &mut CallReservation, bytes: u64) -> bool {
+    if try_reserve(memory, reserved, bytes) {
+        return true;
+    }
+    let (bytes, deadline) = (bytes.max(SMALL_BYTES_MAX + 1), Instant::now() + TIMEOUT);
+    memory
+        .wait_for(bytes, reserved.bytes(), deadline)
+        .await
+        .map(|more| reserved.merge(more))
+        .is_ok()
 }
 
 /// Checks that the parts, in key order, cover the span exactly; otherwise changes could be missed. The bounds come from
@@ -365,118 +402,6 @@ fn check_coverage<'a>(
 fn execution() -> Execution {
     let now = Instant::now();
     Execution::new(now, now + TIMEOUT, true)
-}
-
-impl Part {
-    /// True if this part of the span needs another page to reach `until`. A part that is ahead of the `slowest` one and
-    /// still buffers changes waits, which limits its memory.
-    fn is_due(&self, slowest: Timestamp, until: Timestamp) -> bool {
-        self.reached < until && (self.changes.is_empty() || self.reached <= slowest)
-    }
-
-    /// A new part that reads the history of `span` from where this part has stopped. It inherits neither the log cursor
-    /// nor the buffered changes.
-    fn with_span(&self, span: Span) -> Self {
-        Self {
-            span,
-            position: self.position.clone(),
-            reached: self.reached,
-            log: None,
-            next_log: None,
-            changes: VecDeque::new(),
-        }
-    }
-
-    /// Divides the part at the sorted range bounds `starts`, and appends the pieces to `parts`. A part with a log
-    /// cursor or buffered changes is appended whole.
-    fn divide_at(mut self, starts: &[&[u8]], parts: &mut Vec<Self>) {
-        if self.log.is_none() && self.changes.is_empty() {
-            let first = starts.partition_point(|start| **start <= *self.span.start);
-            for start in &starts[first..] {
-                if !self.span.contains(start) {
-                    break;
-                }
-                let before = std::mem::replace(&mut self.span.start, start.to_vec());
-                parts.push(self.with_span(Span { start: before, end: start.to_vec() }));
-            }
-        }
-        parts.push(self);
-    }
-
-    /// Clips the spans of `filter` to the keys of this part, and drops those that lie outside.
-    fn spans(&self, filter: &[Span]) -> Vec<Span> {
-        filter.iter().filter_map(|span| span.intersect(&self.span)).collect()
-    }
-
-    /// Advances the part to `until` without reading, when no wanted change lies in between.
-    fn skip_to(&mut self, until: Timestamp, log: Option<LogCursor>) {
-        self.position = HistoryPosition { after: until, from_key: None };
-        self.reached = until;
-        self.log = log;
-    }
-
-    /// Adds a page that `range` has returned. Returns this part, cut to the keys that the node has searched, and new
-    /// parts for its other keys.
-    fn advance(
-        mut self,
-        page: NodeHistoryResult,
-        range: &RangeDescriptor,
-        floor: Option<LogCursor>,
-        until: Timestamp,
-    ) -> Vec<Self> {
-        let mut parts = Vec::new();
-        let mut searched = range.span.clone();
-        if planted!("watch-misses-split") {
-            searched.end.clear();
-        }
-        if let Some(end) = &page.searched_end {
-            searched.end = end.to_vec();
-        }
-        if let Some(inside) = self.span.intersect(&searched).filter(|inside| *inside != self.span) {
-            let outside = self.span.clone().without(std::slice::from_ref(&inside));
-            parts.extend(outside.into_iter().map(|span| self.with_span(span)));
-            self.span = inside;
-        }
-        self.changes.extend(page.changes);
-        match page.resume {
-            Some(resume) => {
-                let after = Timestamp(resume.after_version);
-                self.reached = self.reached.max(after.prev());
-                self.position = HistoryPosition { after, from_key: resume.from_key };
-            }
-            None => {
-                self.reached = until;
-                self.position = HistoryPosition { after: until, from_key: None };
-                let returned = LogCursor::new(range, page.log_index);
-                // `floor` is a log index that was applied before `until` was fetched. All changes up to that index have
-                // now been read, so the next search of the Raft log can start there.
-                let floor = floor.filter(|floor| floor.continues(&returned));
-                let index = returned.index.max(floor.map_or(0, |floor| floor.index));
-                self.log = (index > 0).then_some(LogCursor { index, ..returned });
-            }
-        }
-        parts.push(self);
-        parts
-    }
-}
-
-/// Joins neighbouring parts of one range that have reached the same version.
-fn join_parts(parts: &mut Vec<Part>) {
-    parts.sort_by(|a, b| a.span.start.cmp(&b.span.start));
-    parts.dedup_by(|next, before| {
-        let (Some(log), Some(next_log)) = (before.log, next.log) else { return false };
-        let is_same = before.span.end == next.span.start
-            && before.position == next.position
-            && before.reached == next.reached
-            && log.continues(&next_log)
-            && before.changes.is_empty()
-            && next.changes.is_empty();
-        if is_same {
-            before.span.end = std::mem::take(&mut next.span.end);
-            before.log = Some(LogCursor { index: log.index.min(next_log.index), ..log });
-        }
-        is_same
-    });
 }
 
 /// Sorts changes by version and key, and joins the parts of a deletion of several ranges.

@@ -18,6 +18,6 @@ mod progress;
 mod subscriber;
 mod watcher;
 
-pub use history::{HistoryFilter, HistoryReader};
+pub use history::{HistoryFilter, HistoryPage, HistoryReader};
 pub use hub::Hub;
 pub use watcher::{WatchOptions, Watcher, is_temporary};

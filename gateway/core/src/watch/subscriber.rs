@@ -1,10 +1,9 @@
 //! The changes that wait for one watch, and the set of all watches of a feed.
 
-use super::history::order_changes;
+use super::history::{change_bytes, order_changes};
 use crate::metrics;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message as _;
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_types::{Span, Timestamp, Touching, is_before_end, merge_spans, reaches};
@@ -21,8 +20,6 @@ const QUEUE_BYTES_MAX: usize = 8 << 20;
 const QUEUE_BYTES_SHORT: usize = 64 << 10;
 /// While the memory budget is exceeded, a large queue that its watch has not read for this long is dropped.
 const UNREAD_TIME: Duration = Duration::from_secs(3);
-/// The size that a change has besides its keys and values.
-const CHANGE_OVERHEAD_BYTES: usize = 128;
 /// A feed copies each change for every watched span that contains it. This many copies are allowed for one read of the
 /// feed, however little memory is free.
 const COPIES_MIN: usize = 16 << 10;
@@ -40,6 +37,11 @@ pub(super) struct QueueMemory {
 impl QueueMemory {
     fn is_short(&self) -> bool {
         self.used.load(Ordering::Relaxed) > self.bytes_max
+    }
+
+    /// True if no further large batch may be queued.
+    fn is_full(&self) -> bool {
+        self.used.load(Ordering::Relaxed) > 2 * self.bytes_max
     }
 
     /// How many copies a feed may make when it distributes `changes` changes to its watches' spans. A copy shares the
@@ -60,8 +62,7 @@ pub(super) struct Batch {
 
 impl Batch {
     fn new(changes: Vec<NodeChange>, memory: &QueueMemory) -> Self {
-        let size = |change: &NodeChange| change.encoded_len() + CHANGE_OVERHEAD_BYTES;
-        let bytes = changes.iter().map(size).sum();
+        let bytes = changes.iter().map(change_bytes).sum::<u64>() as usize;
         memory.used.fetch_add(bytes as u64, Ordering::Relaxed);
         metrics::WATCH_QUEUE_BYTES.add(to_i64(bytes));
         Self { changes, bytes, memory: memory.clone() }
@@ -221,8 +222,8 @@ pub(super) struct Subscribers {
     /// where to stop.
     ends: Vec<Vec<u8>>,
     filter: Vec<Span>,
-    /// True while the feed delivers changes that an unavailable range has held back. A watch whose queue overflows in
-    /// this burst subscribes again, instead of failing as too slow.
+    /// True while the feed delivers a large version, or changes that an unavailable range has held back. A watch whose
+    /// queue overflows in this burst subscribes again, instead of failing as too slow.
     pub has_backlog: bool,
     memory: QueueMemory,
 }
@@ -308,9 +309,11 @@ impl Subscribers {
         candidates.filter(|at| self.groups[*at].span.overlaps(span)).collect()
     }
 
-    /// Gives all watches their changes up to `reached`, in the order of versions.
+    /// Gives all watches their changes, which are complete up to `reached` and may begin the next version.
     pub(super) fn publish(&mut self, changes: Vec<NodeChange>, reached: Timestamp) {
         self.index();
+        self.has_backlog |= changes.last().is_some_and(|last| last.version > reached.0);
+        let is_full = self.memory.is_full();
         let overflow = if self.has_backlog { Interruption::Ended } else { Interruption::Lagging };
         // The changes of each group. `None`: they were dropped because overlapping spans need too many copies, and the
         // group's watches read the history instead.
@@ -338,12 +341,16 @@ impl Subscribers {
             }
         }
         for (group, changes) in self.groups.iter().zip(parts) {
-            let Some(mut changes) = changes else {
+            let batch = changes.map(|mut changes| {
+                order_changes(&mut changes);
+                (!changes.is_empty()).then(|| Arc::new(Batch::new(changes, &self.memory)))
+            });
+            let is_large = |batch: &Arc<Batch>| batch.bytes > QUEUE_BYTES_SHORT;
+            let Some(batch) = batch.filter(|it| !(is_full && it.as_ref().is_some_and(is_large)))
+            else {
                 group.members.iter().for_each(|member| member.end());
                 continue;
             };
-            order_changes(&mut changes);
-            let batch = (!changes.is_empty()).then(|| Arc::new(Batch::new(changes, &self.memory)));
             group.members.iter().for_each(|member| member.add(batch.as_ref(), reached, overflow));
         }
     }
@@ -465,6 +472,21 @@ mod tests {
         }
         assert_eq!(slow.take().err(), Some(Interruption::Lagging));
         assert_eq!(memory.used.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn watches_of_different_keys_queue_a_limited_amount_together() {
+        let memory = memory();
+        let mut subscribers = Subscribers::new(memory.clone());
+        let watches = ["a", "b", "c", "d"].map(|key| {
+            let watch = Subscriber::new(Timestamp(1), false, Arc::default());
+            subscribers.add(Span::of_key(key.as_bytes()), Arc::clone(&watch));
+            subscribers.publish(vec![put(2, key, 1 << 20)], Timestamp(2));
+            watch
+        });
+        assert!(memory.used.load(Ordering::Relaxed) < 3 << 20);
+        let ended = Some(Interruption::Ended);
+        assert_eq!(watches.map(|it| it.take().err()), [None, None, ended, ended]);
     }
 
     #[test]

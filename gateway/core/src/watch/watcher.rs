@@ -8,7 +8,7 @@ use super::feed::FeedHandle;
 use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
 use super::progress::WatchProgress;
-use super::subscriber::{Interruption, Subscriber};
+use super::subscriber::{Batch, Interruption, Subscriber};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
@@ -23,6 +23,7 @@ use rangedb_service::budget::halfway;
 use rangedb_service::calls::{CALL_BYTES, CallReservation};
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::VecDeque;
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -65,7 +66,13 @@ pub struct Watcher {
     options: WatchOptions,
     /// All changes up to this version were sent to the client, or are in `responses`.
     version: Timestamp,
+    /// The last version and key that were taken of a version that was incomplete. They may be read again.
+    taken: (u64, Vec<u8>),
     responses: VecDeque<WatchResponse>,
+    /// The last response so far of an incomplete version, with its memory. It waits for further changes or for its version.
+    unfinished: (Vec<Change>, CallReservation),
+    /// True if the last response has ended within a version.
+    is_continued: bool,
     /// The version of the last response.
     sent: u64,
     sent_at: Instant,
@@ -74,6 +81,8 @@ pub struct Watcher {
     catch_up: Option<(HistoryReader, Timestamp)>,
     /// The memory of `responses`, without the keys and values that other watches share.
     memory: CallReservation,
+    /// Those keys and values, which count as queued until they are sent.
+    batches: VecDeque<Arc<Batch>>,
     /// True once the watch has caught up and taken changes from its present subscription. Only then does a queue
     /// overflow mean that the client is too slow.
     is_live: bool,
@@ -112,7 +121,11 @@ impl Watcher {
                 hub: Arc::clone(hub),
                 options,
                 version,
+                taken: Default::default(),
                 responses: VecDeque::new(),
+                unfinished: Default::default(),
+                is_continued: false,
+                batches: VecDeque::new(),
                 sent: 0,
                 sent_at: Instant::now(),
                 feed,
@@ -194,6 +207,7 @@ impl Watcher {
     ) -> Result<(), Failure> {
         let end = halfway(deadline).min(Instant::now() + TURN_MAX);
         while self.version == first
+            && self.responses.is_empty()
             && let Some(until) = self.catch_up.as_ref().map(|(_, until)| *until)
         {
             match timeout_at(end, self.read_page()).await {
@@ -219,7 +233,7 @@ impl Watcher {
             loop {
                 if let Some(response) = self.responses.pop_front() {
                     self.sent = self.sent.max(response.version);
-                    self.sent_at = Instant::now();
+                    (self.sent_at, self.is_continued) = (Instant::now(), response.version == 0);
                     metrics::WATCH_CHANGES.inc_by(response.changes.len() as u64);
                     // Each response takes its share of the reservation, and the last one takes the rest. So a watch holds
                     // no memory when it next waits for some.
@@ -228,6 +242,7 @@ impl Watcher {
                         self.memory.split_surplus(if self.responses.is_empty() { 0 } else { rest });
                     return Ok((response, memory));
                 }
+                self.batches.clear();
                 let step = if self.catch_up.is_some() {
                     self.read_page().await
                 } else {
@@ -256,30 +271,30 @@ impl Watcher {
             previous_values: self.options.previous_values,
             policy: ReadPolicy::Leader,
         };
-        let changes = {
-            let mut read = std::pin::pin!(reader.advance(*until, filter));
-            match timeout(TURN_MAX, &mut read).await {
-                Ok(changes) => changes?,
-                Err(_) => {
-                    drop(turn.take());
-                    read.await?
+        let page = {
+            let mut read = reader.advance(*until, filter);
+            loop {
+                match timeout(TURN_MAX, &mut read).await {
+                    Ok(page) => break page?,
+                    // Further pages would only take the memory that earlier ones need for their responses.
+                    Err(_) if hub.dispatcher.memory.is_short() => {}
+                    Err(_) => drop(turn.take()),
                 }
             }
         };
-        let (reached, until) = (reader.reached(), *until);
-        self.deliver(changes, reached);
-        if reached >= until {
+        let reached = reader.reached();
+        if reached >= *until {
             self.catch_up = None;
         }
-        // Reserve memory for the responses before releasing the permit to catch up, so that other watches cannot use
-        // the permit to read more pages while memory is short.
-        self.reserve(self.responses.iter().map(WatchResponse::encoded_len).sum()).await
+        self.memory = page.memory;
+        self.deliver(page.changes, reached);
+        Ok(())
     }
 
     /// Waits for the memory of `responses`.
     async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
         let memory = &self.hub.dispatcher.memory;
-        // Cap the reservation, because the changes of a single version may exceed the whole budget.
+        // A queue of very many short changes may exceed the whole budget.
         let bytes = (bytes as u64).min(memory.large_bytes_max() / 4);
         if bytes <= CALL_BYTES {
             return Ok(());
@@ -301,24 +316,19 @@ impl Watcher {
             Err(_) => return self.subscribe(Instant::now() + SUBSCRIBE_TIMEOUT).await,
         };
         self.is_live = true;
-        if reached > self.version {
-            let count: usize = batches.iter().map(|batch| batch.changes.len()).sum();
-            self.reserve(count * size_of::<Change>()).await?;
-            let changes = batches.iter().flat_map(|batch| &batch.changes);
-            // Skip the changes that were already delivered, or that precede the start of the watch.
-            let changes = changes.filter(|it| it.version > self.version.0).cloned().collect();
-            self.deliver(changes, reached);
-            if !self.responses.is_empty() {
-                return Ok(());
-            }
-            self.memory = CallReservation::default();
+        let count: usize = batches.iter().map(|batch| batch.changes.len()).sum();
+        self.reserve(count * size_of::<Change>()).await?;
+        self.deliver(batches.iter().flat_map(|batch| &batch.changes).cloned().collect(), reached);
+        if !self.responses.is_empty() {
+            self.batches = batches;
+            return Ok(());
         }
         drop(batches);
         let requested = self.progress.requested();
         let is_requested = self.sent < requested.0 && requested <= self.version;
         if is_requested || self.sent_at.elapsed() >= PROGRESS_INTERVAL {
             self.sent_at = Instant::now();
-            if self.version.0 > self.sent {
+            if self.version.0 > self.sent && !self.is_continued {
                 let version = self.version.0;
                 self.responses.push_back(WatchResponse { changes: Vec::new(), version });
                 return Ok(());
@@ -343,16 +353,41 @@ impl Watcher {
         }
     }
 
-    /// Adds the responses for all changes up to `reached`.
-    fn deliver(&mut self, changes: Vec<NodeChange>, reached: Timestamp) {
-        if reached <= self.version {
-            return;
+    /// Makes the responses for changes that are complete up to `reached`, and may begin the next version. `responses`
+    /// is empty, and `memory` is that of the changes.
+    fn deliver(&mut self, mut changes: Vec<NodeChange>, reached: Timestamp) {
+        // Skip the changes that were already delivered, or that precede the start of the watch.
+        let taken = (self.taken.0, &self.taken.1[..]);
+        changes.retain(|it| it.version > self.version.0 && (it.version, &it.key[..]) > taken);
+        if let Some(last) = changes.last().filter(|last| last.version > reached.0) {
+            self.taken = (last.version, last.key.to_vec());
         }
-        self.version = reached;
-        let options = &self.options;
-        let wanted = changes.into_iter().filter(|change| is_wanted(change, options));
-        let changes = wanted.map(|change| to_public(change, options)).collect();
-        self.responses.extend(responses(changes, reached));
+        let ends_version = self.is_continued && reached > self.version;
+        self.version = self.version.max(reached);
+        let (mut all, earlier_memory) = take(&mut self.unfinished);
+        let wanted = changes.into_iter().filter(|change| is_wanted(change, &self.options));
+        all.extend(wanted.map(|change| to_public(change, &self.options)));
+        let begun = all.split_off(all.partition_point(|change| change.version <= self.version.0));
+        if all.is_empty() && ends_version {
+            self.responses.push_back(WatchResponse { changes: Vec::new(), version: reached.0 });
+        }
+        self.responses.extend(responses(all, self.version));
+        let mut begun = responses(begun, Timestamp::ZERO);
+        if let Some(last) = begun.last() {
+            // Its changes keep their whole page in memory. If that is not spare, the response is sent at once.
+            let bytes = last.encoded_len() as u64 + self.memory.bytes();
+            let (memory, (kept, reserved)) = (&self.hub.dispatcher.memory, &mut self.unfinished);
+            if bytes <= CALL_BYTES
+                || (memory.has_spare() && memory.try_grow(reserved, bytes).is_ok())
+            {
+                *kept = begun.pop().unwrap_or_default().changes;
+            }
+        }
+        self.responses.extend(begun);
+        self.memory.merge(earlier_memory);
+        if self.responses.is_empty() {
+            self.memory = CallReservation::default();
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use rangedb_service::calls::{
     CALL_BYTES, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
     ResponseReservation,
 };
+use rangedb_types::limits::PAGE_BYTES_MAX;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -314,7 +315,10 @@ impl Port {
         let (computations, held) = (&self.store.computations, call.map_or(0, Call::held_bytes));
         let steps = steps + (held / RESPONSE_STEP_BYTES) as usize;
         let length = computations.run(steps, || response.encoded_len()).await;
-        let reserved = self.reserve_copy(writes, length, held).await?;
+        // The response is dropped as soon as it is encoded. Many that waited for a short copy would wait for each other.
+        let is_brief = length <= PAGE_BYTES_MAX && length as u64 <= held + CALL_BYTES;
+        let reserved =
+            if is_brief { None } else { self.reserve_copy(writes, length, held).await? };
         let frame = computations.run(steps, move || framed(&response, length)).await?;
         let memory = reserved.or_else(|| call.map(Call::take_memory)).unwrap_or_default();
         Ok(Answer::One { frame, memory, writes })

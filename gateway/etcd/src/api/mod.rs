@@ -153,6 +153,10 @@ impl Port {
             let refusal = match status.code() {
                 // Clients log in after this error.
                 Code::Unauthenticated if !has_token => Error::UserEmpty,
+                // Such calls wait in no queue, so the message names a capacity that a pause may not free.
+                Code::ResourceExhausted if method.is_some_and(stays_open) => {
+                    Error::other(status.code(), status.message())
+                }
                 _ => to_error(&status),
             };
             let Some(method) = method else { return refusal };
@@ -178,6 +182,10 @@ impl Port {
             _ => refusal,
         }
     }
+}
+
+fn stays_open(method: Method) -> bool {
+    method.streams_responses() || matches!(method, Method::Lock | Method::Campaign)
 }
 
 /// etcd's clients send a bare token in `token` or `authorization`. False if there is none.

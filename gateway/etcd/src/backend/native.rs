@@ -105,15 +105,24 @@ impl NativeBackend {
         let keys_only = value_bytes_max == Some(0);
         let query = RangeQuery { limit, reverse, keys_only, ..query(span) };
         let expected_bytes = limit.unwrap_or(0).saturating_mul(EXPECTED_RECORD_BYTES);
-        let mut reader = self.reader(call, query, version).with_first_page(expected_bytes);
-        let mut records = Vec::new();
+        let begin = || self.reader(call, query.clone(), version).with_first_page(expected_bytes);
+        let (memory, before) = (&self.dispatcher.memory, call.held_bytes());
+        let (mut reader, mut records, mut bytes) = (begin(), Vec::new(), before);
         while let Some((page, reservation)) = reader.next_page().await? {
             let first = records.len();
             records.extend(page.entries.into_iter().map(|it| record(it, value_bytes_max)));
             let size = |it: &Record| (it.key.len() + it.value.len()) as u64;
-            let bytes = records[first..].iter().map(|it| size(it) + RECORD_OVERHEAD_BYTES).sum();
-            call.reserve(&self.dispatcher.memory, bytes).await?;
-            drop(reservation);
+            bytes +=
+                records[first..].iter().map(|it| size(it) + RECORD_OVERHEAD_BYTES).sum::<u64>();
+            call.hold(reservation);
+            call.shrink_to(bytes);
+            if reader.is_finished() || call.may_grow(memory) {
+                call.reserve(memory, bytes.saturating_sub(call.held_bytes())).await?;
+            } else {
+                (reader, records, bytes) = (begin(), Vec::new(), before);
+                call.shrink_to(before);
+                call.wait_for_turn(memory).await?;
+            }
         }
         Ok(records)
     }
@@ -256,7 +265,7 @@ impl Backend for NativeBackend {
     }
 
     fn follow(&self, follow: Follow) -> ChangeStream {
-        super::changes::follow(&self.hub, follow)
+        super::changes::follow(&self.hub, self.memory().clone(), follow)
     }
 
     fn placement_silence(&self) -> Duration {

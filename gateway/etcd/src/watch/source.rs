@@ -10,12 +10,9 @@ use crate::store::Store;
 use crate::wire::event::EventType;
 use crate::wire::{Event, KeyValue};
 use futures::StreamExt as _;
-use prost::Message as _;
-use rangedb_service::calls::{CALL_BYTES, RESERVATION_TIMEOUT};
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 pub(crate) struct Source {
     store: Arc<Store>,
@@ -47,27 +44,15 @@ impl Source {
     }
 
     /// The next events, with the memory for sending them. Events are lost if this is cancelled. Fails with
-    /// `VersionTooOld`, or with `Compacted` if a restore or a rewind has written the keys.
+    /// `VersionTooOld`, or with `Compacted` if a restore or a rewind has written the keys, or a revision is too large.
     pub async fn next(&mut self) -> Result<Delivery, Error> {
-        let mut batch = self.batches.next().await.ok_or(Error::Stopped)??;
+        let batch = self.batches.next().await.ok_or(Error::Stopped)??;
         let mut events = Vec::with_capacity(batch.changes.len());
         for change in batch.changes {
             let is_started = self.revisions.revision(change.version) >= self.start;
             let event = to_event(&self.store.keys, self.revisions, change)?;
             if is_started && !self.skipped.contains(&event.r#type()) {
                 events.push(event);
-            }
-        }
-        let memory = self.store.backend.memory();
-        let bytes: usize = events.iter().map(Event::encoded_len).sum();
-        // A single revision may be larger than the budget.
-        let bytes = (bytes as u64).min(memory.large_bytes_max() / 4);
-        // While memory is short, further changes wait in the queue of the watch.
-        while bytes > CALL_BYTES.max(batch.memory.bytes()) {
-            let deadline = Instant::now() + RESERVATION_TIMEOUT;
-            match memory.grow(&mut batch.memory, bytes, deadline).await {
-                Err(exhausted) if exhausted.is_final() => return Err(exhausted.into()),
-                Ok(()) | Err(_) => {}
             }
         }
         let reached = self.revisions.revision(batch.reached);

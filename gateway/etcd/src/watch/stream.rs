@@ -18,7 +18,7 @@ use crate::wire::watch_create_request::FilterType;
 use crate::wire::watch_request::RequestUnion;
 use crate::wire::{WatchCreateRequest, WatchRequest, WatchResponse};
 use futures::stream::{BoxStream, Fuse, StreamExt as _};
-use rangedb_service::calls::{CallReservation, ResponseReservation};
+use rangedb_service::calls::{CALL_BYTES, CallReservation, ResponseReservation};
 use rangedb_types::Timestamp;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -39,7 +39,6 @@ const SAFE_POINT_MARGIN_MS: u64 = 60_000;
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-const TOO_MANY: &str = "rangedb: the gateway's memory_limit allows no more watches at present";
 
 struct Watch {
     span: KeySpan,
@@ -216,7 +215,11 @@ impl WatchStream {
         let mut memory = CallReservation::default();
         let bytes = WATCH_BYTES + SPAN_COPIES * (span.start.len() + span.end.len());
         if !store.backend.memory().try_grow_spare(&mut memory, bytes as u64) {
-            return Ok(Err(TOO_MANY.to_owned()));
+            let spare_bytes = store.backend.memory().calls_max() * CALL_BYTES as usize / 2;
+            return Ok(Err(format!(
+                "rangedb: the gateway's memory_limit allows {} such watches, and fewer beside other calls; raise memory_limit, or use another gateway",
+                spare_bytes / bytes.next_multiple_of(1 << 10)
+            )));
         }
         let id = self.outbox.take_id(request.watch_id);
         Ok(id.map(|id| (id, span, memory)).ok_or_else(|| DUPLICATE_ID.to_owned()))

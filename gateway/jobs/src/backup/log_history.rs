@@ -38,7 +38,7 @@ pub(super) async fn has_lost_changes(
         HistoryReader::new(dispatcher, span.clone(), version.prev(), HISTORY_PAGE_BYTES, false);
     let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::Leader };
     while history.reached() < version {
-        if !history.advance(version, filter).await?.is_empty() {
+        if !history.advance(version, filter).await?.changes.is_empty() {
             return Ok(false);
         }
     }

@@ -24,6 +24,7 @@ use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};
 use rangedb_jobs::backup::{JobState, LogPosition, Progress, Schedule};
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
+use rangedb_service::calls::{CallMemory, CallReservation};
 use rangedb_types::{Span, Timestamp};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -216,14 +217,17 @@ async fn write_log(
     let mut history =
         HistoryReader::new(dispatcher, Span::all(), position.until, HISTORY_PAGE_BYTES, true);
     let (mut stores, mut is_first_file) = (Numberings::default(), true);
-    let mut rewrites = LoggedRewrites::read(&log).await?;
+    let (mut rewrites, mut unlogged) = (LoggedRewrites::read(&log).await?, Vec::new());
     loop {
         let next_round = Instant::now() + LOG_INTERVAL;
         let until = before(run.jobs.now().await?, LOG_DELAY).min(metadata.known_until().await);
         while position.until < until {
             let ahead = metadata.changes(position.until, Timestamp::MAX);
             stores.add(&run.jobs, ahead_of_log(&run.jobs, ahead).await?, position.until).await?;
-            let mut entries = read_changes(&mut history, until).await?;
+            let memory = &run.jobs.dispatcher.memory;
+            let _reserved = read_changes(&mut history, &mut unlogged, until, memory).await?;
+            let complete = unlogged.partition_point(|it| it.version <= history.reached().0);
+            let mut entries: Vec<_> = unlogged.drain(..complete).collect();
             entries.iter_mut().for_each(|change| stores.follow(change));
             let mut changes = metadata.changes(position.until, history.reached());
             if std::mem::take(&mut is_first_file) {
@@ -290,25 +294,33 @@ fn checkpoint(
     Checkpoint { files_until: position.files_until.0, until: position.until.0, metadata_after }
 }
 
-/// Reads the changes for one file: whole versions, up to `until` or until the file is full.
+/// Adds changes to `entries` up to `until`, or until they fill a file and have a whole version. Returns their memory.
 async fn read_changes(
     history: &mut HistoryReader,
+    entries: &mut Vec<Entry>,
     until: Timestamp,
-) -> Result<Vec<Entry>, JobError> {
+    memory: &CallMemory,
+) -> Result<CallReservation, JobError> {
     let spans = &[Span::all()];
     let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::StaleRead };
-    let (mut entries, mut bytes, mut retries) = (Vec::new(), 0, Retries::new());
-    while history.reached() < until && bytes < FILE_BYTES {
+    let mut bytes: u64 = entries.iter().map(Entry::memory_bytes).sum();
+    let (mut reserved, mut retries) = (CallReservation::default(), Retries::new());
+    while history.reached() < until
+        && (bytes < FILE_BYTES || entries[0].version > history.reached().0)
+    {
         match history.advance(until, filter).await {
-            Ok(changes) => {
-                let changes = changes.into_iter().map(entry);
+            Ok(page) => {
+                let changes = page.changes.into_iter().map(entry);
                 entries.extend(changes.inspect(|entry| bytes += entry.memory_bytes()));
+                reserved.merge(page.memory);
+                // A file has whole versions, and the log must go on even if one of them exceeds the budget.
+                reserved.shrink_to(memory.large_bytes_max() / 2);
                 retries = Retries::new();
             }
             Err(failure) => retries.pause_after(failure.into()).await?,
         }
     }
-    Ok(entries)
+    Ok(reserved)
 }
 
 fn entry(change: NodeChange) -> Entry {

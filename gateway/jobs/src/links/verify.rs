@@ -263,7 +263,7 @@ impl Comparison<'_> {
         let filter =
             HistoryFilter { spans: &spans, previous_values: false, policy: ReadPolicy::Leader };
         while history.reached() < self.local_version && !differences.is_empty() {
-            for change in history.advance(self.local_version, filter).await? {
+            for change in history.advance(self.local_version, filter).await?.changes {
                 if change.origin_version == 0 && change.kind() != node_change::Kind::Expire {
                     differences.retain(|it| it.key != change.key);
                 }

@@ -8,6 +8,7 @@ use rangedb_gateway_core::dispatch::{ReadOptions, ReadPolicy};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader};
 use rangedb_proto::internal::v1::NodeEntry;
+use rangedb_service::calls::CallReservation;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ const OVERLOAD_PAUSE: Duration = Duration::from_millis(250);
 /// Puts and deletes in key order.
 pub type Entries<'a> = BoxStream<'a, Result<Entry, JobError>>;
 
-fn query(span: &Span) -> RangeQuery {
+pub fn query(span: &Span) -> RangeQuery {
     RangeQuery {
         start: span.start.clone().into(),
         end: span.end.clone().into(),
@@ -32,12 +33,21 @@ fn query(span: &Span) -> RangeQuery {
     }
 }
 
-/// Reads from followers that have closed the version, and otherwise from leaders.
+/// For jobs, which hold a fixed number of pages. They release the reservations, because they combine several reads.
 fn pages(
     cluster: &LocalCluster,
     query: RangeQuery,
     version: Timestamp,
 ) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
+    reserved_pages(cluster, query, version).map_ok(|(page, _)| page).boxed()
+}
+
+/// Reads from followers that have closed the version, and otherwise from leaders.
+pub fn reserved_pages(
+    cluster: &LocalCluster,
+    query: RangeQuery,
+    version: Timestamp,
+) -> BoxStream<'static, Result<(Vec<Entry>, CallReservation), JobError>> {
     let at = ReadOptions {
         version,
         policy: ReadPolicy::StaleRead,
@@ -50,8 +60,11 @@ fn pages(
         let mut retries = Retries::new();
         loop {
             match reader.next_page().await {
-                Ok(Some((page, _))) => {
-                    return Ok(Some((page.entries.into_iter().map(put).collect(), reader)));
+                Ok(Some((page, memory))) => {
+                    return Ok(Some((
+                        (page.entries.into_iter().map(put).collect(), memory),
+                        reader,
+                    )));
                 }
                 Ok(None) => return Ok(None),
                 // The reader keeps its position. An error would make the job begin all its unfinished parts again.

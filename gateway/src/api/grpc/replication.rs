@@ -18,7 +18,7 @@ use rangedb_proto::v1::{
 };
 use rangedb_types::Timestamp;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
@@ -62,12 +62,19 @@ impl ReplicationService {
         Self { cluster, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stop }
     }
 
+    fn take_place(&self) -> Result<OwnedSemaphorePermit, Failure> {
+        Arc::clone(&self.streams).try_acquire_owned().map_err(|_| Failure::AtCapacity {
+            message: format!(
+                "a gateway serves at most {STREAMS_MAX} streams and comparisons of links at a time, which no setting changes; use another gateway"
+            ),
+        })
+    }
+
     fn send<T: Send + 'static>(
         &self,
         messages: BoxStream<'static, Result<T, LinkError>>,
     ) -> Result<Response<Messages<T>>, Failure> {
-        let place =
-            Arc::clone(&self.streams).try_acquire_owned().map_err(|_| Failure::Overloaded)?;
+        let place = self.take_place()?;
         let open = (messages, self.stop.clone(), place);
         let messages = stream::try_unfold(open, |(mut messages, stop, place)| async move {
             let next = stop.run_until_cancelled(messages.next()).await;
@@ -134,7 +141,7 @@ impl ReplicationCalls for ReplicationService {
 
     async fn verify_link(&self, request: Request<VerifyLinkRequest>) -> Answer<VerifyLinkResponse> {
         let request = Authorized::check(request)?.into_inner();
-        let _place = self.streams.try_acquire().map_err(|_| Failure::Overloaded)?;
+        let _place = self.take_place()?;
         Ok(Response::new(self.cluster.verify(request).await?))
     }
 }
@@ -179,7 +186,7 @@ impl ReplicationSource for ReplicationService {
             request.reader.take(),
         )
         .await?;
-        let _place = self.streams.try_acquire().map_err(|_| Failure::Overloaded)?;
+        let _place = self.take_place()?;
         Ok(Response::new(call.checksums(&request).await?))
     }
 

@@ -140,7 +140,7 @@ impl OpenWatch {
         };
         let bytes = response.encoded_len() as u64;
         // While memory is short, the changes wait in the queue of the watch.
-        while reservation.bytes() < bytes && bytes > CALL_BYTES {
+        while bytes > reservation.bytes() + CALL_BYTES {
             let until = Instant::now() + RESERVATION_TIMEOUT;
             match memory.grow(&mut reservation, bytes, until).await {
                 Ok(()) => {}

@@ -21,7 +21,7 @@ use rangedb_proto::v1::{
     ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse, QueryRow, QueryStatistics,
 };
 use rangedb_service::calls::{
-    CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
+    CallMemory, CallReservation, GrowthTurn, RESERVATION_TIMEOUT, ResponseReservation,
 };
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -147,10 +147,11 @@ impl Parts {
     async fn into_document(mut self) -> Result<Response, Problem> {
         let (mut rows, mut reserved) = (String::from("["), CallReservation::default());
         let (mut rest, mut last) = (QueryResponse::default(), ExecuteResponse::default());
+        let mut turn = None;
         while let Some((part, extras)) = self.next_part().await? {
             last = extras;
             let more = rows_bytes_max(&part);
-            self.reserve_rows(&mut reserved, rows.len() + more).await?;
+            self.reserve_rows(&mut reserved, &mut turn, rows.len() + more).await?;
             rows.reserve_exact(more);
             for row in part.rows {
                 rows.extend((rows.len() > 1).then_some(','));
@@ -177,6 +178,7 @@ impl Parts {
     async fn reserve_rows(
         &mut self,
         reserved: &mut CallReservation,
+        turn: &mut Option<GrowthTurn>,
         bytes: usize,
     ) -> Result<(), Problem> {
         if bytes > ROWS_BYTES_MAX {
@@ -186,12 +188,11 @@ impl Parts {
             );
             return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message));
         }
-        if bytes as u64 > CALL_BYTES.max(reserved.bytes()) {
-            let deadline = Instant::now() + RESERVATION_TIMEOUT;
-            let more = self.memory.wait_for(bytes as u64, reserved.bytes(), deadline).await;
-            reserved.merge(more.map_err(Failure::from)?);
+        if self.memory.is_short() && !self.memory.may_grow(reserved.bytes(), turn) {
+            return Err(Failure::Overloaded.into());
         }
-        Ok(())
+        let deadline = Instant::now() + RESERVATION_TIMEOUT;
+        Ok(self.memory.extend(reserved, bytes as u64, deadline).await.map_err(Failure::from)?)
     }
 
     fn into_lines(self) -> Response {

@@ -1,6 +1,7 @@
 use super::*;
-use rangedb_proto::internal::v1::HistoryPosition as WirePosition;
-use rangedb_types::{Epoch, RangeId};
+use crate::reads::tests::PlayedNode;
+use rangedb_proto::internal::v1::{HistoryPosition as WirePosition, NodeHistoryResult};
+use rangedb_types::{Epoch, RangeDescriptor, RangeId};
 
 fn span(start: &str, end: &str) -> Span {
     Span { start: start.into(), end: end.into() }
@@ -30,15 +31,7 @@ fn the_parts_of_a_deletion_are_joined() {
 }
 
 fn part() -> Part {
-    let after = Timestamp(5);
-    Part {
-        span: span("c", "x"),
-        position: HistoryPosition { after, from_key: None },
-        reached: after,
-        log: None,
-        next_log: None,
-        changes: VecDeque::new(),
-    }
+    Part::new(span("c", "x"), Timestamp(5))
 }
 
 fn range(start: &str, end: &str) -> RangeDescriptor {
@@ -69,7 +62,8 @@ fn a_part_is_divided_at_the_starts_inside_it_unless_it_holds_changes() {
     assert_eq!(divided(part()), expected);
     let unbounded = part().with_span(span("x", ""));
     assert_eq!(divided(unbounded), [(span("x", "z"), 5), (span("z", ""), 5)]);
-    let holding = Part { changes: [put(7, "d")].into(), ..part() };
+    let mut holding = part();
+    holding.changes.push_back(put(7, "d"));
     assert_eq!(divided(holding), [(span("c", "x"), 5)]);
 }
 
@@ -115,6 +109,58 @@ fn an_incomplete_version_is_not_reached() {
     let parts = part().advance(page, &range("", ""), None, Timestamp(9));
     assert_eq!((parts.len(), parts[0].reached), (1, Timestamp(7)));
     assert_eq!(parts[0].position.from_key.as_deref(), Some(&b"k"[..]));
+}
+
+/// A page that ends before a version and key, or else at the end of the read.
+fn page(changes: Vec<NodeChange>, resume: Option<(u64, &'static str)>) -> NodeHistoryResult {
+    let resume = resume
+        .map(|(after_version, key)| WirePosition { after_version, from_key: Some(key.into()) });
+    NodeHistoryResult { changes, resume, log_index: 40, ..NodeHistoryResult::default() }
+}
+
+#[test]
+fn dropped_changes_are_read_again_with_the_earlier_log_cursor() {
+    let (range, mut part) = (range("", ""), part());
+    part.log = Some(LogCursor::new(&range, 30));
+    let changes = vec![put(6, "d"), put(8, "e"), put(8, "f")];
+    let mut part = part.advance(page(changes, None), &range, None, Timestamp(9)).remove(0);
+    part.keep(2 * change_bytes(&put(6, "d")));
+    assert_eq!((part.changes.len(), part.unread_from()), (2, (8, &b"f"[..])));
+    assert_eq!((part.reached, part.log), (Timestamp(7), Some(LogCursor::new(&range, 30))));
+    part.keep(0);
+    assert_eq!((part.changes.len(), part.unread_from()), (1, (8, &b"e"[..])));
+    part.rewind_to(0);
+    assert_eq!(
+        (part.held_bytes, part.reached, part.unread_from()),
+        (0, Timestamp(5), (6, &b"d"[..]))
+    );
+}
+
+#[test]
+fn a_page_is_small_until_the_part_has_more_and_fits_its_first_change() {
+    let after = |page| part().advance(page, &range("", ""), None, Timestamp(9)).remove(0);
+    let large = NodeHistoryResult { next_bytes: 8 << 20, ..page(Vec::new(), Some((7, "d"))) };
+    assert_eq!(after(page(vec![put(7, "d")], None)).page_bytes(1 << 20), CALL_BYTES);
+    assert_eq!(after(page(vec![put(7, "d")], Some((7, "e")))).page_bytes(1 << 20), 1 << 20);
+    assert!(after(large).page_bytes(1 << 20) > 8 << 20);
+}
+
+#[tokio::test]
+async fn a_version_is_returned_page_by_page_in_key_order_with_whole_deletions() {
+    let dispatcher = PlayedNode::new(0..0).dispatcher;
+    let mut reader = HistoryReader::new(dispatcher, span("a", "z"), Timestamp(5), 1 << 20, false);
+    reader.parts = [span("a", "m"), span("m", "z")].map(|it| Part::new(it, Timestamp(5))).into();
+    let mut add = |at: usize, page| {
+        let part = reader.parts.remove(at);
+        reader.parts.insert(at, part.advance(page, &range("", ""), None, Timestamp(9)).remove(0));
+        (reader.take_complete(), reader.reached().0)
+    };
+    assert_eq!(add(1, page(Vec::new(), Some((7, "m")))), (vec![], 5));
+    assert_eq!(add(0, page(vec![put(7, "a")], Some((7, "b")))), (vec![put(7, "a")], 6));
+    let rest = vec![put(7, "b"), deletion(7, "k", "m"), put(8, "a")];
+    assert_eq!(add(0, page(rest, None)), (vec![put(7, "b")], 6));
+    let all = vec![deletion(7, "k", "p"), put(7, "q"), put(8, "a")];
+    assert_eq!(add(1, page(vec![deletion(7, "m", "p"), put(7, "q")], None)), (all, 9));
 }
 
 #[test]

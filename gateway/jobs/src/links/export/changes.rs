@@ -4,11 +4,12 @@ use super::ExportCall;
 use crate::links::error::LinkError;
 use rangedb_gateway_core::dispatch::ReadPolicy;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};
+use rangedb_gateway_core::watch::{HistoryFilter, HistoryPage, HistoryReader};
 use rangedb_jobs::links::Link;
 use rangedb_proto::internal::v1::{NodeChange, node_change};
 use rangedb_proto::v1::exported_change::Kind;
 use rangedb_proto::v1::{ExportChanges, ExportedChange};
+use rangedb_service::calls::CallReservation;
 use rangedb_types::{Span, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,8 +32,9 @@ pub(super) struct ChangeReader {
     call: ExportCall,
     two_way: bool,
     history: HistoryReader,
-    /// Read up to `history.reached()`, and not sent yet.
+    /// The rest of the last page, and the memory of that page.
     unsent: VecDeque<ExportedChange>,
+    memory: CallReservation,
     /// The last version of the present round.
     until: Timestamp,
     next_read: Instant,
@@ -46,17 +48,29 @@ impl ChangeReader {
         let dispatcher = Arc::clone(&call.cluster.dispatcher);
         let span = Span::of_prefix(&call.export.prefix);
         let history = HistoryReader::new(dispatcher, span, after, HISTORY_PAGE_BYTES, true);
-        let (unsent, next_read) = (VecDeque::new(), Instant::now());
-        Self { call, two_way, history, unsent, until: after, next_read, failing_since: None }
+        let (unsent, memory, next_read) =
+            (VecDeque::new(), CallReservation::default(), Instant::now());
+        Self {
+            call,
+            two_way,
+            history,
+            unsent,
+            memory,
+            until: after,
+            next_read,
+            failing_since: None,
+        }
     }
 
     pub(super) async fn next_message(&mut self) -> Result<ExportChanges, LinkError> {
         if self.unsent.is_empty() {
-            let changes = loop {
-                if let Some(changes) = self.read().await? {
-                    break changes;
+            self.memory = CallReservation::default();
+            let HistoryPage { changes, memory } = loop {
+                if let Some(page) = self.read().await? {
+                    break page;
                 }
             };
+            self.memory = memory;
             self.call.check_and_record(self.history.reached()).await?;
             // Known only now: the prefix may have been opened for applications during the read.
             let sent_after = self.call.reverse_links().map(Link::sends_after).min();
@@ -68,7 +82,7 @@ impl ChangeReader {
     }
 
     /// The next changes; `None` after a failure that may pass. Then the reader may be ahead of what it has returned.
-    async fn read(&mut self) -> Result<Option<Vec<NodeChange>>, LinkError> {
+    async fn read(&mut self) -> Result<Option<HistoryPage>, LinkError> {
         sleep_until(self.next_read).await;
         let began = Instant::now();
         if self.history.reached() >= self.until {
@@ -76,8 +90,8 @@ impl ChangeReader {
         }
         let spans = &self.call.stored.replicated_spans(&self.call.export.prefix, b"");
         let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::Leader };
-        let changes = match self.history.advance(self.until, filter).await {
-            Ok(changes) => changes,
+        let page = match self.history.advance(self.until, filter).await {
+            Ok(page) => page,
             Err(failure) => {
                 let has_lasted = self.failing_since.get_or_insert(began).elapsed() >= OUTAGE_MAX;
                 if has_lasted || matches!(failure, Failure::VersionTooOld { .. }) {
@@ -91,14 +105,14 @@ impl ChangeReader {
         };
         self.failing_since = None;
         if self.history.reached() >= self.until {
-            let idle = if changes.is_empty() {
+            let idle = if page.changes.is_empty() {
                 began.elapsed() * IDLE_PAUSE_FACTOR
             } else {
                 Duration::ZERO
             };
             self.next_read = began + idle.clamp(ROUND_INTERVAL, IDLE_PAUSE_MAX);
         }
-        Ok(Some(changes))
+        Ok(Some(page))
     }
 }
 
@@ -126,7 +140,7 @@ fn exported(change: NodeChange, span: &Span, two_way: Option<Timestamp>) -> Opti
     })
 }
 
-/// `unsent` has all changes up to `reached`.
+/// `unsent` has all changes up to `reached`, and may begin the next version.
 fn take_message(unsent: &mut VecDeque<ExportedChange>, reached: Timestamp) -> ExportChanges {
     let (mut changes, mut bytes) = (Vec::new(), 0);
     while bytes < MESSAGE_BYTES

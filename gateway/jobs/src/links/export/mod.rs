@@ -12,7 +12,7 @@ use super::registry::{Replication, Stored, replicated_spans};
 use super::remote::PROTOCOL;
 use super::status::link_to_wire;
 use crate::runner::deadline;
-use crate::runner::scan::pages_at;
+use crate::runner::scan::{query, reserved_pages};
 use changes::ChangeReader;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::Entry;
@@ -23,6 +23,7 @@ use rangedb_proto::v1::{
     ChecksumExportRequest, ChecksumExportResponse, DescribeExportResponse, ExportChanges,
     ExportPage, ExportReader, ExportedChange, HoldExportResponse, RangeRequest, ReplicationLink,
 };
+use rangedb_service::calls::CallReservation;
 use rangedb_types::text::excerpt;
 use rangedb_types::{ClusterId, Span, Timestamp, is_before_end, planted};
 
@@ -236,14 +237,18 @@ impl ExportCall {
         self.check_past(version).await?;
         let spans = self.stored.replicated_spans(&self.export.prefix, start);
         let cluster = self.cluster.clone();
-        let pages = stream::iter(spans).flat_map(move |span| pages_at(&cluster, &span, version));
-        let pages = stream::try_unfold(Some((self, pages.boxed())), |open| async move {
-            let Some((mut call, mut pages)) = open else { return Ok::<_, LinkError>(None) };
+        let read = move |span: Span| reserved_pages(&cluster, query(&span), version);
+        let first = (self, stream::iter(spans).flat_map(read).boxed(), CallReservation::default());
+        // The memory of a page stays reserved until the stream asks for the next one.
+        let pages = stream::try_unfold(Some(first), |open| async move {
+            let Some((mut call, mut pages, sent)) = open else { return Ok::<_, LinkError>(None) };
+            drop(sent);
             let page = pages.try_next().await?;
             call.check_again().await?;
             let is_last = page.is_none();
-            let entries = page.unwrap_or_default().into_iter().map(put).collect();
-            Ok(Some((ExportPage { entries, is_last }, (!is_last).then_some((call, pages)))))
+            let (entries, memory) = page.unwrap_or_default();
+            let page = ExportPage { entries: entries.into_iter().map(put).collect(), is_last };
+            Ok(Some((page, (!is_last).then_some((call, pages, memory)))))
         });
         Ok(pages.boxed())
     }

@@ -87,6 +87,11 @@ impl Backlog {
         Ok(())
     }
 
+    /// The size of the keys and values beyond the few chunks that any link may hold.
+    pub(super) const fn excess_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(4 * CHUNK_BYTES_MAX) as u64
+    }
+
     /// True if a whole version waits.
     pub(super) fn has_changes(&self) -> bool {
         self.oldest_version().is_some()

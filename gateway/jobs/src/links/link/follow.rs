@@ -9,8 +9,10 @@ use crate::links::position::Cursor;
 use crate::links::remote::Session;
 use crate::runner::deadline;
 use futures::FutureExt as _;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::links::{Phase, Position};
 use rangedb_proto::v1::replication_link::State;
+use rangedb_service::calls::CallReservation;
 use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,7 +41,9 @@ pub(super) async fn follow(
     let mut backlog = Backlog::new(Span::of_prefix(&run.link.prefix), start.version);
     let (mut idle_commit_at, mut reached) = (Instant::now(), start.version);
     let mut joining = Joining { ask_at: Instant::now(), agreed: None };
+    let mut reserved = CallReservation::default();
     loop {
+        reserve(run, &backlog, &mut reserved).await?;
         if !backlog.has_changes() {
             backlog.add(source.next(&mut stream).await?)?;
         }
@@ -47,6 +51,7 @@ pub(super) async fn follow(
             && let Some(message) = source.next(&mut stream).now_or_never()
         {
             backlog.add(message?)?;
+            reserve(run, &backlog, &mut reserved).await?;
         }
         let has_changes = backlog.has_changes();
         // With a source whose clock is ahead, a chunk of all changes would always end in the future.
@@ -83,6 +88,19 @@ pub(super) async fn follow(
             _ => {}
         }
     }
+}
+
+/// Adjusts `reserved` to a large version. A link that gets no memory begins again, which frees its own for others. The
+/// reservation ends at half of the budget, so that one link can apply a version of any size.
+async fn reserve(
+    run: &Run,
+    backlog: &Backlog,
+    reserved: &mut CallReservation,
+) -> Result<(), Failure> {
+    let memory = &run.cluster.dispatcher.memory;
+    let bytes = backlog.excess_bytes().min(memory.large_bytes_max() / 2);
+    reserved.shrink_to(bytes);
+    Ok(memory.extend(reserved, bytes, deadline()).await?)
 }
 
 /// What a standby knows about the two-way link of its source.
