@@ -1,7 +1,7 @@
 //! Queries: a subset of SQL over JSON values. Invariant: a parameter never becomes a part of the text.
 
 use crate::client::RESPONSE_BYTES_MAX;
-use crate::range::{first_message, next_page};
+use crate::range::{StreamError, first_message, fix_version, next_message};
 use crate::{Client, Consistency, Error, Row, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -13,8 +13,8 @@ use serde::Serialize;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use tonic::Request;
 use tonic::metadata::MetadataValue;
+use tonic::{Request, Streaming};
 
 /// A `SELECT`, `EXPLAIN` or `DESCRIBE` with the values of its parameters. `docs/develop/queries.md` has the language.
 ///
@@ -136,8 +136,9 @@ pub struct QueryStatistics {
 
 type Responses = BoxStream<'static, Result<ExecuteResponse, Error>>;
 
-/// The rows of a query, all at the same version. They are fetched as fast as they are consumed. The stream ends after
-/// an error.
+/// The rows of a query, all at the same version. They are fetched as fast as they are consumed. After a long pause of
+/// the consumer or the failure of a gateway, the query runs again at that version, and continues after the rows so far.
+/// The stream ends after an error.
 pub struct Rows {
     columns: Arc<[String]>,
     version: Version,
@@ -255,27 +256,48 @@ impl Client {
         })?;
         let context = self.complete_session(consistency).await.context_at(self, at);
         let query = Some(QueryRequest { sql, parameters, context, no_index });
-        let mut responses = self.open_query(ExecuteRequest { query, cursor }, latest).await?;
-        let mut first = responses.next().await.transpose()?.unwrap_or_default();
+        let mut request = ExecuteRequest { query, cursor };
+        let (mut first, stream) = self.open_query(&request, latest).await?;
         let part = first.part.as_mut().ok_or(Error::Protocol("a query returned no columns"))?;
         let version = Version(part.version);
         self.record_version(version);
         self.record_session_version(version);
+        fix_version(&mut request.query.get_or_insert_default().context, version);
+        let columns = std::mem::take(&mut part.columns).into();
+        let mut parts = Parts {
+            client: self.clone(),
+            request,
+            latest,
+            stream: Some(stream),
+            count: 0,
+            last_row: None,
+            repeated: 0,
+            may_continue: true,
+            is_complete: false,
+        };
+        let first = parts.accept(first)?;
+        let responses = stream::try_unfold(parts, |mut parts| async move {
+            Ok(parts.next().await?.map(|response| (response, parts)))
+        });
         let mut rows = Rows {
-            columns: std::mem::take(&mut part.columns).into(),
+            columns,
             version,
             statistics: None,
             notices: Vec::new(),
             cursor: None,
             ready: Vec::new().into_iter(),
-            responses: Some(responses),
+            responses: Some(responses.boxed()),
         };
         rows.take_response(first);
         Ok(rows)
     }
 
-    async fn open_query(&self, request: ExecuteRequest, latest: bool) -> Result<Responses, Error> {
-        let part_time = self.options().timeout;
+    /// Returns the first response, and the stream of the others.
+    async fn open_query(
+        &self,
+        request: &ExecuteRequest,
+        latest: bool,
+    ) -> Result<(ExecuteResponse, Streaming<ExecuteResponse>), Error> {
         let opened = self.repeat(|gateway, time| {
             let rpc = QueriesClient::new(gateway.channel.clone());
             let mut rpc = rpc.max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -286,9 +308,64 @@ impl Client {
             // Without a `grpc-timeout` header, because the whole query may take longer than one part.
             async move { first_message(rpc.execute(call), time).await }
         });
-        let (first, rest) = opened.await.map_err(|end| end.error)?;
-        let rest = stream::unfold(Some(rest), move |rest| next_page(rest, part_time));
-        Ok(stream::iter(first.map(Ok)).chain(rest).boxed())
+        let (first, stream) = opened.await.map_err(|end| end.error)?;
+        Ok((first.unwrap_or_default(), stream))
+    }
+}
+
+/// The responses of a query, over as many streams as it takes. A result has one order at one version, so a later stream
+/// runs the query again, and the rows that have arrived before are skipped.
+struct Parts {
+    client: Client,
+    /// It names the version.
+    request: ExecuteRequest,
+    latest: bool,
+    stream: Option<Streaming<ExecuteResponse>>,
+    /// The number of rows that were passed on, and the last one.
+    count: usize,
+    last_row: Option<QueryRow>,
+    /// How many of them the present stream has yet to repeat.
+    repeated: usize,
+    /// False while a later stream has brought no new row. It then gets no successor.
+    may_continue: bool,
+    is_complete: bool,
+}
+
+impl Parts {
+    async fn next(&mut self) -> Result<Option<ExecuteResponse>, Error> {
+        let response = match next_message(&mut self.stream, self.client.options().timeout).await {
+            Ok(response) => response,
+            Err(_) if self.is_complete => None,
+            Err(StreamError::Broken(_)) if self.may_continue => {
+                let opening = Box::pin(self.client.open_query(&self.request, self.latest));
+                let (first, stream) = opening.await?;
+                (self.stream, self.repeated, self.may_continue) = (Some(stream), self.count, false);
+                Some(first)
+            }
+            Err(StreamError::Broken(error) | StreamError::Final(error)) => return Err(error),
+        };
+        response.map(|response| self.accept(response)).transpose()
+    }
+
+    fn accept(&mut self, mut response: ExecuteResponse) -> Result<ExecuteResponse, Error> {
+        let part = response.part.get_or_insert_default();
+        let skipped = self.repeated.min(part.rows.len());
+        let last_skipped = part.rows.drain(..skipped).next_back();
+        self.repeated -= skipped;
+        self.is_complete = part.statistics.is_some();
+        let differs = match self.repeated {
+            0 => last_skipped.is_some() && last_skipped != self.last_row,
+            _ => self.is_complete,
+        };
+        if differs {
+            let message = "the query was interrupted, and had other rows when it was repeated";
+            return Err(Error::Unavailable { message: message.to_owned() });
+        }
+        if let Some(last) = part.rows.last() {
+            self.count += part.rows.len();
+            (self.last_row, self.may_continue) = (Some(last.clone()), true);
+        }
+        Ok(response)
     }
 }
 

@@ -7,6 +7,7 @@ use crate::value::expires_in;
 use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
+use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestContext};
 use rangedb_types::{Span, is_before_end};
 use std::pin::Pin;
@@ -164,7 +165,8 @@ impl From<KeyValueEntry> for Entry {
 }
 
 /// The entries of a range read, in order and all at the same version. They are fetched as fast as they are consumed.
-/// The stream ends after an error. A read cannot be continued at the same version, so it must start again.
+/// After a long pause of the consumer or the failure of a gateway, the read continues where it was, as long as its
+/// version is kept. The stream ends after an error.
 pub struct Entries {
     version: Version,
     entries: Pin<Box<dyn Stream<Item = Result<Entry, Error>> + Send>>,
@@ -231,26 +233,38 @@ impl Client {
         let query = query.consistency(consistency);
         let request = query.into_request(self);
         let request = RangeRequest { context: context.or(request.context), ..request };
-        let page_time = self.step_timeout();
-        let opened = self.read(move |mut rpc, time| {
-            let request = request.clone();
-            // Without a `grpc-timeout` header, because the whole read may take longer than one page.
-            async move { first_message(rpc.range(request), time).await }
-        });
-        let (first, pages) = opened.await?;
-        let first = first.ok_or(Error::Protocol("a range read returned no page"))?;
+        let (first, stream) = self.open_range(&request).await?;
         let version = Version(first.version);
         self.record_version(version);
         self.record_session_version(version);
-        let rest = stream::unfold(Some(pages), move |pages| next_page(pages, page_time));
+        let (client, stream) = (self.clone(), Some(stream));
+        let mut pages = Pages { client, request, version, stream, last_key: None, count: 0 };
+        let first = pages.accept(first);
+        let rest = stream::try_unfold(pages, |mut pages| async move {
+            Ok(pages.next().await?.map(|page| (page, pages)))
+        });
         let entries = stream::iter([Ok(first)]).chain(rest).flat_map(|page| {
             let entries: Vec<_> = match page {
-                Ok(page) => page.entries.into_iter().map(|entry| Ok(entry.into())).collect(),
+                Ok(entries) => entries.into_iter().map(|entry| Ok(entry.into())).collect(),
                 Err(error) => vec![Err(error)],
             };
             stream::iter(entries)
         });
         Ok(Entries { version, entries: Box::pin(entries) })
+    }
+
+    /// Returns the first page, and the stream of the others.
+    async fn open_range(
+        &self,
+        request: &RangeRequest,
+    ) -> Result<(RangeResponse, Streaming<RangeResponse>), Error> {
+        let opened = self.read(|mut rpc, time| {
+            let request = request.clone();
+            // Without a `grpc-timeout` header, because the whole read may take longer than one page.
+            async move { first_message(rpc.range(request), time).await }
+        });
+        let (first, stream) = opened.await?;
+        Ok((first.ok_or(Error::Protocol("a range read returned no page"))?, stream))
     }
 
     /// Counts the keys of a span at one version, without transferring them. The time that it takes depends on their
@@ -329,25 +343,90 @@ pub(crate) async fn first_message<T>(
     }
 }
 
-/// The next message, and the stream unless it has failed. `None` at the end.
-pub(crate) async fn next_page<T>(
-    pages: Option<Streaming<T>>,
+/// Why a stream has no next message.
+pub(crate) enum StreamError {
+    Final(Error),
+    /// Another stream may continue the read. A gateway cuts one that is not read for a while.
+    Broken(Error),
+}
+
+/// The next message; `None` at the end. After the end or an error, `stream` is `None`.
+pub(crate) async fn next_message<T>(
+    stream: &mut Option<Streaming<T>>,
     time: Duration,
-) -> Option<(Result<T, Error>, Option<Streaming<T>>)> {
-    let mut pages = pages?;
-    match tokio::time::timeout(time, pages.message()).await {
-        Ok(Ok(Some(page))) => Some((Ok(page), Some(pages))),
-        Ok(Ok(None)) => None,
-        Ok(Err(status)) => {
-            let error = match classify_status(status) {
-                AttemptError::Final(error) | AttemptError::NotApplied(error) => error,
-                AttemptError::MaybeApplied(message) => Error::Unavailable { message },
-            };
-            Some((Err(error), None))
+) -> Result<Option<T>, StreamError> {
+    let Some(mut open) = stream.take() else { return Ok(None) };
+    let broken = |message| StreamError::Broken(Error::Unavailable { message });
+    let received = tokio::time::timeout(time, open.message()).await;
+    let received = received.map_err(|_| broken("no further page in time".to_owned()))?;
+    let message = received.map_err(|status| match classify_status(status) {
+        AttemptError::Final(error) => StreamError::Final(error),
+        AttemptError::NotApplied(error) => StreamError::Broken(error),
+        AttemptError::MaybeApplied(message) => broken(message),
+    })?;
+    *stream = message.is_some().then_some(open);
+    Ok(message)
+}
+
+/// Makes the context of a read name the version that the read has got.
+pub(crate) fn fix_version(context: &mut Option<RequestContext>, version: Version) {
+    let context = context.get_or_insert_default();
+    context.consistency.take_if(|it| matches!(it.level, Some(Level::Stale(_))));
+    if context.transaction.is_empty() {
+        context.at_version = version.0;
+    }
+}
+
+/// The pages of a range read, over as many streams as it takes.
+struct Pages {
+    client: Client,
+    /// The request of the present stream.
+    request: RangeRequest,
+    version: Version,
+    stream: Option<Streaming<RangeResponse>>,
+    /// The last key of the present stream, and the number of its entries.
+    last_key: Option<Bytes>,
+    count: i64,
+}
+
+impl Pages {
+    async fn next(&mut self) -> Result<Option<Vec<KeyValueEntry>>, Error> {
+        let page = match next_message(&mut self.stream, self.client.step_timeout()).await {
+            Ok(page) => page,
+            Err(StreamError::Final(error)) => return Err(error),
+            // Only a stream that has made progress gets a successor.
+            Err(StreamError::Broken(error)) => match self.last_key.take() {
+                Some(last_key) => Box::pin(self.open_after(&last_key)).await?,
+                None => return Err(error),
+            },
+        };
+        Ok(page.map(|page| self.accept(page)))
+    }
+
+    fn accept(&mut self, page: RangeResponse) -> Vec<KeyValueEntry> {
+        self.count += page.entries.len() as i64;
+        self.last_key = page.entries.last().map(|it| it.key.clone()).or(self.last_key.take());
+        page.entries
+    }
+
+    /// The first page of a stream for the rest of the read; `None` if no rest is left.
+    async fn open_after(&mut self, key: &[u8]) -> Result<Option<RangeResponse>, Error> {
+        let (request, count) = (&mut self.request, std::mem::take(&mut self.count));
+        let span = Span { start: request.start.to_vec(), end: request.end.to_vec() };
+        let rest = span.after(key, request.reverse).filter(|_| request.limit != count);
+        let Some(Span { start, end }) = rest else { return Ok(None) };
+        (request.start, request.end) = (start.into(), end.into());
+        request.limit = (request.limit - count).max(0);
+        fix_version(&mut request.context, self.version);
+        let (mut page, mut stream) = self.client.open_range(request).await?;
+        if page.version != self.version.0 {
+            // A transaction at read committed has no snapshot, so the rest is read outside it.
+            drop(stream);
+            request.context = None;
+            fix_version(&mut request.context, self.version);
+            (page, stream) = self.client.open_range(request).await?;
         }
-        Err(_) => {
-            let message = "no further page in time".to_owned();
-            Some((Err(Error::Unavailable { message }), None))
-        }
+        self.stream = Some(stream);
+        Ok(Some(page))
     }
 }

@@ -2,7 +2,7 @@
 // Invariants: a parameter never becomes a part of the text; no integer is rounded in either direction.
 
 import { checkOptions, pathOf, toBase64, toBytes, toText } from "./data.js";
-import { InvalidArgumentError, RangeDBError } from "./errors.js";
+import { InvalidArgumentError, RangeDBError, UnavailableError } from "./errors.js";
 import { FailedAnswer, failureOfException, failureOfProblem, type Problem } from "./failure.js";
 import type { Call, Gateways } from "./gateways.js";
 import { LineStream } from "./lines.js";
@@ -45,8 +45,8 @@ export interface QuerySummary extends Omit<QueryResult, "rows"> {
 }
 
 /**
- * The rows of a query, fetched as they are consumed. If the gateway fails, the iteration throws after the rows so far.
- * Leaving a loop over it closes it, and a second loop throws.
+ * The rows of a query, fetched as they are consumed. After a long pause or the failure of a gateway, the query runs again
+ * at its version, and continues after the rows so far. Leaving a loop over it closes it, and a second loop throws.
  */
 export interface QueryRows<Row = Record<string, Cell>> extends AsyncIterable<Row>, AsyncDisposable {
   /** It has `columns` and `version` from the beginning on, and the rest after the last row. */
@@ -82,25 +82,35 @@ export async function readQuery<Row>(
   return gateways.call({ ...requestOf(sql, parameters, options), read }, gateways.limit(options));
 }
 
-/** Only the beginning is repeated at another gateway, so no row comes twice. */
+/** A result has one order at one version. So after a break the query runs again, and the rows so far are skipped. */
 export async function streamQuery<Row>(
   gateways: Gateways,
   sql: string,
   parameters: readonly QueryParameter[],
   options: QueryOptions,
 ): Promise<QueryRows<Row>> {
-  const read = async (response: Response, gateway: string): Promise<QueryRows<Row>> => {
-    const reader = new ResultReader<Row>(response);
-    while (reader.summary.columns.length === 0) await reader.receive();
-    return rowsOf(reader, gateways, gateway, options);
+  const request = requestOf(sql, parameters, options);
+  const open = (earlier?: ResultReader<Row>): Promise<Opened<Row>> => {
+    const read = async (response: Response, gateway: string): Promise<Opened<Row>> => {
+      const reader = new ResultReader<Row>(response, earlier);
+      while (!reader.hasBegun) await reader.receive();
+      return { reader, gateway };
+    };
+    const path = earlier ? pathOf("/query", undefined, { at: earlier.summary.version }) : request.path;
+    return gateways.call({ ...request, path, read, isStream: true }, gateways.limit(options));
   };
-  return gateways.call({ ...requestOf(sql, parameters, options), read, isStream: true }, gateways.limit(options));
+  return rowsOf(await open(), open, gateways, options);
+}
+
+interface Opened<Row> {
+  reader: ResultReader<Row>;
+  gateway: string;
 }
 
 function rowsOf<Row>(
-  reader: ResultReader<Row>,
+  { reader, gateway }: Opened<Row>,
+  open: (earlier: ResultReader<Row>) => Promise<Opened<Row>>,
   gateways: Gateways,
-  gateway: string,
   options: QueryOptions,
 ): QueryRows<Row> {
   const signals = [options.signal, gateways.closed];
@@ -122,14 +132,18 @@ function rowsOf<Row>(
         if (reader.isComplete) return;
         const received = new AbortController();
         void hangs(gateways, gateway, options.timeoutMs, received.signal).then((does) => does && reader.lines.close());
-        await reader.receive().finally(() => received.abort(null));
+        try {
+          await reader.receive().finally(() => received.abort(null));
+        } catch (thrown) {
+          reader.lines.close();
+          for (const row of reader.rows.splice(0)) if (isWanted()) yield row;
+          if (!isWanted()) return;
+          const { error, final } = failureOfException(thrown, gateway, true);
+          if (!final) gateways.leave(gateway);
+          if (final || !reader.mayContinue) throw error;
+          ({ reader, gateway } = await open(reader));
+        }
       }
-    } catch (thrown) {
-      for (const row of reader.rows.splice(0)) if (isWanted()) yield row;
-      if (!isWanted()) return;
-      const { error, final } = failureOfException(thrown, gateway, true);
-      if (!final) gateways.leave(gateway);
-      throw error;
     } finally {
       isOver = true;
       close();
@@ -189,14 +203,26 @@ function toJson(value: unknown): string {
 /** Turns the lines of an answer into rows and a summary. */
 class ResultReader<Row> {
   readonly lines: LineStream;
-  readonly summary: QuerySummary = { columns: [], version: 0n, rowsExamined: 0, indexes: [], notices: [] };
+  readonly summary: QuerySummary;
   /** Those that have arrived, and that the caller has not removed. */
   readonly rows: Row[] = [];
+  hasBegun = false;
   isComplete = false;
+  /** False while a later answer has brought no new row. */
+  mayContinue: boolean;
   #hasEnd = false;
+  /** The rows of this and all earlier answers: their number, how many this one has yet to repeat, and the last line. */
+  #count: number;
+  #repeated: number;
+  #lastRow: string | undefined;
 
-  constructor(response: Response) {
+  /** Skips the rows that the `earlier` reader of the same result has received. */
+  constructor(response: Response, earlier?: ResultReader<Row>) {
     this.lines = new LineStream(response);
+    this.summary = earlier?.summary ?? { columns: [], version: 0n, rowsExamined: 0, indexes: [], notices: [] };
+    this.mayContinue = !earlier;
+    [this.#count, this.#lastRow] = earlier ? [earlier.#count, earlier.#lastRow] : [0, undefined];
+    this.#repeated = this.#count;
   }
 
   async receive(): Promise<void> {
@@ -205,16 +231,24 @@ class ResultReader<Row> {
       if (!this.#hasEnd || this.isComplete) throw new Error("the result was cut off");
       this.isComplete = true;
     }
-    for (let line = this.lines.take(); line !== undefined; line = this.lines.take()) {
-      this.#accept(parseExactly(line) as LineJson);
-    }
+    for (let line = this.lines.take(); line !== undefined; line = this.lines.take()) this.#accept(line);
   }
 
-  #accept({ columns, version, row, statistics, notices = [], cursor, error }: LineJson): void {
+  #accept(line: string): void {
+    const { columns, version, row, statistics, notices = [], cursor, error } = parseExactly(line) as LineJson;
     const { summary } = this;
     if (error) throw new FailedAnswer(failureOfProblem(error));
-    if (columns) [summary.columns, summary.version] = [columns, BigInt(version ?? 0)];
-    if (row) this.rows.push(Object.fromEntries(summary.columns.map((name, at) => [name, row[at]])) as Row);
+    if (columns) [summary.columns, summary.version, this.hasBegun] = [columns, BigInt(version ?? 0), true];
+    if (this.#repeated > 0) {
+      if (row) this.#repeated -= 1;
+      if (!statistics && (this.#repeated > 0 || line === this.#lastRow)) return;
+      const message = "the query was interrupted, and had other rows when it was repeated";
+      throw new FailedAnswer({ error: new UnavailableError("unavailable", message), final: true });
+    }
+    if (row) {
+      this.rows.push(Object.fromEntries(summary.columns.map((name, at) => [name, row[at]])) as Row);
+      [this.#count, this.#lastRow, this.mayContinue] = [this.#count + 1, line, true];
+    }
     if (!statistics) return;
     [summary.rowsExamined, summary.indexes, summary.notices] = [statistics.rows_examined, statistics.indexes, notices];
     if (cursor) summary.cursor = cursor;

@@ -97,13 +97,13 @@ impl NativeCall<'_> {
         self,
         request: &AcquireRequest,
         token: &Token,
-    ) -> Result<Option<AcquireResponse>, Failure> {
+    ) -> Result<Option<(AcquireResponse, CallReservation)>, Failure> {
         let is_first = token.pessimistic.as_ref().is_some_and(|state| state.primary.is_empty());
         let keys = || request.writes.iter().map(|write| &write.key);
         let Some(primary) = keys().min().filter(|_| is_first) else { return Ok(None) };
         let others = self.forwarder.in_other_ranges(primary, keys());
         match self.send(request, &[Keys(from_ref(primary)), Keys(&others)], true).await {
-            Forwarded::Answered(response, _) => Ok(Some(response)),
+            Forwarded::Answered(response, memory) => Ok(Some((response, memory))),
             Forwarded::Failed(failure) => Err(failure),
             Forwarded::Lost | Forwarded::Declined => Ok(None),
         }

@@ -9,6 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_gateway_core::admission::{CallQueue, CountedCall, Requester};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::REFUSED;
+use rangedb_service::budget::halfway;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::parse_timeout;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -38,7 +39,7 @@ pub(super) async fn wait(
 ) -> Result<CountedCall, Status> {
     let began = Instant::now();
     let timeout = timeout_of(request);
-    let until = began + timeout.map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
+    let until = wait_end(timeout);
     let whole = receive(request.body_mut(), protocol, until).await;
     let whole = whole.map_err(|it| Status::from_error(it.into()))?;
     let is_whole = whole.is_some();
@@ -66,7 +67,11 @@ pub(super) async fn wait(
 
 /// The longest delay of a refusal. It leaves the client time to try again.
 pub(super) fn delay_max(request: &Request) -> Duration {
-    timeout_of(request).map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 4))
+    halfway(wait_end(timeout_of(request))) - Instant::now()
+}
+
+fn wait_end(timeout: Option<Duration>) -> Instant {
+    halfway(Instant::now() + timeout.unwrap_or(Duration::MAX).min(2 * WAIT_MAX))
 }
 
 /// Like [`Status::into_http`], but cheaper for a refusal.

@@ -3,7 +3,7 @@
 use crate::dead_runs::GapSkipper;
 use crate::key::{decode_version, encode_key, encode_version, versioned_key};
 use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, decode_value};
-use crate::write::expiry_and_origin;
+use crate::write::{SHORT_VALUE_BYTES_MAX, expiry_and_origin};
 use crate::{MvccError, Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Engine, Family, Snapshot, VERSION_BYTES, VersionEntry};
@@ -141,6 +141,38 @@ pub(crate) fn get_committed(
     seek.extend_from_slice(&encode_version(read_ts));
     let found = snapshot.first_version(Family::Write, &seek)?;
     visible_value(snapshot, tombstones, key, read_ts, &mut seek, found)
+}
+
+/// The newest committed value of a key, and whether it has more than `bytes_max`. Its bytes are then left out.
+pub(crate) fn get_newest_within(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    bytes_max: usize,
+) -> Result<(Option<Value>, bool)> {
+    let mut seek = versioned_key(key, Timestamp::MAX);
+    let found = snapshot.first_version(Family::Write, &seek)?;
+    let Some(entry) = visible_version(snapshot, tombstones, key, Timestamp::MAX, &mut seek, found)?
+    else {
+        return Ok((None, false));
+    };
+    let record = WriteRecord::decode(&entry.value)?;
+    if record.kind.is_removal() {
+        return Ok((None, false));
+    }
+    record.check_readable()?;
+    let bytes = match record.short_value {
+        Some(short) => Some(entry.value.slice_ref(short)),
+        // A long value cannot fit, so it is not read.
+        None if bytes_max <= SHORT_VALUE_BYTES_MAX => None,
+        None => Some(long_value(snapshot, &seek[..seek.len() - VERSION_BYTES], record.start_ts)?),
+    };
+    let bytes = bytes.filter(|bytes| bytes.len() <= bytes_max);
+    let (is_omitted, version) = (bytes.is_none(), decode_version(entry.version));
+    Ok((
+        Some(Value { bytes: bytes.unwrap_or_default(), version, expiry: record.expiry }),
+        is_omitted,
+    ))
 }
 
 /// The committed value of a key at `read_ts`, and a version since which it has been the same. `None` if the snapshot has a

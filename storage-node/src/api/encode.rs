@@ -199,6 +199,7 @@ pub(super) fn intent(key: Bytes, lock: &LockRecord) -> wire::Intent {
         expires_at: lock.expires_at().0,
         pessimistic: lock.pessimistic,
         secondaries,
+        has_earlier_waiters: false,
     }
 }
 
@@ -255,6 +256,9 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
         RequestError::Corrupt(_) => Kind::Corrupt(node_error::Corrupt { is_local: false }),
         RequestError::DamagedFile(_) => Kind::Corrupt(node_error::Corrupt { is_local: true }),
         RequestError::KeyLocked { key, lock } => Kind::KeyLocked(intent(key, &lock)),
+        RequestError::Queued { key, lock } => {
+            Kind::KeyLocked(wire::Intent { has_earlier_waiters: true, ..intent(key, &lock) })
+        }
         RequestError::WriteConflict { key, version } => {
             Kind::WriteConflict(node_error::WriteConflict { key, version: version.0 })
         }

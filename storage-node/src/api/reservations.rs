@@ -82,7 +82,7 @@ pub(super) fn excludes_step(reserved: &ReservedSpans, step: &TransactionStep) ->
         TransactionStep::Prewrite { transaction, writes, .. }
         | TransactionStep::OnePhaseCommit { transaction, writes, .. }
         | TransactionStep::TryAcquire { transaction, writes, .. }
-        | TransactionStep::Acquire { transaction, writes } => {
+        | TransactionStep::Acquire { transaction, writes, .. } => {
             (transaction, writes.iter().any(|(key, _)| reserved.contains(key)))
         }
         TransactionStep::DeleteSpan { transaction, span, .. } => {

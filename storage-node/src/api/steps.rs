@@ -44,10 +44,12 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
         Kind::Acquire(acquire) => TransactionStep::Acquire {
             transaction: transaction(acquire.transaction)?,
             writes: pessimistic_writes(acquire.writes)?,
+            value_bytes_max: acquire.value_bytes_max.map_or(usize::MAX, |it| it as usize),
         },
         Kind::TryAcquire(acquire) => TransactionStep::TryAcquire {
             transaction: transaction(acquire.transaction)?,
             writes: pessimistic_writes(acquire.writes)?,
+            value_bytes_max: acquire.value_bytes_max.map_or(usize::MAX, |it| it as usize),
             has_waiters: Vec::new(),
         },
         Kind::Unlock(unlock) => {
@@ -301,11 +303,13 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
             result.version = min_commit_ts.0;
             result.resume = resume;
         }
-        StepResult::Acquired { values, placed, version, untouched_since } => {
-            (result.placed, result.untouched_since) = (placed, untouched_since.0);
+        StepResult::Acquired { keys, version, untouched_since } => {
+            (result.placed, result.omitted) =
+                keys.iter().map(|it| (it.is_placed, it.is_omitted)).unzip();
+            result.untouched_since = untouched_since.0;
             // With a version and no values, the credit of the stream would take the answer for a very fast write.
-            result.version = if values.is_empty() { 0 } else { version.0 };
-            result.values = values.into_iter().map(super::encode::value).collect();
+            result.version = if keys.is_empty() { 0 } else { version.0 };
+            result.values = keys.into_iter().map(|it| super::encode::value(it.value)).collect();
         }
         StepResult::Resolved(resume) | StepResult::Checked(resume) => result.resume = resume,
         StepResult::Skipped(steps) => result.skipped = steps.iter().map(|at| *at as u64).collect(),

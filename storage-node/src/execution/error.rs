@@ -100,6 +100,10 @@ pub enum RequestError {
     /// Nothing was done: an intent blocks the request.
     #[error("another transaction, {}, has an intent on the key", .lock.start_ts)]
     KeyLocked { key: Bytes, lock: Box<LockRecord> },
+    /// As `KeyLocked`, for a lock that other transactions have awaited for longer.
+    #[error("another transaction, {}, has an intent on the key", .lock.start_ts)]
+    #[strum(serialize = "key_locked")]
+    Queued { key: Bytes, lock: Box<LockRecord> },
     #[error("the key was written at {version}, after the transaction's snapshot")]
     WriteConflict { key: Bytes, version: Timestamp },
     /// The transaction was chosen as the victim of a deadlock. Each transaction of the cycle waits for the next one.

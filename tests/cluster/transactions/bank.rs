@@ -212,7 +212,7 @@ async fn audit_repeatedly(
                     found += 1;
                 }
                 Ok(None) => break,
-                // A partial read cannot be continued; it is repeated.
+                // A read that could not continue is repeated.
                 Err(error) if is_refusal(&error) => {
                     found = 0;
                     break;

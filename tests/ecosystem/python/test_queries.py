@@ -77,22 +77,27 @@ def test_streams_and_pages_have_all_rows_and_the_notices(database, client, prefi
 
 
 class BreakingGateway(queries_pb2_grpc.QueriesServicer):
+    def __init__(self, *results):
+        self.results = iter(results)
+
     def Execute(self, request, context):
-        yield queries_pb2.ExecuteResponse(part={"columns": ["a"], "rows": [{"cells": ["1"]}]})
+        rows = [{"cells": [cell]} for cell in next(self.results)]
+        yield queries_pb2.ExecuteResponse(part={"columns": ["a"], "rows": rows})
         context.abort(grpc.StatusCode.UNAVAILABLE, "stopping")
 
 
-def test_a_broken_stream_repeats_no_row():
+@pytest.mark.parametrize("last, reason", [("12", "stopping"), ("134", "other rows")])
+def test_a_broken_stream_repeats_no_row(last, reason):
     with ThreadPoolExecutor(2) as threads:
         server = grpc.server(threads)
-        queries_pb2_grpc.add_QueriesServicer_to_server(BreakingGateway(), server)
+        queries_pb2_grpc.add_QueriesServicer_to_server(BreakingGateway("1", "12", last), server)
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         try:
             with Client(f"127.0.0.1:{port}") as client:
                 rows = client.query_stream("breaks")
-                assert next(rows) == {"a": 1}
-                with pytest.raises(Unavailable):
+                assert [next(rows), next(rows)] == [{"a": 1}, {"a": 2}]
+                with pytest.raises(Unavailable, match=reason):
                     next(rows)
         finally:
             server.stop(None).wait()
@@ -110,20 +115,17 @@ def test_wrong_queries_and_parameters_are_refused(database):
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_stream_whose_gateway_fails_raises_and_the_client_leaves_it(gateways, client, prefix, fault):
+def test_a_stream_whose_gateway_fails_continues_at_its_version(gateways, client, prefix, fault):
     client.batch({f"{prefix}{n:02}": "x" * 50_000 for n in range(40)})
     # The result exceeds the buffers of the connection.
     sql = f"SELECT _key, {', '.join(f'_value AS v{n}' for n in range(40))} FROM $1"
     with Client([it.address for it in gateways]) as db, db.query_stream(sql, [prefix], timeout=5) as rows:
-        keys, serving = [], db._gateways._current
+        serving = db._gateways._current
+        client.delete(f"{prefix}00")
         gateways[serving].signal(fault)
         try:
             # Either the timeout or an unanswered ping ends the stream of a paused gateway.
-            with pytest.raises(Unavailable, match="^(?!CANCELLED)"):
-                keys.extend(row["_key"] for row in rows)
-            with pytest.raises(Unavailable):
-                next(rows)
-            assert keys == [f"{prefix}{n:02}" for n in range(len(keys))]
-            assert db._gateways._current != serving and db.count(prefix=prefix) == 40
+            assert [row["_key"] for row in rows] == [f"{prefix}{n:02}" for n in range(40)]
+            assert db._gateways._current != serving and db.count(prefix=prefix) == 39
         finally:
             gateways[serving].kill()

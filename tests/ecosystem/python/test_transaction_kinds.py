@@ -10,7 +10,7 @@ import grpc
 import pytest
 from launcher import wait_until
 from lossy import LossyGateway
-from rangedb import AsyncClient, Client, Condition, Conflict, InvalidArgument, _hold
+from rangedb import AsyncClient, Client, Condition, Conflict, InvalidArgument, _hold, _range
 from rangedb.v1 import admin_pb2, admin_pb2_grpc
 from rangedb.v1.transactions_pb2 import AcquireRequest, RenewRequest, RollbackRequest
 
@@ -142,6 +142,38 @@ def test_locked_keys_are_read_and_written_without_a_call(database, client, prefi
     calls = [name.rpartition("/")[2] for name, _ in proxy.requests]
     assert [it for it in calls if it not in ("Begin", "Renew")] == ["Acquire", "Commit", "Commit"]
     assert client.get_many(keys) == [None, b"old"]
+
+
+@pytest.mark.parametrize("locks_first", [False, True])
+def test_a_pessimistic_transaction_deletes_more_than_an_answer_holds(client, prefix, locks_first):
+    keys = [f"{prefix}{number:02}" for number in range(56)]
+    for key in keys:
+        client.put(key, bytes(1 << 20), timeout=LIMIT)
+
+    def delete(txn):
+        for key in keys:
+            txn.delete(key)
+
+    client.transact(delete, pessimistic=True, for_update=keys * locks_first, timeout=LIMIT)
+    assert client.count(prefix=prefix) == 0
+
+
+def test_a_range_at_read_committed_continues_at_its_version(client, rival, prefix, monkeypatch):
+    keys = [f"{prefix}{number}".encode() for number in range(4)]
+    for key in keys:
+        client.put(key, bytes(1 << 20), timeout=LIMIT)
+    next_page = _range._StoredEntries._next_page
+
+    async def next_page_and_break(entries):
+        page = await next_page(entries)
+        entries._stream.cancel()
+        entries._stream = None
+        rival.delete(keys[-1])
+        return page
+
+    monkeypatch.setattr(_range._StoredEntries, "_next_page", next_page_and_break)
+    entries = client.begin(isolation="read_committed").range(prefix=prefix, limit=len(keys))
+    assert [entry.key for entry in entries] == keys
 
 
 def test_keys_are_locked_although_their_values_exceed_a_response(database, client, prefix, monkeypatch):

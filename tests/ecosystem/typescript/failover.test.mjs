@@ -2,7 +2,7 @@
 
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
-import { Client, OutcomeUnknownError, UnavailableError, VersionTooOldError } from "rangedb";
+import { Client, OutcomeUnknownError, VersionTooOldError } from "rangedb";
 import { database, newPrefix, twoGateways } from "../../support/launcher.mjs";
 import { losingAnswer, lossy } from "./lossy.mjs";
 
@@ -30,18 +30,18 @@ async function withTwoGateways(test, options) {
 
 describe("failover", { concurrency: true }, () => {
   for (const fault of ["SIGKILL", "SIGSTOP"]) {
-    it(`ends the stream of a query after ${fault}, and leaves its gateway`, async (test) => {
+    it(`continues the stream of a query at its version after ${fault}`, async (test) => {
       const [[db, current], prefix] = [await withTwoGateways(test), newPrefix()];
       const keys = Array.from({ length: 40 }, (_, n) => `${prefix}${10 + n}`);
       await db.batch(keys.map((key) => [key, "x".repeat(15_000)]));
       // The result exceeds the buffers of the connection.
       const sql = `SELECT _key, ${keys.map((_, n) => `_value AS v${n}`)} FROM $1`;
       const rows = await db.queryStream(sql, [prefix], { timeoutMs: 10_000, signal: AbortSignal.timeout(60_000) });
+      await db.delete(keys[0]);
       current().child.kill(fault);
-      await rejects(async () => {
-        for await (const row of rows) equal(row._key, keys.shift());
-      }, UnavailableError);
-      equal(await db.count({ prefix }), 40);
+      for await (const row of rows) equal(row._key, keys.shift());
+      equal(keys.length, 0);
+      equal(await db.count({ prefix }), 39);
     });
   }
 

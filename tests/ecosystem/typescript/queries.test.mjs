@@ -77,7 +77,10 @@ describe("queries", { concurrency: true }, () => {
       const [{ readable, writable }, aborting] = [new TransformStream(), new AbortController()];
       const writer = writable.getWriter();
       writer.write(new TextEncoder().encode('{"columns":["a"],"version":"1"}\n{"row":[1]}\n'));
-      const db = new Client(url, { fetch: async () => new Response(readable) });
+      const answers = [readable, '{"columns":["a"],"version":"1"}\n'];
+      const db = new Client(url, {
+        fetch: async (address) => new Response(address.includes("/query") ? answers.shift() : "{}"),
+      });
       const stream = await db.queryStream("", [], { signal: aborting.signal });
       const rows = stream[Symbol.asyncIterator]();
       deepEqual((await rows.next()).value, { a: 1 });
@@ -91,6 +94,29 @@ describe("queries", { concurrency: true }, () => {
       } else {
         await Promise.all([writer.close(), rejects(next, UnavailableError)]);
       }
+    }
+  });
+
+  it("continues a broken stream while that brings the same rows and new ones", async () => {
+    const { url } = await database();
+    for (const [last, message] of [
+      [[1, 2], /cut off/],
+      [[1, 3, 4], /other rows/],
+    ]) {
+      const [results, versions, found] = [[[1], [1, 2], last], [], []];
+      const fetch = async (address) => {
+        if (!address.includes("/query")) return new Response("{}");
+        versions.push(new URL(address).searchParams.get("at"));
+        const rows = results.shift().map((cell) => `{"row":[${cell}]}\n`);
+        return new Response(`{"columns":["a"],"version":"7"}\n${rows.join("")}`);
+      };
+      const stream = await new Client(url, { fetch }).queryStream("", [], { maxAgeMs: 1000 });
+      const reading = async () => {
+        for await (const { a } of stream) found.push(a);
+      };
+      await rejects(reading, { code: "unavailable", message });
+      deepEqual(found, [1, 2]);
+      deepEqual(versions, [null, "7", "7"]);
     }
   });
 

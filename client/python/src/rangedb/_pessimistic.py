@@ -30,7 +30,7 @@ _CALL_BYTES_MAX = 1 << 20
 
 
 class _ValuesTooLarge(Unavailable):
-    """An Acquire has locked its keys, but its response exceeds the client's limit. A repetition would too."""
+    """An Acquire may have locked keys, but its response exceeds a limit. A repetition would too."""
 
 
 class KeyLocks:
@@ -63,7 +63,7 @@ class KeyLocks:
         self.ended: Event = gateways.runtime.event()
 
     async def lock(self, key: bytes, read: bool = False) -> bytes | None:
-        """Returns the committed value. The first call with `read` chooses the snapshot."""
+        """With `read`, returns the committed value. The first such call chooses the snapshot."""
         async with self._turn():
             if key in self.values:
                 return self.values[key]

@@ -18,6 +18,7 @@ import grpc
 from rangedb._blocking import block_on
 from rangedb._gateways import Gateway, Gateways
 from rangedb._misuse import OMITTED, OnePass, OneReader
+from rangedb._range import fix_version
 from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2 import RequestContext
@@ -58,18 +59,28 @@ class _Request(NamedTuple):
 
 
 class _Reader:
-    """The responses of one attempt. `summary` gets all but their rows."""
+    """The responses of a query. `summary` gets all but their rows.
+
+    A result has one order at one version. So a later `open` runs the query again, and skips the rows so far.
+    """
 
     def __init__(self, gateways: Gateways, request: _Request) -> None:
         self._gateways, self._request, self._metadata = gateways, request.message, request.metadata
         self._stream: Stream | None = None
         self.summary = QueryResult()
         self.is_complete = False
+        # False while a later stream has brought no new row, and after an interruption.
+        self.may_continue = True
         self._is_silent = False
+        # The number of returned rows, how many of them the stream has yet to repeat, and the cells of the last one.
+        self._count = self._repeated = 0
+        self._last_row: list[str] = []
 
     async def open(self, gateway: Gateway, whole_time: float | None, part_time: float | None) -> list[dict[str, Any]]:
         """Returns the first rows."""
-        self._gateway, self._is_silent = gateway, False
+        self._gateway, self._is_silent, self._repeated = gateway, False, self._count
+        if self.summary.columns:
+            fix_version(self._request.query.context, self.summary.version)
         execute = gateway.queries.Execute
         metadata = (*execute.keywords["metadata"], *self._metadata)
         self._stream = self._gateways.stream(execute, self._request, timeout=whole_time, metadata=metadata)
@@ -87,7 +98,8 @@ class _Reader:
                 # A call that is read to its end need not be cancelled.
                 await self._stream.read()
             return self._accept(response)
-        except BaseException:
+        except BaseException as error:
+            self.may_continue &= isinstance(error, grpc.RpcError)
             self.cancel()
             raise
         finally:
@@ -100,9 +112,10 @@ class _Reader:
 
     def fail(self, error: grpc.RpcError) -> RangeDBError:
         """Returns the error for a failed `read`. Later calls avoid a gateway that has failed."""
+        failure = classify(error)
+        self.may_continue &= not (failure.final or self._gateways.closed)
         if self._gateways.closed:
             return RangeDBError("the client is closed")
-        failure = classify(error)
         if not failure.final:
             self._gateways.leave(self._gateway)
         if self._is_silent:
@@ -118,13 +131,19 @@ class _Reader:
         summary.columns, summary.version = list(part.columns) or summary.columns, part.version
         summary.rows_examined, summary.indexes = part.statistics.rows_examined, list(part.statistics.indexes)
         summary.notices, summary.cursor = list(response.notices), response.cursor or None
-        rows = [dict(zip(summary.columns, map(_from_json, row.cells))) for row in part.rows]
-        self.is_complete = part.HasField("statistics")
+        skipped, is_last = min(self._repeated, len(part.rows)), part.HasField("statistics")
+        self._repeated -= skipped
+        if is_last if self._repeated else skipped and list(part.rows[skipped - 1].cells) != self._last_row:
+            raise Unavailable("the query was interrupted, and had other rows when it was repeated")
+        rows = [dict(zip(summary.columns, map(_from_json, row.cells))) for row in part.rows[skipped:]]
+        if rows:
+            self._count, self._last_row, self.may_continue = self._count + len(rows), list(part.rows[-1].cells), True
+        self.is_complete = is_last
         return rows
 
 
 class _Rows:
-    """What `Rows` and `AsyncRows` share. Only the beginning is repeated at another gateway, so no row comes twice."""
+    """What `Rows` and `AsyncRows` share."""
 
     def __init__(self, gateways: Gateways, timeout: float, request: _Request) -> None:
         self._gateways, self._timeout = gateways, timeout
@@ -140,12 +159,17 @@ class _Rows:
         return self._reader.summary
 
     async def _begin(self) -> None:
+        if not (self.summary.columns or self._is_closed):
+            await self._open()
+
+    async def _open(self) -> None:
         async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> list[dict[str, Any]]:
             return await self._reader.open(gateway, None, seconds)
 
-        if not (self.summary.columns or self._is_closed):
-            with self._fetching:
-                self._add(await self._gateways.call(attempt, self._timeout, long=True))
+        with self._fetching:
+            self._add(await self._gateways.call(attempt, self._timeout, long=True))
+        if self._is_closed:
+            self._close()
 
     def _add(self, rows: list[dict[str, Any]]) -> None:
         self._ready.extend(rows)
@@ -164,8 +188,13 @@ class _Rows:
                 with self._fetching:
                     self._add(await self._reader.read(self._timeout))
             except grpc.RpcError as error:
-                if not self._is_closed:
-                    raise self._reader.fail(error) from error
+                if self._is_closed:
+                    break
+                failure = self._reader.fail(error)
+                if not self._reader.may_continue:
+                    raise failure from error
+                self._reader.may_continue = False
+                await self._open()
         self._pass.is_over = not self._ready
         return bool(self._ready)
 

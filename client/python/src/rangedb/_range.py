@@ -178,6 +178,12 @@ class _StoredEntries(AsyncEntries):
     async def _next_page(self) -> list[Entry]:
         try:
             page = await self._receive()
+            if page is not None and self._stream is not None and self._version not in (0, page.version):
+                # A transaction at read committed has no snapshot, so a later stream reads outside it.
+                self._stream.cancel()
+                self._stream = None
+                self._request.context.CopyFrom(RequestContext(at_version=self._version))
+                page = await self._receive()
             found = () if page is None else page.entries
             entries = [Entry(it.key, it.value, it.version, to_seconds(it.ttl_ms)) for it in found]
         except BaseException:
@@ -289,8 +295,13 @@ def _advance(request: RangeRequest, page: RangeResponse) -> None:
     else:
         request.start = key_after(last)
     request.limit = max(request.limit - len(page.entries), 0)
-    if request.context.consistency.HasField("stale"):
+    fix_version(request.context, page.version)
+
+
+def fix_version(context: RequestContext, version: int) -> None:
+    """Makes the context of a read name the version that the read has got."""
+    if context.consistency.HasField("stale"):
         # A stale read cannot name its version.
-        request.context.Clear()
-    if not request.context.transaction:
-        request.context.at_version = page.version
+        context.Clear()
+    if not context.transaction:
+        context.at_version = version

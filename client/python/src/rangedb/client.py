@@ -235,7 +235,8 @@ class Client:
     ) -> Rows:
         """Like `query`, for results of any size: the iterator fetches the rows as they are consumed.
 
-        `timeout` applies to each part of the result. If the gateway fails, the iterator raises after the rows so far.
+        `timeout` applies to each part of the result. After a long pause or the failure of a gateway, the query runs
+        again at its version, and continues after the rows so far.
         """
         client = self._client
         request = query_request(sql, parameters, client._read_context(at, max_age, follower), no_index, cursor, latest)

@@ -263,7 +263,7 @@ impl PessimisticTransaction {
     /// most 48 MiB. It waits for the keys in their sorted order, which avoids deadlocks.
     ///
     /// # Errors
-    /// As for [`Self::get_for_update`].
+    /// [`Error::Invalid`] if the values are larger; roll back then. Otherwise as for [`Self::get_for_update`].
     pub async fn get_many_for_update<K: Into<Bytes>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -338,7 +338,7 @@ impl PessimisticTransaction {
         self.write(key.into(), None, 0).await
     }
 
-    /// Locks the keys of sorted writes, and returns their committed values. The caller holds `token_lock`.
+    /// Locks the keys of sorted writes, and with `read` returns their committed values. The caller holds `token_lock`.
     async fn acquire(
         &self,
         writes: Vec<TransactionWrite>,
@@ -360,7 +360,12 @@ impl PessimisticTransaction {
             if client.shared().endpoints.has_answered_after(began) {
                 waiting.record_other_answer();
             }
-            waiting.final_error(end.error, end.maybe_applied, time)
+            match end.error {
+                Error::Other(status) if status.code() == tonic::Code::ResourceExhausted => {
+                    Error::Invalid { field: String::new(), message: status.message().to_owned() }
+                }
+                error => waiting.final_error(error, end.maybe_applied, time),
+            }
         });
         let mut state = self.shared.lock();
         // A gateway checks these fields before it locks a key. Other errors, such as a response that is too large, may

@@ -60,14 +60,27 @@ impl Progress {
 /// Reads keys at one version: at the given one, or at one that shows the latest state. The caller has reserved
 /// `lent_bytes` for the first round of answers.
 /// Fails with `TooLarge` if the values do not fit in one answer.
-// tidy: long because it is one loop that handles every result of a round.
 pub fn batch_get<'a>(
+    dispatcher: &'a Dispatcher,
+    keys: &'a [Bytes],
+    at: ReadOptions,
+    deadline: Instant,
+    retry_overload: bool,
+    lent_bytes: u64,
+) -> BoxFuture<'a, Result<(Vec<NodeValue>, CallReservation), Failure>> {
+    batch_get_within(dispatcher, keys, at, deadline, retry_overload, lent_bytes, MESSAGE_BYTES_MAX)
+}
+
+/// As [`batch_get`], for an answer of at most `bytes_max`.
+// tidy: long because it is one loop that handles every result of a round.
+pub(crate) fn batch_get_within<'a>(
     dispatcher: &'a Dispatcher,
     keys: &'a [Bytes],
     mut at: ReadOptions,
     deadline: Instant,
     retry_overload: bool,
     lent_bytes: u64,
+    bytes_max: usize,
 ) -> BoxFuture<'a, Result<(Vec<NodeValue>, CallReservation), Failure>> {
     Box::pin(async move {
         let (mut found, mut reservation) =
@@ -135,8 +148,8 @@ pub fn batch_get<'a>(
                     AttemptResult::AnswerTooLarge(bytes) => lacking = lacking.max(bytes),
                 }
             }
-            if found.bytes as u64 + lacking > MESSAGE_BYTES_MAX as u64 {
-                let most = MESSAGE_BYTES_MAX >> 20;
+            if found.bytes as u64 + lacking > bytes_max as u64 {
+                let most = bytes_max >> 20;
                 let message = format!(
                     "the values of these keys exceed {most} MiB in total; request fewer keys"
                 );

@@ -8,6 +8,7 @@ mod read_ahead;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use batch_get::batch_get_within;
 pub use batch_get::{KEY_ANSWER_BYTES, batch_get};
 pub use kept_version::{NewerVersions, read_at_kept_version};
 pub use range_read::{PageDeadline, RangeQuery, RangeReader};

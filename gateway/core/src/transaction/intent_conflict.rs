@@ -64,6 +64,9 @@ impl IntentConflicts {
         operation: &mut Operation,
         intent: &Intent,
     ) -> Result<(), Failure> {
+        if intent.has_earlier_waiters {
+            return self.wait(intent).await;
+        }
         if self.is_overtaken_too_often(operation, intent) {
             return Err(Failure::key_locked(intent));
         }

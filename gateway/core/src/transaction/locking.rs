@@ -4,21 +4,33 @@
 //! ranges are tried at once, without waiting. If a key is taken, the call unlocks the later ones, waits for that key
 //! alone, and continues range by range. So calls wait in key order, and do not deadlock each other.
 //!
+//! The steps return only values that fit into the memory that every call has, so a call reserves nothing while it waits
+//! for locks. Larger values are read afterwards, as BatchGet reads them.
+//!
 //! Invariant: a lock that a repeated step has found is never unlocked, because another copy of the call may have
 //! reported it. A deadlock over such a lock is left to the detector.
 
 use super::range_batches::{Results, for_each_batch, next_batch};
 use super::write::Write;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
+use crate::reads::batch_get_within;
+use bytes::Bytes;
 use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind, PlacedLock};
 use rangedb_service::Budget;
+use rangedb_service::calls::{CALL_BYTES, CallReservation};
+use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::{Timestamp, planted};
+use tonic::Code;
 
 /// A wait for a single key is fair, but costs a round. After so many, a call waits for whole batches.
 const SINGLE_WAITS_MAX: usize = 64;
+/// Maximum size of the values that the steps of one call return. Each key has an equal share.
+const STEP_VALUES_BYTES_MAX: usize = CALL_BYTES as usize / 2;
+/// Maximum size of all other values in an answer. Clients accept this much.
+const ANSWER_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
 /// The progress of one Acquire.
 pub(super) struct Locking<'a> {
@@ -26,9 +38,13 @@ pub(super) struct Locking<'a> {
     transaction: transaction_step::Transaction,
     /// Sorted by key, without duplicates.
     writes: &'a [Write],
+    /// True if the caller wants the bytes of the values.
+    read: bool,
     budget: Budget,
     /// The values of the first writes, which are locked.
-    pub(super) values: Vec<NodeValue>,
+    values: Vec<NodeValue>,
+    /// The indexes of those that lack their bytes.
+    omitted: Vec<usize>,
     /// The greatest version at which one of them was read.
     pub(super) version: Timestamp,
     /// The least such version.
@@ -43,15 +59,17 @@ impl<'a> Locking<'a> {
     pub(super) fn new(
         dispatcher: &'a Dispatcher,
         transaction: transaction_step::Transaction,
-        writes: &'a [Write],
+        (writes, read): (&'a [Write], bool),
         budget: Budget,
     ) -> Self {
         Self {
             dispatcher,
             transaction,
             writes,
+            read,
             budget,
             values: Vec::new(),
+            omitted: Vec::new(),
             version: Timestamp::ZERO,
             first_version: Timestamp::MAX,
             touched_at: Timestamp::ZERO,
@@ -64,6 +82,42 @@ impl<'a> Locking<'a> {
     pub(super) fn common_version(&self) -> Option<Timestamp> {
         let is_untouched = self.touched_at <= self.first_version;
         (is_untouched || self.version == self.first_version).then_some(self.first_version)
+    }
+
+    /// The values of all keys at `version`, and their memory. Without `read` they lack their bytes.
+    pub(super) async fn into_values(
+        mut self,
+        version: Timestamp,
+    ) -> Result<(Vec<NodeValue>, CallReservation), Failure> {
+        let has_expired = |value: &&mut NodeValue| (1..=version.0).contains(&value.expiry_version);
+        self.values.iter_mut().filter(has_expired).for_each(|it| *it = NodeValue::default());
+        if !self.read || self.omitted.is_empty() {
+            return Ok((self.values, CallReservation::default()));
+        }
+        let keys: Vec<_> = self.omitted.iter().map(|at| self.writes[*at].key.clone()).collect();
+        let at =
+            ReadOptions { version, policy: ReadPolicy::LeaderAtSnapshot, ..Default::default() };
+        let reading = batch_get_within(
+            self.dispatcher,
+            &keys,
+            at,
+            self.budget.deadline,
+            false,
+            0,
+            ANSWER_BYTES_MAX,
+        );
+        let (found, reservation) = match reading.await {
+            Err(Failure::TooLarge { message }) => {
+                // As after a conflict, a Rollback would name only the first key.
+                let _unlocked = self.unlock_from(1).await;
+                // The code and the words of gRPC's own limit, after which Python clients lock without reading.
+                let message = format!("the answer is larger than maximum allowed: {message}");
+                return Err(Failure::ChangeRefused { code: Code::ResourceExhausted, message });
+            }
+            read => read?,
+        };
+        self.omitted.iter().zip(found).for_each(|(at, value)| self.values[*at] = value);
+        Ok((self.values, reservation))
     }
 
     /// Locks the first key, with those of its range that follow it and are free.
@@ -118,31 +172,40 @@ impl<'a> Locking<'a> {
         end: usize,
         kind: fn(transaction_step::Acquire) -> Kind,
     ) -> Result<(), Failure> {
+        let share = if self.read { STEP_VALUES_BYTES_MAX / self.writes.len() } else { 0 };
         let step = |part: &[usize]| {
             kind(transaction_step::Acquire {
                 transaction: Some(self.transaction.clone()),
                 writes: part.iter().map(|at| self.writes[*at].to_wire()).collect(),
+                value_bytes_max: Some(share as u32),
             })
         };
         let wanted = (self.values.len()..end).collect();
         let done = for_each_batch(self.dispatcher, self.writes, wanted, self.budget, &step).await;
-        self.record(done.results);
+        self.record(done.results, share);
         done.failure.map_or(Ok(()), Err)
     }
 
     /// Takes the values up to the first key that was not locked.
-    fn record(&mut self, results: Results) {
+    fn record(&mut self, results: Results, value_bytes_max: usize) {
         let mut locked = Vec::new();
         for (part, result) in results {
             let version = result.version;
             self.touched_at = self.touched_at.max(Timestamp(result.untouched_since));
             let placed = part.iter().zip(result.placed).filter(|(_, is_placed)| *is_placed);
             self.placed.extend(placed.map(|(at, _)| (*at, version)));
-            locked.extend(part.into_iter().zip(result.values).map(|(at, it)| (at, it, version)));
+            let omitted = result.omitted.into_iter().chain(std::iter::repeat(false));
+            let values = part.into_iter().zip(result.values.into_iter().zip(omitted));
+            locked.extend(values.map(|(at, it)| (at, it, version)));
         }
         locked.sort_unstable_by_key(|(at, ..)| *at);
-        for (at, value, version) in locked {
+        for (at, (mut value, is_omitted), version) in locked {
             if at == self.values.len() {
+                // A node of 0.4.0 sends every value.
+                if is_omitted || value.value.len() > value_bytes_max {
+                    value.value = Bytes::new();
+                    self.omitted.push(at);
+                }
                 self.values.push(value);
                 self.first_version = self.first_version.min(Timestamp(version));
                 self.version = self.version.max(Timestamp(version));

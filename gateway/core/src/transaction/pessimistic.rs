@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_service::Budget;
+use rangedb_service::calls::CallReservation;
 use rangedb_types::limits::{BATCH_BYTES_MAX, LOCKED_WRITES_BYTES_MAX, LOCKED_WRITES_MAX};
 use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
@@ -30,18 +31,19 @@ pub const PRIMARY_BYTES_MAX: usize = 1_500;
 /// call in the SDK, so that a call outlives the locks of a crashed client.
 const PESSIMISTIC_LIFETIME: Duration = Duration::from_secs(4);
 
+/// The keys' current values, the updated token, and the memory of the values.
+type Acquired = (Vec<NodeValue>, Token, CallReservation);
+
 /// Locks keys by pessimistic intents, and waits for other transactions that hold them. `writes` are sorted by key,
-/// without duplicates. Returns the keys' current values and the updated token. With `read`, the values count as read
-/// by the transaction.
-/// After `WriteConflict`, `Aborted` or `KeyLocked` some of the intents may have been written. After `Deadlock` the
-/// transaction is rolled back, and after `TooLarge` nothing was written.
+/// without duplicates. With `read`, the values count as read by the transaction; without it they lack their bytes.
+/// After `Deadlock` the transaction is rolled back. After other failures some of the intents may have been written.
 pub fn acquire<'a>(
     dispatcher: &'a Arc<Dispatcher>,
     token: &'a Token,
     now: Timestamp,
     (writes, read): (Vec<Write>, bool),
     budget: Budget,
-) -> BoxFuture<'a, Result<(Vec<NodeValue>, Token), Failure>> {
+) -> BoxFuture<'a, Result<Acquired, Failure>> {
     Box::pin(async move {
         let (began, deadline) = (Instant::now(), budget.deadline);
         let mut token = token.clone();
@@ -69,12 +71,11 @@ pub fn acquire<'a>(
             let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
             renew(dispatcher, &token, now, deadline)
         };
-        let mut locking = Locking::new(dispatcher, wire(&token, now), &writes, budget);
-        let locked = if first {
-            lock_first_keys(&mut locking, &renew_now).await
-        } else {
-            locking.lock_rest().await
-        };
+        let mut locking = Locking::new(dispatcher, wire(&token, now), (&writes, read), budget);
+        let mut locked = if first { locking.lock_primary().await } else { Ok(()) };
+        if locked.is_ok() {
+            locked = renewing(first, locking.lock_rest(), &renew_now).await;
+        }
         if let Err(Failure::Deadlock { .. }) = locked {
             // Roll back here: only the updated token covers the locks of this call, and the client never receives it.
             roll_back_in_background(dispatcher, &token);
@@ -91,21 +92,20 @@ pub fn acquire<'a>(
             // After a first call, this lifetime is the primary's already, so nothing is written.
             renew(dispatcher, &token, now, deadline).await?;
         }
+        let (values, memory) = renewing(first, locking.into_values(snapshot), &renew_now).await?;
         if let Some(state) = token.pessimistic.as_mut().filter(|_| sets_snapshot) {
             state.snapshot = snapshot;
         }
-        let has_expired = |value: &&mut NodeValue| (1..=snapshot.0).contains(&value.expiry_version);
-        locking.values.iter_mut().filter(has_expired).for_each(|it| *it = NodeValue::default());
-        Ok((locking.values, token))
+        Ok((values, token, memory))
     })
 }
 
-/// The client cannot renew before its first call has returned the primary in a token, so that call does.
-async fn lock_first_keys<'a>(
-    locking: &mut Locking<'_>,
+/// The client cannot renew before its first call has returned the primary in a token, so that call does during `work`.
+async fn renewing<'a, T>(
+    is_first_call: bool,
+    work: impl Future<Output = Result<T, Failure>>,
     renew_now: &(dyn Fn() -> BoxFuture<'a, Result<(), Failure>> + Sync),
-) -> Result<(), Failure> {
-    locking.lock_primary().await?;
+) -> Result<T, Failure> {
     let renewals = async {
         loop {
             tokio::time::sleep(PESSIMISTIC_LIFETIME / 4).await;
@@ -116,8 +116,8 @@ async fn lock_first_keys<'a>(
     };
     tokio::select! {
         biased;
-        locked = locking.lock_rest() => locked,
-        ended = renewals => Err(ended),
+        done = work => done,
+        ended = renewals, if is_first_call => Err(ended),
     }
 }
 

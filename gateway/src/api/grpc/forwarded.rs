@@ -93,7 +93,7 @@ impl ForwardingService {
             AcquireRequest::NAME => {
                 let request = Authorized::check(decoded(call, head)?).ok()?;
                 let done = Box::pin(self.transactions.handle_acquire(request)).await;
-                done.map(|it| (it.encode_to_vec().into(), CallReservation::default()))
+                done.map(|it| (it.answer.encode_to_vec().into(), it.reservation))
             }
             CommitRequest::NAME => {
                 let request = decoded(call, head)?.map(|message| stream::iter([Ok(message)]));

@@ -5,7 +5,7 @@ use super::prewrite::{check_writable, value_mutations};
 use super::resolve::remove_intent;
 use super::{ActionError, Result, Transaction, WriteOp};
 use crate::key::{encode_key, versioned_key};
-use crate::read::get_committed;
+use crate::read::get_newest_within;
 use crate::record::{LockKind, LockRecord, encode_value};
 use crate::{Mutation, TombstoneSet, Value};
 use bytes::Bytes;
@@ -26,6 +26,8 @@ pub struct AcquiredLock {
     own: Option<LockRecord>,
     /// The newest committed value. It does not change until the transaction ends.
     pub value: Option<Value>,
+    /// True if `value` lacks its bytes, because they are too many.
+    pub is_omitted: bool,
     newest_commit: Timestamp,
 }
 
@@ -39,6 +41,7 @@ pub fn acquire(
     txn: &Transaction,
     key: Bytes,
     write_op: WriteOp,
+    value_bytes_max: usize,
 ) -> Result<AcquiredLock> {
     let history = load_key_history(snapshot, tombstones, &key, txn.id)?;
     let newest_commit = history.newest_commit;
@@ -65,8 +68,8 @@ pub fn acquire(
         _ => Some(write_op),
     };
     // No other transaction has an intent here, so the newest committed value is final.
-    let value = get_committed(snapshot, tombstones, &key, Timestamp::MAX)?;
-    Ok(AcquiredLock { key, write_op, own, value, newest_commit })
+    let (value, is_omitted) = get_newest_within(snapshot, tombstones, &key, value_bytes_max)?;
+    Ok(AcquiredLock { key, write_op, own, value, is_omitted, newest_commit })
 }
 
 /// True if an intent has the content that `write_op` gives it.

@@ -1,6 +1,6 @@
 //! Reports the wait-for edges of this node to the detector.
 
-use super::first_range;
+use super::{first_range, transactions_of};
 use crate::execution::LocalReplicas;
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::WaitForEdges;
@@ -208,7 +208,7 @@ impl DetectorClient {
 
     /// Aborts the first transaction of the cycle, wherever it waits on this node.
     fn abort_victim(&self, cycle: &[u64]) {
-        let cycle: Vec<_> = cycle.iter().copied().map(Timestamp).collect();
+        let cycle = transactions_of(cycle.iter().copied().map(Timestamp));
         if let Some(victim) = cycle.first() {
             self.states.for_each(|state| state.waiters.abort(*victim, &cycle));
         }

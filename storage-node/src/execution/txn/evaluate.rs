@@ -2,7 +2,7 @@
 //!
 //! Maps each step to the functions of `rangedb_mvcc::txn`. The executor provides latches, timestamps and consensus.
 
-use super::step::{ReadSet, StepResult, TransactionStep};
+use super::step::{AcquiredKey, ReadSet, StepResult, TransactionStep};
 use crate::execution::error::RequestError;
 use crate::execution::read::RangeSnapshot;
 use bytes::Bytes;
@@ -250,9 +250,9 @@ impl TransactionStep {
                 let mutations = resolve_keys(snapshot, final_outcome, keys)?;
                 ready(mutations, final_outcome.commit_ts.unwrap_or_default(), StepResult::Done)
             }
-            Self::Acquire { transaction, writes } => {
-                let locks = writes.iter().map(|(key, write_op)| {
-                    acquire(snapshot, tombstones, transaction, key.clone(), write_op.clone())
+            Self::Acquire { transaction, writes, value_bytes_max } => {
+                let locks = writes.iter().cloned().map(|(key, write_op)| {
+                    acquire(snapshot, tombstones, transaction, key, write_op, *value_bytes_max)
                 });
                 let locks: Vec<_> = locks.collect::<Result<_, _>>()?;
                 if transaction.id.start_ts <= safe_point_of(view, writes) {
@@ -260,8 +260,9 @@ impl TransactionStep {
                 }
                 Ok(Evaluation::Locks(locks))
             }
-            Self::TryAcquire { transaction, writes, has_waiters } => {
-                free_locks(view, transaction, writes, has_waiters).map(Evaluation::Locks)
+            Self::TryAcquire { transaction, writes, value_bytes_max, has_waiters } => {
+                free_locks(view, transaction, writes, *value_bytes_max, has_waiters)
+                    .map(Evaluation::Locks)
             }
             Self::Unlock { id, locks } => {
                 let mut mutations = Vec::new();
@@ -330,9 +331,13 @@ impl TransactionStep {
                 Self::Acquire { transaction, .. } | Self::TryAcquire { transaction, .. },
                 Evaluation::Locks(locks),
             ) => {
-                let placed = locks.iter().map(AcquiredLock::is_new).collect();
                 let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
-                let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
+                let found = |lock: &AcquiredLock| AcquiredKey {
+                    value: lock.value.clone().filter(is_alive),
+                    is_omitted: lock.is_omitted,
+                    is_placed: lock.is_new(),
+                };
+                let keys = locks.iter().map(found).collect();
                 let touched = locks.iter().map(|lock| lock.untouched_since(version));
                 let untouched_since = touched.max().unwrap_or_default();
                 let age_ms =
@@ -341,10 +346,7 @@ impl TransactionStep {
                 let transaction = Transaction { lifetime_ms, ..transaction.clone() };
                 let mutations =
                     locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
-                (
-                    mutations.collect(),
-                    StepResult::Acquired { values, placed, version, untouched_since },
-                )
+                (mutations.collect(), StepResult::Acquired { keys, version, untouched_since })
             }
             (Self::DeleteSpan { transaction, .. }, Evaluation::Deletion(deletion)) => {
                 let (mutations, min_commit_ts) = deletion.into_intent(transaction, version);
@@ -411,12 +413,14 @@ fn free_locks(
     view: &RangeSnapshot,
     transaction: &Transaction,
     writes: &[(Bytes, WriteOp)],
+    value_bytes_max: usize,
     has_waiters: &[bool],
 ) -> Result<Vec<AcquiredLock>, RequestError> {
     let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
     let (mut locks, mut bytes) = (Vec::new(), 0);
-    for (at, (key, write_op)) in writes.iter().enumerate() {
-        let lock = match acquire(snapshot, tombstones, transaction, key.clone(), write_op.clone()) {
+    for (at, (key, write_op)) in writes.iter().cloned().enumerate() {
+        let lock = match acquire(snapshot, tombstones, transaction, key, write_op, value_bytes_max)
+        {
             Err(ActionError::KeyLocked { .. }) => break,
             lock => lock?,
         };

@@ -30,6 +30,7 @@ use super::from_memory::record_proposal;
 use super::resolutions::execute_resolutions;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
+use crate::execution::deadlock::queue_vertex;
 use crate::execution::error::{KEYS_AWAITED, RequestError};
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader, confirm_lease, needs_confirmation};
@@ -43,12 +44,12 @@ use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_types::limits::{AWAITED_AGE_MAX, WaitTime};
 use rangedb_types::{Timestamp, planted};
-use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{iter, slice};
 use tokio::time::{Instant, timeout_at};
 
-/// How often a waiting transaction checks whether the holder of the lock has expired.
+/// How often the head of a queue checks whether the holder of the lock has expired. The others sleep until their turn.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its place and its wait-for edge for the next call of the same transaction. Between the
 /// two, the gateway checks the status of the lock's holder, which takes two timestamps and may wait for a renewal. It may
@@ -93,14 +94,14 @@ impl Drop for WaitForEdgeGuard {
     }
 }
 
-/// Keeps the place and the edge of a finished call for `time`, or until the next call takes the place over.
-fn hand_over(waiter: Option<WaitGuard>, edge: Option<WaitForEdgeGuard>, time: Duration) {
+/// Keeps the place and the edges of a finished call for `time`, or until the next call takes the place over.
+fn hand_over(waiter: Option<WaitGuard>, edges: Vec<WaitForEdgeGuard>, time: Duration) {
     tokio::spawn(boxed(async move {
         match waiter {
             Some(waiter) => waiter.stay(Instant::now() + time).await,
             None => tokio::time::sleep(time).await,
         }
-        drop(edge);
+        drop(edges);
     }));
 }
 
@@ -141,7 +142,7 @@ impl TransactionExecutor {
                     && lock.pessimistic
                 {
                     let edge = WaitForEdgeGuard::new(&self.edges, id, lock.start_ts);
-                    hand_over(None, Some(edge), target.limit(HANDOVER_TIME));
+                    hand_over(None, vec![edge], target.limit(HANDOVER_TIME));
                 }
             })?;
         if let Some(scope) = scope {
@@ -189,10 +190,11 @@ impl TransactionExecutor {
         let join = |key: &Bytes| {
             state.waiters.join(WaitKind::Lock, id, slice::from_ref(key)).ok_or(TOO_MANY_WAITING)
         };
+        let waits_end = target.wait_until(deadline);
         let mut waiter = self.join_earlier_locks(&target, &key, id, deadline).await?;
         loop {
-            let (awaited, found) = match waiter.as_ref().and_then(WaitGuard::ahead) {
-                Some(head) => (head, None),
+            let found = match waiter.as_ref().and_then(WaitGuard::ahead) {
+                Some(_) => None,
                 None => match self.execute_once(target.clone(), step.clone(), deadline).await {
                     Err(RequestError::KeyLocked { key: locked, lock }) => {
                         if waiter.is_none() || locked != key {
@@ -201,23 +203,19 @@ impl TransactionExecutor {
                             continue;
                         }
                         state.conflicts.record(&key);
-                        (lock.start_ts, Some(lock))
+                        Some(lock)
                     }
-                    Err(error) if Instant::now() >= deadline => {
+                    Err(error) if Instant::now() >= waits_end => {
                         // The lock may still be placed. At the end of the queue, the next call would then wait for
                         // transactions that wait for it, which looks like a deadlock.
-                        hand_over(waiter, None, target.limit(HANDOVER_TIME));
+                        hand_over(waiter, Vec::new(), target.limit(HANDOVER_TIME));
                         return Err(error);
                     }
-                    Ok(StepResult::Acquired { values, placed, version, .. })
-                        if waiter.is_some() =>
-                    {
-                        let untouched_since = version;
+                    Ok(StepResult::Acquired { keys, version, .. }) if waiter.is_some() => {
                         return Ok(StepResult::Acquired {
-                            values,
-                            placed,
+                            keys,
                             version,
-                            untouched_since,
+                            untouched_since: version,
                         });
                     }
                     result => return result.inspect_err(|it| state.conflicts.record_refusal(it)),
@@ -226,20 +224,28 @@ impl TransactionExecutor {
             let place = waiter.as_ref().expect("the transaction has joined");
             let (is_head, seen) = (found.is_some(), self.reader.timestamps.latest_seen());
             let is_expired = found.as_ref().is_some_and(|lock| lock.expires_at() < seen);
-            let holder = place.holder(&key, found).filter(|lock| lock.start_ts != id);
-            let edge = WaitForEdgeGuard::new(&self.edges, id, awaited);
+            let queue = queue_vertex(target.replica().replica_id(), &key);
+            let edge = |(from, to)| WaitForEdgeGuard::new(&self.edges, from, to);
+            let to_holder = found.as_ref().map(|lock| (queue, lock.start_ts));
+            let edges: Vec<_> = iter::once((id, queue)).chain(to_holder).map(edge).collect();
+            place.holder(&key, found);
             if !is_expired {
-                place.wait(deadline.min(Instant::now() + HOLDER_CHECK_INTERVAL)).await;
+                let check_at = Instant::now() + HOLDER_CHECK_INTERVAL;
+                place.wait(if is_head { waits_end.min(check_at) } else { waits_end }).await;
             }
             if let Some(cycle) = place.deadlock() {
                 return Err(RequestError::Deadlock { cycle });
             }
-            if is_expired || Instant::now() >= deadline || !place.is_queued() {
-                // The gateway checks the status of the holder and repeats the step.
+            if is_expired || Instant::now() >= waits_end || !place.is_queued() {
+                // The gateway repeats the step. For the head, it first checks the status of the holder.
+                let holder = place.holder(&key, None).filter(|lock| lock.start_ts != id);
                 let time = if is_head { HANDOVER_TIME } else { QUEUED_HANDOVER_TIME };
-                hand_over(waiter, is_head.then_some(edge), target.limit(time));
-                let others = KEYS_AWAITED;
-                return Err(holder.map_or(others, |lock| RequestError::KeyLocked { key, lock }));
+                hand_over(waiter, if is_head { edges } else { Vec::new() }, target.limit(time));
+                return Err(match holder {
+                    Some(lock) if is_head => RequestError::KeyLocked { key, lock },
+                    Some(lock) => RequestError::Queued { key, lock },
+                    None => KEYS_AWAITED,
+                });
             }
             target.refresh()?;
         }
@@ -264,7 +270,7 @@ impl TransactionExecutor {
         let intent = match self.reader.read_local(target, deadline, load).await {
             Ok(read) => read.value?,
             Err(error) => {
-                hand_over(waiter, None, target.limit(HANDOVER_TIME));
+                hand_over(waiter, Vec::new(), target.limit(HANDOVER_TIME));
                 return Err(error);
             }
         };

@@ -99,11 +99,14 @@ pub enum TransactionStep {
     Acquire {
         transaction: Transaction,
         writes: Vec<(Bytes, WriteOp)>,
+        /// The bytes of larger values are omitted.
+        value_bytes_max: usize,
     },
     /// Like `Acquire`, for the keys before the first one for which it would have to wait.
     TryAcquire {
         transaction: Transaction,
         writes: Vec<(Bytes, WriteOp)>,
+        value_bytes_max: usize,
         /// For each write: transactions wait for its key. The executor fills it in.
         has_waiters: Vec<bool>,
     },
@@ -161,6 +164,16 @@ pub enum TransactionStep {
     },
 }
 
+/// What a step has found at a key that it has locked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AcquiredKey {
+    pub value: Option<Value>,
+    /// The value lacks its bytes.
+    pub is_omitted: bool,
+    /// The intent is new.
+    pub is_placed: bool,
+}
+
 /// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepResult {
@@ -175,9 +188,7 @@ pub enum StepResult {
     },
     /// The latest committed values, and a timestamp at which they are the latest.
     Acquired {
-        values: Vec<Option<Value>>,
-        /// For each key: its intent is new.
-        placed: Vec<bool>,
+        keys: Vec<AcquiredKey>,
         version: Timestamp,
         /// Since then, or since the start of the transaction, no key has had a commit or an expiry, or was waited for.
         untouched_since: Timestamp,
@@ -366,7 +377,7 @@ impl TransactionStep {
 
     /// The transaction and its first key, if the step places pessimistic intents.
     pub(super) fn acquiring_transaction(&self) -> Option<(Timestamp, Bytes)> {
-        let Self::Acquire { transaction, writes } = self else { return None };
+        let Self::Acquire { transaction, writes, .. } = self else { return None };
         Some((transaction.id.start_ts, writes.first()?.0.clone()))
     }
 

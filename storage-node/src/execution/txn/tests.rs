@@ -314,8 +314,11 @@ async fn pessimistic_commits_of_interleaved_keys_do_not_wait_for_each_other() {
     let (node, mut steps) = (TestNode::start(), Vec::new());
     for keys in [["c", "m"], ["d", "n"]] {
         let transaction = transaction(node.oracle.now(), keys[0]);
-        let locks =
-            TransactionStep::Acquire { transaction: transaction.clone(), writes: puts(&keys, "1") };
+        let locks = TransactionStep::Acquire {
+            transaction: transaction.clone(),
+            writes: puts(&keys, "1"),
+            value_bytes_max: 0,
+        };
         node.execute(locks).await.unwrap();
         let [first, last] = keys.map(|key| Span::of_key(key.as_bytes()));
         steps.push(TransactionStep::CommitSpan {
@@ -495,8 +498,11 @@ async fn a_lock_is_alive_after_a_wait_that_outlasted_its_lifetime() {
     let node = TestNode::start();
     let id = node.oracle.now();
     node.oracle.jump_to(Timestamp::new(id.physical_ms() + 10_000, 0));
-    let acquire =
-        TransactionStep::Acquire { transaction: transaction(id, "c"), writes: puts(&["c"], "1") };
+    let acquire = TransactionStep::Acquire {
+        transaction: transaction(id, "c"),
+        writes: puts(&["c"], "1"),
+        value_bytes_max: 0,
+    };
     node.execute(acquire).await.unwrap();
     let refused = node.prewrite(node.oracle.now(), &["c"], "2").await;
     let Err(RequestError::KeyLocked { lock, .. }) = refused else { panic!("the key is locked") };
@@ -513,8 +519,11 @@ async fn a_transaction_older_than_the_safe_point_places_no_intents() {
     let command = crate::execution::write_path::command(vec![record], Timestamp::ZERO);
     let leadership = node.replica.leadership().expect("it leads");
     node.replica.propose(leadership, command).await.unwrap();
-    let acquire =
-        TransactionStep::Acquire { transaction: transaction(id, "c"), writes: puts(&["c"], "1") };
+    let acquire = TransactionStep::Acquire {
+        transaction: transaction(id, "c"),
+        writes: puts(&["c"], "1"),
+        value_bytes_max: 0,
+    };
     assert_eq!(node.execute(acquire).await, Err(RequestError::TransactionTooOld));
     assert_eq!(node.prewrite(id, &["c"], "1").await, Err(RequestError::TransactionTooOld));
     let commit = one_phase_commit(id, &["c"], ReadSet::default());

@@ -184,7 +184,7 @@ impl Client {
                 let now = self.estimated_now(deadline).await?;
                 let is_put = matches!(call, PessimisticCall::Acquire(_));
                 let writes = (if is_put { puts(names, value) } else { checks(names) }, true);
-                let (values, next) =
+                let (values, next, _memory) =
                     acquire(&self.dispatcher, token, now, writes, deadline.into()).await?;
                 *token = next;
                 let found = values.into_iter().map(|it| (it.found, it.value, it.version));

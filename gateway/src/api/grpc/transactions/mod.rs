@@ -3,6 +3,7 @@
 mod commit;
 
 use super::call_timer::CallTimer;
+use super::responses::ReadAnswer;
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::WriteBuffer;
@@ -149,16 +150,16 @@ impl TransactionsService {
     pub(super) async fn handle_acquire(
         &self,
         request: Authorized<AcquireRequest>,
-    ) -> Result<AcquireResponse, Failure> {
+    ) -> Result<ReadAnswer<AcquireResponse>, Failure> {
         let budget = self.dispatcher.budget(request.metadata(), self.request_timeout)?;
         let deadline = budget.deadline;
         let (caller, request) = request.into_parts();
         let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
         let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };
         if self.forwarder.is_active()
-            && let Some(response) = Box::pin(call.acquire(&request, &token)).await?
+            && let Some((answer, reservation)) = Box::pin(call.acquire(&request, &token)).await?
         {
-            return Ok(response);
+            return Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation });
         }
         let asked: Vec<Bytes> = request.writes.iter().map(|write| write.key.clone()).collect();
         let mut writes = WriteBuffer::default();
@@ -172,7 +173,8 @@ impl TransactionsService {
         let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
         let now = self.estimated_now_unless_expired(&token, deadline).await?;
         let taken = (writes, request.read);
-        let (values, token) = acquire(&self.dispatcher, &token, now, taken, budget).await?;
+        let (values, token, reservation) =
+            acquire(&self.dispatcher, &token, now, taken, budget).await?;
         let values = asked.iter().filter_map(|key| keys.binary_search(key).ok()).map(|at| {
             let value = values[at].clone();
             let ttl_ms = remaining_ttl_ms(value.expiry_version, &self.dispatcher.timestamps);
@@ -180,7 +182,8 @@ impl TransactionsService {
             AcquiredValue { found, value, version, ttl_ms }
         });
         let values = values.collect();
-        Ok(AcquireResponse { token: self.tokens.sign(&token, deadline).await?, values })
+        let answer = AcquireResponse { token: self.tokens.sign(&token, deadline).await?, values };
+        Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
     }
 
     async fn handle_take_snapshot(
@@ -275,7 +278,7 @@ impl Transactions for TransactionsService {
     ) -> Result<Response<AcquireResponse>, Status> {
         let call = CallTimer::start(Method::Acquire);
         let result = authorized(request, |request| self.handle_acquire(request)).await;
-        call.finish(result)
+        call.finish(result).map(ReadAnswer::response)
     }
 
     async fn take_snapshot(

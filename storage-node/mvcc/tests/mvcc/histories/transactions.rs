@@ -228,7 +228,7 @@ fn run_acquire(history: &History, words: &Words<'_>) -> Result<String, ActionErr
     for word in &words.bare[2..] {
         let (snapshot, tombstones) = history.snapshot();
         let (key, write_op) = write_op(words, word);
-        let lock = acquire(&*snapshot, &tombstones, &txn, key.clone(), write_op)?;
+        let lock = acquire(&*snapshot, &tombstones, &txn, key.clone(), write_op, usize::MAX)?;
         let value = show(lock.value.as_ref());
         let mutations = lock.into_intent(&txn, min_commit_ts);
         history.write(&mutations);

@@ -286,7 +286,7 @@ const JOB_READS: [fn(&TestView, &Transaction) -> bool; 11] = [
     |it, txn| {
         prepare_write(&*it.snapshot, &it.tombstones, txn, job(0).into(), WriteOp::Check).is_ok()
     },
-    |it, txn| acquire(&*it.snapshot, &it.tombstones, txn, job(0).into(), WriteOp::Check).is_ok(),
+    |it, txn| acquire(&*it.snapshot, &it.tombstones, txn, job(0).into(), WriteOp::Check, 0).is_ok(),
     |it, txn| {
         let two_way = Some(ConflictRule { wins_ties: true, sent_after: Timestamp(1) });
         let txn = Transaction { link: Some(Link { id: 1, two_way }), ..txn.clone() };

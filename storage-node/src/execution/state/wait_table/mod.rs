@@ -1,8 +1,8 @@
 //! The table of everything that waits for keys on the leader of a range (`docs/internals/contention.md`).
 //!
 //! A waiter joins the queues of its keys, checks its condition, and sleeps until it is woken or its time is over. It is
-//! woken when a step on one of its keys has ended, or the waiter ahead of it has left. A wake-up that comes between the
-//! check and the sleep is kept.
+//! woken when it becomes the head of a queue, and as the head when a step on that key has ended. A wake-up that comes
+//! between the check and the sleep is kept.
 //!
 //! Invariants: no result depends on the table, so it may be lost at any time; every wait has a time limit; while the
 //! table is empty, a request only reads one flag.

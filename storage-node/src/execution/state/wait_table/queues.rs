@@ -120,15 +120,11 @@ impl Queues {
         self.places[id.kind as usize] -= entry.keys.len();
         for key in &entry.keys {
             let Some(queues) = self.by_key.get_mut(key) else { continue };
-            let woken = match id.kind {
-                WaitKind::Observer => 0,
-                _ if queues.of(id.kind).next() != Some(id) => 0,
-                // The others must point their wait-for edges at the new head.
-                WaitKind::Lock => usize::MAX,
-                WaitKind::Commit | WaitKind::Loser => 1,
-            };
+            let was_head = id.kind != WaitKind::Observer && queues.of(id.kind).next() == Some(id);
             queues.by_kind[id.kind as usize].remove(&(entry.rank, id));
-            queues.of(id.kind).take(woken).for_each(|next| self.entries[&next].woken.notify_one());
+            if let Some(next) = queues.of(id.kind).next().filter(|_| was_head) {
+                self.entries[&next].woken.notify_one();
+            }
             if queues.by_kind.iter().all(BTreeSet::is_empty) {
                 self.by_key.remove(key);
             }

@@ -143,7 +143,7 @@ async fn locks_wait_in_the_order_of_arrival_also_across_calls() {
     assert!(kept.now_or_never().is_some());
     assert_eq!([again.ahead(), third.ahead()], [None, Some(Timestamp(9))]);
     drop(again);
-    assert_eq!([&third, &fourth].map(is_woken), [true, true]);
+    assert_eq!([&third, &fourth].map(is_woken), [true, false]);
     assert_eq!([third.ahead(), fourth.ahead()], [None, Some(Timestamp(7))]);
 }
 

@@ -53,6 +53,7 @@ async fn a_read_only_span_refuses_new_intents_and_commits_of_pessimistic_locks()
     let acquire = |transaction: &Transaction, key: &str, write_op| TransactionStep::Acquire {
         transaction: transaction.clone(),
         writes: vec![(bytes(key), write_op)],
+        value_bytes_max: 0,
     };
     node.execute(acquire(&locking, "k1", WriteOp::Delete)).await.unwrap();
     node.guard(false);

@@ -194,7 +194,7 @@ async fn an_intent_blocks_increments_but_not_the_answer_to_a_retry() {
         link: None,
     };
     let writes = vec![(KEY, WriteOp::Put { value: "9".into(), ttl_ms: 0 })];
-    let lock = TransactionStep::Acquire { transaction, writes };
+    let lock = TransactionStep::Acquire { transaction, writes, value_bytes_max: 0 };
     node.executor.execute(node.target(), lock, Instant::now() + SOON).await.unwrap();
     let results = values(counter.round(&[counter.request(1), counter.retry(&applied)]).await);
     assert!(matches!(results[..], [Err(RequestError::KeyLocked { .. }), Ok(1)]), "{results:?}");
