@@ -53,7 +53,7 @@ async fn reads_that_the_gateway_has_cut_continue_at_their_version() -> Result<()
 
     let mut commands = Vec::new();
     for words in
-        [&["range", "--prefix", "row/"][..], &["export", "-"], &["query", SQL, "--format", "csv"]]
+        [&["range", "--prefix", "row/"][..], &["export", "-"], &["query", SQL, "--output", "json"]]
     {
         let words = words.iter().map(|it| (*it).to_owned());
         let words: Vec<_> =
