@@ -28,6 +28,8 @@ pub const LATEST_METADATA: &str = "rangedb-latest";
 pub const BUSY_METADATA: &str = "rangedb-busy";
 /// Metadata of placement's refusal of a node that was removed from the cluster.
 pub const NODE_REMOVED_METADATA: &str = "rangedb-node-removed";
+/// Metadata of a refusal of AddPlacement: the new member does not answer, so the call may succeed once it runs.
+pub const MEMBER_SILENT_METADATA: &str = "rangedb-member-silent";
 
 /// The keys of one call of Locate, and the length to which it cuts bounds. With them, an answer stays below 16 KiB.
 pub const LOCATED_KEYS_MAX: usize = 64;

@@ -5,6 +5,7 @@ use super::shared::wait;
 use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::{output, progress};
+use rangedb_proto::MEMBER_SILENT_METADATA;
 use rangedb_proto::v1::{
     AddPlacementRequest, GrowPlacementRequest, ListPlacementRequest, ListPlacementResponse,
     PlacementMember, RemovePlacementRequest,
@@ -12,10 +13,11 @@ use rangedb_proto::v1::{
 use serde::Serialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tonic::Status;
 
 /// Default maximum wait for a new member. A pod needs a volume, and DNS may cache its old address for 30 s.
 const START_LIMIT: Duration = Duration::from_secs(120);
-/// Placement's refusal of a member that does not respond. Released servers distinguish it only by these words.
+/// Servers of 0.4.0 distinguish the refusal of a member that does not respond only by these words.
 const NO_RESPONSE: &str = "nothing answers at";
 
 #[derive(Debug, clap::Subcommand)]
@@ -102,14 +104,19 @@ async fn add(id: u64, address: &str, admin: &mut Admin) -> Result<ListPlacementR
     let mut progress = progress::Progress::spinner("adding the member");
     loop {
         let request = admin.request(AddPlacementRequest { id, address: address.to_owned() });
-        match written(admin.client.add_placement(request).await) {
-            Err(failure) if failure.message.contains(NO_RESPONSE) && Instant::now() < deadline => {
+        match admin.client.add_placement(request).await {
+            Err(status) if is_silent(&status) && Instant::now() < deadline => {
                 progress.report(format!("waiting for member {id} to start at {address}"));
             }
-            result => return result,
+            result => return written(result),
         }
         sleep(wait::PAUSE).await;
     }
+}
+
+fn is_silent(refusal: &Status) -> bool {
+    refusal.metadata().contains_key(MEMBER_SILENT_METADATA)
+        || refusal.message().contains(NO_RESPONSE)
 }
 
 async fn grow(members: u32, execution: ExecutionArgs, mut admin: Admin) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use crate::consensus::{Consensus, LeadershipError, MembershipError, ProposeError};
 use crate::oracle::TimestampError;
 use crate::state::Rejection;
-use rangedb_proto::NODE_REMOVED_METADATA;
+use rangedb_proto::{MEMBER_SILENT_METADATA, NODE_REMOVED_METADATA};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -57,6 +57,13 @@ pub(super) fn membership_status(consensus: &Consensus, error: &MembershipError) 
     match error {
         MembershipError::Propose(error) => propose_status(consensus, error),
         MembershipError::Refused(why) => Status::failed_precondition(why.clone()),
+        MembershipError::Silent(why) => {
+            let mut status = Status::failed_precondition(why.clone());
+            status
+                .metadata_mut()
+                .insert(MEMBER_SILENT_METADATA, MetadataValue::from_static("true"));
+            status
+        }
     }
 }
 

@@ -64,6 +64,9 @@ pub enum MembershipError {
     Propose(#[from] ProposeError),
     #[error("{0}")]
     Refused(String),
+    /// The process that should become a member does not answer.
+    #[error("{0}")]
+    Silent(String),
 }
 
 /// Why the member must stop, in one line for the administrator.

@@ -304,7 +304,7 @@ impl Consensus {
     ) -> Result<crate::state::StoreId, MembershipError> {
         grpc::endpoint(address).map_err(|error| refused(error.to_string()))?;
         let Some(answer) = self.core.network.probe(address, PROBE_TIMEOUT).await else {
-            return Err(refused(format!(
+            return Err(MembershipError::Silent(format!(
                 "nothing answers at {address}; start the new member first, with --id {id} and with this cluster's members and itself in --peers"
             )));
         };
