@@ -64,9 +64,10 @@ func repeat(call func(context.Context) error) error {
 	}
 }
 
-func (db database) begin() (begun *pb.BeginResponse, err error) {
+// begin takes the newest retry token of the transaction's conflicts, or nil.
+func (db database) begin(retryToken []byte) (begun *pb.BeginResponse, err error) {
 	err = repeat(func(ctx context.Context) error {
-		begun, err = db.Begin(ctx, &pb.BeginRequest{Isolation: pb.Isolation_ISOLATION_SERIALIZABLE})
+		begun, err = db.Begin(ctx, &pb.BeginRequest{Isolation: pb.Isolation_ISOLATION_SERIALIZABLE, RetryToken: retryToken})
 		return err
 	})
 	return begun, err
@@ -74,7 +75,7 @@ func (db database) begin() (begun *pb.BeginResponse, err error) {
 
 // write applies a write at most once. If its attempts run out, it may have been applied.
 func (db database) write(send func(context.Context, *pb.RequestContext) error) error {
-	begun, err := db.begin()
+	begun, err := db.begin(nil)
 	if err != nil {
 		return err
 	}
@@ -89,8 +90,9 @@ func (db database) write(send func(context.Context, *pb.RequestContext) error) e
 	})
 }
 
-// commit returns false if the transaction should run again. The writes are in the order of their keys.
-func (db database) commit(id uint64, request *pb.CommitRequest) (committed bool, err error) {
+// commit returns false if the transaction should run again, and renews its retry token. The writes are in the order of
+// their keys.
+func (db database) commit(id uint64, request *pb.CommitRequest, retryToken *[]byte) (committed bool, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
 	stream, err := db.Commit(ctx)
@@ -111,6 +113,9 @@ func (db database) commit(id uint64, request *pb.CommitRequest) (committed bool,
 		})
 		return committed, err
 	case detail.Retry == pb.RetryAdvice_RETRY_ADVICE_SAFE || status.Code(err) == codes.Aborted:
+		if len(detail.RetryToken) > 0 {
+			*retryToken = detail.RetryToken
+		}
 		if len(stream.Trailer().Get("rangedb-queued")) == 0 {
 			time.Sleep(pause)
 		}
@@ -119,37 +124,54 @@ func (db database) commit(id uint64, request *pb.CommitRequest) (committed bool,
 	return false, err
 }
 
-// sell takes one item from the stock and records its buyer, in one transaction.
-func (db database) sell(stock []byte, buyer string) error {
+// transact runs a transaction until it commits. The function reads with the token, and returns its reads and writes.
+func (db database) transact(run func(token []byte) (*pb.CommitRequest, error)) error {
+	var retryToken []byte
 	for attempt := 0; attempt < attemptsMax; attempt++ {
-		begun, err := db.begin()
+		begun, err := db.begin(retryToken)
 		if err != nil {
 			return err
 		}
+		request, err := run(begun.Token)
+		if err != nil || len(request.Writes) == 0 {
+			if begun.Reserved {
+				// Other writers wait for this attempt. If the call fails, the reservation expires.
+				ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+				_, _ = db.Rollback(ctx, &pb.RollbackRequest{Token: begun.Token})
+				cancel()
+			}
+			return err
+		}
+		request.Token = begun.Token
+		if committed, err := db.commit(begun.Id, request, &retryToken); committed || err != nil {
+			return err
+		}
+	}
+	return fmt.Errorf("no commit in %d attempts", attemptsMax)
+}
+
+// sell takes one item from the stock and records its buyer, in one transaction.
+func (db database) sell(stock []byte, buyer string) error {
+	return db.transact(func(token []byte) (*pb.CommitRequest, error) {
 		var read *pb.GetResponse
-		if err := repeat(func(ctx context.Context) error {
-			read, err = db.Get(ctx, &pb.GetRequest{Key: stock, Context: &pb.RequestContext{Transaction: begun.Token}})
+		if err := repeat(func(ctx context.Context) (err error) {
+			read, err = db.Get(ctx, &pb.GetRequest{Key: stock, Context: &pb.RequestContext{Transaction: token}})
 			return err
 		}); err != nil {
-			return err
+			return nil, err
 		}
 		left, err := strconv.Atoi(string(read.Value))
 		if err != nil || left < 1 {
-			return fmt.Errorf("cannot sell from a stock of %q", read.Value)
+			return nil, fmt.Errorf("cannot sell from a stock of %q", read.Value)
 		}
-		committed, err := db.commit(begun.Id, &pb.CommitRequest{
-			Token: begun.Token,
+		return &pb.CommitRequest{
 			Reads: &pb.TransactionReads{Keys: [][]byte{stock}},
 			Writes: []*pb.TransactionWrite{
 				{Key: []byte("example/orders/" + buyer), WriteOp: &pb.TransactionWrite_Put{Put: []byte("1")}},
 				{Key: stock, WriteOp: &pb.TransactionWrite_Put{Put: []byte(strconv.Itoa(left - 1))}},
 			},
-		})
-		if committed || err != nil {
-			return err
-		}
-	}
-	return fmt.Errorf("no commit in %d attempts", attemptsMax)
+		}, nil
+	})
 }
 
 func (db database) list(prefix []byte) (entries []*pb.KeyValueEntry, err error) {

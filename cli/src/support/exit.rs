@@ -269,7 +269,11 @@ mod tests {
     use rangedb_proto::v1::{self, ErrorDetail};
 
     fn with(code: Code, retry: RetryAdvice, kind: Option<Kind>) -> Status {
-        status_with_detail(code, "why", &ErrorDetail { retry: retry.into(), kind })
+        status_with_detail(
+            code,
+            "why",
+            &ErrorDetail { retry: retry.into(), kind, ..Default::default() },
+        )
     }
 
     #[test]

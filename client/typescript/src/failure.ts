@@ -27,6 +27,7 @@ export interface Problem {
   current_version?: string;
   oldest_version?: string;
   retry_after_ms?: number;
+  retry_token?: string;
 }
 
 export interface Failure {
@@ -102,12 +103,15 @@ function errorOf(problem: Problem): RangeDBError {
   }
 }
 
-/** The conflicts whose transactions have waited for their turn in the gateway, and so run again without a pause. */
-export const queuedConflicts: WeakSet<ConflictError> = new WeakSet();
+/** What the gateway has said of each conflict. After a wait for its turn, a transaction runs again without a pause. */
+export const conflictAdvice: WeakMap<ConflictError, { isQueued: boolean; retryToken: string | undefined }> =
+  new WeakMap();
 
 export function failureOfProblem(problem: Problem): Failure {
   const error = errorOf(problem);
-  if (error instanceof ConflictError && problem.retry_after_ms === 0) queuedConflicts.add(error);
+  if (error instanceof ConflictError) {
+    conflictAdvice.set(error, { isQueued: problem.retry_after_ms === 0, retryToken: problem.retry_token });
+  }
   const maybeApplied = problem.retry === "outcome_unknown" || problem.code === "internal";
   return { error, maybeApplied, final: !(error instanceof UnavailableError) };
 }

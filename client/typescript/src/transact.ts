@@ -4,9 +4,9 @@
 import { type Begun, begin, release } from "./begin.js";
 import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
 import { admitWrites, SelfConflicts } from "./conflicts.js";
-import { type Span, toMs } from "./data.js";
+import { toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
-import { queuedConflicts } from "./failure.js";
+import { conflictAdvice } from "./failure.js";
 import { type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import { withExactDeltas } from "./increments.js";
 import { type Commit, type Content, type Transaction, TransactionRun, type TransactionScope } from "./transaction.js";
@@ -80,7 +80,7 @@ export async function openTransaction(
   given: TransactOptions,
 ): Promise<OpenTransaction & TransactionScope> {
   const { isolation, options, settings } = planOf(gateways, given);
-  const { token, id } = await begin(gateways, settings, { losses: 0, spans: () => [] }, options);
+  const { token, id } = await begin(gateways, settings, options);
   return openFrom(gateways, { token, id, isolation, writes: [], reads: [] }, options);
 }
 
@@ -125,13 +125,13 @@ export async function transact<Returned, Result>(
   // Only a timeout of the caller shortens the steps: a function may take longer than the default.
   const options = { ...plan.options, deadline: given.timeoutMs === undefined ? undefined : deadline };
   let transaction: TransactionRun | undefined;
-  const spans = (): Span[] => transaction?.spans(isolation === "serializable") ?? [];
+  let retryToken: string | undefined;
   const conflicts = new SelfConflicts(gateways, isolation === "serializable");
   for (let losses = 0; ; losses++) {
     let begun: Begun | undefined;
     const { bearer } = gateways;
     try {
-      begun = await begin(gateways, settings, { losses, spans }, options);
+      begun = await begin(gateways, settings, options, retryToken);
       const { token, id } = begun;
       transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
       const returned = await runOnce(conflicts, work, transaction, isolation);
@@ -147,7 +147,9 @@ export async function transact<Returned, Result>(
       const isOrphan = error instanceof InvalidArgumentError && error.field === "token" && bearer !== gateways.bearer;
       if (isOrphan && now() < deadline) continue;
       if (!(error instanceof ConflictError) || now() + waitMs >= deadline) throw error;
-      if (!queuedConflicts.has(error)) await pause(waitMs, [options.signal, gateways.closed]);
+      const advice = conflictAdvice.get(error);
+      retryToken = advice?.retryToken ?? retryToken;
+      if (!advice?.isQueued) await pause(waitMs, [options.signal, gateways.closed]);
     }
   }
 }

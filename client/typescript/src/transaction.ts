@@ -266,7 +266,7 @@ export class TransactionRun implements TransactionScope {
   }
 
   /** The spans in which the run could have a conflict. */
-  spans(withReads: boolean): Span[] {
+  #spans(withReads: boolean): Span[] {
     const committed = [...this.#writes.keys(), ...this.#increments.keys(), ...this.#checks.keys()];
     const keys = [...new Set([...committed, ...(withReads ? this.#keysRead : [])])].map(fromBase64);
     return [...keys.map((key) => ({ start: key, end: append(key, "\0") })), ...(withReads ? this.#spansRead : [])];
@@ -274,7 +274,7 @@ export class TransactionRun implements TransactionScope {
 
   /** Whether another write of a key in base64, or of a span, makes the commit fail. */
   conflictsWith(write: string | Span, withReads: boolean): boolean {
-    if (typeof write !== "string") return this.spans(withReads).some((span) => overlaps(span, write));
+    if (typeof write !== "string") return this.#spans(withReads).some((span) => overlaps(span, write));
     return this.#writes.has(write) || this.#checks.has(write) || (withReads && this.#hasRead(fromBase64(write)));
   }
 

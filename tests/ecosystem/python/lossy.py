@@ -17,7 +17,6 @@ METHODS = {
     "/rangedb.v1.KeyValue/Conditional",
     "/rangedb.v1.KeyValue/CommitStatus",
     "/rangedb.v1.Transactions/Begin",
-    "/rangedb.v1.Transactions/BeginAgain",
     "/rangedb.v1.Transactions/Acquire",
     "/rangedb.v1.Transactions/TakeSnapshot",
     "/rangedb.v1.Transactions/Renew",

@@ -7,8 +7,8 @@ import random
 import threading
 
 from lossy import LossyGateway
-from rangedb import AsyncClient, Client
-from rangedb.v1.transactions_pb2 import BeginAgainRequest
+from rangedb import AsyncClient, Client, Conflict
+from rangedb.v1.transactions_pb2 import BeginRequest
 
 KEYS = 2000
 WRITERS = 16
@@ -59,16 +59,21 @@ def test_a_transaction_that_reads_a_busy_prefix_commits(database, prefix):
             assert len(asyncio.run(read_with_asyncio())) == KEYS
 
 
-def test_the_run_after_three_losses_asks_for_a_reservation(database, prefix):
+def test_each_run_passes_the_newest_retry_token(database, prefix):
     key, attempts = f"{prefix}key", []
     with Client(database.address) as rival, LossyGateway(database.address) as proxy, Client(proxy.address) as client:
 
         def lose_three_times(txn):
             attempts.append(txn.get(key))
-            if len(attempts) <= 3:
+            if len(attempts) == 3:
+                raise Conflict("this one has no retry token")
+            if len(attempts) < 3:
                 rival.put(key, "rival")
             txn.put(key, "won")
 
         client.transact(lose_three_times)
         assert rival.get(key) == b"won"
-        assert [it.lost_attempts for it in proxy.requests_of("BeginAgain", BeginAgainRequest)] == [3]
+        first, second, third, fourth = [it.retry_token for it in proxy.requests_of("Begin", BeginRequest)]
+        assert not first
+        assert len({first, second, third}) == 3
+        assert fourth == third

@@ -2,7 +2,7 @@
 
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
-import { Client, ConflictError } from "rangedb";
+import { Client } from "rangedb";
 import { database, newPrefix } from "../../support/launcher.mjs";
 
 const KEYS = 2000;
@@ -13,10 +13,14 @@ const timeoutMs = 60_000;
 /** A transaction that reads a prefix, loses three runs, and ends the fourth with `last`. */
 async function loseThreeRuns(fetch, last) {
   const [db, prefix] = [new Client((await database()).url, { fetch, timeoutMs }), newPrefix()];
+  const rival = new Client((await database()).url, { timeoutMs });
   let runs = 0;
   return db.transact(async (txn) => {
     await txn.range({ prefix }).toArray();
-    if (++runs <= 3) throw new ConflictError("write_conflict", "lost");
+    if (++runs <= 3) {
+      await rival.put(`${prefix}read`, "rival");
+      return txn.put(`${prefix}written`, "lost");
+    }
     return last();
   });
 }
@@ -53,6 +57,21 @@ describe("starvation", { concurrency: false }, () => {
     await loseThreeRuns(recording, () => {});
     const fail = () => Promise.reject(new RangeError());
     await rejects(loseThreeRuns(recording, fail), RangeError);
-    deepEqual(commits, [undefined, undefined]);
+    // A release is a commit without writes. No earlier run has a reservation.
+    deepEqual(
+      commits.map((writes) => writes?.length ?? 0),
+      [1, 1, 1, 0, 1, 1, 1, 0],
+    );
+  });
+
+  it("begins without its retry token at a gateway that does not know the member", async () => {
+    let refusals = 0;
+    const refusing = (url, init) => {
+      if (!String(url).endsWith("/transactions") || !JSON.parse(init.body).retry_token) return fetch(url, init);
+      refusals++;
+      return fetch(url, { ...init, body: init.body.replace("retry_token", "unknown_member") });
+    };
+    equal(await loseThreeRuns(refusing, () => "done"), "done");
+    equal(refusals, 3);
   });
 });

@@ -36,8 +36,6 @@ _SEEN_AGE_MAX = 2.0
 # Minimum and maximum pause in seconds before a transaction is run again.
 _RETRY_PAUSE_FIRST = 0.002
 _RETRY_PAUSE_LONGEST = 0.2
-# Gateways reserve the spans of a transaction only after this many lost attempts.
-_LOSSES_MIN = 3
 _RELEASE_TIMEOUT = 1.0
 # Without a timeout, no run of a transaction begins after this many seconds.
 _RUNS_DEFAULT = 30.0
@@ -117,7 +115,7 @@ class Writer:
         deadline, lifetime = time.monotonic() + total, _lifetime(total)
         # Only a timeout of the caller shortens the steps: a function may take longer than the default.
         limit = Limit(self.timeout) if timeout is None else Limit(self.timeout, total)
-        pause, losses = _RETRY_PAUSE_FIRST, 0
+        pause, retry_token = _RETRY_PAUSE_FIRST, b""
         transaction: AsyncTransaction | None = None
         conflicts = SelfConflicts(isolation, may_repeat=total > 0)
         observed: Function[Result] = partial(conflicts.call, partial(call_function, run))
@@ -131,16 +129,15 @@ class Writer:
                     check = partial(check_outside_writes, self.gateways, by=transaction)
                     locks = KeyLocks(self.gateways, begun.token, end, check)
                     return await self._run_locked(observed, transaction, locks, for_update)
-                reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
-                begun, reserved = await self._begin_attempt(isolation, lifetime, limit, losses, reserve)
+                begun = await self._begin(isolation, lifetime, limit, retry_token=retry_token)
                 transaction = self._transaction(begun, isolation, limit)
-                return await self._run_once(observed, transaction, reserved)
+                return await self._run_once(observed, transaction, begun.reserved)
             except Conflict as conflict:
                 conflicts.check_loss(transaction)
                 wait = pause * random.uniform(0.5, 1.0)
                 if time.monotonic() + wait >= deadline:
                     raise
-                has_turn = conflict._has_queued
+                has_turn, retry_token = conflict._has_queued, conflict._retry_token or retry_token
             except InvalidArgument as refused:
                 # A transaction belongs to the credentials with which it began.
                 if (
@@ -152,7 +149,7 @@ class Writer:
                 continue
             if not has_turn:
                 await self.gateways.runtime.sleep(wait)
-            pause, losses = min(pause * 2, _RETRY_PAUSE_LONGEST), losses + 1
+            pause = min(pause * 2, _RETRY_PAUSE_LONGEST)
 
     async def commit_status(self, unknown: OutcomeUnknown, timeout: float) -> int | None:
         if isinstance(unknown, _DeletionUnknown):
@@ -268,25 +265,11 @@ class Writer:
         with contextlib.suppress(RangeDBError):
             await self.gateways.unary(lambda it: it.transactions.Rollback, request, timeout)
 
-    async def _begin_attempt(
-        self, isolation: Isolation, lifetime: float, limit: Limit, losses: int, reserve: Sequence[transactions.ReadSpan]
-    ) -> tuple[transactions.BeginResponse, bool]:
-        """Also returns whether spans are reserved."""
-        if reserve:
-            request = transactions.BeginAgainRequest(
-                isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), lost_attempts=losses, reserve=reserve
-            )
-            begun: transactions.BeginAgainResponse = await self.gateways.unary(
-                lambda it: it.transactions.BeginAgain, request, limit.step()
-            )
-            self._record_version(begun.id)
-            return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
-        return await self._begin(isolation, lifetime, limit), False
-
     async def _begin(
-        self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False
+        self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False, retry_token: bytes = b""
     ) -> transactions.BeginResponse:
         request = _begin_request(isolation, lifetime, pessimistic)
+        request.retry_token = retry_token
         begun: transactions.BeginResponse = await self.gateways.unary(
             lambda it: it.transactions.Begin, request, limit.step()
         )
@@ -318,9 +301,9 @@ class Writer:
         def resolve_outcome(error: RangeDBError, cluster: str | None) -> Awaitable[int]:
             # If it was not committed, the transaction has ended and must run again.
             unknown = OutcomeUnknown(status_request.SerializeToString())._in_cluster(cluster)
-            return self._resolve_outcome(
-                unknown, Conflict(str(error)) if error.retryable else error, transaction._limit
-            )
+            if error.retryable and not isinstance(error, Conflict):
+                error = Conflict(str(error))
+            return self._resolve_outcome(unknown, error, transaction._limit)
 
         long = len(messages) > 1 or messages[0].ByteSize() > _SMALL_BYTES_MAX
         return self._record_version(await self.gateways.call(attempt, timeout, resolve_outcome, long=long))

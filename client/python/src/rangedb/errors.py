@@ -70,6 +70,8 @@ class Conflict(RangeDBError):
     retryable = True
     # The gateway has made the transaction wait for its turn, so it runs again without a pause.
     _has_queued: bool = False
+    # For the next Begin, if a Commit has lost the conflict.
+    _retry_token: bytes = b""
 
 
 class Unavailable(RangeDBError):
@@ -221,6 +223,7 @@ def classify(failed: grpc.RpcError) -> Failure:
         failure = _classify_detail(detail, code, message)
         if isinstance(failure.error, Conflict):
             failure.error._has_queued = any(key == "rangedb-queued" for key, _ in call.trailing_metadata() or ())
+            failure.error._retry_token = detail.retry_token
         return failure
     if _HTTP_413 in message:
         return Failure(InvalidArgument(_TOO_LARGE, "proxy"), final=True)

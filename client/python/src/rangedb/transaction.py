@@ -48,8 +48,6 @@ LEVELS: dict[str, wire.Isolation] = {
 
 # Maximum size of the keys and values in one message of a Commit.
 _MESSAGE_BYTES = 1 << 20
-# Maximum number of spans in a BeginAgain.
-_RESERVED_SPANS_MAX = 10_000
 
 
 class Transaction:
@@ -287,16 +285,6 @@ class AsyncTransaction:
 
     def _written_bytes(self) -> int:
         return sum(len(key) + len(value or b"") for key, value in self._writes.items()) + sum(map(len, self._increments))
-
-    def _spans_to_reserve(self) -> list[wire.ReadSpan]:
-        """The spans in which the transaction could have a conflict. Neighbours are joined to fit into one message."""
-        keys, read = (self._keys_read, self._spans_read) if self._serializable else (set(), [])
-        keys = keys | self._keys_to_commit()
-        spans = sorted([(key, key_after(key)) for key in keys] + [(it.start, it.end) for it in read])
-        longest = max((len(start) + len(end) for start, end in spans), default=0)
-        length = 1 + len(spans) // min(_RESERVED_SPANS_MAX, 1 + _MESSAGE_BYTES // (1 + longest))
-        runs = (spans[at : at + length] for at in range(0, len(spans), length))
-        return [wire.ReadSpan(start=run[0][0], end=max((not end, end) for _, end in run)[1]) for run in runs]
 
     def _messages(self) -> Iterator[wire.CommitRequest]:
         """The messages of the Commit call, each of bounded size. The first one contains the token."""

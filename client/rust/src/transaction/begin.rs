@@ -8,9 +8,7 @@ use crate::locator::Target;
 use crate::{Client, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
-use rangedb_proto::v1::{
-    self, BeginAgainRequest, BeginAgainResponse, BeginRequest, BeginResponse, ReadSpan,
-};
+use rangedb_proto::v1::{self, BeginRequest, BeginResponse};
 use std::time::Duration;
 
 /// Isolation levels of transactions, described in `docs/develop/consistency.md`. Weaker levels are faster but permit
@@ -44,16 +42,18 @@ impl Client {
         &self,
         options: TransactionOptions,
     ) -> Result<(Bytes, Version), Error> {
-        let begun = self.send_begin(options, false).await?;
+        let begun = self.send_begin(options, false, Bytes::new()).await?;
         Ok((begun.token, Version(begun.id)))
     }
 
+    /// `retry_token` is empty for a first attempt.
     pub(super) async fn send_begin(
         &self,
         options: TransactionOptions,
         pessimistic: bool,
+        retry_token: Bytes,
     ) -> Result<BeginResponse, Error> {
-        let request = begin_request(options, pessimistic);
+        let request = begin_request(options, pessimistic, retry_token);
         let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
         let attempts = client.attempts().with_target(Some(Target::Anywhere));
         let begun = client.repeat_with(attempts, |gateway, time| {
@@ -64,27 +64,13 @@ impl Client {
         self.record_version(Version(begun.id));
         Ok(begun)
     }
-
-    /// Begins an attempt that asks for a reservation.
-    pub(super) async fn begin_again(
-        &self,
-        options: TransactionOptions,
-        lost_attempts: u32,
-        reserve: Vec<ReadSpan>,
-    ) -> Result<BeginAgainResponse, Error> {
-        let BeginRequest { isolation, timeout_ms, .. } = begin_request(options, false);
-        let request = BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve };
-        let begun = self.repeat(|gateway, time| {
-            let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
-            async move { rpc.begin_again(request).await.map_err(classify_status) }
-        });
-        let begun = begun.await.map_err(|end| end.error)?.into_inner();
-        self.record_version(Version(begun.id));
-        Ok(begun)
-    }
 }
 
-fn begin_request(options: TransactionOptions, pessimistic: bool) -> BeginRequest {
+fn begin_request(
+    options: TransactionOptions,
+    pessimistic: bool,
+    retry_token: Bytes,
+) -> BeginRequest {
     BeginRequest {
         isolation: match options.isolation {
             Isolation::ReadCommitted => v1::Isolation::ReadCommitted,
@@ -94,7 +80,7 @@ fn begin_request(options: TransactionOptions, pessimistic: bool) -> BeginRequest
         .into(),
         pessimistic,
         timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
-        ..BeginRequest::default()
+        retry_token,
     }
 }
 

@@ -120,7 +120,7 @@ impl Client {
     ) -> Result<Version, Error> {
         self.check_outside_keys(commit.written_keys())?;
         let is_first = AtomicBool::new(commit.is_first);
-        // A first attempt that finds a key locked leaves the transaction pending, so a proxy's copy could still commit it.
+        // KeyLocked, as from a gateway of 0.4.0, leaves a first attempt pending, so a proxy's copy could still commit it.
         let is_pending = &AtomicBool::new(false);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
         let attempts = attempts.with_target(Some(Target::Commit(key.clone())));

@@ -1,14 +1,14 @@
 //! Optimistic transactions: consistent reads, and writes that are applied atomically.
 
 use super::begin::TransactionOptions;
+use super::lost_attempts::LastConflict;
 use super::saved::SavedTransaction;
 use super::scope::TransactionScope;
 use crate::error::{Error, classify_status};
 use crate::{Client, Version};
-use rangedb_proto::error::QUEUED_METADATA;
+use parking_lot::Mutex;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tonic::Status;
 
@@ -17,8 +17,8 @@ use tonic::Status;
 #[derive(Debug)]
 pub struct Transaction {
     pub(super) scope: TransactionScope,
-    /// Set if the commit loses a conflict, and the gateway has made it wait for its turn.
-    pub(super) has_queued: Arc<AtomicBool>,
+    /// Shared with the loop that runs the transaction again, if there is one.
+    pub(super) last_conflict: Arc<Mutex<LastConflict>>,
 }
 
 impl Deref for Transaction {
@@ -70,7 +70,7 @@ impl Client {
 
 impl Transaction {
     pub(super) fn new(scope: TransactionScope) -> Self {
-        Self { scope, has_queued: Arc::default() }
+        Self { scope, last_conflict: Arc::default() }
     }
 
     /// Returns the state of the transaction, with which another process can continue it.
@@ -96,8 +96,7 @@ impl Transaction {
         let messages = ended.messages()?;
         let client = ended.client.within(limit);
         let classify = |status: Status| {
-            self.has_queued
-                .store(status.metadata().contains_key(QUEUED_METADATA), Ordering::Relaxed);
+            self.last_conflict.lock().record(&status);
             classify_status(status)
         };
         client.send_commit(messages, classify, (ended.id, primary_key)).await

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
 use rangedb_proto::v1::{RequestContext, TransactionWrite};
 use rangedb_types::Span;
-use rangedb_types::key::next_key;
 use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,12 +57,7 @@ struct State {
     has_conflict: bool,
     /// The transaction was saved and resumed, and may have been committed in between.
     resumed: bool,
-    /// See [`TransactionScope::spans_at_end`].
-    spans_at_end: Option<(SpansSlot, Isolation)>,
 }
-
-/// Starts and exclusive ends, in any order.
-pub(super) type SpansSlot = Arc<Mutex<Vec<(Bytes, Bytes)>>>;
 
 impl State {
     /// A commit at `snapshot` has no reads, so its increments have to say which of their keys were read.
@@ -73,19 +67,6 @@ impl State {
         }
         for (start, end) in &self.spans_read {
             increments::check_span(&mut self.writes, start, end);
-        }
-    }
-}
-
-impl Drop for State {
-    fn drop(&mut self) {
-        let Some((slot, isolation)) = &self.spans_at_end else { return };
-        let span_of = |key: &Bytes| (key.clone(), Bytes::from(next_key(key)));
-        let mut spans = slot.lock();
-        spans.extend(self.writes.keys().map(span_of));
-        if *isolation == Isolation::Serializable {
-            spans.extend(self.keys_read.iter().map(span_of));
-            spans.append(&mut self.spans_read);
         }
     }
 }
@@ -124,13 +105,6 @@ impl TransactionScope {
     /// Another handle for the same transaction. All handles must be dropped before the commit.
     pub(crate) fn share(&self) -> Self {
         Self { shared: Arc::clone(&self.shared) }
-    }
-
-    /// When the transaction ends, in whichever way, the slot receives the spans in which it could have had a conflict.
-    pub(super) fn spans_at_end(&self) -> SpansSlot {
-        let slot = SpansSlot::default();
-        self.shared.state.lock().spans_at_end = Some((Arc::clone(&slot), self.shared.isolation));
-        slot
     }
 
     pub(super) fn client(&self) -> &Client {

@@ -1,7 +1,7 @@
 //! Runs transactions and retries them after conflicts.
 
 use super::begin::{Isolation, TransactionOptions};
-use super::lost_attempts::LostAttempts;
+use super::lost_attempts::TransactionAttempts;
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
 use super::self_conflicts::{ClosureRun, Interference, warn_of_lease};
@@ -140,7 +140,7 @@ impl Client {
         // Only a timeout of the caller shortens the steps.
         let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
         let client = self.within(limit);
-        let mut attempts = LostAttempts::default();
+        let mut attempts = TransactionAttempts::default();
         let mut has_warned = false;
         loop {
             let (timeout, key_before) = (schedule.time_left(), self.key_replacements());
@@ -187,7 +187,7 @@ impl Client {
     {
         let mut schedule = RetrySchedule::new(self.step_timeout());
         let client = self.within(schedule.time_left());
-        let mut attempts = LostAttempts::default();
+        let mut attempts = TransactionAttempts::default();
         loop {
             let key_before = self.key_replacements();
             let result = run(attempts.begin(&client, options).await?).await;

@@ -7,11 +7,11 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use rangedb_gateway_core::errors::{Failure, REUSED_ID_FIELD};
-use rangedb_json::VersionNumber;
+use rangedb_json::{VersionNumber, encode_base64};
 use rangedb_proto::error::{QUEUED_METADATA, detail_of, retry_advice};
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::increment_refused::Reason;
-use rangedb_proto::v1::{OutcomeUnknown, RetryAdvice};
+use rangedb_proto::v1::{ErrorDetail, OutcomeUnknown, RetryAdvice};
 use rangedb_types::RequestId;
 use rangedb_types::text::shortened;
 use serde::{Serialize, Serializer};
@@ -61,6 +61,10 @@ pub struct Document {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     retry_after_ms: Option<u32>,
+    /// After a commit has lost a conflict: pass it when you begin the transaction again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    retry_token: Option<String>,
 }
 
 /// `safe`: nothing was applied, repeat the request. `outcome_unknown`: a write may have been applied.
@@ -91,6 +95,7 @@ impl Problem {
             oldest_version: None,
             idempotency_key: None,
             retry_after_ms: None,
+            retry_token: None,
         }))
     }
 
@@ -151,11 +156,12 @@ impl Document {
 
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
-        let kind = detail_of(&status).and_then(|detail| detail.kind);
+        let ErrorDetail { kind, retry_token, .. } = detail_of(&status).unwrap_or_default();
         let (http, code) = kind.as_ref().map_or_else(|| of_code(status.code()), of_kind);
         let mut problem = Self::new(http, code, status.message());
         problem.0.retry = retry_of(retry_advice(&status));
         problem.0.retry_after_ms = status.metadata().contains_key(QUEUED_METADATA).then_some(0);
+        problem.0.retry_token = (!retry_token.is_empty()).then(|| encode_base64(&retry_token));
         if let Some(kind) = kind {
             problem.add_kind(kind);
         }
@@ -324,6 +330,14 @@ mod tests {
             document(Failure::Unknown(UnknownOutcome::Forwarded))["detail"],
             UnknownOutcome::Forwarded.to_string()
         );
+    }
+
+    #[test]
+    fn a_lost_commit_has_its_retry_token() {
+        let (conflict, retry_token) = (Box::new(Failure::Aborted), Bytes::from_static(b"abc"));
+        let lost = document(Failure::Lost { conflict, is_queued: false, retry_token });
+        assert_eq!(lost["retry_token"], "YWJj");
+        assert!(document(Failure::Aborted).get("retry_token").is_none());
     }
 
     #[test]

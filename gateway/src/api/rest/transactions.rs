@@ -38,10 +38,12 @@ pub struct BeginJson {
     /// The time until the commit; 60 s by default.
     #[schema(maximum = 600000)]
     timeout_ms: Option<u64>,
-    /// For a transaction that is run again: how many of its attempts have ended in a conflict.
+    /// For a transaction that is run again: the newest `retry_token` of its conflicts.
+    retry_token: Option<String>,
+    /// Without a `retry_token`: how many attempts have ended in a conflict.
     #[schema(maximum = 65535)]
     lost_attempts: Option<u16>,
-    /// What the last attempt has read and written. The gateway may reserve it against other writers.
+    /// Without a `retry_token`: what the last attempt has read and written, which the gateway may reserve.
     #[schema(max_items = 10000)]
     reserve: Option<Vec<ReadJson>>,
 }
@@ -130,6 +132,7 @@ pub fn refine(schemas: &mut Value) {
     for name in ["Begun", "Commit", "Rollback"] {
         schemas[name]["properties"]["token"]["pattern"] = json!(BASE64_PATTERN);
     }
+    schemas["Begin"]["properties"]["retry_token"]["pattern"] = json!(BASE64_PATTERN);
 }
 
 impl From<IsolationJson> for Isolation {
@@ -173,17 +176,20 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let isolation = wanted.isolation.map_or(Isolation::Serializable, Isolation::from).into();
     let timeout_ms = wanted.timeout_ms.unwrap_or_default();
     let reserve = spans_to_reserve(wanted.reserve.unwrap_or_default())?;
-    let (token, id, reserved) = if reserve.is_empty() {
-        let message = BeginRequest { isolation, timeout_ms, ..BeginRequest::default() };
+    let retry_token = decode_base64("retry_token", &wanted.retry_token.unwrap_or_default())
+        .map_err(invalid_member)?;
+    let (token, id, reserved) = if reserve.is_empty() || !retry_token.is_empty() {
+        let message =
+            BeginRequest { isolation, timeout_ms, retry_token, ..BeginRequest::default() };
         let begun = rest.transactions.begin(call.request(message)).await?.into_inner();
-        (begun.token, begun.id, None)
+        (begun.token, begun.id, begun.reserved)
     } else {
         let lost_attempts = wanted.lost_attempts.unwrap_or_default().into();
         let message = BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve };
         let begun = rest.transactions.begin_again(call.request(message)).await?.into_inner();
-        (begun.token, begun.id, begun.reserved.then_some(true))
+        (begun.token, begun.id, begun.reserved)
     };
-    let token = encode_base64(&token);
+    let (token, reserved) = (encode_base64(&token), reserved.then_some(true));
     Ok(Json(BegunJson { token, id: VersionNumber(id), reserved }).into_response())
 }
 
