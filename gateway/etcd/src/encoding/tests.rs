@@ -83,7 +83,7 @@ fn a_wrong_request_is_refused_with_its_cause() {
         (Method::Put, r#"{"key":"foo"}"#, "base64 in `key`, not `foo`"),
         (Method::Put, r#"{"key":1}"#, "a base64-encoded string"),
         (Method::Put, r#"{"key":"a b!"}"#, "invalid base64"),
-        (Method::Put, r#"{"lease":9223372036854775808}"#, "out of range"),
+        (Method::Put, r#"{"lease":9223372036854775808}"#, "too large"),
         (Method::Put, r#"{"lease":7.587857e18}"#, "`lease`"),
         (Method::Put, r#"{"lease":[1]}"#, "a 64-bit signed integer"),
         (Method::Put, r#"{"prev_kv":"1"}"#, "a boolean"),
