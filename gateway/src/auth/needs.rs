@@ -175,8 +175,9 @@ fn check_user(caller: &Caller, user: Option<&str>) -> Result<(), Failure> {
 
 needs! {
     // Every recognised caller may make these. Those with a token belong to its owner.
-    BeginRequest, TakeSnapshotRequest, RenewRequest, WhoAmIRequest, LogOutRequest => |_, _| Ok(()), |_| 0;
+    TakeSnapshotRequest, RenewRequest, WhoAmIRequest, LogOutRequest => |_, _| Ok(()), |_| 0;
     // Spans that the caller may not write are left out of the reservation.
+    BeginRequest => |_, _| Ok(()), |begin| u32::from(!begin.retry_token.is_empty());
     BeginAgainRequest => |_, _| Ok(()), |begin| u32::from(!begin.reserve.is_empty());
     // They name an export. `ExportCall` checks the permission to read its prefix, before and after each read.
     DescribeExportRequest, HoldExportRequest, ReadExportPagesRequest, ReadExportChangesRequest,

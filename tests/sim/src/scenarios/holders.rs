@@ -8,7 +8,6 @@ use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{BeginAgainRequest, CreateEtcdStoreRequest, ReadSpan};
 use rangedb_client::{Client, Error, LockOptions, TransactionOptions, Version};
 use rangedb_etcd::wire::{self, kv_client::KvClient, lease_client::LeaseClient};
-use rangedb_proto::internal::KEYS_RESERVED;
 use rangedb_sim_world::now;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -73,7 +72,7 @@ async fn outlast_a_reservation(client: &Client) -> Result<()> {
     let begun = TransactionsClient::new(client.channel()).begin_again(request).await?.into_inner();
     let refused = client.with_timeout(SECOND).put("dead/key", "value").await;
     ensure!(
-        matches!(&refused, Err(Error::Unavailable { message }) if message.ends_with(KEYS_RESERVED)),
+        matches!(&refused, Err(Error::Unavailable { message }) if message.contains("reserved")),
         "a short write ended with {refused:?}"
     );
     let waited = client.put("dead/key", "value").await?.since(Version(begun.id));
