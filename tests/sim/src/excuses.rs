@@ -24,6 +24,8 @@ pub enum Cause {
     Disturbance,
     /// The workloads ask for more than the cluster can do. No server may log an error.
     Saturation,
+    /// Transactions hold keys for seconds. A call may be refused after waiting, but its outcome must be known.
+    BusyKeys,
 }
 
 /// A cause that lasts until this is dropped.
@@ -37,7 +39,7 @@ struct Activity {
 }
 
 thread_local! {
-    static ACTIVITIES: [Activity; 4] = Default::default();
+    static ACTIVITIES: [Activity; 5] = Default::default();
     static RETENTION: Cell<Duration> = const { Cell::new(Duration::MAX) };
 }
 
@@ -70,19 +72,20 @@ pub fn aftermath() -> Duration {
     RECOVERY_TIME + pace::patient_timeout()
 }
 
-/// True if the load of a plan is saturation. The workloads write few keys, at rates that ignore the distance.
-pub fn is_saturated(plan: &Plan) -> bool {
-    !plan.distances.longest_round_trip().is_zero() || has_busy_keys(plan)
+/// What the load of a plan excuses. The workloads write few keys, at rates that ignore the distance.
+pub fn cause_of_load(plan: &Plan) -> Option<Cause> {
+    if !plan.distances.longest_round_trip().is_zero() {
+        return Some(Cause::Saturation);
+    }
+    plan.workloads.contains(&Workload::Transactions).then_some(Cause::BusyKeys)
 }
 
-/// The product has no fair order for the calls that wait for a key, so one of them may starve among transactions that hold
-/// their keys for long. Delete this excuse once it has.
-fn has_busy_keys(plan: &Plan) -> bool {
-    plan.workloads.contains(&Workload::Transactions)
-}
-
-/// True if any honest failure is right. Otherwise progress is due.
+/// True if a refusal is right. Otherwise progress is due.
 pub fn calls_may_fail() -> bool {
+    outcomes_may_be_unknown() || Cause::BusyKeys.is_recent()
+}
+
+pub fn outcomes_may_be_unknown() -> bool {
     [Cause::Fault, Cause::Disturbance, Cause::Saturation].into_iter().any(Cause::is_recent)
 }
 
@@ -100,7 +103,7 @@ pub fn is_refusal(error: &Error) -> bool {
 
 /// True for a write of unknown outcome, if it is right at present.
 pub fn is_unknown(error: &Error) -> bool {
-    error.retry_advice() == RetryAdvice::OutcomeUnknown && calls_may_fail()
+    error.retry_advice() == RetryAdvice::OutcomeUnknown && outcomes_may_be_unknown()
 }
 
 /// True for a failed question about the outcome of a write that was made after the version `began`.
@@ -125,7 +128,7 @@ pub fn is_excused(status: &Status) -> bool {
 
 /// True if a server may stop without having finished its calls and tasks.
 pub fn may_abort_shutdown() -> bool {
-    Cause::Fault.is_recent() || Cause::Saturation.is_recent()
+    [Cause::Fault, Cause::Saturation, Cause::BusyKeys].into_iter().any(Cause::is_recent)
 }
 
 pub fn set_retention(retention: Duration) {

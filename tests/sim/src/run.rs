@@ -44,7 +44,7 @@ async fn drive(context: &'static RunContext) -> Result<()> {
     pace::set_round_trip(plan.distances.longest_round_trip());
     // Fault points and impatient clients make calls fail also between the faults.
     let disturbance = has_faults.then(faults::points::enable).map(|()| Cause::Disturbance.begin());
-    let saturation = excuses::is_saturated(plan).then(|| Cause::Saturation.begin());
+    let saturation = excuses::cause_of_load(plan).map(Cause::begin);
     let tasks = start_tasks(context);
     stress(context).await?;
 

@@ -57,7 +57,7 @@ pub async fn run(
     }
 }
 
-/// Begins as `transact` does after three conflicts. Without a Commit, the reservation is that of a holder that has died.
+/// Begins as a transaction that has lost three conflicts. Without a Commit, the reservation is that of a holder that has died.
 async fn begin_reserved(recorder: &Recorder<'_>, client: &Client) -> Option<Transaction> {
     let (table, isolation) = (recorder.table, recorder.table.isolation);
     let level = match isolation {

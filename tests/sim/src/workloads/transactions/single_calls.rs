@@ -2,7 +2,7 @@
 
 use super::history::Recorder;
 use super::table::{Kind, ZONES, below};
-use crate::excuses::{Cause, calls_may_fail};
+use crate::excuses::{Cause, calls_may_fail, outcomes_may_be_unknown};
 use crate::workloads::callers::{Callers, Outcome};
 use crate::{journal, pace};
 use anyhow::{Result, bail, ensure};
@@ -155,7 +155,9 @@ fn outcome_of(recorder: &Recorder<'_>, status: &Status) -> Result<Outcome> {
         Some((_, Some(ErrorKind::StorageFull(_)))) if Cause::FullDisk.is_recent() => {
             Outcome::Refused
         }
-        None | Some((RetryAdvice::OutcomeUnknown, _)) if calls_may_fail() => Outcome::Unknown,
+        None | Some((RetryAdvice::OutcomeUnknown, _)) if outcomes_may_be_unknown() => {
+            Outcome::Unknown
+        }
         _ => bail!("a batch failed with {status}"),
     })
 }
