@@ -6,7 +6,7 @@ use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
-use rangedb_service::Budget;
+use rangedb_service::budget::{Budget, halfway};
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::limits::VALUE_BYTES_MAX;
@@ -66,7 +66,8 @@ impl Dispatcher {
         let is_patient = matches!(operation, Operation::History(..))
             || operation.read_options().is_some_and(|it| it.background);
         let overtime = transfer_time(if is_patient { 2 * VALUE_BYTES_MAX } else { 0 });
-        let wait = waits_end.saturating_duration_since(now);
+        // A request that is sent after the waits have ended decides an outcome, and still needs its latch.
+        let wait = if now < waits_end { waits_end } else { halfway(deadline) } - now;
         let wire = operation_in_range(operation, route, execution.maybe_applied());
         let mut submission = Submission {
             caller: execution.caller,

@@ -54,7 +54,12 @@ impl ReservationPlan {
         bytes_max: usize,
         may_write: MayWrite<'_>,
     ) -> Vec<Span<Bytes>> {
-        let spans = self.spans.iter().map(with_short_bounds).collect();
+        let shorten = |span: Span<Bytes>| {
+            Some(with_short_bounds(&span))
+                .filter(|it| may_write(&it.start, &it.end))
+                .unwrap_or(span)
+        };
+        let spans = self.spans.into_iter().map(shorten).collect();
         joined_within(merge_spans(spans, Touching::KeepApart), bytes_max, may_write)
     }
 }

@@ -140,6 +140,8 @@ impl TransactionsService {
         }
         let mut input = CommitInput { writes, digest, reads, is_first: received.is_first };
         if let Some(copy) = received.copy {
+            // Once the oracle's time is known, nothing can fail between a lost answer and the decision of the primary.
+            self.dispatcher.estimated_now(deadline).await?;
             let call = NativeCall { forwarder: &self.forwarder, caller, deadline };
             match Box::pin(call.commit(copy, &token, &input)).await {
                 Forwarded::Answered(response, _) => return Ok(response),
