@@ -7,7 +7,7 @@ use super::waiting_call;
 use crate::auth::{AuditEvent, Auth, Caller, Outcome, StoreAccess};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Version};
 use axum::response::Response;
 use rangedb_gateway_core::admission::{
     CallPlace, CallPlaces, CountedCall, OpenCalls, Priority, Requester,
@@ -129,8 +129,11 @@ impl Entrance {
                 Ok(counted) => counted,
                 Err(status) => {
                     let delay_max = waiting_call::delay_max(&request);
+                    let has_connection = request.version() < Version::HTTP_2;
                     drop((request, call, place));
-                    if let Some(delay) = queue.delay_refusal(delay_max).map(Box::pin) {
+                    if let Some(delay) =
+                        queue.delay_refusal(delay_max, has_connection).map(Box::pin)
+                    {
                         delay.await;
                     }
                     return Err(status);

@@ -17,8 +17,9 @@ from launcher import WAIT_SECONDS, Launcher, fetch, program, scratch_folder, wai
 ROUNDS = 3
 RATIO_MAX = 4
 SECONDS = int(os.environ.get("RANGEDB_TEST_SECONDS", "15"))
-# The concurrent batches, the keys of each, the keys of all, and the bytes of a value.
-LOAD = CLIENTS, BATCH_KEYS, KEYS, VALUE_BYTES = 1500, 10, 10_000_000, 256
+# The concurrent batches, the keys of each, the keys of all, and the bytes of a value. With smaller batches,
+# Python and Node cannot send more than the server can write.
+LOAD = CLIENTS, BATCH_KEYS, KEYS, VALUE_BYTES = 1500, 40, 100_000_000, 64
 # Without logins, a caller is an address. The floods have 127.0.0.1.
 MODEST_ADDRESS = "127.0.0.2"
 SERVED = r'rangedb_gateway_requests_total\{code="ok",method="(?:batch|commit)"\}'
@@ -78,7 +79,7 @@ def measure(name):
             after, seconds = [count(server, it) for it in (SERVED, REFUSED)], time.monotonic() - began
             served, refused = ((new - old) / seconds for old, new in zip(before, after))
             print(f"{name}: {median(times):.3f} s a put; {served:.0f} batches and {refused:.0f} refusals a second")
-            assert flood.check_alive() and served > 0, "the flood has ended"
+            assert flood.check_alive() and served > 0, "no batch of the flood was served"
             launcher.check_no_panic()
             return median(times)
         finally:

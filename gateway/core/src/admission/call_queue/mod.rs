@@ -33,6 +33,8 @@ const OVERLOADED_WAITING_MIN: usize = 64;
 /// Ranges share the places of calls that wait for a leader, and callers those of calls that wait for a key.
 const LEADERLESS_CALLS_MAX: usize = 1_024;
 const BLOCKED_CALLS_MAX: usize = 4_096;
+/// Delayed refusals keep at most this many connections busy.
+const DELAYED_CONNECTIONS_MAX: usize = 4_096;
 
 tokio::task_local! {
     static CURRENT: CountedCall;
@@ -182,9 +184,17 @@ impl CallQueue {
 
     /// The pause before a refusal is sent, if it needs one. A few clients that repeat refused calls at once would
     /// otherwise look like an overload for ever.
-    pub fn delay_refusal(&self, delay_max: Duration) -> Option<impl Future<Output = ()>> {
+    ///
+    /// `has_connection`: the call has a connection to itself, as in HTTP/1. Each such connection is a task, so refusing
+    /// thousands of them again and again would leave no time for the running calls.
+    pub fn delay_refusal(
+        &self,
+        delay_max: Duration,
+        has_connection: bool,
+    ) -> Option<impl Future<Output = ()>> {
         let mut state = self.state.lock();
-        if state.open() > CALLS_MIN || !state.is_overloaded(Instant::now()) {
+        let open_max = if has_connection { DELAYED_CONNECTIONS_MAX } else { CALLS_MIN };
+        if state.open() > open_max || !state.is_overloaded(Instant::now()) {
             return None;
         }
         state.delayed_refusals += 1;

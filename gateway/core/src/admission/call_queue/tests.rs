@@ -39,7 +39,7 @@ async fn call(queue: Arc<CallQueue>, caller: u64, backend: Backend) -> Option<Du
 }
 
 async fn send_refusal(queue: Arc<CallQueue>) {
-    if let Some(delay) = queue.delay_refusal(5 * SECOND) {
+    if let Some(delay) = queue.delay_refusal(5 * SECOND, false) {
         delay.await;
     }
 }
@@ -116,6 +116,8 @@ async fn later_steps_are_never_refused_and_keep_new_work_of_their_caller_out() {
         assert!(queue.is_overloaded());
         assert!(matches!(queue.wait(normal(1), until).now_or_never(), Some(Err(_))));
         assert_eq!(start(&queue, 2, 100).len(), 100);
+        let is_delayed = |has_connection| queue.delay_refusal(SECOND, has_connection).is_some();
+        assert_eq!([false, true].map(is_delayed), [false, true]);
     });
     assert_eq!(queue.state.lock().running, RUNNING_MIN + 2_000);
     drop((running, steps));
