@@ -357,7 +357,7 @@ impl Watcher {
     /// is empty, and `memory` is that of the changes.
     fn deliver(&mut self, mut changes: Vec<NodeChange>, reached: Timestamp) {
         // Skip the changes that were already delivered, or that precede the start of the watch.
-        let taken = (self.taken.0, &self.taken.1[..]);
+        let taken @ (continued, _) = (self.taken.0, &self.taken.1[..]);
         changes.retain(|it| it.version > self.version.0 && (it.version, &it.key[..]) > taken);
         if let Some(last) = changes.last().filter(|last| last.version > reached.0) {
             self.taken = (last.version, last.key.to_vec());
@@ -368,8 +368,9 @@ impl Watcher {
         let wanted = changes.into_iter().filter(|change| is_wanted(change, &self.options));
         all.extend(wanted.map(|change| to_public(change, &self.options)));
         let begun = all.split_off(all.partition_point(|change| change.version <= self.version.0));
-        if all.is_empty() && ends_version {
-            self.responses.push_back(WatchResponse { changes: Vec::new(), version: reached.0 });
+        if ends_version && all.first().is_none_or(|next| next.version > continued) {
+            let version = all.first().map_or(reached.0, |next| next.version - 1);
+            self.responses.push_back(WatchResponse { changes: Vec::new(), version });
         }
         self.responses.extend(responses(all, self.version));
         let mut begun = responses(begun, Timestamp::ZERO);

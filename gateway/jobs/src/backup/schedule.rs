@@ -305,9 +305,9 @@ async fn read_changes(
     let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::StaleRead };
     let mut bytes: u64 = entries.iter().map(Entry::memory_bytes).sum();
     let (mut reserved, mut retries) = (CallReservation::default(), Retries::new());
-    while history.reached() < until
-        && (bytes < FILE_BYTES || entries[0].version > history.reached().0)
-    {
+    // A failed read may advance the reader without returning the changes up to there.
+    let mut reached = history.reached();
+    while reached < until && (bytes < FILE_BYTES || entries[0].version > reached.0) {
         match history.advance(until, filter).await {
             Ok(page) => {
                 let changes = page.changes.into_iter().map(entry);
@@ -315,7 +315,7 @@ async fn read_changes(
                 reserved.merge(page.memory);
                 // A file has whole versions, and the log must go on even if one of them exceeds the budget.
                 reserved.shrink_to(memory.large_bytes_max() / 2);
-                retries = Retries::new();
+                (reached, retries) = (history.reached(), Retries::new());
             }
             Err(failure) => retries.pause_after(failure.into()).await?,
         }
