@@ -11,6 +11,7 @@ use super::range_batches::small_batches;
 use super::retry_token::LostAttempts;
 use super::steps::single_key_step;
 use super::write::Write;
+use crate::admission::CountedCall;
 use crate::dispatch::{AttemptResult, Dispatcher, Execution, Operation};
 use crate::errors::Failure;
 use crate::metrics;
@@ -100,7 +101,7 @@ impl Loser {
             turn,
             is_queued,
         ));
-        result.await.unwrap_or(false)
+        CountedCall::current().wait_for_key(result).await.unwrap_or(false)
     }
 
     async fn take_turn(

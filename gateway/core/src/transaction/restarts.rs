@@ -2,7 +2,6 @@
 
 use super::loser::Loser;
 use super::retry_token::LostAttempts;
-use crate::admission::CountedCall;
 use crate::backoff::Backoff;
 use crate::errors::Failure;
 use rangedb_service::Budget;
@@ -54,9 +53,8 @@ pub async fn restart_after_conflicts<T, F: Future<Output = Result<T, Setback>>>(
         }
         last_holder = holder;
         let resume = budget.waits_end.min(Instant::now() + backoff.pause());
-        let turn = loser.map(|it| it.wait_for_turn(lost, began.elapsed(), budget.waits_end));
-        let is_queued = match turn {
-            Some(turn) => CountedCall::current().wait_for_key(turn).await,
+        let is_queued = match loser {
+            Some(loser) => loser.wait_for_turn(lost, began.elapsed(), budget.waits_end).await,
             None => false,
         };
         if !is_queued {
