@@ -60,6 +60,14 @@ async fn a_version_ends_one_turn_and_releases_the_oldest_loser_of_each_of_its_ke
     assert!(table.0.content.lock().is_none());
 }
 
+#[test]
+fn a_transaction_that_loses_again_is_ahead_of_those_that_began_after_its_first_attempt() {
+    let table = WaitTable::default();
+    let younger = join(&table, 8, "a");
+    let again = table.join_losers(Timestamp(12), Timestamp(7), &keys("a")).unwrap();
+    assert_eq!([&again, &younger].map(is_first), [true, false]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_commit_of_an_intent_from_before_a_turn_does_not_end_it() {
     let table = WaitTable::default();
