@@ -32,12 +32,16 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// The budget of work that begins at `now`. `round_trip` is the longest between servers. The first half of the time
-    /// can always be used for waiting.
-    pub fn new(now: Instant, deadline: Instant, round_trip: Duration) -> Self {
-        let time = deadline.saturating_duration_since(now);
+    /// The budget of work that begins at `now`, and must be answered by `end`. `round_trip` is the longest between
+    /// servers, and the caller may be as far away. The first half of the time can always be used for waiting.
+    pub fn new(now: Instant, end: Instant, round_trip: Duration) -> Self {
+        let time = end.saturating_duration_since(now);
+        let for_outcome = (time / 10).min(OUTCOME_TIME_MAX);
         let for_distance = (OUTCOME_ROUND_TRIPS * round_trip).min(time / 2);
-        Self { waits_end: deadline - (time / 10).min(OUTCOME_TIME_MAX).max(for_distance), deadline }
+        Self {
+            waits_end: end - for_outcome.max(for_distance),
+            deadline: end - round_trip.min(time / 10),
+        }
     }
 
     pub fn may_wait(self) -> bool {
@@ -75,9 +79,9 @@ mod tests {
             (0, 400, 0, 0),
             (100, 0, 81, 90),
             (5000, 0, 4500, 4900),
-            (5000, 100, 4200, 4900),
-            (5000, 400, 2450, 4900),
-            (60_000, 400, 57_100, 59_900),
+            (5000, 100, 4200, 4800),
+            (5000, 400, 2450, 4500),
+            (60_000, 400, 57_100, 59_500),
         ] {
             let time = time_to_answer(millis(timeout), Duration::ZERO);
             let expected =

@@ -59,7 +59,7 @@ impl NativeBackend {
         version: Timestamp,
     ) -> Result<Vec<NodeValue>, Failure> {
         let operation = Operation::Get { keys: vec![key.clone()], at: self.at(version) };
-        let execution = Execution::new(Instant::now(), call.budget(), false);
+        let execution = Execution::new(Instant::now(), call.deadline, false);
         let answered = self.dispatcher.execute(&operation, execution).await?;
         call.hold(answered.reservation);
         match answered.answer {

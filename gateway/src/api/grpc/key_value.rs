@@ -304,14 +304,14 @@ impl KeyValue for KeyValueService {
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        self.unary(Method::Get, request, |request, budget @ Budget { deadline, .. }| async move {
+        self.unary(Method::Get, request, |request, Budget { deadline, .. }| async move {
             let (caller, request) = request.into_parts();
             validation::key("key", &request.key)?;
             let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
             let at = outside_copies(&caller, at, |span| span.contains(&request.key))?;
             let read = |at| {
                 let operation = Operation::Get { keys: vec![request.key.clone()], at };
-                async move { self.execute(&operation, budget).await }
+                async move { self.execute(&operation, deadline.into()).await }
             };
             let (OperationAnswer { answer, reservation, .. }, version) =
                 read_at_kept_version(&self.dispatcher, at, deadline, read).await?;

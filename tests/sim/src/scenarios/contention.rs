@@ -67,10 +67,12 @@ pub async fn run(options: Contenders, sync_time: Option<Duration>) -> Result<()>
     cluster.servers().iter().for_each(|server| server.disk().set_sync_time(sync_time));
 
     let alone = Bank::new(&cluster, Contenders { contenders: 1, ..options });
-    println!("alone: {}", alone.serve_beside(alone.measure(COMMITS_ALONE)).await?);
+    let (rate_alone, summary) = alone.serve_beside(alone.measure(COMMITS_ALONE)).await?;
+    println!("alone: {summary}");
     let bank = Bank::new(&cluster, options);
     let work = async {
-        let summary = bank.measure(COMMITS).await?;
+        let (rate, summary) = bank.measure(COMMITS).await?;
+        ensure!(2.0 * rate >= rate_alone, "less than half of one client's rate: {summary}");
         commit_large_transactions(&client).await.context(summary.clone())?;
         Ok(summary)
     };
@@ -131,8 +133,8 @@ impl Bank {
         }
     }
 
-    /// Waits for the first `wanted` commits, checks what they have cost, and describes it.
-    async fn measure(&self, wanted: u64) -> Result<String> {
+    /// Waits for the first `wanted` commits, and checks what they have cost. Returns their rate, and a description.
+    async fn measure(&self, wanted: u64) -> Result<(f64, String)> {
         let (began, before) = (now(), [PROPOSALS, STEPS].map(counters::metric));
         let commits = || self.commits.iter().map(Cell::get);
         let lost_max = LOST_PER_COMMIT_MAX * wanted;
@@ -142,10 +144,10 @@ impl Bank {
             sleep(POLL_INTERVAL).await;
         }
         let count = commits().sum::<u64>() as f64;
+        let rate = count / now().saturating_sub(began).as_secs_f64();
         let proposals = counters::metric(PROPOSALS) - before[0];
         let summary = format!(
-            "{:.0} commits a second, each with {:.2} lost attempts, {:.2} proposals and {:.1} steps",
-            count / now().saturating_sub(began).as_secs_f64(),
+            "{rate:.0} commits a second, each with {:.2} lost attempts, {:.2} proposals and {:.1} steps",
             lost() as f64 / count,
             proposals as f64 / count,
             (counters::metric(STEPS) - before[1]) as f64 / count,
@@ -154,7 +156,7 @@ impl Bank {
         ensure!((1..=PROPOSALS_PER_COMMIT_MAX * wanted).contains(&proposals), "{summary}");
         let starved = commits().filter(|count| *count == 0).count();
         ensure!(starved == 0, "{starved} clients have no commit: {summary}");
-        Ok(format!("{summary}; each client has at least {}", commits().min().unwrap_or(0)))
+        Ok((rate, format!("{summary}; each client has at least {}", commits().min().unwrap_or(0))))
     }
 }
 

@@ -21,6 +21,7 @@ use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;
 use rangedb_proto::v1::{BatchGetResponse, DeleteResponse, IncrementResponse, PutResponse};
+use rangedb_service::Budget;
 use rangedb_service::calls::CallReservation;
 use rangedb_service::traces::{self, CallerTrace, TraceSpan};
 use rangedb_types::NodeId;
@@ -53,6 +54,9 @@ impl StreamContext {
     /// already.
     pub fn execution(&self, ticket: &OperationTicket) -> Execution {
         let budget = self.dispatcher.budget_from(ticket.began, ticket.deadline);
+        // A read has no outcome to decide, so it keeps no time for that between distant servers.
+        let is_read = matches!(ticket.method, Method::Get | Method::BatchGet);
+        let budget = if is_read { Budget::from(budget.deadline) } else { budget };
         let mut execution = Execution::new(ticket.began, budget, true);
         (execution.caller, execution.priority) = (CallerId::Stream(self.id), self.priority);
         execution.answer_bytes_max = ticket.answer_bytes as u64;

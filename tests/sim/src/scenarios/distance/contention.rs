@@ -117,6 +117,8 @@ async fn outlast_a_writer(reader: &Client, writer: &Client) -> Result<String> {
         txn.put("a/count", count.to_string());
         Ok::<_, Error>(())
     });
+    // A reservation lasts up to four seconds, so the writer needs the timeout that the manual advises for long links.
+    let writer = writer.with_timeout(Duration::from_secs(15));
     let writing = async {
         loop {
             if let Err(error) = writer.put("z/log/entry", "value").await {
