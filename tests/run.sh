@@ -361,10 +361,10 @@ case $part in
         done
         ;;
     sim-checks)
-        for flags in --contenders=256 --one-range --transact; do
+        for flags in --contended-gateways=3 --one-range --transact; do
             simulate run 1 --scenario=contention "$flags"
         done
-        simulate run 1 --scenario=contention --contenders=256 --contended-gateways=3
+        simulate run 1 --scenario=contention --contenders=256 --transact
         simulate planted --jobs "$(nproc)" --control
         simulate batch --jobs "$(nproc)" --seeds 20 --twice
         ;;

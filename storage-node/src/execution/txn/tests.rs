@@ -302,7 +302,9 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
     ];
     for action in actions {
         let soon = Instant::now() + Duration::from_millis(200);
-        let target = resolve_target(&node.replicas, &node.states, RANGE, EPOCH, Span::all).unwrap();
+        let mut target =
+            resolve_target(&node.replicas, &node.states, RANGE, EPOCH, Span::all).unwrap();
+        target.waits_end = Some(Instant::now());
         let answer = node.executor.execute(target, action.clone(), soon).await;
         assert!(matches!(answer, Err(RequestError::NotLeader { .. })), "{action:?}: {answer:?}");
     }
