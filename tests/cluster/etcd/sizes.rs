@@ -1,8 +1,6 @@
 //! An idle gateway serves a large request, or refuses it as too large. It never tells the client to try again.
 
-use anyhow::{Context as _, Result, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use anyhow::{Result, ensure};
 use rangedb_client::proto::conditional_operation::Operation;
 use rangedb_client::proto::key_condition::{Predicate, Present};
 use rangedb_client::proto::key_value_client::KeyValueClient;
@@ -10,6 +8,7 @@ use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::{
     BatchRequest, ConditionalOperation, ConditionalRequest, KeyCondition, TransactionWrite,
 };
+use rangedb_etcd::wire::{self, request_op::Request::RequestTxn};
 use rangedb_tests::http::HttpClient;
 use rangedb_tests::{ProcessCluster, Topology, etcd};
 use std::time::Duration;
@@ -35,16 +34,11 @@ fn list(count: usize, element: impl Fn(usize) -> String) -> String {
 async fn an_idle_gateway_serves_an_etcd_txn_of_many_puts() -> Result<()> {
     let mut cluster = start().await?;
     let client = etcd::serve(&mut cluster).await?.remove(0);
-    let address = cluster.gateways[0].arguments.last().context("the etcd port")?;
-    let nested = |operations| format!(r#"{{"request_txn":{{"success":[{operations}]}}}}"#);
-    let put = |key: String| format!(r#"{{"request_put":{{"key":"{}"}}}}"#, STANDARD.encode(key));
-    let operations =
-        list(32, |a| nested(list(32, |b| nested(list(40, |c| put(format!("k{a}/{b}/{c}")))))));
-    let (http, body) =
-        (HttpClient::default().with_timeout(LIMIT), format!(r#"{{"success":[{operations}]}}"#));
-    let patient = [("grpc-timeout", "100S")];
-    let answer = http.send(address, "POST /v3/kv/txn", &patient, body.as_bytes()).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let txn = |success| wire::TxnRequest { success, ..Default::default() };
+    let nested = |all| wire::RequestOp { request: Some(RequestTxn(txn(all))) };
+    let puts = |a, b| (0..40).map(|c| etcd::put_op(&format!("k{a}/{b}/{c}"), "", 0)).collect();
+    let operations = (0..32).map(|a| nested((0..32).map(|b| nested(puts(a, b))).collect()));
+    client.kv().txn(patient(txn(operations.collect()))).await?;
     ensure!(client.list("k31/", 0).await?.count == 32 * 40);
     cluster.finish(&[]).await
 }
