@@ -96,6 +96,7 @@ impl SmallServer {
                 Err(status) => bail!("neither an answer nor a refusal: {status:?}"),
             }
             self.refusals.fetch_add(1, Ordering::Relaxed);
+            // tidy: the pause of a client after a refusal.
             sleep(RETRY_PAUSE).await;
         }
     }

@@ -23,6 +23,12 @@ use std::sync::Arc;
 /// cycle, and the detector need not tell it from a transaction.
 const QUEUES_END: u64 = 1 << 41;
 
+/// Receives the edges of the wait-for graph.
+pub trait WaitForEdges: Send + Sync {
+    fn add(&self, waiter: Timestamp, holder: Timestamp);
+    fn remove(&self, waiter: Timestamp, holder: Timestamp);
+}
+
 /// The vertex of the queue for a key. It differs between replicas, because a former leader may still report waiters
 /// that hold the lock by now.
 pub fn queue_vertex(replica: ReplicaId, key: &[u8]) -> Timestamp {

@@ -1,9 +1,9 @@
 //! Reports the wait-for edges of this node to the detector.
 
+use super::WaitForEdges;
 use super::{first_range, transactions_of};
 use crate::execution::LocalReplicas;
 use crate::execution::state::ExecutionStates;
-use crate::execution::txn::WaitForEdges;
 use parking_lot::Mutex;
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};

@@ -30,7 +30,7 @@ use super::from_memory::record_proposal;
 use super::resolutions::execute_resolutions;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
-use crate::execution::deadlock::queue_vertex;
+use crate::execution::deadlock::{WaitForEdges, queue_vertex};
 use crate::execution::error::{KEYS_AWAITED, RequestError};
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader, confirm_lease, needs_confirmation};
@@ -66,12 +66,6 @@ pub struct TransactionExecutor {
     reader: Arc<Reader>,
     edges: Arc<dyn WaitForEdges>,
     status_checks: StatusChecks,
-}
-
-/// Receives the edges of the wait-for graph.
-pub trait WaitForEdges: Send + Sync {
-    fn add(&self, waiter: Timestamp, holder: Timestamp);
-    fn remove(&self, waiter: Timestamp, holder: Timestamp);
 }
 
 /// Keeps an edge in the wait-for graph until this guard is dropped.
@@ -224,10 +218,7 @@ impl TransactionExecutor {
             let place = waiter.as_ref().expect("the transaction has joined");
             let (is_head, seen) = (found.is_some(), self.reader.timestamps.latest_seen());
             let is_expired = found.as_ref().is_some_and(|lock| lock.expires_at() < seen);
-            let queue = queue_vertex(target.replica().replica_id(), &key);
-            let edge = |(from, to)| WaitForEdgeGuard::new(&self.edges, from, to);
-            let to_holder = found.as_ref().map(|lock| (queue, lock.start_ts));
-            let edges: Vec<_> = iter::once((id, queue)).chain(to_holder).map(edge).collect();
+            let edges = self.add_edges(&target, &key, id, found.as_ref().map(|lock| lock.start_ts));
             place.holder(&key, found);
             if !is_expired {
                 let check_at = Instant::now() + HOLDER_CHECK_INTERVAL;
@@ -249,6 +240,19 @@ impl TransactionExecutor {
             }
             target.refresh()?;
         }
+    }
+
+    /// Adds the edge from a waiter to the queue of its key. The head of the queue also adds the one to the `holder`.
+    fn add_edges(
+        &self,
+        target: &Target,
+        key: &[u8],
+        waiter: Timestamp,
+        holder: Option<Timestamp>,
+    ) -> Vec<WaitForEdgeGuard> {
+        let queue = queue_vertex(target.replica().replica_id(), key);
+        let edges = iter::once((waiter, queue)).chain(holder.map(|holder| (queue, holder)));
+        edges.map(|(from, to)| WaitForEdgeGuard::new(&self.edges, from, to)).collect()
     }
 
     /// Joins the queue of a key, if there is one and the transaction does not hold the key already.

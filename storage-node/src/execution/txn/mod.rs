@@ -14,7 +14,7 @@ pub mod standalone;
 mod status_checks;
 mod step;
 
-pub use executor::{TransactionExecutor, WaitForEdges};
+pub use executor::TransactionExecutor;
 pub use step::{ReadSet, StepResult, TransactionStep, mark_latch, span_of_keys};
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Steps that wait in the wait table.
 
 use super::*;
-use crate::execution::deadlock::{Deadlock, WaitForGraph, transactions_of};
+use crate::execution::deadlock::{Deadlock, WaitForEdges, WaitForGraph, transactions_of};
 use crate::execution::state::WaitKind;
 use parking_lot::Mutex;
 use rangedb_types::NodeId;
