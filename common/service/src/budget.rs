@@ -40,7 +40,7 @@ impl Budget {
         let for_distance = (OUTCOME_ROUND_TRIPS * round_trip).min(time / 2);
         Self {
             waits_end: end - for_outcome.max(for_distance),
-            deadline: end - round_trip.min(time / 10),
+            deadline: end - round_trip.min(time / 20),
         }
     }
 
@@ -80,7 +80,7 @@ mod tests {
             (100, 0, 81, 90),
             (5000, 0, 4500, 4900),
             (5000, 100, 4200, 4800),
-            (5000, 400, 2450, 4500),
+            (5000, 400, 2450, 4655),
             (60_000, 400, 57_100, 59_500),
         ] {
             let time = time_to_answer(millis(timeout), Duration::ZERO);

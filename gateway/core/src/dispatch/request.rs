@@ -1,7 +1,7 @@
 //! Builds the request of one attempt from an operation and its route.
 
 use super::{Dispatcher, Execution, KeyBound, Operation};
-use crate::nodes::Submission;
+use crate::nodes::{ATTEMPT_ROUND_TRIPS, Submission};
 use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
@@ -60,14 +60,20 @@ impl Dispatcher {
     ) -> Submission {
         let cost_bytes = operation.cost_bytes();
         // A write crosses two links: to the leader, and from there to a follower.
-        let limit = self.attempt_timeout + operation.planned_wait() + 2 * transfer_time(cost_bytes);
+        let mut limit =
+            self.attempt_timeout + operation.planned_wait() + 2 * transfer_time(cost_bytes);
         let Budget { waits_end, deadline } = execution.budget;
         // No client sets the deadline of a history or of a job's read. A change may have a value and the previous one.
         let is_patient = matches!(operation, Operation::History(..))
             || operation.read_options().is_some_and(|it| it.background);
         let overtime = transfer_time(if is_patient { 2 * VALUE_BYTES_MAX } else { 0 });
         // A request that is sent after the waits have ended decides an outcome, and still needs its latch.
-        let wait = if now < waits_end { waits_end } else { halfway(deadline) } - now;
+        let mut wait = if now < waits_end { waits_end } else { halfway(deadline) } - now;
+        if let Operation::TransactionStep(_) = operation {
+            // A step may wait for its whole limit, and then needs its round trips between servers.
+            wait = wait.min(limit);
+            limit += ATTEMPT_ROUND_TRIPS * self.nodes.longest_round_trip();
+        }
         let wire = operation_in_range(operation, route, execution.maybe_applied());
         let mut submission = Submission {
             caller: execution.caller,

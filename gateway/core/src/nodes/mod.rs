@@ -14,6 +14,7 @@ mod waiter;
 pub use crate::admission::CallerId;
 pub use bulk_write::BulkWrite;
 pub use connection::Connection;
+pub(crate) use pending::ATTEMPT_ROUND_TRIPS;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use round_trip::is_as_near;
 pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_waiter};

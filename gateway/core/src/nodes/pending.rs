@@ -20,7 +20,7 @@ use tokio::time::Instant;
 pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
 
 /// The most round trips of an attempt: to the node, from there to the oracle and its quorum, and to a follower.
-const ATTEMPT_ROUND_TRIPS: u32 = 4;
+pub const ATTEMPT_ROUND_TRIPS: u32 = 4;
 
 /// The direction in which a request moves much data.
 #[derive(Clone, Copy)]
