@@ -123,7 +123,7 @@ impl Failure {
                     ..v1::OutcomeUnknown::default()
                 })
             }
-            Self::Unknown(UnknownOutcome::Transaction { id, primary }) => {
+            Self::Unknown(UnknownOutcome::Transaction { id, primary, .. }) => {
                 Kind::OutcomeUnknown(v1::OutcomeUnknown {
                     transaction_id: id.0,
                     key: primary.clone(),
@@ -167,7 +167,8 @@ impl Failure {
     pub fn detail(&self) -> ErrorDetail {
         let retry_token = match self {
             Self::Relayed { error, .. } => return error.detail.clone().unwrap_or_default(),
-            Self::Lost { retry_token, .. } => retry_token.clone(),
+            Self::Lost { retry_token, .. }
+            | Self::Unknown(UnknownOutcome::Transaction { retry_token, .. }) => retry_token.clone(),
             _ => bytes::Bytes::new(),
         };
         ErrorDetail { retry: self.class().1.into(), kind: self.kind(), retry_token }

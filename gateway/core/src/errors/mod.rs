@@ -133,7 +133,7 @@ pub enum UnknownOutcome {
     )]
     Write { request_id: Bytes, seen: Timestamp },
     #[error("the outcome of the transaction is unknown; ask CommitStatus with its id and this key")]
-    Transaction { id: Timestamp, primary: Bytes },
+    Transaction { id: Timestamp, primary: Bytes, retry_token: Bytes },
     /// A forwarded call whose ids only its receiver knows.
     #[error(
         "the outcome of the call is unknown, because the server that coordinated it did not answer; read its keys before you repeat it"
@@ -177,7 +177,7 @@ impl Failure {
     }
 
     pub const fn unknown_transaction(id: Timestamp, primary: Bytes) -> Self {
-        Self::Unknown(UnknownOutcome::Transaction { id, primary })
+        Self::Unknown(UnknownOutcome::Transaction { id, primary, retry_token: Bytes::new() })
     }
 
     /// True if another transaction was in the way, so that a new attempt may succeed.

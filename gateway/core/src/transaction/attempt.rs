@@ -8,7 +8,7 @@ use super::retry_token::RetryToken;
 use super::token::Token;
 use super::write::Write;
 use crate::dispatch::Dispatcher;
-use crate::errors::Failure;
+use crate::errors::{Failure, UnknownOutcome};
 use futures::future::BoxFuture;
 use rangedb_service::Budget;
 use rangedb_types::Timestamp;
@@ -52,11 +52,17 @@ pub fn commit_transaction<'a>(
             Ok(version) => return Ok(version),
             Err(setback) => setback,
         };
-        if !failure.is_conflict() || token.pessimistic.is_some() {
+        let may_run_again = failure.is_conflict()
+            || matches!(failure, Failure::Unknown(UnknownOutcome::Transaction { .. }));
+        if !may_run_again || token.pessimistic.is_some() {
             return Err(failure);
         }
         let lost = token.lost.and(token.id);
         let retry_token = RetryToken::new(lost, move || plan.spans(), may_write).encode();
+        // The time may have ended while a conflict was confirmed. The attempt then counts if it turns out to be lost.
+        if let Failure::Unknown(UnknownOutcome::Transaction { id, primary, .. }) = failure {
+            return Err(Failure::Unknown(UnknownOutcome::Transaction { id, primary, retry_token }));
+        }
         let until = budget.waits_end.min(received_at + token.timeout.saturating_sub(age));
         let is_queued = match loser {
             Some(loser) => loser.wait_for_turn(lost, age + received_at.elapsed(), until).await,
