@@ -165,8 +165,12 @@ def prepare(db, data, generator, tests_types=True):
 def compare(db, data, count, seed):
     sqlite, generators = prepare(db, data, random.Random(seed))
     add_functions(sqlite)
-    seen, used, missing = Counter(), set(), FORMS
-    for number in range(count):
+    needs_all_forms = isinstance(data, Generated) and count >= FULL_RUN_QUERIES
+    seen, used, missing = Counter(), set(), FORMS if needs_all_forms else []
+    # A rare form may not occur among the first `count` random queries.
+    for number in range(5 * count):
+        if number >= count and not missing:
+            break
         query = generators[number % 2].query()
         expected = sqlite.execute(query.theirs).fetchall()
         statistics = check(db, query, expected, no_index=False)
@@ -178,8 +182,7 @@ def compare(db, data, count, seed):
         seen["returned several rows"] += len(expected) > 1
         if expected and indexes and statistics["ranges"] > 1:
             missing = [it for it in missing if not re.search(it, query.ours, re.DOTALL)]
-    if isinstance(data, Generated) and count >= FULL_RUN_QUERIES:
-        assert not missing, f"never with an index over several ranges: {missing}"
+    assert not missing, f"never with an index over several ranges: {missing}"
     print(f"{count} queries are equal to SQLite {sqlite3.sqlite_version}: {dict(seen)}")
     assert min(seen.values()) >= count // 40 and len(used) > len(data.indexes) // 2, f"too few cases; used {used}"
 
