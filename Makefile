@@ -120,7 +120,7 @@ reference: setup-test ## Rewrite the commands, settings and errors in docs/refer
 deny: ## Check licences, bans and sources of all dependencies
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-deny
 	$(CARGO) deny --locked check licenses bans sources
-	$(CARGO) deny --locked $(OPERATOR) check --config deny.toml licenses bans sources
+	$(CARGO) deny --locked $(OPERATOR) --config deny.toml check licenses bans sources
 
 clean: ## Remove build output; data is left alone
 	$(CARGO) clean
