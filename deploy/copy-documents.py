@@ -4,8 +4,6 @@
 Everything keeps its path in the repository, so no link has to be changed.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

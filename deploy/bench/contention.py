@@ -2,8 +2,6 @@
 
 All systems run all the time, and one is measured at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -119,8 +117,6 @@ def started_servers(settings: Settings, count: int, key_sets: list[KeySet]) -> I
     split_keys = sorted(key for it in key_sets for key in it.split_keys(count)) if count > 1 else []
     with started("server", settings) as system:
         splits.fix_ranges(system)
-        if settings.gc_retention:
-            system.cli("admin", "config", "set", "gc_retention", settings.gc_retention)
         if split_keys:
             splits.split_at(system, split_keys)
             splits.wait_until_leaders_rest(system)

@@ -1,12 +1,9 @@
 """What running `server`s spend: processor time, frames, syncs and wake-ups. It works with any release."""
 
-from __future__ import annotations
-
-import http.client
 import re
 import subprocess
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -45,9 +42,7 @@ def read(system: System) -> dict[str, Counters]:
 
 def metric(system: System, series: str) -> Counters:
     def of_server(name: str) -> float:
-        with closing(http.client.HTTPConnection(server_addresses(system.settings, name).http, timeout=30)) as link:
-            link.request("GET", "/metrics")
-            found = re.search(rf"^{re.escape(series)} (\S+)", link.getresponse().read().decode(), re.MULTILINE)
+        found = re.search(rf"^{re.escape(series)} (\S+)", system.get(name, "/metrics").decode(), re.MULTILINE)
         return float(found[1]) if found else 0
 
     return now({name: of_server(name) for name in system.processes.running})

@@ -1,7 +1,5 @@
 """The time until all ranges take writes again, after the `server` with placement's leader is killed or paused."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ It needs root and strace. The first server has its own loop device with a journa
 counts. Its syncs are counted afterwards, because strace slows it down. The other figures are means of all servers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -2,8 +2,6 @@
 
 An application runs beside each stage. A stage's figures count only if the cluster has the keys afterwards."""
 
-from __future__ import annotations
-
 import binascii
 import os
 import random
@@ -13,9 +11,8 @@ from dataclasses import replace
 from urllib.parse import quote
 
 import splits
-from life_meter import OTHER_THREADS, get, measure
+from life_meter import OTHER_THREADS, measure
 from processes import COMMAND_SECONDS_MAX, processors
-from records import PATIENT, check_count
 from results import Record, Results
 from settings import BenchError, Settings, say
 from systems import System, server_addresses, start_one_server, started, wait_until_ready
@@ -59,10 +56,12 @@ class Life:
             os.fsync(file.fileno())
 
     def check_keys(self, prefix: str) -> None:
-        check_count(prefix, self.system.cli("range", "--prefix", prefix, "--count", *PATIENT)["count"], self.keys)
+        found = self.system.cli("range", "--prefix", prefix, "--count", "--timeout", "10m")["count"]
+        if int(found) != self.keys:
+            raise BenchError(f"{prefix} has {found} records instead of {self.keys}")
         for number, value in self.sample.items():
             key = f"{prefix}{number:0{KEY_DIGITS}}"
-            if get(self.system, "server-1", f"/keys/{quote(key)}") != value:
+            if self.system.get("server-1", f"/keys/{quote(key)}") != value:
                 raise BenchError(f"{key} has a wrong value")
 
     def rest(self) -> None:

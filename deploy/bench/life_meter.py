@@ -1,7 +1,5 @@
 """Measures what a stage of the part `life` costs the servers, and what an application notices of it."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 import time
@@ -14,10 +12,8 @@ from pathlib import Path
 from processes import COMMAND_SECONDS_MAX
 from results import Record
 from settings import BenchError
-from systems import System, server_addresses
+from systems import System, connect, request, server_addresses
 
-# Longer than the gateway's default deadline, which is the one that counts.
-SOCKET_SECONDS_MAX = 60
 APPLICATION_PAUSE_SECONDS = 0.05
 MEMORY_PAUSE_SECONDS = 0.2
 # The work that follows a stage has ended when these gauges have been zero for so long. A node samples them every 5 s.
@@ -90,7 +86,7 @@ def measure(system: System, work: Callable[[], None]) -> Record:
 def run_application(system: System, stop: threading.Event) -> list[Call]:
     """Puts and gets one key over REST, without retries."""
     calls: list[Call] = []
-    with closing(connect(system, "server-1")) as connection:
+    with closing(connect(server_addresses(system.settings, "server-1").http)) as connection:
 
         def call(method: str, value: bytes | None = None) -> bytes | None:
             began, answer, failure = time.monotonic(), None, ""
@@ -163,24 +159,6 @@ def written_bytes(pid: int) -> dict[str, int]:
 
 
 def metrics(system: System, server: str) -> dict[str, float]:
-    lines = get(system, server, "/metrics").decode().splitlines()
+    lines = system.get(server, "/metrics").decode().splitlines()
     samples = (line.rpartition(" ") for line in lines if line.startswith("rangedb_engine_"))
     return {name: float(value) for name, _, value in samples}
-
-
-def get(system: System, server: str, path: str) -> bytes:
-    with closing(connect(system, server)) as connection:
-        return request(connection, "GET", path)
-
-
-def connect(system: System, server: str) -> http.client.HTTPConnection:
-    return http.client.HTTPConnection(server_addresses(system.settings, server).http, timeout=SOCKET_SECONDS_MAX)
-
-
-def request(connection: http.client.HTTPConnection, method: str, path: str, body: bytes | None = None) -> bytes:
-    connection.request(method, path, body)
-    response = connection.getresponse()
-    answer = response.read()
-    if response.status >= 300:
-        raise BenchError(f"{method} {path}: {response.status} {answer[:200]!r}")
-    return answer

@@ -1,7 +1,5 @@
 """The commands of deploy/bench.sh."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

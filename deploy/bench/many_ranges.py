@@ -1,15 +1,13 @@
 """The part `many-ranges` of `make test-long`: three nodes with very many ranges serve all keys, survive the kill and
 the return of one, and stay within their memory limit. Times and rates are printed, and not checked."""
 
-from __future__ import annotations
-
 import time
 
 import splits
 from results import Results
 from settings import BenchError, Settings, say
 from splits import name_of
-from systems import Layout, System, http_address, started, wait_until_ready
+from systems import System, http_address, started, wait_until_ready
 
 PART = "many-ranges"
 IDLE_SECONDS = 5
@@ -20,12 +18,12 @@ PATIENT = ("--timeout", f"{WAIT_SECONDS_MAX}s")
 
 
 def run(settings: Settings, results: Results) -> None:
-    count, layout = settings.many_ranges, Layout(node_settings=f'memory_limit = "{MEMORY_LIMIT_BYTES >> 20}MiB"')
+    count, node_settings = settings.many_ranges, f'memory_limit = "{MEMORY_LIMIT_BYTES >> 20}MiB"'
 
     def add(title: str, figure: float) -> None:
         results.add_figure(PART, title, name_of(count), figure)
 
-    with results.attempt(name_of(count)), started("separate", settings, layout=layout) as system:
+    with results.attempt(name_of(count)), started("separate", settings, node_settings) as system:
         processes = system.processes
         splits.fix_ranges(system)
         write_all(system, count, "before the splits")

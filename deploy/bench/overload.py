@@ -3,8 +3,6 @@
 A write costs more as versions pile up, and one compaction can halve the rate for half a minute. So two new clusters
 make the same number of writes after the same warm-up: one at its capacity, and the other under overload."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,9 +16,7 @@ from systems import System, started
 
 PART = "overload"
 # With smaller values the load generator and the gateway are the limit, not the nodes.
-PUTS = "put --value-size 8KiB"
-ETCD_PUTS = "etcd's puts"
-WORK = {"puts": PUTS, "batches": "batch", ETCD_PUTS: PUTS}
+WORK = {"puts": "put --value-size 8KiB", "batches": "batch"}
 CLIENTS = 256
 # Shares of the overload's time. The capacity is measured for less, so that the overload has time for the same writes.
 CAPACITY_SHARE = 2 / 3
@@ -28,9 +24,8 @@ WARMUP_SHARE = 2 / 9
 
 
 def run(settings: Settings, results: Results) -> None:
-    for name in settings.rangedb_systems * settings.bulk_rounds:
-        for chosen in settings.overload_work:
-            work = ETCD_PUTS if chosen == "etcd" else chosen
+    for name in [it for it in settings.systems if it in ("separate", "server")]:
+        for work in settings.overload_work:
             with results.attempt(f"the overload of {name} by {work}"):
                 overload(name, settings, work, results)
 
@@ -39,14 +34,12 @@ def run(settings: Settings, results: Results) -> None:
 def warm_cluster(name: str, settings: Settings, work: str) -> Iterator[System]:
     """The generator has processors of its own. Otherwise its further calls would take capacity from the servers."""
     of_generator, of_servers = halves()
-    is_etcd = work == ETCD_PUTS
-    with on_processors(of_servers), started(name, settings, is_etcd) as system, on_processors(of_generator):
+    with on_processors(of_servers), started(name, settings) as system, on_processors(of_generator):
         # A split would change the capacity in the middle of the run.
-        fix_ranges(system, system.settings.split_by_load)
+        fix_ranges(system)
         system.cli("admin", "config", "set", "range_split_size", "8GiB")
-        loaded = system.through_etcd_port() if is_etcd else system
-        bench(loaded, work, "--clients", CLIENTS, "--seconds", WARMUP_SHARE * settings.overload_seconds)
-        yield loaded
+        bench(system, work, "--clients", CLIENTS, "--seconds", WARMUP_SHARE * settings.overload_seconds)
+        yield system
 
 
 def bench(system: System, work: str, *load: object) -> Record:

@@ -1,7 +1,5 @@
 """Writes the tables of docs/reference/benchmarks.md and of the README, from the last run of each part."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import tables

@@ -1,7 +1,5 @@
 """PostgreSQL with two standbys, of which one must sync each commit, and the works of the benchmark for `pgbench`."""
 
-from __future__ import annotations
-
 import math
 import os
 import pwd

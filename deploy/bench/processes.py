@@ -1,7 +1,5 @@
 """Starts, measures and stops processes. Only processes that were started here are signalled."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

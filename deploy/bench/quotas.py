@@ -1,7 +1,5 @@
 """Gives servers equal shares of one machine, with the `cpu` controller of cgroups. That needs root."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

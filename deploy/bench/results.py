@@ -1,7 +1,5 @@
 """The stored results: one JSON object a line, appended as soon as it is measured."""
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

@@ -5,8 +5,6 @@ Both are measured in the same seconds, so that a change in the machine's speed d
 each number of clients in turn, the larger cluster always the most, and the smallest ratio counts. A cluster without
 splits is compared in the same way, with one of its own size that may split."""
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

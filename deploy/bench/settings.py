@@ -1,7 +1,5 @@
 """The settings of a run, from the RANGEDB_BENCH_ variables."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence
@@ -47,8 +45,6 @@ class Settings:
     seconds: float
     warmup: float
     value_bytes: int
-    split_by_load: bool
-    bulk_rounds: int
     life_bytes: int
     life_value_bytes: int
     life_stages: list[str]
@@ -57,8 +53,6 @@ class Settings:
     many_ranges: int
     # The ranges of a further cluster, which gets only puts, gets and scans. 0: there is none.
     contention_many_ranges: int
-    # Empty: the default.
-    gc_retention: str
     etcd: str
     # Empty: the default.
     server_memory_limit: str = ""
@@ -86,24 +80,17 @@ class Settings:
                 rounds=int(text("ROUNDS", "0")),
                 seconds=float(text("SECONDS", "0")),
                 value_bytes=int(text("VALUE", "256")),
-                split_by_load=text("SPLIT_BY_LOAD", "no") != "no",
-                bulk_rounds=int(text("BULK_ROUNDS", "1")),
                 life_bytes=int(text("LIFE_MIB", "1024")) << 20,
                 life_value_bytes=int(text("LIFE_VALUE", "1024")),
                 life_stages=chosen("LIFE_STAGES", LIFE_STAGES),
                 overload_seconds=float(text("OVERLOAD_SECONDS", "90")),
-                overload_work=chosen("OVERLOAD", ["batches"], ["puts", "etcd"]),
+                overload_work=chosen("OVERLOAD", ["batches"], ["puts"]),
                 many_ranges=int(text("MANY_RANGES", "100000")),
                 contention_many_ranges=int(text("CONTENTION_MANY_RANGES", "0")),
-                gc_retention=text("GC_RETENTION", ""),
                 etcd=text("ETCD", ""),
             )
         except ValueError as error:
             raise BenchError(f"a RANGEDB_BENCH_ variable is not a number: {error}") from None
-
-    @property
-    def rangedb_systems(self) -> list[str]:
-        return [name for name in self.systems if name in ("separate", "server")]
 
 
 def text(name: str, default: str) -> str:

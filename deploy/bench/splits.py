@@ -1,7 +1,5 @@
 """Cuts the keys of a cluster into equal ranges, and waits until its nodes share them evenly."""
 
-from __future__ import annotations
-
 import time
 
 from results import Record
@@ -26,11 +24,9 @@ def key(number: int) -> str:
     return f"{PREFIX}{number:010}"
 
 
-def fix_ranges(system: System, split_by_load: bool = False) -> None:
-    """Turns merges off, and splits by load unless they are asked for."""
+def fix_ranges(system: System) -> None:
+    """Turns merges and splits by load off."""
     system.cli("admin", "config", "set", "range_merge_size", "0B")
-    if split_by_load:
-        return
     system.cli("admin", "config", "set", "range_split_requests_per_second", 0)
     system.cli("admin", "config", "set", "range_split_bytes_per_second", "0B")
 

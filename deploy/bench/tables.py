@@ -1,7 +1,5 @@
 """Markdown tables of stored results. A part without results has an empty one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import contention
