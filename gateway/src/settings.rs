@@ -221,20 +221,14 @@ impl Settings {
 
     /// Checks what the types cannot express.
     pub fn check(&self) -> Result<(), InvalidSetting> {
-        let refuse =
-            |name, problem: &str| Err(InvalidSetting { name, problem: problem.to_owned() });
         if self.placement.is_empty() {
             return refuse("placement", "no address; give --placement HOST:PORT,…");
         }
-        for address in &self.placement {
+        let placement = self.placement.iter().map(|it| ("placement", it));
+        for (name, address) in placement.chain(self.advertise.iter().map(|it| ("advertise", it))) {
             if let Err(error) = rangedb_service::grpc::endpoint(address) {
-                return refuse("placement", &error.to_string());
+                return refuse(name, &error.to_string());
             }
-        }
-        if let Some(address) = &self.advertise
-            && let Err(error) = rangedb_service::grpc::endpoint(address)
-        {
-            return refuse("advertise", &error.to_string());
         }
         for (name, period) in [
             ("request_timeout", self.request_timeout),
@@ -297,8 +291,6 @@ impl Settings {
     }
 
     fn check_etcd(&self) -> Result<(), InvalidSetting> {
-        let refuse =
-            |name, problem: &str| Err(InvalidSetting { name, problem: problem.to_owned() });
         if let Some(address) = &self.etcd_advertise
             && let Err(error) = rangedb_service::grpc::endpoint(address)
         {
@@ -338,6 +330,10 @@ impl Settings {
         let by_itself = if listening.ip().is_loopback() { Duration::ZERO } else { DRAIN_DELAY };
         self.drain_delay.map_or(by_itself, Period::get)
     }
+}
+
+fn refuse(name: &'static str, problem: &str) -> Result<(), InvalidSetting> {
+    Err(InvalidSetting { name, problem: problem.to_owned() })
 }
 
 /// An origin in lower case, without a final slash and without the default port of its scheme.

@@ -1,12 +1,13 @@
 //! The metrics of the data path. Several gateways in one process share them.
 
 use crate::admission::Priority;
+use crate::errors::Failure;
 use prometheus::{Histogram, IntCounter, exponential_buckets};
 use std::sync::LazyLock;
 use std::time::Duration;
 use strum::IntoEnumIterator as _;
 use tokio::time::Instant;
-use tonic::Code;
+use tonic::{Code, Response, Status};
 
 rangedb_types::metrics! {
     static REQUESTS: IntCounterVec("rangedb_gateway_requests_total", &["method", "code"]),
@@ -133,7 +134,7 @@ pub struct CallSeries {
 
 /// Times a call, and records it when dropped. The call counts as cancelled unless [`Self::record`] has set a status
 /// code.
-pub struct SeriesTimer<'a> {
+pub struct CallTimer<'a> {
     series: &'a CallSeries,
     began: Instant,
     code: Code,
@@ -164,18 +165,28 @@ impl CallSeries {
         self.durations.observe(took.as_secs_f64());
     }
 
-    pub fn start(&self) -> SeriesTimer<'_> {
-        SeriesTimer { series: self, began: Instant::now(), code: Code::Cancelled }
+    pub fn start(&self) -> CallTimer<'_> {
+        CallTimer { series: self, began: Instant::now(), code: Code::Cancelled }
     }
 }
 
-impl SeriesTimer<'_> {
+impl CallTimer<'_> {
+    pub fn start(method: Method) -> Self {
+        METHODS[method as usize].start()
+    }
+
+    /// Records the call, and converts a failure into a status.
+    pub fn finish<T>(self, result: Result<T, Failure>) -> Result<Response<T>, Status> {
+        self.record(result.as_ref().map_or_else(Failure::code, |_| Code::Ok));
+        Ok(Response::new(result?))
+    }
+
     pub fn record(mut self, code: Code) {
         self.code = code;
     }
 }
 
-impl Drop for SeriesTimer<'_> {
+impl Drop for CallTimer<'_> {
     fn drop(&mut self) {
         self.series.record(self.code, self.began.elapsed());
     }
@@ -200,5 +211,40 @@ const fn code_name(code: Code) -> &'static str {
         Code::Unavailable => "unavailable",
         Code::DataLoss => "data_loss",
         Code::Unauthenticated => "unauthenticated",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The recorded calls with this code, of a method that no other test uses.
+    fn counted(code: &str) -> f64 {
+        let families = prometheus::gather();
+        let family = families.iter().find(|it| it.get_name() == "rangedb_gateway_requests_total");
+        let metrics = family.map(|family| family.get_metric()).unwrap_or_default();
+        let wanted = |metric: &&prometheus::proto::Metric| {
+            let labels: Vec<_> = metric.get_label().iter().map(|label| label.get_value()).collect();
+            labels.contains(&"commit_status") && labels.contains(&code)
+        };
+        metrics.iter().find(wanted).map_or(0.0, |metric| metric.get_counter().get_value())
+    }
+
+    #[tokio::test]
+    async fn a_call_whose_client_disconnects_counts_as_cancelled() {
+        let start = || CallTimer::start(Method::CommitStatus);
+        let before = ["ok", "cancelled", "unavailable"].map(counted);
+        let call = start();
+        let served = async move {
+            std::future::pending::<()>().await;
+            call.finish(Ok(()))
+        };
+        let gone = tokio::time::timeout(std::time::Duration::from_millis(1), served).await;
+        assert!(gone.is_err());
+        assert!(start().finish(Ok(())).is_ok());
+        let away = Failure::PlacementUnavailable { why: String::new() };
+        assert!(start().finish::<()>(Err(away)).is_err());
+        let after = ["ok", "cancelled", "unavailable"].map(counted);
+        assert_eq!(after, before.map(|count| count + 1.0));
     }
 }

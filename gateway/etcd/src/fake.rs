@@ -9,7 +9,6 @@ use crate::keys::{KeySpan, Keys};
 use crate::records::Metadata;
 use crate::store::{Limits, Store};
 use bytes::Bytes;
-use futures::future::{BoxFuture, ready};
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
@@ -108,53 +107,54 @@ impl Fake {
         std::mem::take(&mut self.data.lock().calls)
     }
 
-    fn answer<T: Send + 'static>(
+    fn answer<T>(
         &self,
         name: &'static str,
         work: impl FnOnce(&mut Data) -> Result<T, Error>,
-    ) -> BoxFuture<'static, Result<T, Error>> {
+    ) -> Result<T, Error> {
         let mut data = self.data.lock();
         data.calls.push(name);
-        Box::pin(ready(work(&mut data)))
+        work(&mut data)
     }
 }
 
+#[tonic::async_trait]
 impl Backend for Fake {
     fn store_id(&self) -> Result<u64, Error> {
         Ok(1)
     }
 
-    fn timestamp<'a>(&'a self, _: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>> {
+    async fn timestamp(&self, _: &Call) -> Result<Timestamp, Error> {
         self.answer("timestamp", |data| {
             data.now = data.now.next();
             if data.is_placement_down { Err(Error::NoLeader) } else { Ok(data.now) }
         })
     }
 
-    fn reserve<'a>(
-        &'a self,
-        call: &'a Call,
+    async fn reserve(
+        &self,
+        call: &Call,
         _: ReservationPlan,
-    ) -> BoxFuture<'a, Result<(Timestamp, ReservationGuard), Error>> {
-        Box::pin(async move { Ok((self.timestamp(call).await?, ReservationGuard::default())) })
+    ) -> Result<(Timestamp, ReservationGuard), Error> {
+        Ok((self.timestamp(call).await?, ReservationGuard::default()))
     }
 
     fn newest_timestamp(&self) -> Timestamp {
         self.data.lock().now
     }
 
-    fn get<'a>(
-        &'a self,
-        _: &'a Call,
-        keys: &'a [Bytes],
+    async fn get(
+        &self,
+        _: &Call,
+        keys: &[Bytes],
         version: Timestamp,
-    ) -> BoxFuture<'a, Result<Vec<Option<Record>>, Error>> {
+    ) -> Result<Vec<Option<Record>>, Error> {
         self.answer("get", |data| {
             Ok(keys.iter().map(|key| data.read(&Span::of_key(key).into(), version).pop()).collect())
         })
     }
 
-    fn scan<'a>(&'a self, _: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
+    async fn scan(&self, _: &Call, scan: Scan) -> Result<Vec<Record>, Error> {
         self.answer("scan", |data| {
             let mut records = data.read(&scan.span, scan.version);
             data.records_read += records.len() as u64;
@@ -169,21 +169,16 @@ impl Backend for Fake {
         })
     }
 
-    fn first_page<'a>(
-        &'a self,
-        call: &'a Call,
+    async fn first_page(
+        &self,
+        call: &Call,
         span: KeySpan,
         version: Timestamp,
-    ) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
-        self.scan(call, Scan { limit: Some(2), ..Scan::all(span, version) })
+    ) -> Result<Vec<Record>, Error> {
+        self.scan(call, Scan { limit: Some(2), ..Scan::all(span, version) }).await
     }
 
-    fn count<'a>(
-        &'a self,
-        _: &'a Call,
-        span: KeySpan,
-        version: Timestamp,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
+    async fn count(&self, _: &Call, span: KeySpan, version: Timestamp) -> Result<u64, Error> {
         self.answer("count", |data| {
             let count = data.read(&span, version).len() as u64;
             data.records_read += count;
@@ -191,11 +186,7 @@ impl Backend for Fake {
         })
     }
 
-    fn commit<'a>(
-        &'a self,
-        _: &'a Call,
-        commit: Commit,
-    ) -> BoxFuture<'a, Result<Timestamp, Error>> {
+    async fn commit(&self, _: &Call, commit: Commit) -> Result<Timestamp, Error> {
         self.answer("commit", |data| data.commit(commit))
     }
 
@@ -203,11 +194,11 @@ impl Backend for Fake {
         !self.data.lock().lacks_conditional_writes
     }
 
-    fn write_if<'a>(
-        &'a self,
-        _: &'a Call,
+    async fn write_if(
+        &self,
+        _: &Call,
         ConditionalWrite { mut write, expected, .. }: ConditionalWrite,
-    ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>> {
+    ) -> Result<Option<Timestamp>, Error> {
         self.answer("write_if", |data| {
             let current = data.read(&Span::of_key(&write.key).into(), Timestamp::ZERO).pop();
             let holds = match expected {

@@ -74,6 +74,7 @@ impl EtcdAccess {
     }
 }
 
+#[tonic::async_trait]
 impl AccessControl for EtcdAccess {
     fn admit<'a>(
         &'a self,
@@ -84,13 +85,8 @@ impl AccessControl for EtcdAccess {
         handler: Handler<'a>,
     ) -> BoxFuture<'a, Result<Response, Status>> {
         let kind = method.map(CallKind::of_etcd).unwrap_or_default();
-        Box::pin(self.entrance.serve(
-            Interface { protocol, open_paths },
-            kind,
-            request,
-            (),
-            handler,
-        ))
+        let interface = Interface { protocol, open_paths };
+        Box::pin(self.entrance.serve(interface, kind, request, (), handler))
     }
 
     fn client(&self, request: &Extensions, call: &'static str) -> Option<Arc<dyn Client>> {
@@ -110,86 +106,77 @@ impl AccessControl for EtcdAccess {
         self.store.users()
     }
 
-    fn change_users(
+    async fn change_users(
         &self,
         author: Author,
         change: StoreChange,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move {
-            let prefix = self.store.users()?.prefix().to_vec();
-            let change = Change::OfStore { prefix: prefix.clone(), author, change };
-            let revision = self.logins.propose(&change, None, deadline).await?;
-            self.store.records.wait_for(revision, deadline).await;
-            // The native ports learn of a login on another stream.
-            let is_required = self.store.users()?.requires_login();
-            self.auth.cluster.closed.wait_for_login(&prefix, is_required, deadline).await;
-            Ok(())
-        })
+    ) -> Result<(), Failure> {
+        let prefix = self.store.users()?.prefix().to_vec();
+        let change = Change::OfStore { prefix: prefix.clone(), author, change };
+        let revision = self.logins.propose(&change, None, deadline).await?;
+        self.store.records.wait_for(revision, deadline).await;
+        // The native ports learn of a login on another stream.
+        let is_required = self.store.users()?.requires_login();
+        self.auth.cluster.closed.wait_for_login(&prefix, is_required, deadline).await;
+        Ok(())
     }
 
-    fn hash_password(
+    async fn hash_password(
         &self,
         password: String,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(Secret, Option<Secret>), Failure>> {
-        Box::pin(async move {
-            let own =
-                self.auth.hash_password(deadline, password.clone(), hash_store_password).await?;
-            if !self.logins.levels.is_active(FeatureLevel::SIXTH) {
-                return Ok((own, None));
-            }
-            Ok((own, Some(self.auth.hash_password(deadline, password, hash_for_etcd).await?)))
-        })
+    ) -> Result<(Secret, Option<Secret>), Failure> {
+        let own = self.auth.hash_password(deadline, password.clone(), hash_store_password).await?;
+        if !self.logins.levels.is_active(FeatureLevel::SIXTH) {
+            return Ok((own, None));
+        }
+        Ok((own, Some(self.auth.hash_password(deadline, password, hash_for_etcd).await?)))
     }
 
-    fn log_in_to_store<'a>(
-        &'a self,
+    async fn log_in_to_store(
+        &self,
         request: &Extensions,
-        (name, password): (&'a str, &'a str),
+        (name, password): (&str, &str),
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+    ) -> Result<Option<String>, Failure> {
         let address = request.get::<ConnectionInfo>().and_then(|it| it.address).map(|it| it.ip());
-        Box::pin(async move {
-            let store = self.store.users()?;
-            if !store.requires_login() {
-                return Ok(None);
+        let store = self.store.users()?;
+        if !store.requires_login() {
+            return Ok(None);
+        }
+        let user = store.records().users.get(name);
+        let stored = user.map(|user| user.password_hash.0.clone()).filter(|it| !it.is_empty());
+        let matches =
+            self.auth.verify_password((address, deadline), password.to_owned(), stored).await?;
+        // By the same records: if the password was replaced meanwhile, the token is invalid.
+        let token = matches.then(|| store.issue_token(name, self.store.records.now())).flatten();
+        // Other names are audited by the login of the cluster, which follows.
+        if user.is_some() || !self.has_cluster_users() {
+            let outcome = if token.is_some() { Outcome::LoggedIn } else { Outcome::LoginRefused };
+            let from = address.map(|it| it.to_string()).unwrap_or_default();
+            self.auth.audit.record(AuditEvent::new(
+                &store.identity(name).to_string(),
+                "Login",
+                outcome,
+                &from,
+            ));
+        }
+        if let Some(user) = user.filter(|_| matches) {
+            // The login must not fail for it, and the next one tries again.
+            let until = halfway(deadline).min(Instant::now() + ETCD_HASH_TIME_MAX);
+            if let Err(error) = self.add_etcd_hash((name, password), user, until).await {
+                tracing::debug!(%error, "a password has not got its hash for etcd");
             }
-            let user = store.records().users.get(name);
-            let stored = user.map(|user| user.password_hash.0.clone()).filter(|it| !it.is_empty());
-            let matches =
-                self.auth.verify_password((address, deadline), password.to_owned(), stored).await?;
-            // By the same records: if the password was replaced meanwhile, the token is invalid.
-            let token =
-                matches.then(|| store.issue_token(name, self.store.records.now())).flatten();
-            // Other names are audited by the login of the cluster, which follows.
-            if user.is_some() || !self.has_cluster_users() {
-                let outcome =
-                    if token.is_some() { Outcome::LoggedIn } else { Outcome::LoginRefused };
-                let from = address.map(|it| it.to_string()).unwrap_or_default();
-                self.auth.audit.record(AuditEvent::new(
-                    &store.identity(name).to_string(),
-                    "Login",
-                    outcome,
-                    &from,
-                ));
-            }
-            if let Some(user) = user.filter(|_| matches) {
-                // The login must not fail for it, and the next one tries again.
-                let until = halfway(deadline).min(Instant::now() + ETCD_HASH_TIME_MAX);
-                if let Err(error) = self.add_etcd_hash((name, password), user, until).await {
-                    tracing::debug!(%error, "a password has not got its hash for etcd");
-                }
-            }
-            Ok(token)
-        })
+        }
+        Ok(token)
     }
 
-    fn log_in(
+    async fn log_in(
         &self,
         request: tonic::Request<LoginRequest>,
-    ) -> BoxFuture<'_, Result<tonic::Response<LoginResponse>, Status>> {
-        Box::pin(self.logins.login(request))
+    ) -> Result<tonic::Response<LoginResponse>, Status> {
+        self.logins.login(request).await
     }
 
     fn log_in_with_api_key(&self, name: &str, headers: &HeaderMap) -> Result<(), Failure> {
@@ -226,6 +213,7 @@ impl EtcdCaller {
     }
 }
 
+#[tonic::async_trait]
 impl Client for EtcdCaller {
     fn store_user(&self) -> Option<String> {
         self.0.read().session().identity().store_user().map(str::to_owned)
@@ -246,13 +234,9 @@ impl Client for EtcdCaller {
         self.0.read().charge(units)
     }
 
-    fn record_change(
-        &self,
-        call: &'static str,
-        target: String,
-    ) -> BoxFuture<'_, Result<(), Failure>> {
+    async fn record_change(&self, call: &'static str, target: String) -> Result<(), Failure> {
         let caller = self.0.read().clone();
-        Box::pin(async move { caller.record_change(call, &target).await })
+        caller.record_change(call, &target).await
     }
 }
 

@@ -79,11 +79,7 @@ impl WriteBuffer {
 
     /// Returns the writes as [`Self::sorted`] does, but sorts many of them on a blocking thread.
     pub async fn sorted_off_thread(self) -> Result<Vec<Write>, Failure> {
-        if self.writes.len() <= SORT_INLINE_MAX {
-            return self.sorted();
-        }
-        let sorting = blocking(move || self.sorted()).catch_panic();
-        sorting.await.map_err(|error| Failure::Internal { message: error.to_string() })?
+        off_thread_unless(self.writes.len() <= SORT_INLINE_MAX, move || self.sorted()).await
     }
 
     /// The smallest key; empty if there is no write.
@@ -109,11 +105,7 @@ impl WriteBuffer {
             let digest = digest(&writes, reads.as_ref());
             Ok((writes, reads.map(ReadSet::with_merged_spans), digest))
         };
-        if is_small {
-            return digested(self);
-        }
-        let working = blocking(move || digested(self)).catch_panic();
-        working.await.map_err(|error| Failure::Internal { message: error.to_string() })?
+        off_thread_unless(is_small, move || digested(self)).await
     }
 
     /// Returns the writes in the order of their keys.
@@ -128,6 +120,18 @@ impl WriteBuffer {
             None => Ok(self.writes),
         }
     }
+}
+
+/// Keeps long work off the async runtime. A panic there becomes `Internal`.
+pub async fn off_thread_unless<T: Send + 'static>(
+    is_small: bool,
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    if is_small {
+        return work();
+    }
+    let done = blocking(work).catch_panic().await;
+    done.map_err(|error| Failure::Internal { message: error.to_string() })?
 }
 
 fn checked_write(write: v1::TransactionWrite) -> Result<Write, Failure> {

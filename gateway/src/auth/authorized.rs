@@ -3,8 +3,7 @@
 use super::{Caller, Protected};
 use rangedb_gateway_core::errors::Failure;
 use std::ops::Deref;
-use std::time::Duration;
-use tonic::{Extensions, Request};
+use tonic::Request;
 
 /// Only [`Authorized::check`] makes one. The functions that serve calls take this type, so a new call cannot forget its
 /// permission.
@@ -15,11 +14,7 @@ pub struct Authorized<T> {
 
 /// The caller of a request, which is audited as `call`. Streams check their messages one by one with it.
 pub fn caller_of<T>(request: &Request<T>, call: &'static str) -> Result<Caller, Failure> {
-    caller_in(request.extensions(), call)
-}
-
-fn caller_in(extensions: &Extensions, call: &'static str) -> Result<Caller, Failure> {
-    let caller = extensions.get::<Caller>().map(|it| it.clone().in_call(call));
+    let caller = request.extensions().get::<Caller>().map(|it| it.clone().in_call(call));
     caller.ok_or_else(|| Failure::Internal { message: "the caller was not checked".to_owned() })
 }
 
@@ -45,18 +40,6 @@ impl<T> Authorized<T> {
     }
 }
 
-/// Checks a request, and serves it if it is allowed.
-pub async fn authorized<T, R, F>(
-    request: Request<T>,
-    serve: impl FnOnce(Authorized<T>) -> F,
-) -> Result<R, Failure>
-where
-    T: Protected,
-    F: Future<Output = Result<R, Failure>>,
-{
-    serve(Authorized::check(request)?).await
-}
-
 /// A request whose answer is a stream. Its permission is checked again before each part.
 pub struct OpenCall<T> {
     caller: Caller,
@@ -76,11 +59,6 @@ impl<T: Protected> OpenCall<T> {
     pub fn check_again(&mut self) -> Result<(), Failure> {
         self.caller.renew()?;
         self.caller.check(&self.request)
-    }
-
-    /// The time since the gateway last heard from placement, which reports once a second.
-    pub fn placement_silence(&self) -> Duration {
-        self.caller.placement_silence()
     }
 
     /// Waits while the caller's rate limit is used up.

@@ -15,7 +15,6 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::codegen::http::header::AUTHORIZATION;
@@ -203,11 +202,6 @@ impl Caller {
     /// The same caller, whose refusals are audited under the name of this call or request.
     pub fn in_call(self, call: &'static str) -> Self {
         Self { call, ..self }
-    }
-
-    /// The time since placement last reported what this caller is checked against.
-    pub(super) fn placement_silence(&self) -> Duration {
-        self.auth.cluster.contact_age()
     }
 
     /// Checks the caller again. Calls that last long do this before each step.

@@ -15,7 +15,7 @@ mod records;
 mod store;
 
 pub use audit::{AuditEvent, AuditLog, Outcome};
-pub use authorized::{Authorized, OpenCall, authorized, caller_of};
+pub use authorized::{Authorized, OpenCall, caller_of};
 pub use caller::Caller;
 pub use needs::Protected;
 pub use records::{AuthRecords, RecordWatch};

@@ -6,8 +6,7 @@ use crate::api::console::Surveyor;
 use crate::api::etcd_access::EtcdAccess;
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, ForwardingService, GrpcRouter,
-    KeyValueService, LocationsService, PipelineLimits, QueryService, ReplicationService,
-    ServiceLimits, TransactionsService,
+    KeyValueService, LocationsService, PipelineLimits, ReplicationService, ServiceLimits,
 };
 use crate::api::inspection::KnownProcesses;
 use crate::api::rest::{self, HttpCalls, Rest};
@@ -16,7 +15,6 @@ use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch, StoreAccess};
 use crate::settings::{InvalidSetting, Settings};
 use futures::future::{BoxFuture, join};
 use rangedb_etcd::api::{EtcdListener, EtcdParts};
-use rangedb_etcd::stores::Stores;
 use rangedb_gateway_core::cluster::{Cluster, FeatureLevelSync};
 use rangedb_gateway_core::dispatch::{Dispatcher, Resolvers};
 use rangedb_gateway_core::errors::Failure;
@@ -33,13 +31,15 @@ use rangedb_placement_client::{PlacementClient, TimestampClient};
 use rangedb_proto::internal::gateway::admin_server::AdminServer;
 use rangedb_proto::internal::gateway::auth_server::AuthServer;
 use rangedb_proto::internal::gateway::backups_server::BackupsServer;
+use rangedb_proto::internal::gateway::diagnostics_server::DiagnosticsServer;
+use rangedb_proto::internal::gateway::locations_server::LocationsServer;
 use rangedb_proto::internal::gateway::queries_server::QueriesServer;
 use rangedb_proto::internal::gateway::replication_server::ReplicationServer;
 use rangedb_proto::internal::gateway::replication_source_server::ReplicationSourceServer;
 use rangedb_proto::internal::gateway::transactions_server::TransactionsServer;
 use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
 use rangedb_service::calls::{CALL_BYTES, CallLimits, CallMemory};
-use rangedb_service::grpc::{ProcessKind, Security};
+use rangedb_service::grpc::ProcessKind;
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{GrpcPort, Ports, PortsError, Running, SharedProcess};
 use rangedb_service::{Health, MemoryUsage, grpc, http};
@@ -130,33 +130,20 @@ pub async fn start_at(
     settings: Settings,
     supported: SupportedLevels,
 ) -> Result<Server, StartError> {
-    start_boxed(settings, supported, SharedProcess::default()).await
+    start_within(settings, SharedProcess { release: Some(supported), ..Default::default() }).await
 }
 
 /// Starts a gateway in a process with other servers.
-pub async fn start_within(
+// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
+pub fn start_within(
     settings: Settings,
-    process: SharedProcess,
-) -> Result<Server, StartError> {
-    let supported = process.release.unwrap_or(SupportedLevels::THIS_RELEASE);
-    start_boxed(settings, supported, process).await
-}
-
-/// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
-fn start_boxed(
-    settings: Settings,
-    supported: SupportedLevels,
     process: SharedProcess,
 ) -> BoxFuture<'static, Result<Server, StartError>> {
-    Box::pin(start_server(settings, supported, process))
+    Box::pin(start_server(settings, process))
 }
 
 // tidy: long because it is one list: the order in which the parts are started.
-async fn start_server(
-    settings: Settings,
-    supported: SupportedLevels,
-    process: SharedProcess,
-) -> Result<Server, StartError> {
+async fn start_server(settings: Settings, process: SharedProcess) -> Result<Server, StartError> {
     settings.check()?;
     let (limit, cors_origins) = (settings.memory_limit()?, settings.cors_origins()?);
     let hosts = settings.http_hosts()?;
@@ -183,23 +170,31 @@ async fn start_server(
     if process.peer_port.is_some() {
         background.run(Arc::clone(&timestamps).use_offered_stream(Arc::clone(&placement)));
     }
+    let supported = process.release.unwrap_or(SupportedLevels::THIS_RELEASE);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
-    let dispatcher = dispatcher(
-        &settings,
-        &security,
-        &placement,
-        &timestamps,
-        (&operations, &background),
-        &memory,
-        &levels,
-    );
+    let (stall_timeout, links) = (settings.stall_timeout.get(), settings.links_per_node);
+    let dispatcher = Arc::new(Dispatcher {
+        cluster: Cluster::new(Arc::clone(&placement)),
+        routes: Routes::new(Arc::clone(&placement), settings.routes_max),
+        nodes: Nodes::new(stall_timeout, links, security.clone(), background.clone()),
+        timestamps: Arc::clone(&timestamps),
+        memory: memory.clone(),
+        open_queries: 0.into(),
+        open_calls: Default::default(),
+        attempt_timeout: settings.attempt_timeout.get(),
+        new_intent_resolver: intent_resolver,
+        levels: levels.clone(),
+        resolvers: Resolvers::holding_marks(),
+        tasks: operations.clone(),
+        cancel: background.cancel.clone(),
+    });
 
     let health = Health::new();
     let address = settings.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
-    let inspector = Inspector::new(address.clone(), &settings, health.clone());
+    let inspector = Inspector::new(address.clone(), &settings, health.clone(), None);
     let nodes = Arc::clone(&dispatcher.nodes);
     let processes = KnownProcesses::new(inspector, Arc::clone(&placement), nodes);
-    let diagnostics = DiagnosticsService::server(Arc::clone(&processes));
+    let diagnostics = DiagnosticsServer::new(DiagnosticsService(Arc::clone(&processes)));
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     let cluster = Arc::clone(&dispatcher.cluster);
@@ -223,51 +218,39 @@ async fn start_server(
     let forwarder = Forwarder::new(Arc::clone(&dispatcher));
     let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
     background.run(Arc::clone(&tokens).fetch_key());
-    let transactions = TransactionsService::new(
-        Arc::clone(&dispatcher),
-        Arc::clone(&tokens),
-        Arc::clone(&forwarder),
-        request_timeout,
-    );
-    let transactions = Arc::new(transactions);
-    let queue_bytes_max = settings.memory_limit()?.percent(WATCH_QUEUES_SHARE);
+    let queue_bytes_max = limit.percent(WATCH_QUEUES_SHARE);
     let watches = Hub::start(Arc::clone(&dispatcher), queue_bytes_max, background.clone());
-    let key_value = Arc::new(KeyValueService::new(
-        Arc::clone(&dispatcher),
+    let key_value = Arc::new(KeyValueService {
+        dispatcher: Arc::clone(&dispatcher),
         tokens,
-        service_limits(&settings),
-        operations.clone(),
-        stop.clone(),
-        Arc::clone(&watches),
-        Arc::clone(&forwarder),
-    ));
+        limits: service_limits(&settings),
+        stop: stop.clone(),
+        watches: Arc::clone(&watches),
+        batches: Arc::default(),
+        forwarder: Arc::clone(&forwarder),
+    });
     let open_http_calls = TaskTracker::new();
     let mut forwarded = ForwardingService {
         dispatcher: Arc::clone(&dispatcher),
         auth: Arc::clone(&auth),
         key_value: Arc::clone(&key_value),
-        transactions: Arc::clone(&transactions),
         etcd: None,
         health: health.clone(),
         open: open_http_calls.clone(),
     };
-    let gate = levels.clone();
-    let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), gate, request_timeout);
-    let users = Arc::new(users);
+    let users =
+        Arc::new(AuthService { auth: Arc::clone(&auth), levels: levels.clone(), request_timeout });
     background.run(Arc::clone(&users).end_first_key());
     let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
     let rest = Rest {
         key_value: Arc::clone(&key_value),
-        queries: QueryService::new(Arc::clone(&key_value)),
-        transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
-        admin: Arc::new(AdminService::new(
-            Arc::clone(&placement),
-            Arc::clone(&dispatcher),
-            Stores::new(Arc::clone(&dispatcher)),
+        admin: Arc::new(AdminService {
+            placement: Arc::clone(&placement),
+            dispatcher: Arc::clone(&dispatcher),
             request_timeout,
-            stop.clone(),
-        )),
+            stop: stop.clone(),
+        }),
         backups: BackupsService(Jobs(jobs.clone())),
         replication: replication.clone(),
         surveyor: Surveyor::new(
@@ -278,10 +261,12 @@ async fn start_server(
         ),
         memory: memory.clone(),
     };
-    let transactions =
-        TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let locations =
+        LocationsService { dispatcher: Arc::clone(&dispatcher), health: health.clone() };
+    let transactions = TransactionsServer::from_arc(Arc::clone(&key_value))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let services = vec![
-        QueriesServer::new(QueryService::new(Arc::clone(&key_value))).into(),
+        QueriesServer::from_arc(Arc::clone(&key_value)).into(),
         AdminServer::from_arc(Arc::clone(&rest.admin)).into(),
         AuthServer::from_arc(Arc::clone(&users)).into(),
         BackupsServer::new(BackupsService(Jobs(jobs.clone()))).into(),
@@ -289,9 +274,9 @@ async fn start_server(
         ReplicationSourceServer::new(replication).into(),
         health_service.clone().into(),
         diagnostics.into(),
-        LocationsService::server(Arc::clone(&dispatcher), health.clone()).into(),
-        reflection()?.build_v1().map_err(StartError::Reflection)?.into(),
-        reflection()?.build_v1alpha().map_err(StartError::Reflection)?.into(),
+        LocationsServer::new(locations).into(),
+        reflection().build_v1().map_err(StartError::Reflection)?.into(),
+        reflection().build_v1alpha().map_err(StartError::Reflection)?.into(),
     ];
     let services = grpc::add_services(TonicRoutes::new(transactions), services);
 
@@ -412,39 +397,6 @@ fn open_auth(
     Ok(Auth::new(records.filter(|_| has_cluster_users), store, audit, Arc::clone(cluster)))
 }
 
-fn dispatcher(
-    settings: &Settings,
-    security: &Security,
-    placement: &Arc<PlacementClient>,
-    timestamps: &Arc<TimestampClient>,
-    (operations, background): (&TaskTracker, &Tasks),
-    memory: &CallMemory,
-    levels: &FeatureGate,
-) -> Arc<Dispatcher> {
-    let nodes = Nodes::new(
-        settings.stall_timeout.get(),
-        settings.links_per_node,
-        security.clone(),
-        background.clone(),
-    );
-    let routes = Routes::new(Arc::clone(placement), settings.routes_max);
-    Arc::new(Dispatcher {
-        cluster: Cluster::new(Arc::clone(placement)),
-        routes,
-        nodes,
-        timestamps: Arc::clone(timestamps),
-        memory: memory.clone(),
-        open_queries: 0.into(),
-        open_calls: Default::default(),
-        attempt_timeout: settings.attempt_timeout.get(),
-        new_intent_resolver: intent_resolver,
-        levels: levels.clone(),
-        resolvers: Resolvers::holding_marks(),
-        tasks: operations.clone(),
-        cancel: background.cancel.clone(),
-    })
-}
-
 fn call_limits(memory: CallMemory) -> CallLimits {
     CallLimits {
         server: NAME,
@@ -477,15 +429,21 @@ fn service_limits(settings: &Settings) -> ServiceLimits {
     }
 }
 
-fn reflection() -> Result<tonic_reflection::server::Builder<'static>, StartError> {
-    Ok(tonic_reflection::server::Builder::configure()
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET))
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
 impl Running for Server {
     async fn failure(&self) -> String {
-        self.failed().await
+        let mut failure = self.failure.clone();
+        let reason = failure.wait_for(Option::is_some).await.map(|reason| reason.clone());
+        match reason {
+            Ok(reason) => reason.unwrap_or_default(),
+            // The server stopped without a failure.
+            Err(_) => std::future::pending().await,
+        }
     }
 
     fn drain_delay(&self) -> Duration {
@@ -521,17 +479,6 @@ impl Server {
     /// Why the gateway is not ready; `None` while it is.
     pub fn not_ready_reason(&self) -> Option<String> {
         self.health.reason()
-    }
-
-    /// Waits until the gateway has to stop because of a failure; returns the reason.
-    pub async fn failed(&self) -> String {
-        let mut failure = self.failure.clone();
-        let reason = failure.wait_for(Option::is_some).await.map(|reason| reason.clone());
-        match reason {
-            Ok(reason) => reason.unwrap_or_default(),
-            // The server stopped without a failure.
-            Err(_) => std::future::pending().await,
-        }
     }
 
     /// Shuts the gateway down: reports that it is not ready, still accepts calls for `drain_delay`, then finishes

@@ -12,17 +12,10 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::{Code, Response};
 
 /// Maximum number of reports about this gateway's feature levels that wait to be sent to placement.
 const REPORTS_MAX: usize = 4;
-
-/// Why a stream ended.
-enum StreamEnd {
-    Broken,
-    /// This release does not support the cluster's feature level, or cannot run beside another process.
-    Refused(String),
-}
 
 /// What the gateway reports to placement.
 pub struct FeatureLevelSync {
@@ -40,13 +33,13 @@ impl PlacementFeed for FeatureLevelSync {
     async fn connect(&mut self, placement: &PlacementClient) -> FeedEnd {
         let began = Instant::now();
         match self.follow(placement).await {
-            StreamEnd::Refused(why) => {
+            Err(why) => {
                 tracing::error!(why, "this gateway cannot be part of its cluster");
                 self.failed.send_replace(Some(why));
                 FeedEnd::Final
             }
-            StreamEnd::Broken if began.elapsed() > RETRY_PAUSE_MAX => FeedEnd::Interrupted,
-            StreamEnd::Broken => FeedEnd::Failed,
+            Ok(()) if began.elapsed() > RETRY_PAUSE_MAX => FeedEnd::Interrupted,
+            Ok(()) => FeedEnd::Failed,
         }
     }
 }
@@ -65,57 +58,38 @@ impl FeatureLevelSync {
     }
 
     /// Opens a stream to placement's leader, and adopts the feature levels that arrive on it until the stream ends.
-    async fn follow(&self, placement: &PlacementClient) -> StreamEnd {
+    /// Fails with the reason if this release does not support the cluster's feature level, or cannot run beside another
+    /// process.
+    async fn follow(&self, placement: &PlacementClient) -> Result<(), String> {
         let deadline = Instant::now() + OPEN_TIMEOUT;
-        let Ok(leader) = placement.leader(deadline).await else { return StreamEnd::Broken };
+        let Ok(leader) = placement.leader(deadline).await else { return Ok(()) };
         let (reports, outgoing) = mpsc::channel(REPORTS_MAX);
         let queued = reports.try_send(self.report());
         queued.expect("a new queue is empty");
         let mut client = placement_client(leader.channel.clone());
         let opened = timeout_at(deadline, client.sync_levels(ReceiverStream::new(outgoing))).await;
-        let mut answers = match opened {
-            Ok(Ok(answers)) => answers.into_inner(),
-            Ok(Err(status)) => {
-                placement.invalidate(&leader, Some(&status));
-                return stream_end(&status);
-            }
-            Err(_) => return StreamEnd::Broken,
+        let Ok(opened) = opened else { return Ok(()) };
+        let status = match opened.map(Response::into_inner) {
+            Err(status) => Some(status),
+            Ok(mut answers) => loop {
+                let answer = tokio::select! {
+                    biased;
+                    answer = answers.message() => answer,
+                    () = placement.leader_replaced(&leader) => Ok(None),
+                };
+                let Ok(Some(levels)) = answer else { break answer.err() };
+                let levels = ClusterLevels::from(levels);
+                self.levels.supported().check(levels.target).map_err(|error| error.to_string())?;
+                self.levels.raise(levels);
+                self.cluster.has_levels.send_replace(true);
+                if reports.try_send(self.report()).is_err() {
+                    return Ok(());
+                }
+            },
         };
-        loop {
-            let answer = tokio::select! {
-                biased;
-                answer = answers.message() => answer,
-                () = placement.leader_replaced(&leader) => Ok(None),
-            };
-            match answer {
-                Ok(Some(levels)) => {
-                    let levels = ClusterLevels::from(levels);
-                    if let Err(error) = self.levels.supported().check(levels.target) {
-                        return StreamEnd::Refused(error.to_string());
-                    }
-                    self.levels.raise(levels);
-                    self.cluster.has_levels.send_replace(true);
-                    if reports.try_send(self.report()).is_err() {
-                        return StreamEnd::Broken;
-                    }
-                }
-                Ok(None) => {
-                    placement.invalidate(&leader, None);
-                    return StreamEnd::Broken;
-                }
-                Err(status) => {
-                    placement.invalidate(&leader, Some(&status));
-                    return stream_end(&status);
-                }
-            }
-        }
-    }
-}
-
-fn stream_end(status: &Status) -> StreamEnd {
-    if status.code() == Code::FailedPrecondition && !is_misdirected(status) {
-        StreamEnd::Refused(status.message().to_owned())
-    } else {
-        StreamEnd::Broken
+        placement.invalidate(&leader, status.as_ref());
+        let refusal =
+            status.filter(|it| it.code() == Code::FailedPrecondition && !is_misdirected(it));
+        refusal.map_or(Ok(()), |status| Err(status.message().to_owned()))
     }
 }

@@ -3,16 +3,14 @@
 //! It gets the oldest version that is still needed from placement, removes older ones at the ranges' leaders, and
 //! compacts the replicas. Invariant: every step is idempotent, so a failed call can be repeated.
 
-use crate::dispatch::{
-    AttemptResult, Dispatcher, Execution, Operation, Retry, RetryReason, interpret,
-};
+use super::call_leader;
+use crate::dispatch::{Dispatcher, Execution};
 use crate::errors::Failure;
-use crate::nodes::RequestOutcome;
-use crate::routing::Route;
+use crate::nodes::NodeChannel;
+use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use rangedb_placement_client::{AdminRpc, PlacementClient};
-use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{
     CompactRequest, ReclaimRequest, ReclaimResponse, ReclaimVersionRequest,
@@ -21,7 +19,6 @@ use rangedb_proto::v1 as public;
 use rangedb_types::limits::KEY_BYTES_MAX;
 use rangedb_types::{NodeId, RangeDescriptor, Span, reaches};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -97,64 +94,22 @@ async fn remove(
     deadline: Instant,
 ) -> Result<(RangeDescriptor, ReclaimResponse), Failure> {
     let mut execution = Execution::new(Instant::now(), deadline, false);
-    let operation = Operation::get(vec![Bytes::copy_from_slice(&rest.start)]);
+    let (start, end) = (Bytes::from(rest.start.clone()), Bytes::from(rest.end.clone()));
     loop {
-        let found = dispatcher.routes.find(&operation.position(), deadline).await;
+        let found = dispatcher.routes.find(&KeyPosition::At(start.clone()), deadline).await;
         let route =
             found.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
-        let retry =
-            match remove_once(dispatcher, &route, &operation, (rest, version), deadline).await {
-                Ok(removed) => return Ok(removed),
-                Err(AttemptResult::Failed(error)) => return Err(error.into()),
-                Err(AttemptResult::Retry(retry)) => retry,
-                Err(
-                    AttemptResult::Done(_)
-                    | AttemptResult::KeyLocked(_)
-                    | AttemptResult::AnswerTooLarge(_),
-                ) => {
-                    return Err(Failure::unexpected_answer());
-                }
-            };
-        dispatcher.prepare_retry(&operation, &mut execution, retry).await?;
-    }
-}
-
-async fn remove_once(
-    dispatcher: &Dispatcher,
-    route: &Arc<Route>,
-    operation: &Operation,
-    (rest, version): (&Span, u64),
-    deadline: Instant,
-) -> Result<(RangeDescriptor, ReclaimResponse), AttemptResult> {
-    let range_id = route.descriptor.range_id;
-    let Some(node_id) = route.target() else {
-        return Err(AttemptResult::Retry(Retry::new(RetryReason::NoRoute, range_id)));
-    };
-    let result_of = |outcome| interpret(&dispatcher.routes, route, node_id, operation, outcome);
-    let Some(node) = dispatcher.nodes.get(node_id) else {
-        return Err(result_of(RequestOutcome::NotSent));
-    };
-    let request = ReclaimRequest {
-        range_id: range_id.get(),
-        start: rest.start.clone().into(),
-        end: rest.end.clone().into(),
-        version,
-    };
-    let mut rpc = NodeClient::new(node.channel());
-    // A large range may take until the deadline; there is no limit per attempt.
-    match timeout_at(deadline, rpc.reclaim(request)).await {
-        Ok(Ok(response)) => {
-            let mut response = response.into_inner();
-            if let Some(error) = response.error.take() {
-                return Err(result_of(RequestOutcome::Answered(Some(Answer::Error(error)))));
-            }
-            match response.range.as_ref().map(RangeDescriptor::try_from) {
-                Some(Ok(range)) => Ok((range, response)),
-                _ => Err(AttemptResult::Failed(Failure::unexpected_answer().into())),
-            }
+        let range_id = route.descriptor.range_id.get();
+        let request = ReclaimRequest { range_id, start: start.clone(), end: end.clone(), version };
+        let call = |mut rpc: NodeClient<NodeChannel>| async move {
+            let mut response = rpc.reclaim(request).await?.into_inner();
+            Ok((response.error.take(), response.range.take(), response))
+        };
+        // A large range may take until the deadline; there is no limit per attempt.
+        let attempt = call_leader(dispatcher, (&route, &start), &mut execution, deadline, call);
+        if let Some(removed) = attempt.await? {
+            return Ok(removed);
         }
-        Ok(Err(_)) => Err(result_of(RequestOutcome::Lost)),
-        Err(_) => Err(result_of(RequestOutcome::TimedOut)),
     }
 }
 

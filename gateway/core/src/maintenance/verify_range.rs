@@ -2,21 +2,16 @@
 //!
 //! It starts the check at the leader, and collects the checksums of all replicas.
 
-use crate::dispatch::{
-    AttemptResult, Dispatcher, Execution, Operation, Retry, RetryReason, interpret,
-};
+use super::call_leader;
+use crate::dispatch::{Dispatcher, Execution};
 use crate::errors::Failure;
-use crate::nodes::RequestOutcome;
-use crate::routing::Route;
-use bytes::Bytes;
+use crate::nodes::NodeChannel;
 use futures::future::BoxFuture;
 use rangedb_host::{SystemRandom, join_few};
-use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{ReplicaChecksumRequest, StartConsistencyCheckRequest};
 use rangedb_proto::v1::{ReplicaChecksum, VerifyRangeResponse};
 use rangedb_types::{Random, RangeDescriptor, RangeId, Replica};
-use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 /// Compares the checksums of all replicas at the same log index.
@@ -64,56 +59,17 @@ async fn start(
         let route = found
             .map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?
             .ok_or_else(|| Failure::NotFound(format!("there is no range {range}")))?;
-        let operation = Operation::get(vec![Bytes::copy_from_slice(&route.descriptor.span.start)]);
-        let retry = match start_once(dispatcher, &route, &operation, check_id, deadline).await {
-            Ok(begun) => return Ok(begun),
-            Err(AttemptResult::Failed(error)) => return Err(error.into()),
-            Err(AttemptResult::Retry(retry)) => retry,
-            Err(
-                AttemptResult::Done(_)
-                | AttemptResult::KeyLocked(_)
-                | AttemptResult::AnswerTooLarge(_),
-            ) => {
-                return Err(Failure::unexpected_answer());
-            }
-        };
-        dispatcher.prepare_retry(&operation, &mut execution, retry).await?;
-    }
-}
-
-async fn start_once(
-    dispatcher: &Dispatcher,
-    route: &Arc<Route>,
-    operation: &Operation,
-    check_id: u64,
-    deadline: Instant,
-) -> Result<(RangeDescriptor, u64), AttemptResult> {
-    let range_id = route.descriptor.range_id;
-    let Some(node_id) = route.target() else {
-        return Err(AttemptResult::Retry(Retry::new(RetryReason::NoRoute, range_id)));
-    };
-    let result_of = |outcome| interpret(&dispatcher.routes, route, node_id, operation, outcome);
-    let Some(node) = dispatcher.nodes.get(node_id) else {
-        return Err(result_of(RequestOutcome::NotSent));
-    };
-    let request = StartConsistencyCheckRequest { range_id: range_id.get(), check_id };
-    let mut rpc = NodeClient::new(node.channel());
-    let limit = deadline.min(Instant::now() + dispatcher.attempt_timeout);
-    match timeout_at(limit, rpc.start_consistency_check(request)).await {
-        Ok(Ok(response)) => {
-            let response = response.into_inner();
-            if let Some(error) = response.error {
-                return Err(result_of(RequestOutcome::Answered(Some(Answer::Error(error)))));
-            }
-            let descriptor = response.range.as_ref().map(RangeDescriptor::try_from);
-            match descriptor {
-                Some(Ok(descriptor)) => Ok((descriptor, response.index)),
-                _ => Err(AttemptResult::Failed(Failure::unexpected_answer().into())),
-            }
-        }
         // Starting a check twice is harmless.
-        Ok(Err(_)) => Err(result_of(RequestOutcome::Lost)),
-        Err(_) => Err(result_of(RequestOutcome::TimedOut)),
+        let call = |mut rpc: NodeClient<NodeChannel>| async move {
+            let request = StartConsistencyCheckRequest { range_id: range.get(), check_id };
+            let response = rpc.start_consistency_check(request).await?.into_inner();
+            Ok((response.error, response.range, response.index))
+        };
+        let limit = deadline.min(Instant::now() + dispatcher.attempt_timeout);
+        let first = (&route, &route.descriptor.span.start[..]);
+        if let Some(begun) = call_leader(dispatcher, first, &mut execution, limit, call).await? {
+            return Ok(begun);
+        }
     }
 }
 
@@ -123,10 +79,7 @@ impl ConsistencyCheck<'_> {
         let row = ReplicaChecksum {
             node_id: replica.node_id.get(),
             replica_id: replica.replica_id.get(),
-            applied_index: 0,
-            checksum: 0,
-            entries: 0,
-            error: String::new(),
+            ..ReplicaChecksum::default()
         };
         let failed = |error: String| ReplicaChecksum { error, ..row.clone() };
         let Some(node) = self.dispatcher.nodes.get(replica.node_id) else {

@@ -19,7 +19,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
 use rangedb_service::budget::halfway;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
-use rangedb_types::{FeatureLevel, RangeDescriptor, Timestamp, reaches};
+use rangedb_types::{FeatureLevel, RangeDescriptor, Span, Timestamp, reaches};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -56,6 +56,14 @@ pub struct RangeQuery {
     /// The pages have no entries, only their number.
     pub count_only: bool,
     pub page_bytes: u64,
+}
+
+impl RangeQuery {
+    /// All keys of a span with their values, in ascending order.
+    pub fn of_span(Span { start, end }: Span<Bytes>, page_bytes: u64) -> Self {
+        let (reverse, keys_only, count_only) = (false, false, false);
+        Self { start, end, limit: None, reverse, keys_only, count_only, page_bytes }
+    }
 }
 
 /// The time limit of pages.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 /// The minimum pause between two reads of a feed that already knows of further changes. The pause lets frequent changes
 /// accumulate, so that one read returns many.
@@ -62,14 +62,6 @@ struct Subscription {
 /// A watch's connection to a feed, and the version above which the feed delivers changes to it.
 pub(super) type Subscribed = (Arc<Subscriber>, Timestamp);
 
-/// Why there is no subscription.
-pub(super) enum SubscribeError {
-    /// The feed has ended, so the watch must subscribe to a new one.
-    Ended,
-    /// The range of the feed cannot be read at present.
-    TimedOut,
-}
-
 impl FeedHandle {
     /// Asks the feed to read all changes up to `version`.
     pub(super) fn want(&self, version: Timestamp) {
@@ -78,20 +70,16 @@ impl FeedHandle {
         }
     }
 
+    /// `None` if the feed has ended, so the watch must subscribe to a new one.
     pub(super) async fn subscribe(
         &self,
         span: Span,
         previous_values: bool,
         wake: Arc<Notify>,
-        deadline: Instant,
-    ) -> Result<Subscribed, SubscribeError> {
+    ) -> Option<Subscribed> {
         let (reply, subscribed) = oneshot::channel();
-        let subscription = Subscription { span, previous_values, wake, reply };
-        let subscribing = async {
-            self.subscriptions.send(subscription).await.map_err(|_| SubscribeError::Ended)?;
-            subscribed.await.map_err(|_| SubscribeError::Ended)
-        };
-        timeout_at(deadline, subscribing).await.map_err(|_| SubscribeError::TimedOut)?
+        self.subscriptions.send(Subscription { span, previous_values, wake, reply }).await.ok()?;
+        subscribed.await.ok()
     }
 }
 

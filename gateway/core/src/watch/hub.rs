@@ -2,7 +2,7 @@
 //!
 //! Invariant: a watch joins a feed of exactly the ranges that it overlaps, so that no other range can delay it.
 
-use super::feed::{Feed, FeedHandle, SubscribeError, Subscribed};
+use super::feed::{Feed, FeedHandle, Subscribed};
 use super::notifier::Notifier;
 use super::subscriber::QueueMemory;
 use crate::dispatch::Dispatcher;
@@ -17,7 +17,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of watches that read past changes at the same time. Watches take turns page by page.
 const CATCH_UPS_MAX: usize = 8;
@@ -63,14 +63,15 @@ impl Hub {
         loop {
             let feed =
                 self.feed_of(self.ranges_of(span, deadline).await?, now.take(), deadline).await?;
-            match feed.subscribe(span.clone(), previous_values, Arc::clone(wake), deadline).await {
-                Ok(subscribed) => return Ok((feed, subscribed)),
-                Err(SubscribeError::Ended) => {
+            let subscribing = feed.subscribe(span.clone(), previous_values, Arc::clone(wake));
+            match timeout_at(deadline, subscribing).await {
+                Ok(Some(subscribed)) => return Ok((feed, subscribed)),
+                Ok(None) => {
                     // A feed that ends normally has removed itself already. Remove any other ended feed, or this loop
                     // would find it again.
                     self.remove(&feed, || true);
                 }
-                Err(SubscribeError::TimedOut) => {
+                Err(_) => {
                     let why = "its changes cannot be read at present".to_owned();
                     return Err(Failure::RangeUnavailable { range_id: RangeId(0), why });
                 }
@@ -105,7 +106,7 @@ impl Hub {
         }
         let after = match now {
             Some(now) => now,
-            None => self.now(deadline).await?,
+            None => self.dispatcher.timestamp(deadline).await?,
         };
         let mut feeds = self.feeds.lock();
         if let Some(feed) = feeds.get(&span) {
@@ -133,10 +134,5 @@ impl Hub {
             metrics::WATCH_FEEDS.dec();
         }
         true
-    }
-
-    /// The present time of the oracle.
-    pub(super) async fn now(&self, deadline: Instant) -> Result<Timestamp, Failure> {
-        self.dispatcher.timestamp(deadline).await
     }
 }

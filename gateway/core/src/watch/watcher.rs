@@ -100,7 +100,7 @@ impl Watcher {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Self, Failure>> {
         Box::pin(async move {
-            let now = hub.now(deadline).await?;
+            let now = hub.dispatcher.timestamp(deadline).await?;
             check_same_cluster(hub, &options, now)?;
             let version = if options.after.is_zero() { now } else { options.after };
             if version > now {

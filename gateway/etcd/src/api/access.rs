@@ -20,6 +20,7 @@ use tonic::Status;
 pub type Handler<'a> = Box<dyn FnOnce(Request) -> BoxFuture<'a, Response> + Send + 'a>;
 
 /// The admission and the logins of a gateway.
+#[tonic::async_trait]
 pub trait AccessControl: Send + Sync {
     /// Recognises the caller, reserves memory for the call, and passes it to `handler`; or refuses it. Calls of
     /// `open_paths` need no identity, and `method` decides in which queue a call waits.
@@ -43,33 +44,33 @@ pub trait AccessControl: Send + Sync {
     fn store_users(&self) -> Result<Arc<StorePrincipals>, Failure>;
 
     /// Has placement make a change, and waits until this gateway knows it.
-    fn change_users(
+    async fn change_users(
         &self,
         author: Author,
         change: StoreChange,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), Failure>>;
+    ) -> Result<(), Failure>;
 
     /// From feature level 6 on, also returns the hash that etcd can check.
-    fn hash_password(
+    async fn hash_password(
         &self,
         password: String,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(Secret, Option<Secret>), Failure>>;
+    ) -> Result<(Secret, Option<Secret>), Failure>;
 
     /// A token, if the store has a user with this name and password.
-    fn log_in_to_store<'a>(
-        &'a self,
+    async fn log_in_to_store(
+        &self,
         request: &Extensions,
-        name_and_password: (&'a str, &'a str),
+        name_and_password: (&str, &str),
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Option<String>, Failure>>;
+    ) -> Result<Option<String>, Failure>;
 
     /// Logs a user of the cluster in.
-    fn log_in(
+    async fn log_in(
         &self,
         request: tonic::Request<LoginRequest>,
-    ) -> BoxFuture<'_, Result<tonic::Response<LoginResponse>, Status>>;
+    ) -> Result<tonic::Response<LoginResponse>, Status>;
 
     /// Checks the API key in the headers, and audits the result as a login of `name`.
     fn log_in_with_api_key(&self, name: &str, headers: &HeaderMap) -> Result<(), Failure>;
@@ -79,6 +80,7 @@ pub trait AccessControl: Send + Sync {
 }
 
 /// A caller with its rate limit and its lines in the audit log.
+#[tonic::async_trait]
 pub trait Client: Caller {
     /// `None` for a user or an API key of the cluster.
     fn store_user(&self) -> Option<String>;
@@ -93,9 +95,5 @@ pub trait Client: Caller {
     fn charge(&self, units: u32) -> Result<(), Failure>;
 
     /// Audits a change before it is made. After a failure it must not be made.
-    fn record_change(
-        &self,
-        call: &'static str,
-        target: String,
-    ) -> BoxFuture<'_, Result<(), Failure>>;
+    async fn record_change(&self, call: &'static str, target: String) -> Result<(), Failure>;
 }

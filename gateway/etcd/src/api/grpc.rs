@@ -1,7 +1,7 @@
 //! etcd's calls over gRPC: headers and trailers.
 
 use super::calls::{Answer, Exchange};
-use super::{Admission, Port, chunks_of};
+use super::{Port, chunks_of};
 use crate::Error;
 use crate::encoding::{Chunks, Method, read_messages, refusal};
 use axum::body::Body;
@@ -36,8 +36,7 @@ pub async fn serve(port: Arc<Port>, request: Request) -> Response {
     let protocol = Protocol::Grpc { message_bytes_max: port.message_bytes_max };
     let method = Method::of_grpc_path(request.uri().path());
     let handler = Box::new(|request| call(&port, method, request).boxed());
-    let admission = Admission { protocol, open_paths: &OPEN_PATHS, method };
-    port.admit(admission, request, handler).await.unwrap_or_else(refuse)
+    port.admit(protocol, &OPEN_PATHS, method, request, handler).await.unwrap_or_else(refuse)
 }
 
 async fn call(port: &Arc<Port>, method: Option<Method>, request: Request) -> Response {

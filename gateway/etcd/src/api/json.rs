@@ -3,7 +3,7 @@
 //! The whole body is received before a call begins, so the requests of a stream are those in its body.
 
 use super::calls::{Answer, Exchange, REQUEST_STEP_BYTES};
-use super::{Admission, Port, chunks_of};
+use super::{Port, chunks_of};
 use crate::encoding::{Chunks, Method, PREFIX_BYTES, read_body, refusal, tree_bytes};
 use crate::{Call, Error};
 use axum::body::Body;
@@ -47,9 +47,7 @@ pub async fn serve(State(port): State<Arc<Port>>, request: Request) -> Response 
         answer.unwrap_or_else(|error| fail_call(method, &error))
     };
     let handler = Box::new(|request| call(&port, method, request).map(or_failure).boxed());
-    let admission =
-        Admission { protocol: Protocol::Http, open_paths: &OPEN_PATHS, method: Some(method) };
-    or_failure(port.admit(admission, request, handler).await)
+    or_failure(port.admit(Protocol::Http, &OPEN_PATHS, Some(method), request, handler).await)
 }
 
 /// Like the health checks of the gateway, these need no identity and no memory.

@@ -6,10 +6,11 @@ use crate::backend::NativeBackend;
 use crate::stores::{CLOSED_ADVICE, Stores};
 use crate::{Call, Limits, Store};
 use bytes::Bytes;
+use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::Tasks;
 use rangedb_host::net::Listener;
-use rangedb_proto::v1::EtcdGateway;
+use rangedb_proto::v1::{CreateEtcdStoreRequest, EtcdGateway};
 use rangedb_service::grpc::{self, PortFiles, ProcessKind, Security};
 use rangedb_service::net::bind_for;
 use rangedb_service::server::PortsError;
@@ -101,8 +102,7 @@ impl EtcdListener {
         let store = Arc::new(store);
         background.run(Arc::clone(&store).reap_leases());
         if settings.create_store {
-            let stores = Stores::new(Arc::clone(dispatcher));
-            background.run(create_store(stores, Arc::clone(&store), prefix.clone(), creation));
+            background.run(create_store(Arc::clone(dispatcher), Arc::clone(&store), creation));
         }
         tracing::info!(%address, url, store = %String::from_utf8_lossy(prefix), "etcd port listens");
         let own = EtcdGateway { address: parts.address.clone(), url };
@@ -149,10 +149,12 @@ fn advertised_url(settings: &PortSettings, listening: SocketAddr) -> String {
 }
 
 /// Ends at the first success, so that an administrator can remove the store and import another.
-async fn create_store(stores: Stores, store: Arc<Store>, prefix: Bytes, health: Health) {
+async fn create_store(dispatcher: Arc<Dispatcher>, store: Arc<Store>, health: Health) {
+    let prefix = store.keys().prefix();
     loop {
         let deadline = Instant::now() + CREATION_TIMEOUT;
-        let why = match stores.create_if_missing(prefix.clone(), deadline).await {
+        let request = CreateEtcdStoreRequest { prefix: prefix.clone(), ..Default::default() };
+        let why = match Stores(&dispatcher).create(request, deadline).await {
             Ok(created) => match store.revisions(&Call::new(None, deadline)).await {
                 Ok(_) if created.awaits_users => {
                     tracing::warn!(store = %prefix.escape_ascii(), "the etcd store {CLOSED_ADVICE}");

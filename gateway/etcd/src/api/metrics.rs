@@ -8,6 +8,7 @@ use crate::open_call::SILENCE_MAX;
 use prometheus::core::Collector as _;
 use prometheus::proto::{LabelPair, Metric, MetricFamily};
 use prometheus::{IntGauge, TextEncoder};
+use rangedb_service::process_metrics;
 
 const HAS_LEADER: &str = "1 while the gateway hears from a leader of placement.";
 const SIZE: &str = "Estimated size of one replica of each range of the store.";
@@ -21,7 +22,8 @@ impl Port {
             gauges.push(("etcd_mvcc_db_total_size_in_bytes", SIZE, size));
             gauges.push(("etcd_mvcc_db_total_size_in_use_in_bytes", SIZE, size));
         }
-        let mut families: Vec<_> = prometheus::gather().into_iter().filter_map(translate).collect();
+        let mut families: Vec<_> =
+            process_metrics::gather().into_iter().filter_map(translate).collect();
         for (name, help, value) in gauges {
             let gauge = IntGauge::new(name, help)?;
             gauge.set(value);

@@ -79,14 +79,6 @@ struct Port {
     message_bytes_max: usize,
 }
 
-/// What the admission of a request needs to know from its transport.
-struct Admission {
-    protocol: Protocol,
-    /// Paths of calls that need no identity.
-    open_paths: &'static [&'static str],
-    method: Option<Method>,
-}
-
 impl EtcdPort {
     fn new(
         parts: EtcdParts,
@@ -138,7 +130,9 @@ impl Port {
     /// first wait for a gateway that is starting. `method` is `None` for a path that is no call of etcd.
     async fn admit<'a>(
         &'a self,
-        Admission { protocol, open_paths, method }: Admission,
+        protocol: Protocol,
+        open_paths: &'static [&'static str],
+        method: Option<Method>,
         mut request: Request,
         handler: Handler<'a>,
     ) -> Result<Response, Error> {

@@ -11,7 +11,6 @@ use crate::error::Error;
 use crate::keys::KeySpan;
 use crate::revision::Revisions;
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
 use rangedb_service::calls::{CallMemory, CallReservation};
@@ -149,68 +148,60 @@ pub type ChangeStream = BoxStream<'static, Result<ChangeBatch, Error>>;
 
 /// Timestamps, reads and commits. Each ends by the deadline of its call, and checks no permission. Reads leave the
 /// memory of their results reserved in the call, and fail with `VersionTooOld` below the safe point.
+#[tonic::async_trait]
 pub trait Backend: Send + Sync {
     /// A number that changes when the store is created again or restored. Cheap.
     /// Fails while the store does not exist, is closed, or is not known yet.
     fn store_id(&self) -> Result<u64, Error>;
 
     /// A new timestamp of the oracle.
-    fn timestamp<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>>;
+    async fn timestamp(&self, call: &Call) -> Result<Timestamp, Error>;
 
     /// As [`Self::timestamp`], for the snapshot of a commit. If possible, other writers wait until the guard is dropped.
-    fn reserve<'a>(
-        &'a self,
-        call: &'a Call,
+    async fn reserve(
+        &self,
+        call: &Call,
         plan: ReservationPlan,
-    ) -> BoxFuture<'a, Result<(Timestamp, ReservationGuard), Error>>;
+    ) -> Result<(Timestamp, ReservationGuard), Error>;
 
     /// The newest timestamp that this gateway has got from the oracle; zero before the first.
     fn newest_timestamp(&self) -> Timestamp;
 
     /// The records of the keys, in their order. A `version` of zero reads the latest state.
-    fn get<'a>(
-        &'a self,
-        call: &'a Call,
-        keys: &'a [Bytes],
+    async fn get(
+        &self,
+        call: &Call,
+        keys: &[Bytes],
         version: Timestamp,
-    ) -> BoxFuture<'a, Result<Vec<Option<Record>>, Error>>;
+    ) -> Result<Vec<Option<Record>>, Error>;
 
-    fn scan<'a>(&'a self, call: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>>;
+    async fn scan(&self, call: &Call, scan: Scan) -> Result<Vec<Record>, Error>;
 
     /// The first records of a span that is not empty, up to about 1 MiB of them. None only if the span has none.
-    fn first_page<'a>(
-        &'a self,
-        call: &'a Call,
+    async fn first_page(
+        &self,
+        call: &Call,
         span: KeySpan,
         version: Timestamp,
-    ) -> BoxFuture<'a, Result<Vec<Record>, Error>>;
+    ) -> Result<Vec<Record>, Error>;
 
     /// The number of keys in a span that is not empty.
-    fn count<'a>(
-        &'a self,
-        call: &'a Call,
-        span: KeySpan,
-        version: Timestamp,
-    ) -> BoxFuture<'a, Result<u64, Error>>;
+    async fn count(&self, call: &Call, span: KeySpan, version: Timestamp) -> Result<u64, Error>;
 
     /// Makes one attempt to commit at the version of a revision, and returns that version. After `Timeout` the outcome
     /// is unknown; after `Conflict` and all other errors nothing was written.
-    fn commit<'a>(
-        &'a self,
-        call: &'a Call,
-        commit: Commit,
-    ) -> BoxFuture<'a, Result<Timestamp, Error>>;
+    async fn commit(&self, call: &Call, commit: Commit) -> Result<Timestamp, Error>;
 
     /// True if [`Self::write_if`] may be called.
     fn has_conditional_writes(&self) -> bool;
 
     /// Writes at the version of a revision, and returns that version. After `Timeout` the outcome is unknown; after
     /// `None` and all other errors nothing was written or will be.
-    fn write_if<'a>(
-        &'a self,
-        call: &'a Call,
+    async fn write_if(
+        &self,
+        call: &Call,
         write: ConditionalWrite,
-    ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>>;
+    ) -> Result<Option<Timestamp>, Error>;
 
     /// The changes of a span, which are read while the stream is polled.
     fn follow(&self, follow: Follow) -> ChangeStream;

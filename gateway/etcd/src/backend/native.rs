@@ -5,7 +5,6 @@ use crate::{
     Record, Scan,
 };
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use rangedb_gateway_core::dispatch::{
     Dispatcher, Execution, Operation, ReadOptions, first_attempt,
 };
@@ -99,11 +98,53 @@ impl NativeBackend {
         let dispatcher = Arc::clone(&self.dispatcher);
         RangeReader::new(dispatcher, query, self.at(version), PageDeadline::Until(call.deadline))
     }
+}
 
-    async fn read_span(&self, call: &Call, scan: Scan) -> Result<Vec<Record>, Error> {
+#[tonic::async_trait]
+impl Backend for NativeBackend {
+    fn store_id(&self) -> Result<u64, Error> {
+        let store = self.dispatcher.cluster.closed.store(&self.prefix)?;
+        store.map(|store| store.id).ok_or(Error::NoStore)
+    }
+
+    async fn timestamp(&self, call: &Call) -> Result<Timestamp, Error> {
+        self.dispatcher.timestamp(call.deadline).await.map_err(Error::from)
+    }
+
+    async fn reserve(
+        &self,
+        call: &Call,
+        plan: ReservationPlan,
+    ) -> Result<(Timestamp, ReservationGuard), Error> {
+        Ok(begin_attempt(&self.dispatcher, Some(plan), call.deadline).await?)
+    }
+
+    fn newest_timestamp(&self) -> Timestamp {
+        self.dispatcher.timestamps.latest_seen()
+    }
+
+    async fn get(
+        &self,
+        call: &Call,
+        keys: &[Bytes],
+        version: Timestamp,
+    ) -> Result<Vec<Option<Record>>, Error> {
+        let values = match keys {
+            [key] => self.get_one(call, key, version).await,
+            keys => Box::pin(self.get_many(call, keys, version)).await,
+        }?;
+        let records = keys.iter().zip(values).map(|(key, it)| {
+            let version = Timestamp(it.version);
+            it.found.then(|| Record { key: key.clone(), value: it.value, version })
+        });
+        Ok(records.collect())
+    }
+
+    async fn scan(&self, call: &Call, scan: Scan) -> Result<Vec<Record>, Error> {
         let Scan { span, version, limit, reverse, value_bytes_max } = scan;
         let keys_only = value_bytes_max == Some(0);
-        let query = RangeQuery { limit, reverse, keys_only, ..query(span) };
+        let query =
+            RangeQuery { limit, reverse, keys_only, ..RangeQuery::of_span(span, PAGE_BYTES) };
         let expected_bytes = limit.unwrap_or(0).saturating_mul(EXPECTED_RECORD_BYTES);
         let begin = || self.reader(call, query.clone(), version).with_first_page(expected_bytes);
         let (memory, before) = (&self.dispatcher.memory, call.held_bytes());
@@ -127,7 +168,27 @@ impl NativeBackend {
         Ok(records)
     }
 
-    async fn commit_once(&self, call: &Call, commit: Commit) -> Result<Timestamp, Error> {
+    async fn first_page(
+        &self,
+        call: &Call,
+        span: KeySpan,
+        version: Timestamp,
+    ) -> Result<Vec<Record>, Error> {
+        let query = RangeQuery::of_span(span, PAGE_BYTES);
+        let mut reader = self.reader(call, query, version).with_first_page(PAGE_BYTES);
+        let (page, reservation) = reader.next_page().await?.unwrap_or_default();
+        call.hold(reservation);
+        Ok(page.entries.into_iter().map(|it| record(it, None)).collect())
+    }
+
+    async fn count(&self, call: &Call, span: KeySpan, version: Timestamp) -> Result<u64, Error> {
+        let all = RangeQuery::of_span(span, PAGE_BYTES);
+        let query = RangeQuery { keys_only: true, count_only: true, ..all };
+        let page = self.reader(call, query, version).next_page().await?;
+        Ok(page.map_or(0, |(page, _)| page.count))
+    }
+
+    async fn commit(&self, call: &Call, commit: Commit) -> Result<Timestamp, Error> {
         let Commit { snapshot, writes, read_keys: mut keys, read_spans } = commit;
         let writes = to_writes(writes)?;
         keys.sort_unstable();
@@ -153,115 +214,29 @@ impl NativeBackend {
         self.dispatcher.timestamps.observe(version);
         Ok(version)
     }
-}
-
-impl Backend for NativeBackend {
-    fn store_id(&self) -> Result<u64, Error> {
-        let store = self.dispatcher.cluster.closed.store(&self.prefix)?;
-        store.map(|store| store.id).ok_or(Error::NoStore)
-    }
-
-    fn timestamp<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>> {
-        Box::pin(async move { self.dispatcher.timestamp(call.deadline).await.map_err(Error::from) })
-    }
-
-    fn reserve<'a>(
-        &'a self,
-        call: &'a Call,
-        plan: ReservationPlan,
-    ) -> BoxFuture<'a, Result<(Timestamp, ReservationGuard), Error>> {
-        Box::pin(
-            async move { Ok(begin_attempt(&self.dispatcher, Some(plan), call.deadline).await?) },
-        )
-    }
-
-    fn newest_timestamp(&self) -> Timestamp {
-        self.dispatcher.timestamps.latest_seen()
-    }
-
-    fn get<'a>(
-        &'a self,
-        call: &'a Call,
-        keys: &'a [Bytes],
-        version: Timestamp,
-    ) -> BoxFuture<'a, Result<Vec<Option<Record>>, Error>> {
-        Box::pin(async move {
-            let values = match keys {
-                [key] => self.get_one(call, key, version).await,
-                keys => Box::pin(self.get_many(call, keys, version)).await,
-            };
-            let values = values?;
-            let records = keys.iter().zip(values).map(|(key, it)| {
-                let version = Timestamp(it.version);
-                it.found.then(|| Record { key: key.clone(), value: it.value, version })
-            });
-            Ok(records.collect())
-        })
-    }
-
-    fn scan<'a>(&'a self, call: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
-        Box::pin(self.read_span(call, scan))
-    }
-
-    fn first_page<'a>(
-        &'a self,
-        call: &'a Call,
-        span: KeySpan,
-        version: Timestamp,
-    ) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
-        Box::pin(async move {
-            let mut reader = self.reader(call, query(span), version).with_first_page(PAGE_BYTES);
-            let (page, reservation) = reader.next_page().await?.unwrap_or_default();
-            call.hold(reservation);
-            Ok(page.entries.into_iter().map(|it| record(it, None)).collect())
-        })
-    }
-
-    fn count<'a>(
-        &'a self,
-        call: &'a Call,
-        span: KeySpan,
-        version: Timestamp,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        let query = RangeQuery { keys_only: true, count_only: true, ..query(span) };
-        Box::pin(async move {
-            let page = self.reader(call, query, version).next_page().await?;
-            Ok(page.map_or(0, |(page, _)| page.count))
-        })
-    }
-
-    fn commit<'a>(
-        &'a self,
-        call: &'a Call,
-        commit: Commit,
-    ) -> BoxFuture<'a, Result<Timestamp, Error>> {
-        Box::pin(self.commit_once(call, commit))
-    }
 
     fn has_conditional_writes(&self) -> bool {
         self.placement_silence() < PLACEMENT_SILENCE_MAX
     }
 
-    fn write_if<'a>(
-        &'a self,
-        call: &'a Call,
+    async fn write_if(
+        &self,
+        call: &Call,
         write: ConditionalWrite,
-    ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>> {
-        Box::pin(async move {
-            let execution = Execution::new(Instant::now(), call.budget(), false);
-            let answered = self.dispatcher.execute(&to_operation(write), execution).await;
-            let version = match answered.map(|it| it.answer) {
-                Ok(Answer::Write(written)) => Timestamp(written.version),
-                Ok(_) => return Err(Failure::unexpected_answer().into()),
-                // Before a node refuses a retry in these ways, it fences off the earlier attempts.
-                Err(Failure::ConditionFailed { .. } | Failure::Fenced { .. }) => return Ok(None),
-                // The condition was not checked, and a creation of a key that exists needs no space.
-                Err(Failure::StorageFull { .. }) => return Ok(None),
-                Err(failure) => return Err(failure.into()),
-            };
-            self.dispatcher.timestamps.observe(version);
-            Ok(Some(version))
-        })
+    ) -> Result<Option<Timestamp>, Error> {
+        let execution = Execution::new(Instant::now(), call.budget(), false);
+        let answered = self.dispatcher.execute(&to_operation(write), execution).await;
+        let version = match answered.map(|it| it.answer) {
+            Ok(Answer::Write(written)) => Timestamp(written.version),
+            Ok(_) => return Err(Failure::unexpected_answer().into()),
+            // Before a node refuses a retry in these ways, it fences off the earlier attempts.
+            Err(Failure::ConditionFailed { .. } | Failure::Fenced { .. }) => return Ok(None),
+            // The condition was not checked, and a creation of a key that exists needs no space.
+            Err(Failure::StorageFull { .. }) => return Ok(None),
+            Err(failure) => return Err(failure.into()),
+        };
+        self.dispatcher.timestamps.observe(version);
+        Ok(Some(version))
     }
 
     fn follow(&self, follow: Follow) -> ChangeStream {
@@ -292,18 +267,6 @@ fn to_operation(ConditionalWrite { write, expected, seen }: ConditionalWrite) ->
             Operation::Put(NodePut { key, value, condition, ..NodePut::default() }, identity)
         }
         None => Operation::Delete(NodeDelete { key, condition, identity: None }, identity),
-    }
-}
-
-fn query(KeySpan { start, end }: KeySpan) -> RangeQuery {
-    RangeQuery {
-        start,
-        end,
-        limit: None,
-        reverse: false,
-        keys_only: false,
-        count_only: false,
-        page_bytes: PAGE_BYTES,
     }
 }
 

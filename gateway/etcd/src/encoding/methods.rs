@@ -3,52 +3,6 @@
 use crate::error::Error;
 use tonic::Code;
 
-/// A call that is offered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Method {
-    Range,
-    Put,
-    DeleteRange,
-    Txn,
-    Compact,
-    Watch,
-    LeaseGrant,
-    LeaseRevoke,
-    LeaseKeepAlive,
-    LeaseTimeToLive,
-    LeaseLeases,
-    Lock,
-    Unlock,
-    Campaign,
-    Proclaim,
-    Leader,
-    Observe,
-    Resign,
-    MemberList,
-    Status,
-    Alarm,
-    HashKV,
-    Defragment,
-    Snapshot,
-    Authenticate,
-    AuthStatus,
-    AuthEnable,
-    AuthDisable,
-    UserAdd,
-    UserGet,
-    UserList,
-    UserDelete,
-    UserChangePassword,
-    UserGrantRole,
-    UserRevokeRole,
-    RoleAdd,
-    RoleGet,
-    RoleList,
-    RoleDelete,
-    RoleGrantPermission,
-    RoleRevokePermission,
-}
-
 /// The names of a call.
 #[derive(Debug)]
 pub struct Route {
@@ -62,20 +16,25 @@ pub struct Route {
     pub audited_name: &'static str,
 }
 
+/// Declares [`Method`] and [`ROUTES`].
 macro_rules! routes {
     ($($service:literal $method:ident $json_path:literal $label:literal;)*) => {
-        [$(Route {
+        /// A call that is offered.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Method { $($method),* }
+
+        /// In the order of [`Method`].
+        pub static ROUTES: &[Route] = &[$(Route {
             method: Method::$method,
             grpc_path: concat!("/", $service, "/", stringify!($method)),
             json_path: $json_path,
             label: concat!("etcd_", $label),
             audited_name: concat!("etcd.", stringify!($method)),
-        }),*]
+        }),*];
     };
 }
 
-/// In the order of [`Method`].
-pub static ROUTES: [Route; 41] = routes! {
+routes! {
     "etcdserverpb.KV" Range "kv/range" "range";
     "etcdserverpb.KV" Put "kv/put" "put";
     "etcdserverpb.KV" DeleteRange "kv/deleterange" "delete_range";
@@ -117,7 +76,7 @@ pub static ROUTES: [Route; 41] = routes! {
     "etcdserverpb.Auth" RoleDelete "auth/role/delete" "role_delete";
     "etcdserverpb.Auth" RoleGrantPermission "auth/role/grant" "role_grant_permission";
     "etcdserverpb.Auth" RoleRevokePermission "auth/role/revoke" "role_revoke_permission";
-};
+}
 
 impl Method {
     pub fn of_grpc_path(path: &str) -> Option<Self> {

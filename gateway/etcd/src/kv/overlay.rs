@@ -150,7 +150,7 @@ impl<'a> Overlay<'a> {
 }
 
 /// Numbers the marked ones among some positions, from 0: a binary indexed tree (Fenwick, 1994). Element `n - 1` counts
-/// the marks of the last `lowest_bit(n)` positions before `n`.
+/// the marks of the last `n.isolate_lowest_one()` positions before `n`.
 struct Ranks(Vec<usize>);
 
 impl Ranks {
@@ -158,7 +158,7 @@ impl Ranks {
         let mut counts: Vec<usize> = marks.map(usize::from).collect();
         for end in 1..=counts.len() {
             let count = counts[end - 1];
-            if let Some(parent) = counts.get_mut(end + lowest_bit(end) - 1) {
+            if let Some(parent) = counts.get_mut(end + end.isolate_lowest_one() - 1) {
                 *parent += count;
             }
         }
@@ -170,7 +170,7 @@ impl Ranks {
         let mut end = position + 1;
         while let Some(count) = self.0.get_mut(end - 1) {
             *count = count.checked_add_signed(change).expect("only a mark that is set is removed");
-            end += lowest_bit(end);
+            end += end.isolate_lowest_one();
         }
     }
 
@@ -179,7 +179,7 @@ impl Ranks {
         let mut rank = 0;
         while position > 0 {
             rank += self.0[position - 1];
-            position -= lowest_bit(position);
+            position -= position.isolate_lowest_one();
         }
         rank
     }
@@ -196,8 +196,4 @@ impl Ranks {
         }
         position
     }
-}
-
-const fn lowest_bit(number: usize) -> usize {
-    number.isolate_lowest_one()
 }

@@ -9,7 +9,6 @@ pub mod registry;
 
 use crate::{Keys, Metadata, Revisions};
 use bytes::Bytes;
-use rangedb_gateway_core::cluster::Cluster;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, first_attempt};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader};
@@ -52,11 +51,7 @@ struct Creation {
 }
 
 /// Creates and removes stores.
-#[derive(Clone)]
-pub struct Stores {
-    dispatcher: Arc<Dispatcher>,
-    cluster: Arc<Cluster>,
-}
+pub struct Stores<'a>(pub &'a Arc<Dispatcher>);
 
 const fn refused(message: String) -> Failure {
     Failure::ChangeRefused { code: Code::FailedPrecondition, message }
@@ -67,21 +62,7 @@ const fn is_race(failure: &Failure) -> bool {
     failure.is_conflict() || matches!(failure, Failure::Unknown(_))
 }
 
-impl Stores {
-    pub fn new(dispatcher: Arc<Dispatcher>) -> Self {
-        Self { cluster: Arc::clone(&dispatcher.cluster), dispatcher }
-    }
-
-    /// Creates a store with the default retention, unless it exists.
-    pub async fn create_if_missing(
-        &self,
-        prefix: Bytes,
-        deadline: Instant,
-    ) -> Result<EtcdStore, Failure> {
-        let request = CreateEtcdStoreRequest { prefix, ..Default::default() };
-        self.create(request, deadline).await
-    }
-
+impl Stores<'_> {
     /// Creates a store, or changes the retention of one. Several gateways may do so at the same time. Fails with
     /// `ChangeRefused` if the prefix has other keys, or placement refuses it.
     pub async fn create(
@@ -96,7 +77,7 @@ impl Stores {
         loop {
             match self.try_create(&request, &mut creation, deadline).await {
                 Ok(store) => {
-                    self.cluster.closed.wait_for_store(&request.prefix, true, deadline).await;
+                    self.0.cluster.closed.wait_for_store(&request.prefix, true, deadline).await;
                     return Ok(store);
                 }
                 Err(failure)
@@ -108,7 +89,7 @@ impl Stores {
                 Err(failure @ Failure::ChangeRefused { .. })
                     if creation.is_added && !was_listed =>
                 {
-                    registry::remove(&self.cluster.placement, request.prefix, deadline).await?;
+                    registry::remove(&self.0.cluster.placement, request.prefix, deadline).await?;
                     return Err(failure);
                 }
                 Err(failure) => return Err(failure),
@@ -125,8 +106,8 @@ impl Stores {
         let CreateEtcdStoreRequest { prefix, retention_ms, imported_revision, open, .. } =
             request.clone();
         // The keys of a running restore are not complete.
-        self.cluster.closed.store(&prefix)?;
-        let (dispatcher, keys) = (&self.dispatcher, Keys::new(prefix.clone()));
+        self.0.cluster.closed.store(&prefix)?;
+        let (dispatcher, keys) = (self.0, Keys::new(prefix.clone()));
         let now = dispatcher.timestamp(deadline).await?;
         let revision_max = Revisions::imported_max(now);
         if !(0..=revision_max).contains(&imported_revision) {
@@ -146,7 +127,7 @@ impl Stores {
             close,
             open,
         };
-        let store = registry::add(&self.cluster.placement, &entry, deadline).await?;
+        let store = registry::add(&self.0.cluster.placement, &entry, deadline).await?;
         creation.is_added = true;
         if creation.is_adopted {
             metadata::restart_history(dispatcher, &keys, 1, deadline).await?;
@@ -154,28 +135,19 @@ impl Stores {
             let now = dispatcher.aligned_timestamp(deadline).await?;
             let done = Write { key: keys.import_progress(), write_op: WriteOp::Delete, ttl_ms: 0 };
             let first = metadata::put(&keys, metadata::beginning(imported_revision + 1, now)?);
-            let writes = vec![done, first];
-            commit(
-                dispatcher,
-                CommitPlan::aligned(dispatcher, now, writes, ReadSet::default()),
-                deadline.into(),
-            )
-            .await?;
+            let plan = CommitPlan::aligned(dispatcher, now, vec![done, first], ReadSet::default());
+            commit(dispatcher, plan, deadline.into()).await?;
         } else if contents == Contents::Nothing {
             let empty = ReadSet { keys: Vec::new(), spans: vec![Span::of_prefix(&prefix).into()] };
             let writes = vec![metadata::put(&keys, Metadata::new(now))];
-            commit(
-                dispatcher,
-                CommitPlan::aligned(dispatcher, now, writes, empty),
-                deadline.into(),
-            )
-            .await?;
+            let plan = CommitPlan::aligned(dispatcher, now, writes, empty);
+            commit(dispatcher, plan, deadline.into()).await?;
         }
         Ok(store)
     }
 
     async fn is_listed(&self, prefix: &[u8], deadline: Instant) -> Result<bool, Failure> {
-        Ok(registry::list(&self.cluster.placement, deadline)
+        Ok(registry::list(&self.0.cluster.placement, deadline)
             .await?
             .iter()
             .any(|it| it.prefix == prefix))
@@ -187,23 +159,15 @@ impl Stores {
         version: Timestamp,
         deadline: Instant,
     ) -> Result<Contents, Failure> {
-        let dispatcher = &self.dispatcher;
+        let dispatcher = self.0;
         if metadata::read(dispatcher, keys, version, deadline).await?.is_some() {
             return Ok(Contents::Store);
         }
         if metadata::value(dispatcher, keys.import_progress(), version, deadline).await?.is_some() {
             return Ok(Contents::Import);
         }
-        let Span { start, end } = Span::of_prefix(keys.prefix());
-        let query = RangeQuery {
-            start: start.into(),
-            end: end.into(),
-            limit: Some(1),
-            reverse: false,
-            keys_only: true,
-            count_only: false,
-            page_bytes: 16 << 10,
-        };
+        let all = RangeQuery::of_span(Span::of_prefix(keys.prefix()).into(), 16 << 10);
+        let query = RangeQuery { limit: Some(1), keys_only: true, ..all };
         let at = ReadOptions { version, ..ReadOptions::default() };
         let mut reader =
             RangeReader::new(Arc::clone(dispatcher), query, at, PageDeadline::Until(deadline));
@@ -217,7 +181,7 @@ impl Stores {
 
     /// Deletes the keys of a store, and removes it.
     pub async fn remove(&self, prefix: &Bytes, deadline: Instant) -> Result<(), Failure> {
-        self.cluster.closed.store(prefix)?;
+        self.0.cluster.closed.store(prefix)?;
         if !self.is_listed(prefix, deadline).await? {
             return Err(Failure::NotFound(format!(
                 "there is no etcd store `{}`; `admin etcd list` shows them",
@@ -226,8 +190,8 @@ impl Stores {
         }
         // First, so that the call can be repeated while any keys of the store are left.
         self.delete_keys(prefix, deadline).await?;
-        registry::remove(&self.cluster.placement, prefix.clone(), deadline).await?;
-        self.cluster.closed.wait_for_store(prefix, false, deadline).await;
+        registry::remove(&self.0.cluster.placement, prefix.clone(), deadline).await?;
+        self.0.cluster.closed.wait_for_store(prefix, false, deadline).await;
         // Clients of the etcd API may have written until now.
         sleep(CLOSING_TIME).await;
         if self.is_listed(prefix, deadline).await? {
@@ -242,11 +206,9 @@ impl Stores {
 
     async fn delete_keys(&self, prefix: &[u8], deadline: Instant) -> Result<(), Failure> {
         let request_id = Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes());
-        let identity = first_attempt(request_id, self.dispatcher.timestamp(deadline).await?);
+        let identity = first_attempt(request_id, self.0.timestamp(deadline).await?);
         let Span { start, end } = Span::of_prefix(prefix);
-        delete_range(&self.dispatcher, start.into(), end.into(), identity, deadline.into())
-            .await
-            .map(drop)
+        delete_range(self.0, start.into(), end.into(), identity, deadline.into()).await.map(drop)
     }
 }
 

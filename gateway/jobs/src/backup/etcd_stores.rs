@@ -97,11 +97,12 @@ pub(super) fn numbered_entries<'a>(run: &'a Run, span: &Span, version: Timestamp
 }
 
 fn stored_entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
-    let pages = scan::pages_at(&run.jobs, span, version).and_then(move |page| async move {
-        let bytes = page.iter().map(Entry::size_bytes).sum();
-        run.throttle(bytes).await;
-        Ok(scan::stream_of(page))
-    });
+    let pages =
+        scan::pages(&run.jobs, scan::query(span), version).and_then(move |page| async move {
+            let bytes = page.iter().map(Entry::size_bytes).sum();
+            run.throttle(bytes).await;
+            Ok(scan::stream_of(page))
+        });
     pages.try_flatten().boxed()
 }
 
@@ -211,16 +212,8 @@ pub(super) async fn restart_history(
     Ok(registry::renew_id(&jobs.placement, keys.prefix().clone(), deadline()).await?)
 }
 
-/// [`restart_history`] after a rewind. Returns what the administrator must know about who can read the keys.
-pub(super) async fn finish_rewind(
-    run: &Run,
-    keys: &Keys,
-    to: Timestamp,
-) -> Result<Option<String>, JobError> {
-    Ok(closed_notice(&restart_history(run, keys, (to, to)).await?))
-}
-
-fn closed_notice(store: &EtcdStore) -> Option<String> {
+/// What the administrator must know about who can read the keys.
+pub(super) fn closed_notice(store: &EtcdStore) -> Option<String> {
     let name = store.prefix.escape_ascii();
     store.awaits_users.then(|| format!("the etcd store `{name}` {CLOSED_ADVICE}"))
 }

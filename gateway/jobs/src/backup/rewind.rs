@@ -57,7 +57,8 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     let caches = if has_caches { "; key spaces that evict were left as they are" } else { "" };
     let mut lines = vec![format!("rewound to version {to}: {changed} keys were changed{caches}")];
     for store in &stores {
-        lines.extend(etcd_stores::finish_rewind(run, store, to).await?);
+        let store = etcd_stores::restart_history(run, store, (to, to)).await?;
+        lines.extend(etcd_stores::closed_notice(&store));
     }
     Ok(lines.join("\n"))
 }

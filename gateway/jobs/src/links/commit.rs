@@ -19,16 +19,6 @@ use tokio::time::{Instant, sleep};
 /// The longest pause between two looks at the oracle's time.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The position of a link; `None` if it has committed nothing.
-pub(super) async fn read_position(
-    dispatcher: &Arc<Dispatcher>,
-    link_id: u64,
-    deadline: Instant,
-) -> Result<Option<Bytes>, Failure> {
-    let now = dispatcher.timestamp(deadline).await?;
-    Ok(position_at(dispatcher, link_id, now, deadline).await?.map(|(position, _)| position))
-}
-
 /// The position of a link as of `version`, and the version at which that position was written.
 pub(super) async fn position_at(
     dispatcher: &Dispatcher,
@@ -46,7 +36,7 @@ pub(super) async fn position_at(
 /// Returns how many writes lost against writes of this cluster; not all are counted if an answer was lost.
 ///
 /// Fails with `ConditionFailed` if the position is neither the expected nor the new one. After any error,
-/// [`read_position`] tells whether the chunk was committed.
+/// [`position_at`] tells whether the chunk was committed.
 pub(super) async fn commit_chunk(
     dispatcher: &Arc<Dispatcher>,
     mut chunk: Chunk,

@@ -3,7 +3,7 @@
 use super::error::LinkError;
 use super::registry::Replication;
 use crate::runner::JobError;
-use crate::runner::scan::pages_at;
+use crate::runner::scan::{pages, query};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::Entry;
 use rangedb_types::{Span, Timestamp};
@@ -18,7 +18,8 @@ pub(super) struct StoredKeys {
 impl StoredKeys {
     pub(super) fn new(cluster: &Replication, spans: Vec<Span>, version: Timestamp) -> Self {
         let cluster = cluster.clone();
-        let pages = stream::iter(spans).flat_map(move |span| pages_at(&cluster, &span, version));
+        let pages =
+            stream::iter(spans).flat_map(move |span| pages(&cluster, query(&span), version));
         Self { pages: pages.fuse().boxed(), page: VecDeque::new() }
     }
 

@@ -1,7 +1,7 @@
 //! Reads and replaces the position of a link.
 
 use super::chunk::{Chunk, ChunkContent, TwoWay};
-use super::commit::{commit_chunk, position_at, read_position};
+use super::commit::{commit_chunk, position_at};
 use super::error::LinkError;
 use super::registry::Replication;
 use crate::metrics::LOST_WRITES;
@@ -30,7 +30,9 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub(super) async fn read(cluster: &Replication, link_id: u64) -> Result<Self, LinkError> {
-        let stored = read_position(&cluster.dispatcher, link_id, deadline()).boxed().await?;
+        let (dispatcher, deadline) = (&cluster.dispatcher, deadline());
+        let now = dispatcher.timestamp(deadline).await?;
+        let stored = position_at(dispatcher, link_id, now, deadline).boxed().await?.map(|it| it.0);
         let position = stored.as_deref().map(|json| decode(link_id, json)).transpose()?;
         Ok(Self { cluster: cluster.clone(), link_id, stored, position })
     }

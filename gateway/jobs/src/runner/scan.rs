@@ -22,19 +22,11 @@ const OVERLOAD_PAUSE: Duration = Duration::from_millis(250);
 pub type Entries<'a> = BoxStream<'a, Result<Entry, JobError>>;
 
 pub fn query(span: &Span) -> RangeQuery {
-    RangeQuery {
-        start: span.start.clone().into(),
-        end: span.end.clone().into(),
-        limit: None,
-        reverse: false,
-        keys_only: false,
-        count_only: false,
-        page_bytes: PAGE_BYTES,
-    }
+    RangeQuery::of_span(span.clone().into(), PAGE_BYTES)
 }
 
 /// For jobs, which hold a fixed number of pages. They release the reservations, because they combine several reads.
-fn pages(
+pub fn pages(
     cluster: &LocalCluster,
     query: RangeQuery,
     version: Timestamp,
@@ -61,10 +53,8 @@ pub fn reserved_pages(
         loop {
             match reader.next_page().await {
                 Ok(Some((page, memory))) => {
-                    return Ok(Some((
-                        (page.entries.into_iter().map(put).collect(), memory),
-                        reader,
-                    )));
+                    let entries = page.entries.into_iter().map(put).collect();
+                    return Ok(Some(((entries, memory), reader)));
                 }
                 Ok(None) => return Ok(None),
                 // The reader keeps its position. An error would make the job begin all its unfinished parts again.
@@ -82,15 +72,6 @@ fn put(NodeEntry { key, value, version, expiry_version }: NodeEntry) -> Entry {
 
 pub fn stream_of(entries: Vec<Entry>) -> Entries<'static> {
     stream::iter(entries).map(Ok).boxed()
-}
-
-/// The keys and values of a span at a version, as they are stored.
-pub fn pages_at(
-    cluster: &LocalCluster,
-    span: &Span,
-    version: Timestamp,
-) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
-    pages(cluster, query(span), version)
 }
 
 /// The keys of a span at a version, without their values.

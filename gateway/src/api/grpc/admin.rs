@@ -36,25 +36,14 @@ const LEADERS_TRIED_MAX: u32 = 8;
 
 /// The service for administrators.
 pub struct AdminService {
-    placement: Arc<PlacementClient>,
-    dispatcher: Arc<Dispatcher>,
-    stores: Stores,
-    request_timeout: Duration,
+    pub placement: Arc<PlacementClient>,
+    pub dispatcher: Arc<Dispatcher>,
+    pub request_timeout: Duration,
     /// Cancelled when the gateway stops; ends open watches.
-    stop: CancellationToken,
+    pub stop: CancellationToken,
 }
 
 impl AdminService {
-    pub const fn new(
-        placement: Arc<PlacementClient>,
-        dispatcher: Arc<Dispatcher>,
-        stores: Stores,
-        request_timeout: Duration,
-        stop: CancellationToken,
-    ) -> Self {
-        Self { placement, dispatcher, stores, request_timeout, stop }
-    }
-
     fn deadline(&self, metadata: &MetadataMap) -> Result<Instant, Failure> {
         deadline::for_long_call(metadata, self.request_timeout)
     }
@@ -234,7 +223,7 @@ impl Admin for AdminService {
             deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
         let (caller, request) = request.into_parts();
         caller.record_change("CreateEtcdStore", &format!("{request:?}")).await?;
-        Ok(Response::new(self.stores.create(request, deadline).await?))
+        Ok(Response::new(Stores(&self.dispatcher).create(request, deadline).await?))
     }
 
     async fn remove_etcd_store(
@@ -246,7 +235,7 @@ impl Admin for AdminService {
             deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
         let (caller, RemoveEtcdStoreRequest { prefix }) = request.into_parts();
         caller.record_change("RemoveEtcdStore", &prefix.escape_ascii().to_string()).await?;
-        self.stores.remove(&prefix, deadline).await?;
+        Stores(&self.dispatcher).remove(&prefix, deadline).await?;
         Ok(Response::new(RemoveEtcdStoreResponse {}))
     }
 

@@ -10,13 +10,14 @@ use rangedb_auth::{
 use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::{SystemClock, SystemRandom};
-use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::ChangeAuthRequest;
 use rangedb_proto::v1;
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_types::{FeatureGate, FeatureLevel, Random as _, WallClock as _};
+use std::fmt::Display;
 use std::net::IpAddr;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,10 +25,9 @@ use tonic::{Code, Request, Response, Status};
 
 /// The service for users and administrators.
 pub struct AuthService {
-    auth: Arc<Auth>,
-    placement: Arc<PlacementClient>,
-    pub(crate) levels: FeatureGate,
-    request_timeout: Duration,
+    pub auth: Arc<Auth>,
+    pub levels: FeatureGate,
+    pub request_timeout: Duration,
 }
 
 /// A call that changes records.
@@ -56,11 +56,12 @@ fn login_refused() -> Failure {
     Failure::NotAuthenticated { reason: Reason::Invalid, message }
 }
 
+fn parse<T: FromStr<Err: Display>>(field: &'static str, text: &str) -> Result<T, Failure> {
+    text.parse().map_err(|error: T::Err| Failure::invalid(field, error.to_string()))
+}
+
 fn to_grant(grant: v1::Grant) -> Result<Grant, Failure> {
-    let action = grant.action.parse();
-    let action = action.map_err(|error: rangedb_auth::InvalidAction| {
-        Failure::invalid("grants.action", error.to_string())
-    })?;
+    let action = parse("grants.action", &grant.action)?;
     Failure::check_prefix("grants.prefix", &grant.prefix, grant.all_keys)?;
     Ok(Grant { action, prefix: grant.prefix.to_vec() })
 }
@@ -91,15 +92,6 @@ fn wire_api_key(id: &str, key: &ApiKeyRecord) -> v1::ApiKey {
 }
 
 impl AuthService {
-    pub const fn new(
-        auth: Arc<Auth>,
-        placement: Arc<PlacementClient>,
-        levels: FeatureGate,
-        request_timeout: Duration,
-    ) -> Self {
-        Self { auth, placement, levels, request_timeout }
-    }
-
     /// Deletes the first admin key once another administrator's API key has been used.
     pub async fn end_first_key(self: Arc<Self>) {
         while let Ok(records) = self.records() {
@@ -120,41 +112,6 @@ impl AuthService {
 
     fn principals(&self) -> Result<Arc<Principals>, Failure> {
         Ok(self.records()?.current()?.0)
-    }
-
-    async fn log_in(
-        &self,
-        request: Request<v1::LoginRequest>,
-    ) -> Result<v1::LoginResponse, Failure> {
-        let records = self.records()?;
-        let (principals, _) = records.current()?;
-        let address = client_address(&request);
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let v1::LoginRequest { username, password, lifetime_seconds } = request.into_inner();
-        let user = principals.directory().user(&username);
-        let stored = user.map(|user| user.password_hash.0.clone()).filter(|hash| !hash.is_empty());
-        let matches =
-            self.auth.verify_password((address, deadline), password, stored.clone()).await?;
-        // The token gets its generation from these records, so they must still have the password that was checked.
-        let (principals, _) = records.current()?;
-        let present = principals.directory().user(&username).map(|user| &user.password_hash.0);
-        let matches = matches && present == stored.as_ref();
-        let lifetime = match lifetime_seconds {
-            0 => TOKEN_LIFETIME,
-            seconds => Duration::from_secs(seconds.into()),
-        };
-        let text = address.map(|address| address.to_string()).unwrap_or_default();
-        let outcome = if matches { Outcome::LoggedIn } else { Outcome::LoginRefused };
-        self.auth.audit.record(AuditEvent::new(&username, "Login", outcome, &text));
-        if !matches {
-            return Err(login_refused());
-        }
-        let issued =
-            principals.issue_token(&username, SystemRandom.next_u64(), lifetime, records.now());
-        let (token, expires_at) = issued.ok_or_else(|| Failure::PlacementUnavailable {
-            why: "the cluster has no key for tokens yet".to_owned(),
-        })?;
-        Ok(v1::LoginResponse { token, expires_at })
     }
 
     /// Begins a call that changes records.
@@ -198,7 +155,7 @@ impl AuthService {
             async move { rpc.change_auth(ChangeAuthRequest { change, if_generation }).await }
         };
         // All changes can be repeated. Creating something twice fails with "exists already", which the caller sees.
-        let made = self.placement.call_admin(attempt, deadline).await;
+        let made = self.auth.cluster.placement.call_admin(attempt, deadline).await;
         Ok(made.map_err(|error| change_failure(error.into()))?.revision)
     }
 
@@ -219,39 +176,6 @@ impl AuthService {
         self.auth.audit.record(AuditEvent::new(name, call.name, Outcome::LoginRefused, &address));
         let message = "`current_password` is wrong; an administrator can set a new password";
         Err(Failure::invalid("current_password", message))
-    }
-
-    fn check_permission(
-        &self,
-        caller: &Caller,
-        request: v1::CheckPermissionRequest,
-    ) -> Result<v1::CheckPermissionResponse, Failure> {
-        let action: Action =
-            request.action.parse().map_err(|error: rangedb_auth::InvalidAction| {
-                Failure::invalid("action", error.to_string())
-            })?;
-        let principals = self.principals()?;
-        let directory = principals.directory();
-        let identity = if request.identity.is_empty() {
-            caller.session().identity().clone()
-        } else {
-            let parsed = request.identity.parse();
-            parsed.map_err(|error: rangedb_auth::InvalidIdentity| {
-                Failure::invalid("identity", error.to_string())
-            })?
-        };
-        let roles = match &identity {
-            Identity::User(name) => directory.user(name).map(|user| user.roles.clone()),
-            Identity::ApiKey(id) => directory.api_key(id).map(|key| key.roles.clone()),
-            Identity::Anonymous | Identity::OfStore { .. } => None,
-        };
-        let roles = roles.ok_or_else(|| Failure::NotFound(format!("there is no `{identity}`")))?;
-        let deciding = directory.deciding_grant(&roles, action, &request.key);
-        Ok(v1::CheckPermissionResponse {
-            allowed: deciding.is_some(),
-            role: deciding.as_ref().map(|(role, _)| (*role).to_owned()).unwrap_or_default(),
-            grant: deciding.map(|(_, grant)| from_grant(&grant)),
-        })
     }
 
     /// Answers from the records of this gateway.
@@ -305,7 +229,35 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         &self,
         request: Request<v1::LoginRequest>,
     ) -> Result<Response<v1::LoginResponse>, Status> {
-        Ok(Response::new(self.log_in(request).await?))
+        let records = self.records()?;
+        let (principals, _) = records.current()?;
+        let address = client_address(&request);
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let v1::LoginRequest { username, password, lifetime_seconds } = request.into_inner();
+        let user = principals.directory().user(&username);
+        let stored = user.map(|user| user.password_hash.0.clone()).filter(|hash| !hash.is_empty());
+        let matches =
+            self.auth.verify_password((address, deadline), password, stored.clone()).await?;
+        // The token gets its generation from these records, so they must still have the password that was checked.
+        let (principals, _) = records.current()?;
+        let present = principals.directory().user(&username).map(|user| &user.password_hash.0);
+        let matches = matches && present == stored.as_ref();
+        let lifetime = match lifetime_seconds {
+            0 => TOKEN_LIFETIME,
+            seconds => Duration::from_secs(seconds.into()),
+        };
+        let text = address.map(|address| address.to_string()).unwrap_or_default();
+        let outcome = if matches { Outcome::LoggedIn } else { Outcome::LoginRefused };
+        self.auth.audit.record(AuditEvent::new(&username, "Login", outcome, &text));
+        if !matches {
+            return Err(login_refused().into());
+        }
+        let issued =
+            principals.issue_token(&username, SystemRandom.next_u64(), lifetime, records.now());
+        let (token, expires_at) = issued.ok_or_else(|| Failure::PlacementUnavailable {
+            why: "the cluster has no key for tokens yet".to_owned(),
+        })?;
+        Ok(Response::new(v1::LoginResponse { token, expires_at }))
     }
 
     async fn who_am_i(
@@ -335,9 +287,27 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         request: Request<v1::CheckPermissionRequest>,
     ) -> Result<Response<v1::CheckPermissionResponse>, Status> {
         self.records()?;
-        let request = Authorized::check(request)?;
-        let caller = request.caller().clone();
-        Ok(Response::new(self.check_permission(&caller, request.into_inner())?))
+        let (caller, request) = Authorized::check(request)?.into_parts();
+        let action: Action = parse("action", &request.action)?;
+        let principals = self.principals()?;
+        let directory = principals.directory();
+        let identity = if request.identity.is_empty() {
+            caller.session().identity().clone()
+        } else {
+            parse("identity", &request.identity)?
+        };
+        let roles = match &identity {
+            Identity::User(name) => directory.user(name).map(|user| user.roles.clone()),
+            Identity::ApiKey(id) => directory.api_key(id).map(|key| key.roles.clone()),
+            Identity::Anonymous | Identity::OfStore { .. } => None,
+        };
+        let roles = roles.ok_or_else(|| Failure::NotFound(format!("there is no `{identity}`")))?;
+        let deciding = directory.deciding_grant(&roles, action, &request.key);
+        Ok(Response::new(v1::CheckPermissionResponse {
+            allowed: deciding.is_some(),
+            role: deciding.as_ref().map(|(role, _)| (*role).to_owned()).unwrap_or_default(),
+            grant: deciding.map(|(_, grant)| from_grant(&grant)),
+        }))
     }
 
     async fn revoke_tokens(

@@ -3,7 +3,7 @@
 use crate::api::inspection::KnownProcesses;
 use crate::auth::Authorized;
 use rangedb_gateway_core::admission::deadline;
-use rangedb_proto::internal::gateway::diagnostics_server::{Diagnostics, DiagnosticsServer};
+use rangedb_proto::internal::gateway::diagnostics_server::Diagnostics;
 use rangedb_proto::v1::{
     InspectProcessRequest, InspectProcessResponse, ListContendedKeysRequest,
     ListContendedKeysResponse, ListProcessesRequest, ListProcessesResponse,
@@ -16,13 +16,7 @@ use tonic::{Request, Response, Status};
 /// Time limit of a call without a deadline.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct DiagnosticsService(Arc<KnownProcesses>);
-
-impl DiagnosticsService {
-    pub fn server(processes: Arc<KnownProcesses>) -> DiagnosticsServer<Self> {
-        DiagnosticsServer::new(Self(processes))
-    }
-}
+pub struct DiagnosticsService(pub Arc<KnownProcesses>);
 
 impl Diagnostics for DiagnosticsService {
     async fn list_processes(

@@ -3,7 +3,7 @@
 //! A call runs through the handler of the public one, with the grants of its caller. The first gateway has charged its
 //! rate limit, and counts it in its metrics. Invariant: a call is declined only if it has had no effect.
 
-use super::{KeyValueService, TransactionsService};
+use super::KeyValueService;
 use crate::auth::{Auth, Authorized, Caller};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -42,7 +42,6 @@ pub struct ForwardingService {
     pub dispatcher: Arc<Dispatcher>,
     pub auth: Arc<Auth>,
     pub key_value: Arc<KeyValueService>,
-    pub transactions: Arc<TransactionsService>,
     pub etcd: Option<ForwardedPort>,
     pub health: Health,
     /// A gateway that stops waits for these calls.
@@ -92,12 +91,12 @@ impl ForwardingService {
             }
             AcquireRequest::NAME => {
                 let request = Authorized::check(decoded(call, head)?).ok()?;
-                let done = Box::pin(self.transactions.handle_acquire(request)).await;
+                let done = Box::pin(self.key_value.handle_acquire(request, budget)).await;
                 done.map(|it| (it.answer.encode_to_vec().into(), it.reservation))
             }
             CommitRequest::NAME => {
                 let request = decoded(call, head)?.map(|message| stream::iter([Ok(message)]));
-                let done = Box::pin(self.transactions.handle_commit(request)).await;
+                let done = Box::pin(self.key_value.handle_commit(request)).await;
                 done.map(|it| (it.encode_to_vec().into(), CallReservation::default()))
             }
             _ => return None,

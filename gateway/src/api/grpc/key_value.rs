@@ -2,20 +2,19 @@
 //!
 //! Each call has the same steps: deadline, validation, execution, response.
 
-use super::call_timer::CallTimer;
 use super::pipeline::{PipelineLimits, PipelineStream};
 use super::request_memory::RequestMemory;
 use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
 };
-use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, UnprovenStart, flag_of};
+use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, flag_of};
 use crate::api::cursors::Cursors;
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::{outside_copies, read_options, scan_outside_copies};
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
-use crate::auth::{Authorized, Caller, OpenCall, Protected, authorized, caller_of};
+use crate::auth::{Authorized, Caller, OpenCall, Protected, caller_of};
 use crate::metrics;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
 use rangedb_gateway_core::admission::deadline;
@@ -24,7 +23,7 @@ use rangedb_gateway_core::dispatch::{
 };
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::Forwarder;
-use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::metrics::{CallTimer, Method};
 use rangedb_gateway_core::reads::{
     PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version,
 };
@@ -50,7 +49,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -66,44 +64,21 @@ pub struct ServiceLimits {
     pub pipeline: PipelineLimits,
 }
 
-/// The service for applications.
+/// Serves the calls of applications: `KeyValue`, `Transactions` and `Queries`.
 pub struct KeyValueService {
-    pub(super) dispatcher: Arc<Dispatcher>,
-    tokens: Arc<TokenSigner>,
-    pub(super) limits: ServiceLimits,
-    /// Tracks Pipeline operations that need more than one attempt.
-    tasks: TaskTracker,
+    pub dispatcher: Arc<Dispatcher>,
+    pub tokens: Arc<TokenSigner>,
+    pub limits: ServiceLimits,
     /// Cancelled when the gateway stops; ends open streams.
-    stop: CancellationToken,
-    watches: Arc<Hub>,
-    batches: Arc<Batches>,
-    forwarder: Arc<Forwarder>,
+    pub stop: CancellationToken,
+    pub watches: Arc<Hub>,
+    pub batches: Arc<Batches>,
+    pub forwarder: Arc<Forwarder>,
 }
 
 impl KeyValueService {
-    pub fn new(
-        dispatcher: Arc<Dispatcher>,
-        tokens: Arc<TokenSigner>,
-        limits: ServiceLimits,
-        tasks: TaskTracker,
-        stop: CancellationToken,
-        watches: Arc<Hub>,
-        forwarder: Arc<Forwarder>,
-    ) -> Self {
-        Self {
-            dispatcher,
-            tokens,
-            limits,
-            tasks,
-            stop,
-            watches,
-            batches: Arc::default(),
-            forwarder,
-        }
-    }
-
     /// Checks the permission of a call, serves it until its deadline, and records it.
-    async fn unary<T: Protected, R, F: Future<Output = Result<R, Failure>>>(
+    pub(super) async fn unary<T: Protected, R, F: Future<Output = Result<R, Failure>>>(
         &self,
         method: Method,
         request: Request<T>,
@@ -165,7 +140,7 @@ impl KeyValueService {
         read_options(&self.dispatcher, &self.tokens, caller, context, deadline).await
     }
 
-    async fn execute(
+    async fn dispatch(
         &self,
         operation: &Operation,
         budget: Budget,
@@ -175,7 +150,7 @@ impl KeyValueService {
     }
 
     async fn write(&self, operation: &Operation, budget: Budget) -> Result<u64, Failure> {
-        match self.execute(operation, budget).await?.answer {
+        match self.dispatch(operation, budget).await?.answer {
             Answer::Write(written) => Ok(written.version),
             _ => Err(Failure::unexpected_answer()),
         }
@@ -265,7 +240,8 @@ impl KeyValueService {
         Ok((reader.counting_no_locks(), open))
     }
 
-    async fn open_watch(&self, request: Authorized<WatchRequest>) -> Result<OpenWatch, Failure> {
+    async fn open_watch(&self, request: Request<WatchRequest>) -> Result<OpenWatch, Failure> {
+        let request = Authorized::check(request)?;
         let deadline = deadline::for_long_call(request.metadata(), self.limits.request_timeout)?;
         // Without a deadline a watch has no end.
         let ends_at = deadline::is_given(request.metadata()).then_some(deadline);
@@ -278,12 +254,10 @@ impl KeyValueService {
         validation::span(&request.start, &request.end)?;
         let span = Span { start: request.start.to_vec(), end: request.end.to_vec() };
         let after = Timestamp(request.after_version);
-        let unproven = cluster_id.is_none().then(|| UnprovenStart {
-            dispatcher: Arc::clone(&self.dispatcher),
-            span: span.clone(),
-            after,
-        });
-        unproven.iter().try_for_each(|start| start.check(false))?;
+        let unproven = cluster_id.is_none().then(|| (span.clone(), after));
+        if unproven.is_some() {
+            self.dispatcher.cluster.history_start.check_takeovers(&span, after, false)?;
+        }
         let options = WatchOptions {
             span,
             after,
@@ -294,7 +268,8 @@ impl KeyValueService {
         };
         let begins_by = deadline.min(Instant::now() + self.limits.request_timeout);
         let watcher = Watcher::start(&self.watches, options, begins_by).await?;
-        Ok(OpenWatch { watcher, open, ends_at, requires_placement, unproven })
+        let dispatcher = Arc::clone(&self.dispatcher);
+        Ok(OpenWatch { dispatcher, watcher, open, ends_at, requires_placement, unproven })
     }
 }
 
@@ -311,7 +286,7 @@ impl KeyValue for KeyValueService {
             let at = outside_copies(&caller, at, |span| span.contains(&request.key))?;
             let read = |at| {
                 let operation = Operation::Get { keys: vec![request.key.clone()], at };
-                async move { self.execute(&operation, deadline.into()).await }
+                async move { self.dispatch(&operation, deadline.into()).await }
             };
             let (OperationAnswer { answer, reservation, .. }, version) =
                 read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
@@ -386,7 +361,7 @@ impl KeyValue for KeyValueService {
             let increment = validation::increment("key", &request)?;
             let identity = self.identity(request.context.as_ref(), budget.deadline).await?;
             let operation = Operation::Increment(increment, identity);
-            match self.execute(&operation, budget).await?.answer {
+            match self.dispatch(&operation, budget).await?.answer {
                 Answer::Increment(sum) => {
                     Ok(IncrementResponse { value: sum.value, version: sum.version })
                 }
@@ -481,16 +456,13 @@ impl KeyValue for KeyValueService {
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let call = CallTimer::start(Method::Watch);
-        match authorized(request, |request| self.open_watch(request)).await {
+        match self.open_watch(request).await {
             Ok(open) => {
-                let memory = self.dispatcher.memory.clone();
-                let (changes, reservation) = open.into_stream(call, memory, self.stop.clone());
-                let mut response = Response::new(changes);
+                let mut response = open.into_response(call, self.stop.clone());
                 let cluster_id = self.dispatcher.routes.cluster_id();
                 if let Some(id) = cluster_id.and_then(|id| id.to_string().parse().ok()) {
                     response.metadata_mut().insert(CLUSTER_ID_METADATA, id);
                 }
-                response.extensions_mut().insert(reservation);
                 Ok(response)
             }
             Err(failure) => call.finish(Err(failure)),
@@ -544,7 +516,7 @@ impl KeyValue for KeyValueService {
                 let status =
                     NodeCommitStatus { key: request.key, request_id, seen_version: seen.0 };
                 let operation = Operation::CommitStatus(status);
-                match self.execute(&operation, budget).await?.answer {
+                match self.dispatch(&operation, budget).await?.answer {
                     Answer::CommitStatus(status) => Ok(CommitStatusResponse {
                         committed: status.committed,
                         version: status.version,
@@ -561,14 +533,7 @@ impl KeyValue for KeyValueService {
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let caller = caller_of(&request, "Pipeline")?;
-        let stream = PipelineStream::new(
-            request,
-            caller,
-            Arc::clone(&self.dispatcher),
-            self.limits.pipeline,
-            self.tasks.clone(),
-            self.stop.clone(),
-        );
+        let stream = PipelineStream::new(request, caller, self);
         let response_reservation = stream.response_reservation.clone();
         let mut response = Response::new(stream.boxed());
         response.extensions_mut().insert(response_reservation);

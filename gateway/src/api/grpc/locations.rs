@@ -8,7 +8,7 @@ use rangedb_auth::{Action, Permissions};
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::routing::Route;
-use rangedb_proto::internal::gateway::locations_server::{Locations, LocationsServer};
+use rangedb_proto::internal::gateway::locations_server::Locations;
 use rangedb_proto::v1::{LocateRequest, LocateResponse, SpanLocation};
 use rangedb_proto::{LOCATED_KEY_BYTES_MAX, LOCATED_KEYS_MAX};
 use rangedb_service::Health;
@@ -17,14 +17,8 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 pub struct LocationsService {
-    dispatcher: Arc<Dispatcher>,
-    health: Health,
-}
-
-impl LocationsService {
-    pub fn server(dispatcher: Arc<Dispatcher>, health: Health) -> LocationsServer<Self> {
-        LocationsServer::new(Self { dispatcher, health })
-    }
+    pub dispatcher: Arc<Dispatcher>,
+    pub health: Health,
 }
 
 impl Locations for LocationsService {

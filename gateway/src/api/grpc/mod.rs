@@ -3,7 +3,6 @@
 mod admin;
 mod auth;
 mod backups;
-mod call_timer;
 mod diagnostics;
 mod forwarded;
 mod key_value;
@@ -26,9 +25,7 @@ pub use forwarded::ForwardingService;
 pub use key_value::{KeyValueService, ServiceLimits};
 pub use locations::LocationsService;
 pub use pipeline::PipelineLimits;
-pub use queries::QueryService;
 pub use replication::ReplicationService;
 pub use responses::{CLUSTER_ID_METADATA, SEEN_VERSION_METADATA};
 pub use router::GrpcRouter;
-pub use transactions::TransactionsService;
 pub use watch::{REQUIRE_PLACEMENT_METADATA, flag_of};

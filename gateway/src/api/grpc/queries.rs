@@ -4,18 +4,17 @@
 //! limit is charged, before each step, also of a query that returns nothing for long.
 
 use super::KeyValueService;
-use super::call_timer::CallTimer;
 use super::watch::flag_of;
 use crate::api::cursors::Cursors;
 use crate::api::read_options::outside_copies;
-use crate::auth::{Authorized, OpenCall, authorized};
+use crate::auth::{Authorized, OpenCall};
 use crate::query::{EXPLAIN_COLUMNS, QueryReader, QueryRows};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_gateway_core::dispatch::QueryPage;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::metrics::{CallTimer, Method};
 use rangedb_proto::LATEST_METADATA;
 use rangedb_proto::internal::gateway::queries_server::Queries;
 use rangedb_proto::internal::v1::NodeQuery;
@@ -35,24 +34,15 @@ use tonic::{Code, Request, Response, Status};
 /// After this time without rows, an empty response is sent, so that clients can tell a long query from a lost one.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// The service. It reads with the settings of `KeyValue`.
-pub struct QueryService(Arc<KeyValueService>);
-
 type Responses = BoxStream<'static, Result<ExecuteResponse, Status>>;
-
-/// What `Execute` asks for beyond `Query`.
-#[derive(Default)]
-struct Extras {
-    /// As in [`ExecuteRequest`].
-    cursor: Option<String>,
-}
 
 /// A query whose result is being sent.
 struct OpenQuery {
     reader: QueryReader,
     /// Of `DESCRIBE`. It takes the rows of the reader.
     sample: Option<Sample>,
-    extras: Extras,
+    /// The last response gets the cursor that continues the result.
+    wants_cursor: bool,
     cursors: Cursors,
     allowed: OpenCall<QueryRequest>,
     /// Until the first response.
@@ -61,19 +51,16 @@ struct OpenQuery {
     reservation: ResponseReservation,
 }
 
-impl QueryService {
-    pub const fn new(key_value: Arc<KeyValueService>) -> Self {
-        Self(key_value)
-    }
-
-    async fn respond(
+impl KeyValueService {
+    /// `cursor` is as in [`ExecuteRequest`].
+    async fn run_query(
         &self,
         request: Request<QueryRequest>,
-        extras: Extras,
+        cursor: Option<String>,
     ) -> Result<Response<Responses>, Status> {
         let call = CallTimer::start(Method::Query);
         let opened = async {
-            let mut query = authorized(request, |request| self.open(request, extras)).await?;
+            let mut query = self.open_query(Authorized::check(request)?, cursor).await?;
             let first = query.next_response().await?;
             Ok::<_, Failure>((query, first))
         };
@@ -94,22 +81,22 @@ impl QueryService {
         Ok(response)
     }
 
-    async fn open(
+    async fn open_query(
         &self,
         request: Authorized<QueryRequest>,
-        mut extras: Extras,
+        mut cursor: Option<String>,
     ) -> Result<OpenQuery, Failure> {
-        let cursors = self.0.cursors();
-        if let Some(cursor) = extras.cursor.as_mut().filter(|cursor| !cursor.is_empty()) {
+        let cursors = self.cursors();
+        if let Some(cursor) = cursor.as_mut().filter(|cursor| !cursor.is_empty()) {
             *cursor = cursors.open(cursor).await?;
         }
-        let deadline = self.0.page_deadline(request.metadata())?;
+        let deadline = self.page_deadline(request.metadata())?;
         let is_latest = flag_of(request.metadata().get(LATEST_METADATA), LATEST_METADATA)?;
         let (caller, request) = request.into_parts();
-        let dialect = Dialect::of(self.0.dispatcher.levels.active());
-        let (query, context) = parse(&request, dialect, extras.cursor.as_deref(), is_latest)?;
-        let dispatcher = Arc::clone(&self.0.dispatcher);
-        let mut at = self.0.read_options(&caller, Some(&context), deadline.deadline()).await?;
+        let dialect = Dialect::of(self.dispatcher.levels.active());
+        let (query, context) = parse(&request, dialect, cursor.as_deref(), is_latest)?;
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let mut at = self.read_options(&caller, Some(&context), deadline.deadline()).await?;
         if at.version.is_zero() {
             at.version = dispatcher.timestamp(deadline.deadline()).await?;
         }
@@ -123,7 +110,7 @@ impl QueryService {
                 sql: request.sql.clone(),
                 parameters: request.parameters.clone(),
                 no_index: request.no_index,
-                bytes_max: self.0.limits.page_bytes,
+                bytes_max: self.limits.page_bytes,
                 ..NodeQuery::default()
             };
             QueryReader::new(dispatcher, query, QueryPage { wire, at }, deadline)
@@ -131,7 +118,7 @@ impl QueryService {
         Ok(OpenQuery {
             reader,
             sample,
-            extras,
+            wants_cursor: cursor.is_some(),
             cursors,
             allowed: OpenCall::new(caller, request),
             columns,
@@ -244,7 +231,7 @@ impl OpenQuery {
             last.notices.extend(sample.notices());
             return;
         }
-        if self.extras.cursor.is_some() {
+        if self.wants_cursor {
             last.cursor = self.reader.cursor();
         }
         last.notices.extend(self.reader.notices());
@@ -253,9 +240,9 @@ impl OpenQuery {
 
 /// The query, unless this response or failure ends it.
 fn unless_ended(
-    (query, call): (OpenQuery, CallTimer),
+    (query, call): (OpenQuery, CallTimer<'static>),
     response: Result<&ExecuteResponse, &Failure>,
-) -> Option<(OpenQuery, CallTimer)> {
+) -> Option<(OpenQuery, CallTimer<'static>)> {
     match response.map(|response| &response.part) {
         Ok(Some(part)) if part.statistics.is_none() => return Some((query, call)),
         Ok(_) => call.record(Code::Ok),
@@ -264,7 +251,7 @@ fn unless_ended(
     None
 }
 
-impl Queries for QueryService {
+impl Queries for KeyValueService {
     type QueryStream = BoxStream<'static, Result<QueryResponse, Status>>;
     type ExecuteStream = Responses;
 
@@ -272,7 +259,7 @@ impl Queries for QueryService {
         &self,
         request: Request<QueryRequest>,
     ) -> Result<Response<Self::QueryStream>, Status> {
-        let responses = self.respond(request, Extras::default()).await?;
+        let responses = self.run_query(request, None).await?;
         Ok(responses.map(|all| all.map_ok(|response| response.part.unwrap_or_default()).boxed()))
     }
 
@@ -282,6 +269,6 @@ impl Queries for QueryService {
     ) -> Result<Response<Self::ExecuteStream>, Status> {
         let (metadata, extensions, ExecuteRequest { query, cursor }) = request.into_parts();
         let request = Request::from_parts(metadata, extensions, query.unwrap_or_default());
-        self.respond(request, Extras { cursor }).await
+        self.run_query(request, cursor).await
     }
 }

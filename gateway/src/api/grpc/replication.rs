@@ -1,7 +1,7 @@
 //! The public services `Replication` and `ReplicationSource`.
 
 use super::backups::audited;
-use crate::auth::{Authorized, OpenCall};
+use crate::auth::{Authorized, OpenCall, Protected};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_jobs::links::{ExportCall, ExportCaller, LinkError, Replication};
@@ -9,12 +9,12 @@ use rangedb_proto::internal::gateway::replication_server::Replication as Replica
 use rangedb_proto::internal::gateway::replication_source_server::ReplicationSource;
 use rangedb_proto::v1::{
     AllowReplicationRequest, ChecksumExportRequest, ChecksumExportResponse, CreateLinkRequest,
-    DescribeExportRequest, DescribeExportResponse, ExportChanges, ExportPage, FreezeExportRequest,
-    GetReplicationStatusRequest, HoldExportRequest, HoldExportResponse, PauseLinkRequest,
-    PromoteLinkRequest, RangeRequest, ReadExportChangesRequest, ReadExportPagesRequest,
-    RemoveReplicationRequest, RemoveReplicationResponse, ReplicationExport, ReplicationLink,
-    ReplicationStatus, ResumeLinkRequest, ResyncLinkRequest, ThawExportRequest, VerifyLinkRequest,
-    VerifyLinkResponse,
+    DescribeExportRequest, DescribeExportResponse, ExportChanges, ExportPage, ExportReader,
+    FreezeExportRequest, GetReplicationStatusRequest, HoldExportRequest, HoldExportResponse,
+    PauseLinkRequest, PromoteLinkRequest, RangeRequest, ReadExportChangesRequest,
+    ReadExportPagesRequest, RemoveReplicationRequest, RemoveReplicationResponse, ReplicationExport,
+    ReplicationLink, ReplicationStatus, ResumeLinkRequest, ResyncLinkRequest, ThawExportRequest,
+    VerifyLinkRequest, VerifyLinkResponse,
 };
 use rangedb_types::Timestamp;
 use std::sync::Arc;
@@ -60,6 +60,17 @@ impl ReplicationService {
     /// Streams end when `stop` is cancelled.
     pub fn new(cluster: Replication, stop: CancellationToken) -> Self {
         Self { cluster, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stop }
+    }
+
+    /// Checks a request of a target, and opens the export that its `reader` names.
+    async fn open_export<M: Protected>(
+        &self,
+        request: Request<M>,
+        reader: fn(&mut M) -> Option<ExportReader>,
+    ) -> Result<(ExportCall, M), Status> {
+        let (caller, mut request) = Authorized::check(request)?.into_parts();
+        let (caller_of, reader) = (|read| OpenCall::new(caller, read), reader(&mut request));
+        Ok((ExportCall::open(self.cluster.clone(), caller_of, reader).await?, request))
     }
 
     fn take_place(&self) -> Result<OwnedSemaphorePermit, Failure> {
@@ -154,24 +165,12 @@ impl ReplicationSource for ReplicationService {
         &self,
         request: Request<DescribeExportRequest>,
     ) -> Answer<DescribeExportResponse> {
-        let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(
-            self.cluster.clone(),
-            |read| OpenCall::new(caller, read),
-            request.reader,
-        )
-        .await?;
+        let (call, request) = self.open_export(request, |it| it.reader.take()).await?;
         Ok(Response::new(call.describe(request.confirm_two_way).await?))
     }
 
     async fn hold_export(&self, request: Request<HoldExportRequest>) -> Answer<HoldExportResponse> {
-        let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(
-            self.cluster.clone(),
-            |read| OpenCall::new(caller, read),
-            request.reader,
-        )
-        .await?;
+        let (call, request) = self.open_export(request, |it| it.reader.take()).await?;
         Ok(Response::new(call.hold(Timestamp(request.version)).await?))
     }
 
@@ -179,13 +178,7 @@ impl ReplicationSource for ReplicationService {
         &self,
         request: Request<ChecksumExportRequest>,
     ) -> Answer<ChecksumExportResponse> {
-        let (caller, mut request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(
-            self.cluster.clone(),
-            |read| OpenCall::new(caller, read),
-            request.reader.take(),
-        )
-        .await?;
+        let (call, request) = self.open_export(request, |it| it.reader.take()).await?;
         let _place = self.take_place()?;
         Ok(Response::new(call.checksums(&request).await?))
     }
@@ -194,13 +187,7 @@ impl ReplicationSource for ReplicationService {
         &self,
         request: Request<ReadExportPagesRequest>,
     ) -> Answer<Self::ReadExportPagesStream> {
-        let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(
-            self.cluster.clone(),
-            |read| OpenCall::new(caller, read),
-            request.reader,
-        )
-        .await?;
+        let (call, request) = self.open_export(request, |it| it.reader.take()).await?;
         let pages = call.pages(Timestamp(request.version), &request.start).await?;
         Ok(self.send(pages)?)
     }
@@ -209,13 +196,7 @@ impl ReplicationSource for ReplicationService {
         &self,
         request: Request<ReadExportChangesRequest>,
     ) -> Answer<Self::ReadExportChangesStream> {
-        let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(
-            self.cluster.clone(),
-            |read| OpenCall::new(caller, read),
-            request.reader,
-        )
-        .await?;
+        let (call, request) = self.open_export(request, |it| it.reader.take()).await?;
         Ok(self.send(call.changes(Timestamp(request.after_version), request.two_way))?)
     }
 }

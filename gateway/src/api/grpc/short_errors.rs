@@ -3,10 +3,9 @@
 use axum::BoxError;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{Request, Response};
-use http_body::{Frame, SizeHint};
+use http_body::Frame;
+use http_body_util::BodyExt as _;
 use rangedb_proto::error::{SHORT_ERRORS_METADATA, shorten_error};
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
 /// The errors that a caller accepts.
 #[derive(Clone, Copy)]
@@ -23,43 +22,23 @@ impl ErrorLength {
 
     pub fn apply<B>(self, mut response: Response<B>) -> Response<Body>
     where
-        B: HttpBody<Data = Bytes> + Unpin + Send + 'static,
+        B: HttpBody<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError>,
     {
         match self {
             Self::Full => response.map(Body::new),
             Self::Short => {
                 shorten_error(response.headers_mut());
-                response.map(|body| Body::new(ShortTrailers(body)))
+                response.map(|body| Body::new(body.map_frame(shorten_trailers)))
             }
         }
     }
 }
 
 /// A stream that has begun reports its error in the trailers.
-struct ShortTrailers<B>(B);
-
-impl<B: HttpBody + Unpin> HttpBody for ShortTrailers<B> {
-    type Data = B::Data;
-    type Error = B::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        Pin::new(&mut self.0).poll_frame(context).map_ok(|mut frame| {
-            if let Some(trailers) = frame.trailers_mut() {
-                shorten_error(trailers);
-            }
-            frame
-        })
+fn shorten_trailers(mut frame: Frame<Bytes>) -> Frame<Bytes> {
+    if let Some(trailers) = frame.trailers_mut() {
+        shorten_error(trailers);
     }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
-    }
+    frame
 }

@@ -1,22 +1,22 @@
 //! The stream of a Watch call.
 
-use super::call_timer::CallTimer;
 use crate::auth::OpenCall;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use prost::Message as _;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::metrics::CallTimer;
 use rangedb_gateway_core::watch::Watcher;
 use rangedb_proto::v1::{WatchRequest, WatchResponse};
 use rangedb_service::calls::{
-    CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
+    CALL_BYTES, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
 };
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 /// How often the permission of an open watch is checked again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,25 +37,14 @@ pub fn flag_of(value: Option<impl AsRef<[u8]>>, field: &'static str) -> Result<b
 
 /// A watch whose client waits for changes.
 pub(super) struct OpenWatch {
+    pub dispatcher: Arc<Dispatcher>,
     pub watcher: Watcher,
     pub open: OpenCall<WatchRequest>,
     /// The deadline of the call, if it has one.
     pub ends_at: Option<Instant>,
     pub requires_placement: bool,
-    pub unproven: Option<UnprovenStart>,
-}
-
-/// The start of a watch whose client has not said which cluster its version is from.
-pub(super) struct UnprovenStart {
-    pub dispatcher: Arc<Dispatcher>,
-    pub span: Span,
-    pub after: Timestamp,
-}
-
-impl UnprovenStart {
-    pub(super) fn check(&self, is_running: bool) -> Result<(), Failure> {
-        self.dispatcher.cluster.history_start.check_takeovers(&self.span, self.after, is_running)
-    }
+    /// The keys and the start of the watch, if its client has not said which cluster that version is from.
+    pub unproven: Option<(Span, Timestamp)>,
 }
 
 /// The end of a watch.
@@ -67,20 +56,18 @@ enum End {
 }
 
 impl OpenWatch {
-    /// The responses, and the reservation for their memory.
-    pub(super) fn into_stream(
+    pub(super) fn into_response(
         self,
-        call: CallTimer,
-        memory: CallMemory,
+        call: CallTimer<'static>,
         stop: CancellationToken,
-    ) -> (BoxStream<'static, Result<WatchResponse, Status>>, ResponseReservation) {
+    ) -> Response<BoxStream<'static, Result<WatchResponse, Status>>> {
         let reservation = ResponseReservation::of_stream();
         let added = reservation.clone();
         let responses = stream::unfold(Some((self, call)), move |open| {
-            let (memory, stop, added) = (memory.clone(), stop.clone(), added.clone());
+            let (stop, added) = (stop.clone(), added.clone());
             async move {
                 let (mut watch, call) = open?;
-                match watch.next(&memory, &stop).await {
+                match watch.next(&stop).await {
                     Ok((response, reservation)) => {
                         added.add(reservation);
                         Some((Ok(response), Some((watch, call))))
@@ -101,41 +88,35 @@ impl OpenWatch {
                 }
             }
         });
-        (responses.boxed(), reservation)
+        let mut response = Response::new(responses.boxed());
+        response.extensions_mut().insert(reservation);
+        response
     }
 
     async fn next(
         &mut self,
-        memory: &CallMemory,
         stop: &CancellationToken,
     ) -> Result<(WatchResponse, CallReservation), End> {
-        let Self { watcher, open, ends_at, requires_placement, unproven } = self;
+        let Self { dispatcher, watcher, open, ends_at, requires_placement, unproven } = self;
+        let Dispatcher { cluster, memory, .. } = &**dispatcher;
         let waits_since = Instant::now();
         // Not cancelled by the other branches: it would lose changes.
         let mut next = std::pin::pin!(watcher.next());
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let ends_at = *ends_at;
-        let deadline = async {
-            match ends_at {
-                Some(ends_at) => sleep_until(ends_at).await,
-                None => std::future::pending().await,
-            }
-        };
-        let mut deadline = std::pin::pin!(deadline);
         let (response, mut reservation) = loop {
             tokio::select! {
                 response = &mut next => break response.map_err(End::Failed)?,
                 _ = checks.tick() => {
                     open.check_again().map_err(End::Failed)?;
                     let is_stalled = waits_since.elapsed() > SILENCE_MAX;
-                    if *requires_placement && is_stalled && open.placement_silence() > SILENCE_MAX {
+                    if *requires_placement && is_stalled && cluster.contact_age() > SILENCE_MAX {
                         let why = "this gateway may be cut off; watch at another one".to_owned();
                         return Err(End::Failed(Failure::PlacementUnavailable { why }));
                     }
                 }
                 () = stop.cancelled() => return Err(End::Stopping),
-                () = &mut deadline => return Err(End::Deadline),
+                () = sleep_until(ends_at.unwrap_or(waits_since)), if ends_at.is_some() => return Err(End::Deadline),
             }
         };
         let bytes = response.encoded_len() as u64;
@@ -154,7 +135,9 @@ impl OpenWatch {
         // A watch that always has a response ready never waits for the timer above.
         open.check_again().map_err(End::Failed)?;
         // Applications may move to a standby before it is promoted.
-        unproven.iter().try_for_each(|start| start.check(true)).map_err(End::Failed)?;
+        if let Some((span, after)) = unproven {
+            cluster.history_start.check_takeovers(span, *after, true).map_err(End::Failed)?;
+        }
         Ok((response, reservation))
     }
 }

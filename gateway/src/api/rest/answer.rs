@@ -3,13 +3,16 @@
 //! Invariant: memory is reserved before a text is made.
 
 use super::problem::Problem;
+use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
+use futures::{Stream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{
     CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
 };
 use serde::Serialize;
+use std::convert::Infallible;
 use tokio::time::Instant;
 
 /// Responds with a document whose text has at most `bytes_max`.
@@ -39,4 +42,22 @@ pub async fn reserve(memory: &CallMemory, bytes: usize) -> Result<CallReservatio
 /// Appends the JSON of a value.
 pub fn write(text: &mut Vec<u8>, value: &impl Serialize) {
     serde_json::to_writer(text, value).expect("writing strings to memory cannot fail");
+}
+
+/// Appends the JSON of a value as a line.
+pub fn write_line(text: &mut Vec<u8>, value: &impl Serialize) {
+    write(text, value);
+    text.push(b'\n');
+}
+
+/// Responds with a body in parts, whose memory is added to `sent`.
+pub fn stream<T: Into<Bytes> + 'static>(
+    content_type: &'static str,
+    parts: impl Stream<Item = T> + Send + 'static,
+    sent: ResponseReservation,
+) -> Response {
+    let body = Body::from_stream(parts.map(Ok::<T, Infallible>));
+    let mut response = ([(header::CONTENT_TYPE, content_type)], body).into_response();
+    response.extensions_mut().insert(sent);
+    response
 }

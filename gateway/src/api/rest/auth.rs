@@ -196,8 +196,7 @@ pub async fn log_in(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
 /// Invalidates the token with which it is called.
 #[utoipa::path(post, path = "/auth/logout", operation_id = "logOut",
     responses((status = 204, description = "Logged out")))]
-pub async fn log_out(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn log_out(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     rest.auth.log_out(call.request(v1::LogOutRequest {})).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -205,11 +204,7 @@ pub async fn log_out(State(rest): State<Arc<Rest>>, request: Request) -> Result<
 /// Returns the caller's identity and permissions.
 #[utoipa::path(get, path = "/auth/whoami", operation_id = "whoAmI",
     responses((status = 200, description = "The caller", body = WhoAmIJson)))]
-pub async fn who_am_i(
-    State(rest): State<Arc<Rest>>,
-    request: Request,
-) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn who_am_i(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let known = rest.auth.who_am_i(call.request(v1::WhoAmIRequest {})).await?.into_inner();
     let v1::WhoAmIResponse { identity, roles, grants, expires_at } = known;
     let document = WhoAmIJson { identity, roles, grants: texts(grants), expires_at };
@@ -219,11 +214,7 @@ pub async fn who_am_i(
 /// Lists the users.
 #[utoipa::path(get, path = "/auth/users", operation_id = "listUsers",
     responses((status = 200, description = "The users", body = UsersJson)))]
-pub async fn list_users(
-    State(rest): State<Arc<Rest>>,
-    request: Request,
-) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn list_users(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let listed = rest.auth.list_users(call.request(v1::ListUsersRequest {})).await?.into_inner();
     let users: Vec<UserJson> = listed.users.into_iter().map(UserJson::from).collect();
     Ok(Json(UsersJson { users }).into_response())
@@ -262,11 +253,7 @@ pub async fn put_user(
 /// Deletes a user. Its tokens become invalid at once.
 #[utoipa::path(delete, path = "/auth/users/{name}", operation_id = "deleteUser", params(Name),
     responses((status = 204, description = "Deleted")))]
-pub async fn delete_user(
-    State(rest): State<Arc<Rest>>,
-    request: Request,
-) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn delete_user(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let name = call.name()?;
     rest.auth.delete_user(call.request(v1::DeleteUserRequest { name })).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -275,11 +262,7 @@ pub async fn delete_user(
 /// Lists the roles.
 #[utoipa::path(get, path = "/auth/roles", operation_id = "listRoles",
     responses((status = 200, description = "The roles", body = RolesJson)))]
-pub async fn list_roles(
-    State(rest): State<Arc<Rest>>,
-    request: Request,
-) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn list_roles(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let listed = rest.auth.list_roles(call.request(v1::ListRolesRequest {})).await?.into_inner();
     let roles = listed.roles.into_iter().map(|role| RoleJson {
         name: role.name,
@@ -318,11 +301,7 @@ pub async fn put_role(
 /// Deletes a role that no user or API key has.
 #[utoipa::path(delete, path = "/auth/roles/{name}", operation_id = "deleteRole", params(Name),
     responses((status = 204, description = "Deleted")))]
-pub async fn delete_role(
-    State(rest): State<Arc<Rest>>,
-    request: Request,
-) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn delete_role(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let name = call.name()?;
     rest.auth.delete_role(call.request(v1::DeleteRoleRequest { name })).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -331,11 +310,7 @@ pub async fn delete_role(
 /// Lists the API keys, without their secrets.
 #[utoipa::path(get, path = "/auth/api-keys", operation_id = "listApiKeys",
     responses((status = 200, description = "The API keys", body = ApiKeysJson)))]
-pub async fn list_api_keys(
-    State(rest): State<Arc<Rest>>,
-    request: Request,
-) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn list_api_keys(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let listed = rest.auth.list_api_keys(call.request(v1::ListApiKeysRequest {})).await?;
     let keys: Vec<ApiKeyJson> = listed.into_inner().keys.into_iter().map(Into::into).collect();
     Ok(Json(ApiKeysJson { api_keys: keys }).into_response())
@@ -367,9 +342,8 @@ pub async fn create_api_key(
     responses((status = 204, description = "Deleted")))]
 pub async fn delete_api_key(
     State(rest): State<Arc<Rest>>,
-    request: Request,
+    call: Call,
 ) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
     let id = call.name()?;
     rest.auth.delete_api_key(call.request(v1::DeleteApiKeyRequest { id })).await?;
     Ok(StatusCode::NO_CONTENT.into_response())

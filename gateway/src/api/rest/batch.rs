@@ -1,13 +1,11 @@
 //! `/batch`: several writes at once, with or without conditions.
 
 use super::call::Call;
-use super::json::{found_json, invalid_member, wire_condition, wire_operation, wire_write};
+use super::json::{found_json, invalid_member};
 use super::problem::Problem;
 use super::{Rest, answer, body, idempotency};
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{
@@ -15,12 +13,9 @@ use rangedb_json::{
 };
 use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::conditional_operation::Operation;
-use rangedb_proto::v1::{
-    BatchRequest, ConditionalOperation, ConditionalRequest, ConditionalResponse, GetResponse,
-};
+use rangedb_proto::v1::{ConditionalOperation, ConditionalResponse, GetResponse};
 use rangedb_service::calls::ResponseReservation;
 use serde::Serialize;
-use std::convert::Infallible;
 use std::iter::once;
 use std::sync::Arc;
 use utoipa::ToSchema;
@@ -34,25 +29,8 @@ enum ResultJson<'a> {
     Conditional(ConditionalJson<'a>),
 }
 
-/// The call that a batch is.
-pub enum BatchCall {
-    Plain(BatchRequest),
-    Conditional(ConditionalRequest),
-}
-
-pub fn batch_call(batch: BatchJson) -> Result<BatchCall, Failure> {
-    Ok(match batch.into_batch().map_err(invalid_member)? {
-        Batch::Plain(writes) => {
-            BatchCall::Plain(BatchRequest { writes: writes.into_iter().map(wire_write).collect() })
-        }
-        Batch::Conditional { conditions, then, otherwise } => {
-            BatchCall::Conditional(ConditionalRequest {
-                conditions: conditions.into_iter().map(wire_condition).collect(),
-                then: then.into_iter().map(wire_operation).collect(),
-                otherwise: otherwise.into_iter().map(wire_operation).collect(),
-            })
-        }
-    })
+pub fn batch_call(batch: BatchJson) -> Result<Batch, Failure> {
+    batch.into_batch().map_err(invalid_member)
 }
 
 /// Applies all writes of a batch or none, with or without conditions.
@@ -66,11 +44,11 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     idempotency::refuse(&call)?;
     let batch: BatchJson = body::receive_json(&call, body, &rest.memory).await?;
     let message = match batch_call(batch)? {
-        BatchCall::Plain(message) => {
+        Batch::Plain(message) => {
             let written = rest.key_value.batch(call.request(message)).await?.into_inner();
             return Ok(Json(ResultJson::Plain(VersionJson::new(written.version))).into_response());
         }
-        BatchCall::Conditional(message) => message,
+        Batch::Conditional(message) => message,
     };
     let writes = |branch: &[ConditionalOperation]| {
         branch.iter().any(|it| matches!(it.operation, Some(Operation::Write(_))))
@@ -114,12 +92,12 @@ fn answer_in_parts(
     let mut head = format!(r#"{{"succeeded":{},"version":"#, done.succeeded).into_bytes();
     answer::write(&mut head, &VersionNumber(done.version));
     let lists = list("current", done.current).chain(list("values", done.values));
-    let parts = once(head).chain(lists).chain([vec![b'}']]).map(move |part| {
+    let parts = once(head).chain(lists).chain([vec![b'}']]).inspect(move |_| {
         let _until_sent = &values_memory;
-        Ok::<_, Infallible>(part)
     });
-    let body = Body::from_stream(futures::stream::iter(parts));
-    let mut response = ([(header::CONTENT_TYPE, "application/json")], body).into_response();
-    response.extensions_mut().insert(ResponseReservation::of_stream());
-    response
+    answer::stream(
+        "application/json",
+        futures::stream::iter(parts),
+        ResponseReservation::of_stream(),
+    )
 }

@@ -5,13 +5,13 @@
 
 use super::call::Call;
 use super::problem::Problem;
+use crate::api::transaction_buffers::off_thread_unless;
 use axum::Error;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{StatusCode, header};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_host::blocking;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, RESERVATION_TIMEOUT};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use serde::de::DeserializeOwned;
@@ -113,7 +113,7 @@ async fn receive_json_within<T: DeserializeOwned + Send + 'static>(
         check_json(call)?;
         reserve_copies(call, text.len(), text.len(), memory).await?;
     }
-    decode_off_thread(text).await
+    Ok(off_thread_unless(text.len() <= DECODE_INLINE_BYTES_MAX, move || decode(&text)).await?)
 }
 
 /// Reserves memory for a text, of which `held` is reserved already, and for its decoded keys and values.
@@ -128,16 +128,6 @@ async fn reserve_copies(
         call.hold(memory.wait_for(2 * length as u64, held as u64, deadline).await?);
     }
     Ok(())
-}
-
-async fn decode_off_thread<T: DeserializeOwned + Send + 'static>(
-    text: Bytes,
-) -> Result<T, Problem> {
-    if text.len() <= DECODE_INLINE_BYTES_MAX {
-        return Ok(decode(&text)?);
-    }
-    let decoded = blocking(move || decode(&text)).catch_panic().await;
-    Ok(decoded.map_err(|error| Failure::Internal { message: error.to_string() })??)
 }
 
 pub fn decode<T: DeserializeOwned>(text: &[u8]) -> Result<T, Failure> {

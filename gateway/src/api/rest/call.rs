@@ -9,7 +9,7 @@ use super::query::Query;
 use crate::api::waiting_call;
 use crate::auth::Caller;
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{FromRequest, Request};
 use axum::http::{Extensions, HeaderMap, HeaderName, Method, Uri, header};
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
@@ -95,6 +95,15 @@ impl Call {
         field: &'static str,
     ) -> Result<Option<&str>, Failure> {
         single_value(&self.headers, &name.into(), field)
+    }
+}
+
+/// For a route without a body and without parameters of its own.
+impl<S: Send + Sync> FromRequest<S> for Call {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
+        Ok(Self::new(request, &[])?.0)
     }
 }
 

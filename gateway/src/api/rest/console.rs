@@ -43,8 +43,7 @@ pub fn routes() -> Router<Arc<Rest>> {
         .route("/console/api/indexes", get(indexes).post(create_index))
 }
 
-async fn overview(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+async fn overview(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let survey = survey(&rest, &call).await?;
     answer::document(&overview_json(&survey), document_bytes(&survey), &rest.memory).await
 }
@@ -60,36 +59,31 @@ async fn ranges(State(rest): State<Arc<Rest>>, request: Request) -> Result<Respo
     answer::document(&map, document_bytes(&survey), &rest.memory).await
 }
 
-async fn conflicts(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+async fn conflicts(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     Authorized::check(call.request(ListContendedKeysRequest {}))?;
     let listed = rest.surveyor.contended_keys().await.ok_or_else(stopping)?;
     answer::document(&conflicts_json(&listed), DOCUMENT_BYTES, &rest.memory).await
 }
 
-async fn backups(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+async fn backups(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let status = rest.backups.get_backup_status(call.request(GetBackupStatusRequest {})).await?;
     answer::document(&backups_json(status.get_ref()), DOCUMENT_BYTES, &rest.memory).await
 }
 
-async fn replication(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+async fn replication(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let request = call.request(GetReplicationStatusRequest {});
     let status = rest.replication.get_replication_status(request).await?;
     answer::document(&replication_json(status.get_ref()), DOCUMENT_BYTES, &rest.memory).await
 }
 
-async fn events(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+async fn events(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let survey = survey(&rest, &call).await?;
     let bytes = document_bytes(&survey);
     let events = rest.surveyor.events(survey).await.ok_or_else(stopping)?;
     answer::document(&*events, bytes, &rest.memory).await
 }
 
-async fn indexes(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+async fn indexes(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let listed = rest.admin.list_indexes(call.request(ListIndexesRequest {})).await?;
     let indexes: Vec<_> = listed.get_ref().indexes.iter().map(index_json).collect();
     answer::document(&indexes, DOCUMENT_BYTES, &rest.memory).await

@@ -11,8 +11,6 @@ use super::json::entry_json;
 use super::problem::{Document, Problem};
 use crate::api::cursors::Cursors;
 use axum::Json;
-use axum::body::Body;
-use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use bytes::Bytes;
@@ -23,7 +21,6 @@ use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse};
 use rangedb_service::calls::{CallMemory, ResponseReservation};
 use rangedb_types::key::next_key;
 use serde::Serialize;
-use std::convert::Infallible;
 use tonic::Status;
 use utoipa::ToSchema;
 
@@ -97,19 +94,6 @@ pub enum LineJson<'a> {
     Error { error: &'a Document },
 }
 
-impl LineJson<'_> {
-    fn text(&self) -> Bytes {
-        let mut text = Vec::new();
-        self.append_to(&mut text);
-        text.into()
-    }
-
-    fn append_to(&self, text: &mut Vec<u8>) {
-        answer::write(text, self);
-        text.push(b'\n');
-    }
-}
-
 impl Pages {
     /// One page with at most `entries_max` entries. The service must have been asked for one more, which shows whether
     /// there is another page.
@@ -159,32 +143,34 @@ impl Pages {
         let state = Some((self, sent.clone()));
         let lines = stream::unfold(state, |state| async move {
             let (mut pages, sent) = state?;
+            let mut last = Vec::new();
             match pages.next_lines(&sent).await {
-                Ok(Some(lines)) => Some((Ok::<_, Infallible>(lines), Some((pages, sent)))),
-                Ok(None) => Some((Ok(LineJson::End { end: true }.text()), None)),
+                Ok(Some(lines)) => return Some((lines, Some((pages, sent)))),
+                Ok(None) => answer::write_line(&mut last, &LineJson::End { end: true }),
                 Err(problem) => {
-                    Some((Ok(LineJson::Error { error: problem.document() }.text()), None))
+                    answer::write_line(&mut last, &LineJson::Error { error: problem.document() })
                 }
             }
+            Some((last, None))
         });
-        let body = Body::from_stream(lines);
-        let mut response = ([(header::CONTENT_TYPE, LINES_TYPE)], body).into_response();
-        response.extensions_mut().insert(sent);
-        response
+        answer::stream(LINES_TYPE, lines, sent)
     }
 
     /// The lines of the next page; `None` after the last one.
-    async fn next_lines(&mut self, sent: &ResponseReservation) -> Result<Option<Bytes>, Problem> {
+    async fn next_lines(&mut self, sent: &ResponseReservation) -> Result<Option<Vec<u8>>, Problem> {
         let Some(page) = self.pages.next().await.transpose()? else { return Ok(None) };
         let length = text_bytes_max(&page.entries);
         let reservation = answer::reserve(&self.memory, length).await?;
         let mut text = Vec::with_capacity(length);
         for entry in &page.entries {
-            LineJson::Entry(entry_json(entry, self.range.keys_only)).append_to(&mut text);
+            answer::write_line(
+                &mut text,
+                &LineJson::Entry(entry_json(entry, self.range.keys_only)),
+            );
         }
         drop((page, self.received.take()));
         sent.add(reservation);
-        Ok(Some(text.into()))
+        Ok(Some(text))
     }
 
     /// True if no key can follow this one.
@@ -222,7 +208,8 @@ mod tests {
             version: u64::MAX,
             ttl_ms: u64::MAX,
         };
-        let length = LineJson::Entry(entry_json(&entry, false)).text().len();
-        assert!(length <= text_bytes_max(std::slice::from_ref(&entry)));
+        let mut line = Vec::new();
+        answer::write_line(&mut line, &LineJson::Entry(entry_json(&entry, false)));
+        assert!(line.len() <= text_bytes_max(std::slice::from_ref(&entry)));
     }
 }

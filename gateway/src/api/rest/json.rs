@@ -1,48 +1,12 @@
 //! Converts between the JSON model (`rangedb_json`) and the public messages.
 
 use rangedb_gateway_core::errors::Failure;
-use rangedb_json::{
-    ChangeJson, ChangeKind, Condition, EntryJson, InvalidMember, Operation, Predicate, Write,
-    WriteOp, milliseconds,
-};
-use rangedb_proto::v1::{self, conditional_operation, key_condition, transaction_write};
+use rangedb_json::{ChangeJson, ChangeKind, EntryJson, InvalidMember};
+use rangedb_proto::v1;
 use std::time::Duration;
 
 pub fn invalid_member(invalid: InvalidMember) -> Failure {
     Failure::invalid(invalid.member, invalid.message)
-}
-
-pub fn wire_write(write: Write) -> v1::TransactionWrite {
-    use transaction_write::{Check, Delete, Increment, WriteOp as Wire};
-    let (write_op, ttl) = match write.op {
-        WriteOp::Put { value, ttl } => (Wire::Put(value), ttl),
-        WriteOp::Delete => (Wire::Delete(Delete {}), None),
-        WriteOp::Check => (Wire::Check(Check {}), None),
-        WriteOp::Increment { by, ttl, check } => {
-            (Wire::Increment(Increment { delta: by, check }), ttl)
-        }
-    };
-    let ttl_ms = ttl.map_or(0, milliseconds);
-    v1::TransactionWrite { key: write.key, write_op: Some(write_op), ttl_ms }
-}
-
-pub fn wire_operation(operation: Operation) -> v1::ConditionalOperation {
-    let operation = match operation {
-        Operation::Write(write) => conditional_operation::Operation::Write(wire_write(write)),
-        Operation::Get(key) => conditional_operation::Operation::Get(key),
-    };
-    v1::ConditionalOperation { operation: Some(operation) }
-}
-
-pub fn wire_condition(condition: Condition) -> v1::KeyCondition {
-    use key_condition::{Absent, Predicate as Wire, Present};
-    let predicate = match condition.predicate {
-        Predicate::VersionIs(version) => Wire::VersionIs(version),
-        Predicate::ValueIs(value) => Wire::ValueIs(value),
-        Predicate::Exists(true) => Wire::Present(Present {}),
-        Predicate::Exists(false) => Wire::Absent(Absent {}),
-    };
-    v1::KeyCondition { key: condition.key, predicate: Some(predicate) }
 }
 
 /// In messages, 0 means that a key does not expire.

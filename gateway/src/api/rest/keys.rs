@@ -171,8 +171,7 @@ pub fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
         (status = 200, description = "The version of the deletion", body = VersionJson),
         (status = 412, description = "The condition does not hold"),
     ))]
-pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, _) = Call::new(request, &[])?;
+pub async fn delete(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let (key, condition) = (call.key()?, etag::write_condition(&call)?);
     let context = rest.write_context(&call).await?;
     let message = DeleteRequest { key, condition, context };

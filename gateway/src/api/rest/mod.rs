@@ -35,8 +35,8 @@ pub use cors::allow_origins;
 pub use parsers::parse_rest_input;
 
 use super::grpc::{
-    AdminService, AuthService, BackupsService, CLUSTER_ID_METADATA, KeyValueService, QueryService,
-    ReplicationService, SEEN_VERSION_METADATA, TransactionsService,
+    AdminService, AuthService, BackupsService, CLUSTER_ID_METADATA, KeyValueService,
+    ReplicationService, SEEN_VERSION_METADATA,
 };
 use super::{CallKind, Entrance, Interface};
 use crate::api::console::Surveyor;
@@ -61,8 +61,6 @@ use tonic::Status;
 /// What the routes use.
 pub struct Rest {
     pub key_value: Arc<KeyValueService>,
-    pub queries: QueryService,
-    pub transactions: Arc<TransactionsService>,
     pub auth: Arc<AuthService>,
     pub admin: Arc<AdminService>,
     pub backups: BackupsService,

@@ -28,7 +28,7 @@ const DETAIL_BYTES_MAX: usize = 400;
 pub struct Problem(Box<Document>);
 
 /// An error (RFC 9457).
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
 #[schema(as = Problem)]
 pub struct Document {
     #[serde(rename = "type")]
@@ -68,10 +68,11 @@ pub struct Document {
 }
 
 /// `safe`: nothing was applied, repeat the request. `outcome_unknown`: a write may have been applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Retry {
     Safe,
+    #[default]
     Never,
     OutcomeUnknown,
 }
@@ -90,12 +91,7 @@ impl Problem {
             detail: shortened(&detail.into(), DETAIL_BYTES_MAX).into_owned(),
             code,
             retry: Retry::Never,
-            field: None,
-            current_version: None,
-            oldest_version: None,
-            idempotency_key: None,
-            retry_after_ms: None,
-            retry_token: None,
+            ..Document::default()
         }))
     }
 

@@ -8,10 +8,9 @@ use super::entries::LINES_TYPE;
 use super::parameters::{At, MaxAgeMs};
 use super::problem::{Document, Problem};
 use super::{Rest, answer, body, keys, list};
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::StatusCode;
+use axum::response::Response;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{ENTRY_BYTES, QueryJson, StatisticsJson, VersionNumber, string_bytes_max};
@@ -25,7 +24,6 @@ use rangedb_service::calls::{
 };
 use serde::Serialize;
 use serde_json::value::RawValue;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -84,13 +82,6 @@ enum LineJson<'a> {
     },
 }
 
-impl LineJson<'_> {
-    fn append_to(&self, text: &mut Vec<u8>) {
-        answer::write(text, self);
-        text.push(b'\n');
-    }
-}
-
 /// Runs a SELECT, EXPLAIN or DESCRIBE over the JSON values of a prefix, at one version. docs/develop/queries.md has the
 /// language.
 #[utoipa::path(post, path = "/query", operation_id = "query", params(At, MaxAgeMs), request_body = QueryJson,
@@ -111,7 +102,7 @@ pub async fn query(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     if latest {
         request.metadata_mut().insert(LATEST_METADATA, MetadataValue::from_static("true"));
     }
-    let mut response = rest.queries.execute(request).await.map_err(problem_of)?;
+    let mut response = rest.key_value.execute(request).await.map_err(problem_of)?;
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let parts = Parts { parts: response.into_inner(), received, memory: rest.memory.clone() };
     if list::accepts_lines(&call.headers) {
@@ -200,18 +191,15 @@ impl Parts {
         let lines = stream::unfold(Some((self, sent.clone())), |state| async move {
             let (mut parts, sent) = state?;
             match parts.next_lines(&sent).await {
-                Ok(lines) => Some((Ok::<_, Infallible>(lines?), Some((parts, sent)))),
+                Ok(lines) => Some((lines?, Some((parts, sent)))),
                 Err(problem) => {
                     let mut line = Vec::new();
-                    LineJson::Error { error: problem.document() }.append_to(&mut line);
-                    Some((Ok(line), None))
+                    answer::write_line(&mut line, &LineJson::Error { error: problem.document() });
+                    Some((line, None))
                 }
             }
         });
-        let body = Body::from_stream(lines);
-        let mut response = ([(header::CONTENT_TYPE, LINES_TYPE)], body).into_response();
-        response.extensions_mut().insert(sent);
-        response
+        answer::stream(LINES_TYPE, lines, sent)
     }
 
     /// The lines of the next part that has any; `None` after the last one.
@@ -238,18 +226,18 @@ fn lines_of(
     let (mut text, mut cells) = (Vec::with_capacity(bytes_max), String::new());
     if !part.columns.is_empty() {
         let version = VersionNumber(part.version);
-        LineJson::Columns { columns: part.columns, version }.append_to(&mut text);
+        answer::write_line(&mut text, &LineJson::Columns { columns: part.columns, version });
     }
     for row in part.rows {
         cells.clear();
         append_row(&mut cells, &row);
         drop(row);
-        LineJson::Row { row: as_json(&cells)? }.append_to(&mut text);
+        answer::write_line(&mut text, &LineJson::Row { row: as_json(&cells)? });
     }
     if let Some(statistics) = part.statistics {
         let ExecuteResponse { notices, cursor, .. } = extras;
         let statistics = statistics_json(statistics);
-        LineJson::End { end: true, statistics, notices, cursor }.append_to(&mut text);
+        answer::write_line(&mut text, &LineJson::End { end: true, statistics, notices, cursor });
     }
     Ok(text)
 }

@@ -3,7 +3,7 @@
 //! Their reads are those of `/keys` with the transaction's id as `at`.
 
 use super::call::Call;
-use super::json::{invalid_member, wire_write};
+use super::json::invalid_member;
 use super::problem::Problem;
 use super::{Rest, body};
 use axum::Json;
@@ -148,7 +148,7 @@ impl From<IsolationJson> for Isolation {
 impl CommitJson {
     pub fn into_request(self) -> Result<CommitRequest, Failure> {
         let writes = self.writes.into_iter().flatten();
-        let writes = writes.map(|it| it.into_write().map(wire_write).map_err(invalid_member));
+        let writes = writes.map(|it| it.into_write().map_err(invalid_member));
         Ok(CommitRequest {
             token: decode_base64("token", &self.token).map_err(invalid_member)?,
             writes: writes.collect::<Result<_, _>>()?,
@@ -181,12 +181,12 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let (token, id, reserved) = if reserve.is_empty() || !retry_token.is_empty() {
         let message =
             BeginRequest { isolation, timeout_ms, retry_token, ..BeginRequest::default() };
-        let begun = rest.transactions.begin(call.request(message)).await?.into_inner();
+        let begun = rest.key_value.begin(call.request(message)).await?.into_inner();
         (begun.token, begun.id, begun.reserved)
     } else {
         let lost_attempts = wanted.lost_attempts.unwrap_or_default().into();
         let message = BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve };
-        let begun = rest.transactions.begin_again(call.request(message)).await?.into_inner();
+        let begun = rest.key_value.begin_again(call.request(message)).await?.into_inner();
         (begun.token, begun.id, begun.reserved)
     };
     let (token, reserved) = (encode_base64(&token), reserved.then_some(true));
@@ -203,7 +203,7 @@ pub async fn commit(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
     let (call, body) = Call::new(request, &[])?;
     let wanted: CommitJson = body::receive_json(&call, body, &rest.memory).await?;
     let message = wanted.into_request()?;
-    let done = rest.transactions.commit_message(call.request(message)).await?.into_inner();
+    let done = rest.key_value.commit_message(call.request(message)).await?.into_inner();
     Ok(Json(VersionJson::new(done.version)).into_response())
 }
 
@@ -220,7 +220,7 @@ pub async fn roll_back(
     let (call, body) = Call::new(request, &[])?;
     let wanted: RollbackJson = body::receive_json(&call, body, &rest.memory).await?;
     let message = wanted.into_request()?;
-    rest.transactions.rollback(call.request(message)).await?;
+    rest.key_value.rollback(call.request(message)).await?;
     Ok(Json(DoneJson {}).into_response())
 }
 

@@ -15,6 +15,7 @@ mod results;
 mod ticket;
 mod waiters;
 
+use super::KeyValueService;
 use crate::api::validation;
 use crate::auth::Caller;
 use crate::metrics;
@@ -22,7 +23,7 @@ use batch::RequestBatch;
 use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_gateway_core::admission::Requester;
-use rangedb_gateway_core::dispatch::{Dispatcher, Operation};
+use rangedb_gateway_core::dispatch::Operation;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
@@ -43,8 +44,7 @@ use std::time::Duration;
 use ticket::{OPERATION_OVERHEAD_BYTES, OperationTicket};
 use tokio::task::coop;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use tokio_util::task::TaskTracker;
+use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Request, Status, Streaming};
 use waiters::StreamContext;
 
@@ -99,11 +99,9 @@ impl PipelineStream {
     pub fn new(
         requests: Request<Streaming<PipelineRequest>>,
         caller: Caller,
-        dispatcher: Arc<Dispatcher>,
-        limits: PipelineLimits,
-        tasks: TaskTracker,
-        stop: CancellationToken,
+        service: &KeyValueService,
     ) -> Self {
+        let (dispatcher, limits) = (Arc::clone(&service.dispatcher), service.limits.pipeline);
         metrics::PIPELINE_STREAMS.inc();
         let bytes_max = usize::try_from(dispatcher.memory.large_bytes_max() / FULL_STREAMS_MIN);
         let bytes_max = limits.bytes_max.min(bytes_max.unwrap_or(usize::MAX));
@@ -117,7 +115,6 @@ impl PipelineStream {
             priority: Requester::current().priority,
             caller_trace: CallerTrace::of_call(requests.metadata().as_ref()),
             results: ResultBuffer::default(),
-            tasks,
         };
         Self {
             received: requests.extensions().get::<RequestReservation>().cloned(),
@@ -131,7 +128,7 @@ impl PipelineStream {
             caller_check,
             response_reservation: ResponseReservation::of_stream(),
             pending_memory: None,
-            stopped: Box::pin(stop.cancelled_owned()),
+            stopped: Box::pin(service.stop.clone().cancelled_owned()),
         }
     }
 

@@ -28,7 +28,6 @@ use rangedb_types::NodeId;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Code;
 
 /// The result of an operation, with the memory that it has reserved by itself.
@@ -44,7 +43,6 @@ pub struct StreamContext {
     /// Applies to each operation of the stream.
     pub caller_trace: CallerTrace,
     pub results: ResultBuffer,
-    pub tasks: TaskTracker,
     /// Cancelled when the stream or the gateway ends, to end its operations.
     pub ended: CancellationToken,
 }
@@ -87,41 +85,35 @@ impl StreamContext {
         // The operation may take long, and must not keep the received message in memory.
         operation.detach();
         let context = Arc::clone(self);
-        self.run(ticket, async move {
+        let work = async move {
             let execution = context.execution(&ticket);
             let answered = context.dispatcher.resume(&operation, execution, failed).await?;
             Ok((context.result(ticket.method, answered.answer)?, answered.reservation))
-        });
+        };
+        self.run(ticket, Box::pin(work));
     }
 
     /// Executes a BatchGet in a task.
     pub fn run_batch_get(self: &Arc<Self>, ticket: OperationTicket, keys: Vec<Bytes>) {
         let dispatcher = Arc::clone(&self.dispatcher);
-        self.run(ticket, async move {
+        let work = async move {
             let (at, lent_bytes) = (ReadOptions::default(), ticket.answer_bytes as u64);
             let (values, reservation) =
                 batch_get(&dispatcher, &keys, at, ticket.deadline, true, lent_bytes).await?;
             let values = get_responses(values, &dispatcher.timestamps);
             Ok((WireResult::BatchGet(BatchGetResponse { values }), reservation))
-        });
+        };
+        self.run(ticket, Box::pin(work));
     }
 
     /// Runs an operation in a task.
     fn run(
         self: &Arc<Self>,
         ticket: OperationTicket,
-        operation: impl Future<Output = OperationResult> + Send + 'static,
-    ) {
-        self.run_boxed(ticket, Box::pin(operation));
-    }
-
-    fn run_boxed(
-        self: &Arc<Self>,
-        ticket: OperationTicket,
         operation: BoxFuture<'static, OperationResult>,
     ) {
         let context = Arc::clone(self);
-        self.tasks.spawn(async move {
+        self.dispatcher.tasks.spawn(async move {
             let mut span = TraceSpan::default();
             if ticket.is_traced {
                 let name = format!("Pipeline {}", ticket.method.name());

@@ -1,8 +1,7 @@
 //! The Commit call: receives its messages, and commits them here or beside the leaders.
 
-use super::TransactionsService;
 use crate::api::forwarding::{CommitCopy, NativeCall};
-use crate::api::grpc::call_timer::CallTimer;
+use crate::api::grpc::KeyValueService;
 use crate::api::grpc::request_memory::RequestMemory;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
@@ -11,7 +10,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::Forwarded;
-use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::metrics::{CallTimer, Method};
 use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{
     CommitInput, Isolation, ReadSet, ReservationGuard, RunOptions, Token, Write,
@@ -38,7 +37,7 @@ struct ReceivedCommit {
     copy: Option<CommitCopy>,
 }
 
-impl TransactionsService {
+impl KeyValueService {
     /// Commits like the call of gRPC, for a transport without streams: one message contains everything.
     pub async fn commit_message(
         &self,
@@ -52,15 +51,14 @@ impl TransactionsService {
         request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
     ) -> Result<Response<CommitResponse>, Status> {
         let call = CallTimer::start(Method::Commit);
-        let result = self.handle_commit(request).await;
-        call.finish(result)
+        call.finish(self.handle_commit(request).await)
     }
 
     pub(in crate::api::grpc) async fn handle_commit(
         &self,
         request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
     ) -> Result<CommitResponse, Failure> {
-        let budget = self.dispatcher.budget(request.metadata(), self.request_timeout)?;
+        let budget = self.dispatcher.budget(request.metadata(), self.limits.request_timeout)?;
         let deadline = budget.deadline;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
         let caller = caller_of(&request, "Commit")?;
@@ -103,9 +101,7 @@ impl TransactionsService {
             let message = "a Commit that is not atomic needs an optimistic transaction with snapshot isolation";
             return Err(Failure::invalid("token", message));
         }
-        if token.is_expired(self.dispatcher.estimated_now(deadline).await?) {
-            return Err(Failure::Expired);
-        }
+        self.estimated_now_unless_expired(&token, deadline).await?;
         let writes = received.writes.sorted_off_thread().await?;
         if writes.iter().any(Write::is_increment) {
             let message =
@@ -129,7 +125,7 @@ impl TransactionsService {
         let deadline = budget.deadline;
         let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
         let reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
-        let reads = self.reads_to_check(&token, received.reads)?;
+        let reads = reads_to_check(&token, received.reads)?;
         let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
         if let Some(state) = &token.pessimistic {
             let spans = state.spans.as_slice();
@@ -157,22 +153,18 @@ impl TransactionsService {
             commit_transaction(&self.dispatcher, &token, input, &may_write, held, budget).await?;
         Ok(CommitResponse { version: version.0 })
     }
+}
 
-    /// The reads that a Commit checks.
-    fn reads_to_check(
-        &self,
-        token: &Token,
-        reads: Option<ReadBuffer>,
-    ) -> Result<Option<ReadSet>, Failure> {
-        match (token.isolation, reads) {
-            (Isolation::Serializable, Some(seen)) => Ok(Some(seen.reads)),
-            (Isolation::Serializable, None) => {
-                let message = "the Commit of a serializable transaction must contain its reads: send `reads`, \
+/// The reads that a Commit checks.
+fn reads_to_check(token: &Token, reads: Option<ReadBuffer>) -> Result<Option<ReadSet>, Failure> {
+    match (token.isolation, reads) {
+        (Isolation::Serializable, Some(seen)) => Ok(Some(seen.reads)),
+        (Isolation::Serializable, None) => {
+            let message = "the Commit of a serializable transaction must contain its reads: send `reads`, \
                              even if empty, or give Begin a weaker isolation level";
-                Err(Failure::invalid("reads", message))
-            }
-            (Isolation::Snapshot | Isolation::ReadCommitted, _) => Ok(None),
+            Err(Failure::invalid("reads", message))
         }
+        (Isolation::Snapshot | Isolation::ReadCommitted, _) => Ok(None),
     }
 }
 

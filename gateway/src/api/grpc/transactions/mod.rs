@@ -2,23 +2,21 @@
 
 mod commit;
 
-use super::call_timer::CallTimer;
+use super::KeyValueService;
 use super::responses::ReadAnswer;
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::validation;
 use crate::api::values::remaining_ttl_ms;
-use crate::auth::{Authorized, Caller, authorized};
+use crate::auth::{Authorized, Caller, Protected};
 use bytes::Bytes;
 use rangedb_gateway_core::admission::deadline;
-use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::forwarding::Forwarder;
-use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::metrics::{CallTimer, Method};
 use rangedb_gateway_core::transaction::{
     Isolation, LostAttempts, PessimisticState, ReservationGuard, ReservationPlan, RetryToken,
-    Token, TokenSigner, acquire, begin_attempt, renew, roll_back, roll_back_pessimistic,
+    Token, acquire, begin_attempt, renew, roll_back, roll_back_pessimistic,
 };
 use rangedb_proto::COMMIT_WRITES_METADATA;
 use rangedb_proto::internal::gateway::transactions_server::Transactions;
@@ -28,8 +26,8 @@ use rangedb_proto::v1::{
     BeginRequest, BeginResponse, CommitRequest, CommitResponse, RenewRequest, RenewResponse,
     RollbackRequest, RollbackResponse, TakeSnapshotRequest, TakeSnapshotResponse,
 };
+use rangedb_service::Budget;
 use rangedb_types::{Span, Timestamp, TransactionId};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -39,49 +37,22 @@ use tonic::{Request, Response, Status, Streaming};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// The service for applications.
-pub struct TransactionsService {
-    dispatcher: Arc<Dispatcher>,
-    tokens: Arc<TokenSigner>,
-    forwarder: Arc<Forwarder>,
-    request_timeout: Duration,
-}
-
-impl TransactionsService {
-    pub fn new(
-        dispatcher: Arc<Dispatcher>,
-        tokens: Arc<TokenSigner>,
-        forwarder: Arc<Forwarder>,
-        request_timeout: Duration,
-    ) -> Self {
-        Self { dispatcher, tokens, forwarder, request_timeout }
-    }
-
-    async fn handle_begin(
+impl KeyValueService {
+    /// Checks the permission of a call that needs no budget, serves it, and records it.
+    async fn serve<T: Protected, R, F: Future<Output = Result<R, Failure>>>(
         &self,
-        request: Authorized<BeginRequest>,
-    ) -> Result<BeginResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let (caller, request) = request.into_parts();
-        let retry = RetryToken::decode(request.retry_token.clone())?;
-        self.issue_token(&caller, request, retry, deadline).await
-    }
-
-    async fn handle_begin_again(
-        &self,
-        request: Authorized<BeginAgainRequest>,
-    ) -> Result<BeginAgainResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let (caller, BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve }) =
-            request.into_parts();
-        let retry = RetryToken {
-            lost: LostAttempts { count: lost_attempts, ..LostAttempts::default() },
-            spans: reserve.into_iter().map(|it| Span { start: it.start, end: it.end }).collect(),
+        method: Method,
+        request: Request<T>,
+        serve: impl FnOnce(Caller, T, Instant) -> F,
+    ) -> Result<Response<R>, Status> {
+        let call = CallTimer::start(method);
+        let served = async {
+            let request = Authorized::check(request)?;
+            let deadline = deadline::for_call(request.metadata(), self.limits.request_timeout)?;
+            let (caller, request) = request.into_parts();
+            serve(caller, request, deadline).await
         };
-        let begin = BeginRequest { isolation, timeout_ms, ..BeginRequest::default() };
-        let BeginResponse { token, id, reserved } =
-            self.issue_token(&caller, begin, retry, deadline).await?;
-        Ok(BeginAgainResponse { token, id, reserved })
+        call.finish(served.await)
     }
 
     async fn issue_token(
@@ -137,21 +108,11 @@ impl TransactionsService {
         if token.is_expired(now) { Err(Failure::Expired) } else { Ok(now) }
     }
 
-    /// The oracle's time, or `Expired`.
-    async fn now_unless_expired(
-        &self,
-        token: &Token,
-        deadline: Instant,
-    ) -> Result<Timestamp, Failure> {
-        let now = self.dispatcher.timestamp(deadline).await?;
-        if token.is_expired(now) { Err(Failure::Expired) } else { Ok(now) }
-    }
-
     pub(super) async fn handle_acquire(
         &self,
         request: Authorized<AcquireRequest>,
+        budget: Budget,
     ) -> Result<ReadAnswer<AcquireResponse>, Failure> {
-        let budget = self.dispatcher.budget(request.metadata(), self.request_timeout)?;
         let deadline = budget.deadline;
         let (caller, request) = request.into_parts();
         let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
@@ -185,70 +146,19 @@ impl TransactionsService {
         let answer = AcquireResponse { token: self.tokens.sign(&token, deadline).await?, values };
         Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
     }
-
-    async fn handle_take_snapshot(
-        &self,
-        request: Authorized<TakeSnapshotRequest>,
-    ) -> Result<TakeSnapshotResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let (caller, request) = request.into_parts();
-        let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
-        let now = self.now_unless_expired(&token, deadline).await?;
-        if let Some(state) = token.pessimistic.as_mut().filter(|state| state.snapshot.is_zero()) {
-            state.snapshot = now;
-        }
-        let version = token.pessimistic.as_ref().map_or(token.id, |state| state.snapshot).0;
-        Ok(TakeSnapshotResponse { token: self.tokens.sign(&token, deadline).await?, version })
-    }
-
-    async fn handle_renew(
-        &self,
-        request: Authorized<RenewRequest>,
-    ) -> Result<RenewResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let (caller, request) = request.into_parts();
-        let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
-        let now = self.estimated_now_unless_expired(&token, deadline).await?;
-        renew(&self.dispatcher, &token, now, deadline).await?;
-        Ok(RenewResponse {})
-    }
-
-    async fn handle_rollback(
-        &self,
-        request: Authorized<RollbackRequest>,
-    ) -> Result<RollbackResponse, Failure> {
-        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let (caller, request) = request.into_parts();
-        let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
-        let _reserved = ReservationGuard::new(&self.dispatcher, token.reservation.take());
-        if !request.key.is_empty() {
-            validation::key("key", &request.key)?;
-        }
-        if let Some(state) = &mut token.pessimistic {
-            if !request.key.is_empty() {
-                state.add(&request.key);
-            }
-            roll_back_pessimistic(&self.dispatcher, &token, deadline).await?;
-            return Ok(RollbackResponse {});
-        }
-        if request.key.is_empty() {
-            // Before its Commit, an optimistic transaction has no intents.
-            return Ok(RollbackResponse {});
-        }
-        roll_back(&self.dispatcher, TransactionId::new(token.id), &request.key, deadline).await?;
-        Ok(RollbackResponse {})
-    }
 }
 
-impl Transactions for TransactionsService {
+impl Transactions for KeyValueService {
     async fn begin(
         &self,
         request: Request<BeginRequest>,
     ) -> Result<Response<BeginResponse>, Status> {
-        let call = CallTimer::start(Method::Begin);
         let is_pessimistic = request.get_ref().pessimistic;
-        let result = authorized(request, |request| self.handle_begin(request)).await;
-        let mut response = call.finish(result)?;
+        let begun = self.serve(Method::Begin, request, |caller, request, deadline| async move {
+            let retry = RetryToken::decode(request.retry_token.clone())?;
+            self.issue_token(&caller, request, retry, deadline).await
+        });
+        let mut response = begun.await?;
         if is_pessimistic {
             let value = MetadataValue::from_static("true");
             response.metadata_mut().insert(COMMIT_WRITES_METADATA, value);
@@ -260,9 +170,21 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<BeginAgainRequest>,
     ) -> Result<Response<BeginAgainResponse>, Status> {
-        let call = CallTimer::start(Method::BeginAgain);
-        let result = authorized(request, |request| self.handle_begin_again(request)).await;
-        call.finish(result)
+        self.serve(Method::BeginAgain, request, |caller, request, deadline| async move {
+            let BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve } = request;
+            let retry = RetryToken {
+                lost: LostAttempts { count: lost_attempts, ..LostAttempts::default() },
+                spans: reserve
+                    .into_iter()
+                    .map(|it| Span { start: it.start, end: it.end })
+                    .collect(),
+            };
+            let begin = BeginRequest { isolation, timeout_ms, ..BeginRequest::default() };
+            let BeginResponse { token, id, reserved } =
+                self.issue_token(&caller, begin, retry, deadline).await?;
+            Ok(BeginAgainResponse { token, id, reserved })
+        })
+        .await
     }
 
     async fn commit(
@@ -276,35 +198,68 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<AcquireRequest>,
     ) -> Result<Response<AcquireResponse>, Status> {
-        let call = CallTimer::start(Method::Acquire);
-        let result = authorized(request, |request| self.handle_acquire(request)).await;
-        call.finish(result).map(ReadAnswer::response)
+        let serve = |request, budget| self.handle_acquire(request, budget);
+        self.unary(Method::Acquire, request, serve).await.map(ReadAnswer::response)
     }
 
     async fn take_snapshot(
         &self,
         request: Request<TakeSnapshotRequest>,
     ) -> Result<Response<TakeSnapshotResponse>, Status> {
-        let call = CallTimer::start(Method::TakeSnapshot);
-        let result = authorized(request, |request| self.handle_take_snapshot(request)).await;
-        call.finish(result)
+        self.serve(Method::TakeSnapshot, request, |caller, request, deadline| async move {
+            let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+            let now = self.dispatcher.timestamp(deadline).await?;
+            if token.is_expired(now) {
+                return Err(Failure::Expired);
+            }
+            if let Some(state) = token.pessimistic.as_mut().filter(|state| state.snapshot.is_zero())
+            {
+                state.snapshot = now;
+            }
+            let version = token.pessimistic.as_ref().map_or(token.id, |state| state.snapshot).0;
+            Ok(TakeSnapshotResponse { token: self.tokens.sign(&token, deadline).await?, version })
+        })
+        .await
     }
 
     async fn renew(
         &self,
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let call = CallTimer::start(Method::Renew);
-        let result = authorized(request, |request| self.handle_renew(request)).await;
-        call.finish(result)
+        self.serve(Method::Renew, request, |caller, request, deadline| async move {
+            let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+            let now = self.estimated_now_unless_expired(&token, deadline).await?;
+            renew(&self.dispatcher, &token, now, deadline).await?;
+            Ok(RenewResponse {})
+        })
+        .await
     }
 
     async fn rollback(
         &self,
         request: Request<RollbackRequest>,
     ) -> Result<Response<RollbackResponse>, Status> {
-        let call = CallTimer::start(Method::Rollback);
-        let result = authorized(request, |request| self.handle_rollback(request)).await;
-        call.finish(result)
+        self.serve(Method::Rollback, request, |caller, request, deadline| async move {
+            let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+            let _reserved = ReservationGuard::new(&self.dispatcher, token.reservation.take());
+            if !request.key.is_empty() {
+                validation::key("key", &request.key)?;
+            }
+            if let Some(state) = &mut token.pessimistic {
+                if !request.key.is_empty() {
+                    state.add(&request.key);
+                }
+                roll_back_pessimistic(&self.dispatcher, &token, deadline).await?;
+                return Ok(RollbackResponse {});
+            }
+            if request.key.is_empty() {
+                // Before its Commit, an optimistic transaction has no intents.
+                return Ok(RollbackResponse {});
+            }
+            roll_back(&self.dispatcher, TransactionId::new(token.id), &request.key, deadline)
+                .await?;
+            Ok(RollbackResponse {})
+        })
+        .await
     }
 }

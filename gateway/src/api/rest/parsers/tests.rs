@@ -1,12 +1,12 @@
 //! Properties of the parsers, on random input. `RANGEDB_TEST_SEED` repeats a run.
 
-use super::super::batch::BatchCall;
 use super::super::events::write_events;
 use super::*;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
+use rangedb_json::Batch;
 use rangedb_proto::v1::transaction_write::WriteOp;
 use rangedb_proto::v1::{Change, ChangeKind, WatchResponse};
 use serde_json::{Value, json};
@@ -110,7 +110,7 @@ fn any_event_can_be_resumed_after_and_written_back() {
         write["op"] = write["kind"].clone();
         write.as_object_mut().unwrap().retain(|name, _| name != "kind" && name != "version");
         let body = json!({ "writes": [write] }).to_string();
-        let Ok(BatchCall::Plain(batch)) = decode(body.as_bytes()).and_then(batch_call) else {
+        let Ok(Batch::Plain(batch)) = decode(body.as_bytes()).and_then(batch_call) else {
             panic!("{body}")
         };
         let written = &batch.writes[0];
