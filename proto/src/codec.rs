@@ -73,33 +73,32 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = ReservingEncoder<T>;
-    type Decoder = BoundedDecoder<U>;
+    type Encoder = FnEncoder<T>;
+    type Decoder = FnDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ReservingEncoder(PhantomData)
+        FnEncoder(encode)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        BoundedDecoder(PhantomData)
+        FnDecoder(decode)
     }
 }
 
 /// Buffers start small, because each unary call has two of them. A stream sends when it has collected 32 KiB.
-pub(crate) fn buffer_settings() -> BufferSettings {
+fn buffer_settings() -> BufferSettings {
     BufferSettings::new(512, 32 << 10)
 }
 
-/// The encoder of [`BoundedCodec`].
-#[derive(Clone, Debug)]
-pub struct ReservingEncoder<T>(PhantomData<T>);
+/// An encoder that calls a function.
+pub struct FnEncoder<T>(pub(crate) fn(&T, &mut EncodeBuf<'_>));
 
-impl<T: Message> Encoder for ReservingEncoder<T> {
+impl<T> Encoder for FnEncoder<T> {
     type Item = T;
     type Error = Status;
 
     fn encode(&mut self, message: T, bytes: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        encode(&message, bytes);
+        (self.0)(&message, bytes);
         Ok(())
     }
 
@@ -108,16 +107,15 @@ impl<T: Message> Encoder for ReservingEncoder<T> {
     }
 }
 
-/// The decoder of [`BoundedCodec`].
-#[derive(Clone, Debug)]
-pub struct BoundedDecoder<U>(PhantomData<U>);
+/// A decoder that calls a function.
+pub struct FnDecoder<U>(pub(crate) fn(Bytes) -> Result<U, Status>);
 
-impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
+impl<U> Decoder for FnDecoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        decode(bytes.copy_to_bytes(bytes.remaining())).map(Some)
+        (self.0)(bytes.copy_to_bytes(bytes.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {

@@ -16,11 +16,11 @@ pub mod server;
 #[cfg(feature = "server")]
 mod tests;
 
-use crate::codec::buffer_settings;
-use bytes::{Buf as _, Bytes};
+use crate::codec::{FnDecoder, FnEncoder};
+use bytes::Bytes;
 use std::any::Any;
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{Codec, EncodeBuf};
 
 /// A request or a response.
 pub(crate) trait Wire: Any + Send + Sync {
@@ -69,73 +69,34 @@ fn erase(message: impl Wire) -> AnyMessage {
 
 /// Sends `E` and receives `D`.
 pub(crate) struct StubCodec<E, D> {
-    encoder: StubEncoder<E>,
-    decoder: StubDecoder<D>,
+    encode: fn(&E, &mut EncodeBuf<'_>),
+    decode: fn(Bytes) -> Result<D, Status>,
 }
 
 type Decode = fn(Bytes) -> Result<AnyMessage, Status>;
 
 /// The codec of the shared instance.
 fn shared_codec(decode: Decode) -> StubCodec<AnyMessage, AnyMessage> {
-    StubCodec {
-        encoder: StubEncoder(|message: &AnyMessage, buffer| message.0.encode_to(buffer)),
-        decoder: StubDecoder { decode, restore: |message| message },
-    }
+    StubCodec { encode: |message: &AnyMessage, buffer| message.0.encode_to(buffer), decode }
 }
 
 impl<E: Wire, D: Wire> Default for StubCodec<E, D> {
     fn default() -> Self {
-        let decoder = StubDecoder { decode: D::decode_from, restore: D::restore };
-        Self { encoder: StubEncoder(E::encode_to), decoder }
+        Self { encode: E::encode_to, decode: |encoded| Ok(D::restore(D::decode_from(encoded)?)) }
     }
 }
 
 impl<E: Send + 'static, D: Send + 'static> Codec for StubCodec<E, D> {
     type Encode = E;
     type Decode = D;
-    type Encoder = StubEncoder<E>;
-    type Decoder = StubDecoder<D>;
+    type Encoder = FnEncoder<E>;
+    type Decoder = FnDecoder<D>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        StubEncoder(self.encoder.0)
+        FnEncoder(self.encode)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        StubDecoder { ..self.decoder }
-    }
-}
-
-pub(crate) struct StubEncoder<E>(fn(&E, &mut EncodeBuf<'_>));
-
-impl<E> Encoder for StubEncoder<E> {
-    type Item = E;
-    type Error = Status;
-
-    fn encode(&mut self, message: E, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        (self.0)(&message, buffer);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        buffer_settings()
-    }
-}
-
-pub(crate) struct StubDecoder<D> {
-    decode: Decode,
-    restore: fn(AnyMessage) -> D,
-}
-
-impl<D> Decoder for StubDecoder<D> {
-    type Item = D;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
-        let decoded = (self.decode)(buffer.copy_to_bytes(buffer.remaining()))?;
-        Ok(Some((self.restore)(decoded)))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        buffer_settings()
+        FnDecoder(self.decode)
     }
 }

@@ -1,5 +1,5 @@
+use super::StubCodec;
 use super::server::{Call, RequestBody, Router, Served, Server};
-use super::{StubCodec, StubEncoder};
 use crate::codec::BoundedCodec;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::{ListNodesRequest, SplitAtKeysRequest};
@@ -20,8 +20,8 @@ type Keys = SplitAtKeysRequest;
 
 /// Sends bytes as they are.
 fn raw_codec() -> StubCodec<Vec<u8>, Keys> {
-    let decoder = StubCodec::<Keys, Keys>::default().decoder;
-    StubCodec { encoder: StubEncoder(|bytes: &Vec<u8>, buffer| buffer.put_slice(bytes)), decoder }
+    let decode = StubCodec::<Keys, Keys>::default().decode;
+    StubCodec { encode: |bytes: &Vec<u8>, buffer| buffer.put_slice(bytes), decode }
 }
 
 /// Returns the message and the metadata of a request.
