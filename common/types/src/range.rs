@@ -28,7 +28,7 @@ pub struct Replica {
 /// The state of a range, which its Raft group agrees on.
 ///
 /// Invariants: there is at most one replica on each node; `span` is not empty; the epoch increases with every change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeDescriptor {
     pub range_id: RangeId,
     pub span: Span,

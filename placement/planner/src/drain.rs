@@ -6,7 +6,7 @@ use crate::membership::Membership;
 use crate::plan_builder::PlanBuilder;
 use crate::replica_checker::add_learner_on_best_node;
 use crate::target::{best_successor, repair_candidates};
-use rangedb_types::{NodeId, Replica};
+use rangedb_types::NodeId;
 use std::collections::BTreeMap;
 
 pub(crate) fn drain(plan: &mut PlanBuilder<'_>) {
@@ -18,16 +18,8 @@ pub(crate) fn drain(plan: &mut PlanBuilder<'_>) {
         if plan.is_busy(index) || plan.merge_pairs.is_merging(index) {
             continue;
         }
-        let is_draining = |replica: &Replica| plan.cluster.is_draining(replica.node_id);
-        let Some(node_id) = range
-            .descriptor
-            .replicas
-            .iter()
-            .find(|replica| is_draining(replica))
-            .map(|r| r.node_id)
-        else {
-            continue;
-        };
+        let mut nodes = range.descriptor.replicas.iter().map(|replica| replica.node_id);
+        let Some(node_id) = nodes.find(|it| plan.cluster.is_draining(*it)) else { continue };
         if !move_leader_away(plan, index) {
             replace(plan, index, node_id);
         }

@@ -87,6 +87,17 @@ pub(crate) fn select_removals(
     removals
 }
 
+/// The replica that a new one on this node would replace. That may be the new one itself.
+pub(crate) fn displaced_by(
+    cluster: &Cluster<'_>,
+    range: &RangeView,
+    node_id: NodeId,
+) -> Option<Replica> {
+    let mut members = range.descriptor.replicas.clone();
+    members.push(Replica { replica_id: ReplicaId(u64::MAX), node_id, role: ReplicaRole::Learner });
+    select_removals(cluster, range, members, 1, None).pop()
+}
+
 fn removal_score(
     cluster: &Cluster<'_>,
     range: &RangeView,

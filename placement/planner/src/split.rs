@@ -2,7 +2,6 @@
 
 use crate::plan_builder::PlanBuilder;
 use crate::{Policy, RangeView, SplitAt, Step};
-use rangedb_types::ReplicaRole;
 use std::cmp::Reverse;
 
 /// A split by load leaves at least one in so many requests on either side of its key.
@@ -78,12 +77,7 @@ fn other_node_can_take_load(plan: &PlanBuilder<'_>, range: &RangeView) -> bool {
 pub(crate) fn can_split(plan: &PlanBuilder<'_>, index: usize) -> bool {
     let range = plan.range(index);
     range.leader.is_some()
-        && range.merging.is_none()
+        && !range.is_in_motion()
         && !plan.merge_pairs.is_merging(index)
-        && !range.descriptor.is_joint()
         && !plan.removals.contains_key(&index)
-        && range
-            .descriptor
-            .with_role(ReplicaRole::Learner)
-            .all(|learner| range.caught_up.contains(&learner.replica_id))
 }

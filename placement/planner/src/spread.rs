@@ -1,16 +1,10 @@
 //! Spreads replicas: no two in one zone while another zone has room, then the same for racks.
 
 use crate::cluster::Locality;
-use crate::membership::{locality_overlap, select_removals};
+use crate::membership::{displaced_by, locality_overlap};
 use crate::plan_builder::PlanBuilder;
 use crate::target::candidates;
-use rangedb_types::{NodeId, Replica, ReplicaId, ReplicaRole};
 use std::collections::BTreeMap;
-
-/// A hypothetical learner, newer than all replicas.
-pub(crate) const fn hypothetical_learner(node_id: NodeId) -> Replica {
-    Replica { replica_id: ReplicaId(u64::MAX), node_id, role: ReplicaRole::Learner }
-}
 
 pub(crate) fn spread(plan: &mut PlanBuilder<'_>) {
     if !plan.cluster.has_localities {
@@ -35,14 +29,8 @@ pub(crate) fn spread(plan: &mut PlanBuilder<'_>) {
         let nodes = replicas.iter().filter_map(|replica| plan.cluster.get(replica.node_id));
         let mut localities: Vec<_> = nodes.map(|node| node.locality).collect();
         localities.sort_unstable();
-        let can_improve = match known.get(&localities) {
-            Some(can_improve) => *can_improve,
-            None => {
-                let can_improve = can_move_apart(&localities, &free);
-                known.insert(localities, can_improve);
-                can_improve
-            }
-        };
+        let can_improve =
+            *known.entry(localities).or_insert_with_key(|it| can_move_apart(it, &free));
         if can_improve && plan.is_healthy(index) {
             move_apart(plan, index);
         }
@@ -72,9 +60,7 @@ fn move_apart(plan: &mut PlanBuilder<'_>, index: usize) {
         .filter(|node| plan.budget.may_receive(node.view.node_id))
         .filter_map(|node| {
             let node_id = node.view.node_id;
-            let mut members = replicas.clone();
-            members.push(hypothetical_learner(node_id));
-            let removed = *select_removals(cluster, range, members, 1, None).first()?;
+            let removed = displaced_by(cluster, range, node_id)?;
             let member = replicas.iter().position(|replica| *replica == removed)?;
             let before = locality_overlap(cluster, replicas, removed.node_id, Some(member));
             let after = locality_overlap(cluster, replicas, node_id, Some(member));

@@ -4,11 +4,10 @@
 
 use crate::cluster::Node;
 use crate::explanation::count_of;
-use crate::membership::{locality_overlap, select_removals};
+use crate::membership::{displaced_by, locality_overlap};
 use crate::plan_builder::PlanBuilder;
-use crate::spread::hypothetical_learner;
 use crate::target::{best_leader, candidates};
-use rangedb_types::{NodeId, RangeId, Tier};
+use rangedb_types::{RangeId, Tier};
 use std::collections::BTreeMap;
 
 /// Why a range cannot move to its tier.
@@ -86,7 +85,8 @@ fn move_replica(plan: &mut PlanBuilder<'_>, index: usize) -> Result<(), Blocker>
     });
     let mut moves = nodes.iter().filter_map(|node| {
         let to = node.view.node_id;
-        Some((replaced_node(plan, index, to)?, to))
+        let from = displaced_by(cluster, range, to)?.node_id;
+        cluster.is_misplaced(range, cluster.get(from)?).then_some((from, to))
     });
     let best = moves.next().ok_or(Blocker::Locality)?;
     let allowed = std::iter::once(best).chain(moves).find(|(_, to)| plan.budget.may_receive(*to));
@@ -98,15 +98,6 @@ fn move_replica(plan: &mut PlanBuilder<'_>, index: usize) -> Result<(), Blocker>
         None => plan.set_busy(index),
     }
     Ok(())
-}
-
-/// The node outside the tier whose replica a new one on `to` would replace.
-fn replaced_node(plan: &PlanBuilder<'_>, index: usize, to: NodeId) -> Option<NodeId> {
-    let (cluster, range) = (&plan.cluster, plan.range(index));
-    let mut members = range.descriptor.replicas.clone();
-    members.push(hypothetical_learner(to));
-    let removed = select_removals(cluster, range, members, 1, None).first()?.node_id;
-    cluster.is_misplaced(range, cluster.get(removed)?).then_some(removed)
 }
 
 /// Reads and writes wait for the disk of the leader, but not for that of one follower.

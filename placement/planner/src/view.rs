@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Whether a node sends heartbeats.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Liveness {
+    #[default]
     Up,
     /// Missed several heartbeats, or other nodes cannot reach it: it gets no new replicas and keeps those it has.
     Suspect,
@@ -16,7 +17,7 @@ pub enum Liveness {
 }
 
 /// A storage node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeView {
     pub node_id: NodeId,
     pub liveness: Liveness,
@@ -62,31 +63,8 @@ pub struct NodeView {
 
 impl NodeView {
     /// A node that is up and empty, with unknown locality and disk.
-    pub const fn new(node_id: NodeId) -> Self {
-        Self {
-            node_id,
-            liveness: Liveness::Up,
-            draining: false,
-            accepts_replicas: true,
-            catching_up: false,
-            unreached_by_gateways: 0,
-            is_unreached_for_long: false,
-            preferred: false,
-            just_returned: false,
-            region: String::new(),
-            zone: String::new(),
-            rack: String::new(),
-            tier: Tier::Hot,
-            capacity_bytes: 0,
-            available_bytes: 0,
-            disk_sync: Duration::ZERO,
-            just_slowed: false,
-            disk: DiskState::Normal,
-            problem: String::new(),
-            load: None,
-            is_beside_placement: false,
-            is_in_placement_zone: false,
-        }
+    pub fn new(node_id: NodeId) -> Self {
+        Self { node_id, accepts_replicas: true, ..Self::default() }
     }
 }
 
@@ -100,7 +78,7 @@ pub struct PendingMerge {
 }
 
 /// A range as its leader last reported it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeView {
     /// The newest known descriptor.
     pub descriptor: RangeDescriptor,
@@ -146,35 +124,8 @@ pub struct RangeView {
 
 impl RangeView {
     /// A range of which only the descriptor is known.
-    pub const fn new(descriptor: RangeDescriptor) -> Self {
-        Self {
-            descriptor,
-            leader: None,
-            caught_up: BTreeSet::new(),
-            down: BTreeSet::new(),
-            size_bytes: None,
-            reads_per_second: 0,
-            writes_per_second: 0,
-            bytes_written_per_second: 0,
-            load: RangeLoad {
-                leader_micros: 0,
-                follower_micros: 0,
-                spanning_permille: 0,
-                split_keys: Vec::new(),
-            },
-            is_recently_written: false,
-            load_splittable: false,
-            merging: None,
-            frozen_for: Duration::ZERO,
-            failed_learners: BTreeMap::new(),
-            avoided_nodes: BTreeMap::new(),
-            retriable_nodes: BTreeSet::new(),
-            leader_cooldown: false,
-            leader_pinned: false,
-            required_split: None,
-            start_pinned: false,
-            tier: None,
-        }
+    pub fn new(descriptor: RangeDescriptor) -> Self {
+        Self { descriptor, ..Self::default() }
     }
 
     /// True while a merge, a change of voters or the copy for a learner is in progress.

@@ -7,11 +7,10 @@
 use super::EvenSpread;
 use crate::cluster::{Locality, Node};
 use crate::goal::PlacedBy;
-use crate::membership::select_removals;
+use crate::membership::displaced_by;
 use crate::merge_pairs::awaits_report;
 use crate::plan_builder::PlanBuilder;
-use crate::spread::hypothetical_learner;
-use rangedb_types::{NodeId, Tier};
+use rangedb_types::Tier;
 use std::cmp::Reverse;
 
 pub(super) fn balance(plan: &mut PlanBuilder<'_>, tier: Tier) {
@@ -206,22 +205,14 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
             if !is_target {
                 continue;
             }
-            if self.would_be_removed(index, from_id, to_id) {
+            if replicas.len() >= self.plan.replication_factor()
+                && displaced_by(&self.plan.cluster, range, to_id)
+                    .is_some_and(|it| it.node_id == from_id)
+            {
                 return Some(to);
             }
             tried.push(nodes[to].locality);
         }
         None
-    }
-
-    fn would_be_removed(&self, index: usize, from: NodeId, to: NodeId) -> bool {
-        let range = self.plan.range(index);
-        let mut members = range.descriptor.replicas.clone();
-        if members.len() < self.plan.replication_factor() {
-            return false;
-        }
-        members.push(hypothetical_learner(to));
-        let removed = select_removals(&self.plan.cluster, range, members, 1, None);
-        removed.first().is_some_and(|removed| removed.node_id == from)
     }
 }
