@@ -23,6 +23,6 @@ pub mod settings;
 pub mod state;
 
 pub use consensus::engine::Engine;
-pub use process::{Server, ShutdownError, StartError, start, start_at, start_with, start_within};
+pub use process::{Server, ShutdownError, StartError, start, start_at, start_within};
 pub use program::run_program;
 pub use settings::{Deployment, Settings};

@@ -105,19 +105,10 @@ impl PlacementClient {
 
     /// Like [`Self::new`], for a process that already knows its cluster.
     pub fn of_cluster(addresses: Vec<String>, cluster_id: Option<ClusterId>) -> Arc<Self> {
-        Self::with_security(addresses, cluster_id, Security::default())
+        Self::within(addresses, cluster_id, Security::default(), DirectCalls::default())
     }
 
-    /// Like [`Self::of_cluster`], with TLS if `security` has certificates.
-    pub fn with_security(
-        addresses: Vec<String>,
-        cluster_id: Option<ClusterId>,
-        security: Security,
-    ) -> Arc<Self> {
-        Self::within(addresses, cluster_id, security, DirectCalls::default())
-    }
-
-    /// Like [`Self::with_security`], in a process with other servers.
+    /// Like [`Self::of_cluster`], with TLS if `security` has certificates, and in a process with other servers.
     pub fn within(
         addresses: Vec<String>,
         cluster_id: Option<ClusterId>,
@@ -253,11 +244,6 @@ impl PlacementClient {
         })
     }
 
-    /// Returns a connection to the leader.
-    pub async fn leader_channel(&self, deadline: Instant) -> Result<MemberChannel, PlacementError> {
-        Ok(self.leader(deadline).await?.channel)
-    }
-
     /// The address of the leader, if it is known.
     pub fn leader_address(&self) -> Option<String> {
         self.state.lock().leader.as_ref().map(|leader| leader.address.clone())
@@ -265,8 +251,7 @@ impl PlacementClient {
 
     /// Discards the known leader, so that the next call searches again.
     pub fn invalidate_leader(&self) {
-        let leader = self.state.lock().leader.clone();
-        if let Some(leader) = leader {
+        if let Some(leader) = self.known_leader() {
             self.invalidate(&leader, None);
         }
     }

@@ -31,10 +31,8 @@ const OTHER_SERVERS_MAX: usize = 8;
 #[derive(Clone)]
 pub struct OtherServers(pub Arc<dyn Fn() -> Vec<String> + Send + Sync>);
 
-struct Answer {
-    address: String,
-    result: Result<(PeerChannel, HelloResponse), String>,
-}
+/// An address, with the connection to its member and the response.
+type Answer<E> = (String, Result<(PeerChannel, HelloResponse), E>);
 
 impl PlacementClient {
     pub(crate) async fn search_once(&self) -> Result<Leader, String> {
@@ -53,8 +51,8 @@ impl PlacementClient {
         let mut fallback: Option<(String, PeerChannel)> = None;
         let mut limit = Instant::now() + 2 * HELLO_TIMEOUT;
         let (mut reasons, mut is_silent) = (Vec::new(), true);
-        while let Ok(Some(answer)) = timeout_at(limit, requests.next()).await {
-            let (channel, hello) = match answer.result {
+        while let Ok(Some((address, answer))) = timeout_at(limit, requests.next()).await {
+            let (channel, hello) = match answer {
                 Ok(answered) => answered,
                 Err(why) => {
                     reasons.push(why);
@@ -66,8 +64,8 @@ impl PlacementClient {
                 self.add_member(&member.address);
             }
             if hello.leader_address.is_empty() {
-                reasons.push(format!("{} reports no leader", answer.address));
-            } else if !claims_leadership(&answer.address, &hello) {
+                reasons.push(format!("{address} reports no leader"));
+            } else if !claims_leadership(&address, &hello) {
                 reasons.push(format!(
                     "{} was reported as the leader and is not",
                     hello.leader_address
@@ -76,13 +74,13 @@ impl PlacementClient {
                     asked.push(hello.leader_address.clone());
                     requests.push(self.check_member(hello.leader_address, own));
                 }
-            } else if failed.as_ref() == Some(&answer.address) && !requests.is_empty() {
+            } else if failed.as_ref() == Some(&address) && !requests.is_empty() {
                 // The member may not have noticed yet that it was deposed: another one that claims leadership is
                 // preferred.
-                fallback = Some((answer.address, channel));
+                fallback = Some((address, channel));
                 limit = Instant::now() + GRACE;
             } else {
-                return Ok(self.set_leader(&answer.address, channel));
+                return Ok(self.set_leader(&address, channel));
             }
         }
         match fallback {
@@ -105,8 +103,8 @@ impl PlacementClient {
         let sample = others.into_iter().take(OTHER_SERVERS_MAX);
         let mut requests: FuturesUnordered<_> =
             sample.map(|address| self.check_member(address, own)).collect();
-        while let Some(answer) = requests.next().await {
-            let members = answer.result.iter().flat_map(|(_, hello)| &hello.members);
+        while let Some((_, answer)) = requests.next().await {
+            let members = answer.iter().flat_map(|(_, hello)| &hello.members);
             members.for_each(|member| self.add_member(&member.address));
         }
     }
@@ -154,7 +152,7 @@ impl PlacementClient {
     }
 
     /// Asks a member for the leader. Fails if the member belongs to another cluster.
-    async fn check_member(&self, address: String, own: ClusterId) -> Answer {
+    async fn check_member(&self, address: String, own: ClusterId) -> Answer<String> {
         let (address, answer) = self.send_hello(address, Some(own), None).await;
         let other = match &answer {
             Ok((_, hello)) => cluster_of(hello),
@@ -176,7 +174,7 @@ impl PlacementClient {
             }
             (Err(refusal), _) => Err(format!("{address}: {}", root_cause(&refusal))),
         };
-        Answer { address, result }
+        (address, result)
     }
 
     pub(crate) async fn send_hello(
@@ -184,7 +182,7 @@ impl PlacementClient {
         address: String,
         own: Option<ClusterId>,
         caller: Option<CallerReport>,
-    ) -> (String, Result<(PeerChannel, HelloResponse), Status>) {
+    ) -> Answer<Status> {
         let answer = match self.channel(&address) {
             Ok(channel) => {
                 let mut client = placement_client(member_channel(channel.clone(), own));

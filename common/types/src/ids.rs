@@ -60,27 +60,20 @@ id!(
     PlacementId
 );
 
-/// A cluster: 128 random bits, written as 32 hexadecimal digits.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-#[serde(try_from = "String", into = "String")]
-pub struct ClusterId(pub u128);
-
-/// One logical write over all its retries: 128 random bits; 0 means "none".
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-#[serde(try_from = "String", into = "String")]
-pub struct RequestId(pub u128);
-
 /// Text or bytes that are not a 128-bit identifier.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected 16 bytes or 32 hexadecimal digits")]
 pub struct InvalidId;
 
 macro_rules! wide_id {
-    ($name:ident) => {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(
+            Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+        )]
+        #[serde(try_from = "String", into = "String")]
+        pub struct $name(pub u128);
+
         impl $name {
             /// True if the identifier is absent.
             pub const fn is_none(self) -> bool {
@@ -137,8 +130,18 @@ macro_rules! wide_id {
     };
 }
 
-wide_id!(ClusterId);
-wide_id!(RequestId);
+wide_id!(
+    /// A cluster: 128 random bits, written as 32 hexadecimal digits.
+    ClusterId
+);
+wide_id!(
+    /// One logical write over all its retries: 128 random bits; 0 means "none".
+    RequestId
+);
+wide_id!(
+    /// A data folder, for its whole life: 128 random bits. A process that lost its folder starts with a new store id.
+    StoreId
+);
 
 #[cfg(test)]
 mod tests {

@@ -1,15 +1,16 @@
 //! Explains why changes that are needed are not in the plan, and what was decided about load.
 
 /// Maximum number of reasons kept in full; the others are only counted.
-pub const PENDING_MAX: usize = 100;
+const PENDING_MAX: usize = 100;
 
 /// Changes that are needed and cannot start yet, as sentences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Explanation {
     pending: Vec<String>,
     omitted: usize,
-    pub(crate) under_replicated: usize,
-    pub(crate) misplaced: Misplaced,
+    /// The number of ranges with fewer live replicas than the replication factor.
+    pub under_replicated: usize,
+    pub misplaced: Misplaced,
 }
 
 /// Numbers of ranges with a replica outside their tier.
@@ -27,15 +28,6 @@ impl Explanation {
         } else {
             self.omitted += 1;
         }
-    }
-
-    /// The number of ranges with fewer live replicas than the replication factor.
-    pub const fn under_replicated(&self) -> usize {
-        self.under_replicated
-    }
-
-    pub const fn misplaced(&self) -> Misplaced {
-        self.misplaced
     }
 
     /// One sentence for each pending change; the last one counts those left out.
@@ -68,6 +60,6 @@ pub(crate) fn nodes_are_up(count: usize) -> String {
 }
 
 /// "1 voter", "2 voters".
-pub(crate) fn count_of(count: usize, thing: &str) -> String {
+pub fn count_of(count: usize, thing: &str) -> String {
     if count == 1 { format!("1 {thing}") } else { format!("{count} {thing}s") }
 }

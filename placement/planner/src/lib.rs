@@ -42,7 +42,7 @@ mod wanted;
 
 pub use changed::NodeConditions;
 pub use checks::{DrainRefusal, MoveRefusal, TransferRefusal, can_drain, can_move, can_transfer};
-pub use explanation::{Explanation, LoadDecision, Misplaced, PENDING_MAX};
+pub use explanation::{Explanation, LoadDecision, Misplaced, count_of};
 pub use measures::{NodeLoad, RangeLoad, SplitKey};
 pub use operator::{Operator, SplitAt, Step};
 pub use view::{ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView};

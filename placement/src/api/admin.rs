@@ -15,22 +15,23 @@ use crate::state::{
     Command, META_PREFIX, NodeState, RANGES, RangeJob, Rejection, Response as CommandResponse,
     SettingView, State, StoredKey, settings,
 };
+use rangedb_planner::Explanation;
 use rangedb_proto::internal::v1::placement_admin_server::PlacementAdmin;
 use rangedb_proto::internal::v1::{
     AddEtcdStoreRequest, ChangeAuthRequest, ChangeAuthResponse, ReclaimVersionRequest,
     ReclaimVersionResponse,
 };
 use rangedb_proto::v1 as wire;
-use rangedb_types::{NodeId, PlacementId, Span};
+use rangedb_types::{NodeId, PlacementId};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-/// Maximum number of ranges or metadata entries in one page, and the default.
+/// Maximum number of ranges, routes or metadata entries in one page, and the default.
 const PAGE_MAX: usize = 1_000;
 /// Maximum number of metadata events that wait for a watcher to read them.
 const EVENTS_MAX: usize = 256;
 
-const fn page_size(limit: u32) -> usize {
+pub(super) const fn page_size(limit: u32) -> usize {
     let limit = limit as usize;
     if limit == 0 || limit > PAGE_MAX { PAGE_MAX } else { limit }
 }
@@ -71,15 +72,11 @@ impl Services {
             return Ok(());
         }
         let range_ids: Vec<_> = jobs.iter().map(|job| job.range_id).collect();
-        match self.propose(Command::AddRangeJobs(jobs)).await? {
-            CommandResponse::Done { .. } => {
-                for range_id in range_ids {
-                    tracing::info!(%range_id, "accepted a range job");
-                }
-                Ok(())
-            }
-            other => Err(unexpected(&other)),
+        self.propose(Command::AddRangeJobs(jobs)).await?;
+        for range_id in range_ids {
+            tracing::info!(%range_id, "accepted a range job");
         }
+        Ok(())
     }
 
     pub(super) async fn add_range_job<R>(
@@ -102,12 +99,8 @@ impl Services {
     ) -> Result<Response<wire::NodePlan>, Status> {
         let node_id = NodeId(checked.plan.node_id);
         if let Some(state) = checked.state.filter(|_| !dry_run) {
-            match self.propose(Command::SetNodeState { node_id, state }).await? {
-                CommandResponse::Done { .. } => {
-                    tracing::info!(%node_id, ?state, "the state of a node was set")
-                }
-                other => return Err(unexpected(&other)),
-            }
+            self.propose(Command::SetNodeState { node_id, state }).await?;
+            tracing::info!(%node_id, ?state, "the state of a node was set");
             if state == NodeState::Removed {
                 leader.end_session(node_id);
             }
@@ -126,12 +119,12 @@ impl PlacementAdmin for Services {
         let leader = self.confirmed_leader_state().await?;
         let (operators, mut pending) = convert::operators(&leader);
         pending.extend(seats::pending(&seats::list(self, &leader)));
-        let (cluster_id, misplaced) = (self.consensus.cluster_id(), leader.misplaced());
+        let Explanation { under_replicated, misplaced, .. } = *leader.explanation.lock();
         let nodes = convert::nodes(&leader);
         let region = self.consensus.read(State::leader_region).unwrap_or_default();
         let notes = super::leader_region::notes(&region, self.consensus.region(), &nodes);
         Ok(Response::new(wire::ClusterStatusResponse {
-            cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
+            cluster_id: self.consensus.cluster_text(),
             placement: self.members(),
             nodes,
             leader_region: region,
@@ -140,8 +133,8 @@ impl PlacementAdmin for Services {
             replication_warnings: self.consensus.read(crate::leader::replication_warnings),
             ranges: self.consensus.read(State::range_count) as u64,
             operators,
-            pending,
-            under_replicated: leader.under_replicated() as u64,
+            pending: pending.into_iter().map(|reason| wire::PendingWork { reason }).collect(),
+            under_replicated: under_replicated as u64,
             misplaced_ranges: misplaced.ranges as u64,
             misplaced_ranges_blocked: misplaced.blocked as u64,
             damage: convert::damage(&leader),
@@ -166,8 +159,7 @@ impl PlacementAdmin for Services {
     ) -> Result<Response<wire::ListRangesResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
         let request = request.into_inner();
-        let span = Span::new(request.start.to_vec(), request.end.to_vec())
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let span = convert::span(&request.start, &request.end)?;
         let limit = page_size(request.limit);
         Ok(Response::new(leader.with_state(|state, view, now| {
             let (page, next) = super::lookup::page(state, &span, limit);
@@ -368,15 +360,11 @@ impl PlacementAdmin for Services {
     ) -> Result<Response<wire::KeyspaceStatus>, Status> {
         let leader = self.leader_state()?;
         let keyspace = keyspaces::rules(request.into_inner())?;
-        match self.propose(Command::SetKeyspace(keyspace.clone())).await? {
-            CommandResponse::Done { .. } => {
-                let (bytes_max, eviction) = (keyspace.bytes_max, keyspace.eviction);
-                tracing::info!(bytes_max, ?eviction, "the rules of a key space were set");
-                keyspaces::wait_until_in_force(&leader, &keyspace.prefix.0).await?;
-                Ok(Response::new(keyspaces::current(&leader, &keyspace)))
-            }
-            other => Err(unexpected(&other)),
-        }
+        self.propose(Command::SetKeyspace(keyspace.clone())).await?;
+        let (bytes_max, eviction) = (keyspace.bytes_max, keyspace.eviction);
+        tracing::info!(bytes_max, ?eviction, "the rules of a key space were set");
+        keyspaces::wait_until_in_force(&leader, &keyspace.prefix.0).await?;
+        Ok(Response::new(keyspaces::current(&leader, &keyspace)))
     }
 
     async fn set_keyspace_tier(
@@ -513,14 +501,16 @@ impl PlacementAdmin for Services {
         &self,
         request: Request<wire::GrowPlacementRequest>,
     ) -> Result<Response<wire::ServerPlan>, Status> {
-        self.grow_quorum(request.into_inner()).await.map(Response::new)
+        seats::repeat_if_overtaken(|| self.begin_growth(request.get_ref())).await.map(Response::new)
     }
 
     async fn remove_server(
         &self,
         request: Request<wire::RemoveServerRequest>,
     ) -> Result<Response<wire::ServerPlan>, Status> {
-        self.remove_server_at(request.into_inner()).await.map(Response::new)
+        seats::repeat_if_overtaken(|| self.begin_removal(request.get_ref()))
+            .await
+            .map(Response::new)
     }
 
     async fn add_placement(
@@ -552,7 +542,7 @@ impl PlacementAdmin for Services {
         _request: Request<wire::GetUpgradeRequest>,
     ) -> Result<Response<wire::UpgradeStatus>, Status> {
         let leader = self.confirmed_leader_state().await?;
-        Ok(Response::new(levels::status(&leader).await))
+        Ok(Response::new(leader.upgrade().await.into()))
     }
 
     async fn finalise_upgrade(

@@ -1,13 +1,11 @@
 //! Reads a gateway's change of users, roles or API keys, and restores the users of etcd stores.
 
-use super::status::propose_status;
-use super::{CALL_TIMEOUT, Services};
-use crate::state::{Command, Response, State};
+use super::Services;
+use crate::state::{Command, Response};
 use rangedb_auth::{Author, Change, Secret, StoreChange, StoreUsers};
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::{ChangeAuthRequest, ImportStoreUsersRequest};
-use rangedb_types::{FeatureLevel, SupportedLevels};
-use tokio::time::Instant;
+use rangedb_types::FeatureLevel;
 use tonic::Status;
 
 /// The change to propose, with the condition that the state machine checks.
@@ -26,8 +24,7 @@ pub(super) async fn import_store_users(
     request: ImportStoreUsersRequest,
 ) -> Result<Option<String>, Status> {
     services.confirmed_leader_state().await?;
-    let source = State::from_snapshot(&request.snapshot, SupportedLevels::THIS_RELEASE)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let source = super::convert::backed_up_state(&request.snapshot)?;
     let mut users = source.auth().store(&request.prefix);
     if users == StoreUsers::default() {
         return Ok(None);
@@ -62,9 +59,8 @@ async fn replace_store_users(
 ) -> Result<Option<String>, Status> {
     let (prefix, change) = (prefix.to_vec(), StoreChange::Restore(users));
     let command = Command::ChangeAuth(Change::OfStore { prefix, author: Author::Cluster, change });
-    match services.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await {
-        Ok(Response::Rejected(rejection)) => Ok(Some(rejection.to_string())),
-        Ok(_) => Ok(None),
-        Err(error) => Err(propose_status(&services.consensus, &error)),
+    match services.execute(command).await? {
+        Response::Rejected(rejection) => Ok(Some(rejection.to_string())),
+        _ => Ok(None),
     }
 }

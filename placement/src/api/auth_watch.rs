@@ -40,10 +40,7 @@ pub(super) async fn serve(feed: Feed<wire::AuthRecords>) -> Result<(), Status> {
 
 /// All records if one has changed since they were sent.
 fn message(state: &State, sent_revision: Option<u64>) -> wire::AuthRecords {
-    let has_changed = sent_revision.is_none_or(|sent| {
-        // If the changes since then are no longer kept, one of them may have concerned a record.
-        state.meta_events(AUTH_PREFIX, sent + 1).map_or(true, |events| !events.is_empty())
-    });
+    let has_changed = sent_revision.is_none_or(|sent| state.may_have_changed(AUTH_PREFIX, sent));
     let records = state.meta_list(AUTH_PREFIX, "").filter(|_| has_changed);
     wire::AuthRecords {
         revision: state.revision(),

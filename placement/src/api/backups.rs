@@ -2,7 +2,7 @@
 
 use super::feed::while_leading;
 use super::holds::now;
-use super::status::timestamp_status;
+use super::status::leadership_status;
 use super::{
     CALL_TIMEOUT, ResponseStream, Services, etcd_stores, metadata_import, replication, unexpected,
 };
@@ -15,7 +15,7 @@ use rangedb_jobs::backup::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
 use rangedb_proto::v1::ListEtcdStoresResponse;
-use rangedb_types::{SupportedLevels, Timestamp};
+use rangedb_types::Timestamp;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -34,14 +34,9 @@ impl PlacementBackups for Services {
     ) -> Result<Response<wire::ListJobsResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
         let after = request.into_inner().after_revision;
+        let followed = [BACKUP_JOBS, HISTORY_START, ETCD_STORES, rangedb_auth::STORE_LOGINS, LINKS];
         let is_unchanged = |state: &State| {
-            after > 0
-                && [BACKUP_JOBS, HISTORY_START, ETCD_STORES, rangedb_auth::STORE_LOGINS, LINKS]
-                    .into_iter()
-                    .all(|prefix| {
-                        let events = state.meta_events(prefix, after.saturating_add(1));
-                        events.is_ok_and(|events| events.is_empty())
-                    })
+            after > 0 && !followed.iter().any(|it| state.may_have_changed(it, after))
         };
         // All gateways are answered together, so their next calls share the confirmations of the leadership.
         tokio::select! {
@@ -90,7 +85,7 @@ impl PlacementBackups for Services {
             let key = self.consensus.read(|state| state.backup_key(job.id));
             encryption_key = key.ok_or_else(|| Status::failed_precondition("the job has ended"))?.0;
         }
-        let job = serde_json::to_string(&job).expect("plain records serialise");
+        let job = super::convert::json(&job);
         Ok(Response::new(wire::ChangeJobResponse { job, encryption_key: encryption_key.into() }))
     }
 
@@ -197,9 +192,7 @@ impl PlacementBackups for Services {
         &self,
         request: Request<wire::MetadataBytes>,
     ) -> Result<Response<ListEtcdStoresResponse>, Status> {
-        let source =
-            State::from_snapshot(&request.get_ref().snapshot, SupportedLevels::THIS_RELEASE)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let source = super::convert::backed_up_state(&request.get_ref().snapshot)?;
         let stores = source.etcd_stores().into_iter();
         let stores = stores.map(|store| etcd_stores::to_wire(&source, store)).collect();
         Ok(Response::new(ListEtcdStoresResponse { stores }))
@@ -212,7 +205,7 @@ impl PlacementBackups for Services {
         self.leader_state()?;
         let above = Timestamp(request.into_inner().above);
         let raised = self.timestamps.raise_above(above, Instant::now() + CALL_TIMEOUT).await;
-        raised.map_err(|error| timestamp_status(&self.consensus, &error))?;
+        raised.map_err(|error| leadership_status(&self.consensus, &error))?;
         Ok(Response::new(wire::RaiseTimestampsResponse {}))
     }
 }

@@ -3,17 +3,20 @@
 use crate::leader::LeaderState;
 use crate::leader::range_jobs::RangeJobs;
 use crate::leader::view::View;
-use crate::state::{MetaEntry, NodeRecord, NodeState, RangeJob, SettingView, State};
+use crate::state::{MetaEntry, NodeState, RangeJob, SettingView, State};
 use rangedb_planner::{Liveness, Operator};
 use rangedb_proto::v1 as wire;
-use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole, Span};
+use rangedb_types::{
+    MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole, Span, SupportedLevels,
+};
 use std::collections::{BTreeMap, BTreeSet};
+use tonic::Status;
 
 pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
     leader.with_state(|state, view, now| {
         let (replicas, leaders) = count_replicas_and_leaders(state, view, now);
-        let present = state.nodes().filter(|node| node.state != NodeState::Removed);
-        present
+        state
+            .present_nodes()
             .map(|node| {
                 let stats = view.stats(node.node_id);
                 let dead_after = state.node_dead_after();
@@ -54,8 +57,8 @@ fn count_replicas_and_leaders(
     view: &View,
     now: MonotonicTime,
 ) -> (BTreeMap<NodeId, u64>, BTreeMap<NodeId, u64>) {
-    let (mut replicas, mut leaders, all) = (BTreeMap::new(), BTreeMap::new(), Span::all());
-    for range in state.ranges_overlapping(&all) {
+    let (mut replicas, mut leaders) = (BTreeMap::new(), BTreeMap::new());
+    for range in state.ranges() {
         for replica in &range.replicas {
             *replicas.entry(replica.node_id).or_default() += 1;
         }
@@ -160,46 +163,35 @@ pub(super) fn plan(range: &RangeDescriptor, steps: Vec<String>) -> wire::RangePl
 }
 
 /// The range jobs and the running operators of all other ranges, and the changes that cannot start.
-pub(super) fn operators(
-    leader: &LeaderState,
-) -> (Vec<wire::OperatorStatus>, Vec<wire::PendingWork>) {
-    let (operators, pending) = leader.operators_and_pending();
-    let jobs: Vec<RangeJob> =
-        leader.with_state(|state, _, _| state.range_jobs().cloned().collect());
+pub(super) fn operators(leader: &LeaderState) -> (Vec<wire::OperatorStatus>, Vec<String>) {
+    let (planned, mut pending) = leader.operators_and_pending();
+    let jobs: Vec<RangeJob> = leader.consensus.read(|state| state.range_jobs().cloned().collect());
     let with_job: BTreeSet<RangeId> = jobs.iter().map(|job| job.range_id).collect();
-    let planned = operators.into_iter().filter(|operator| !with_job.contains(&operator.range_id));
-    let of_jobs = leader.with_range_jobs(|range_jobs| -> Vec<_> {
-        let status = |job: &RangeJob| wire::OperatorStatus {
-            range_id: job.range_id.get(),
-            description: job.to_string(),
-            reason: format!("requested by an administrator; {}", range_jobs.progress(job.range_id)),
-        };
-        jobs.iter().map(status).collect()
+    let planned = planned.into_iter().filter(|operator| !with_job.contains(&operator.range_id));
+    let status = |job: &RangeJob| wire::OperatorStatus {
+        range_id: job.range_id.get(),
+        description: job.to_string(),
+        reason: format!(
+            "requested by an administrator; {}",
+            leader.range_jobs.lock().progress(job.range_id)
+        ),
+    };
+    let operators = jobs.iter().map(status).chain(planned.map(operator)).collect();
+    leader.with_state(|state, view, _| {
+        if state.range_count() == 0 {
+            pending.insert(0, "the first range waits for a storage node to register".to_owned());
+        }
+        for id in state.present_nodes().map(|node| node.node_id) {
+            pending.extend(view.halted_texts(id).map(|text| format!("node {id}: {text}")));
+        }
     });
-    let operators = of_jobs.into_iter().chain(planned.map(operator)).collect();
-    let mut pending: Vec<_> =
-        pending.into_iter().map(|reason| wire::PendingWork { reason }).collect();
-    pending.extend(leader.with_state(|state, view, _| {
-        let nodes = state.nodes().filter(|node| node.state != NodeState::Removed);
-        let halted = |node: &NodeRecord| {
-            let of_node = |halted| format!("node {}: {halted}", node.node_id);
-            view.halted(node.node_id).iter().map(of_node).collect::<Vec<_>>()
-        };
-        nodes.flat_map(halted).map(|reason| wire::PendingWork { reason }).collect::<Vec<_>>()
-    }));
-    let empty = leader.with_state(|state: &State, _, _| state.range_count() == 0);
-    if empty {
-        let reason = "the first range waits for a storage node to register".to_owned();
-        pending.insert(0, wire::PendingWork { reason });
-    }
     (operators, pending)
 }
 
 pub(super) fn damage(leader: &LeaderState) -> Vec<String> {
     leader.with_state(|state, view, _| {
-        let nodes = state.nodes().filter(|node| node.state != NodeState::Removed);
         let of_node = |id| view.damage(id).iter().map(move |text| format!("node {id}: {text}"));
-        nodes.map(|node| node.node_id).flat_map(of_node).collect()
+        state.present_nodes().map(|node| node.node_id).flat_map(of_node).collect()
     })
 }
 
@@ -220,6 +212,22 @@ pub(super) fn meta(entry: MetaEntry) -> wire::MetaEntry {
         value: entry.value.into_bytes().into(),
         revision: entry.revision,
     }
+}
+
+/// The span of a request.
+pub(super) fn span(start: &[u8], end: &[u8]) -> Result<Span, Status> {
+    Span::new(start.to_vec(), end.to_vec())
+        .map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+/// The state in the metadata of a backup.
+pub(super) fn backed_up_state(snapshot: &[u8]) -> Result<State, Status> {
+    State::from_snapshot(snapshot, SupportedLevels::THIS_RELEASE)
+        .map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+pub(super) fn json(record: &impl serde::Serialize) -> String {
+    serde_json::to_string(record).expect("plain records serialise")
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ pub(super) async fn while_leading<F: Future>(
 ) -> Result<F::Output, Status> {
     tokio::select! {
         biased;
-        () = leader.ended().cancelled() => Err(not_leader(&leader.consensus)),
+        () = leader.ended.cancelled() => Err(not_leader(&leader.consensus)),
         output = work => Ok(output),
     }
 }

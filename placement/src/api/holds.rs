@@ -5,7 +5,7 @@
 //! exception: versions below it may still be held ([`crate::state::State::unheld_version`]). So is the version of a
 //! reclaim, which only the keys of its prefix lose.
 
-use super::status::timestamp_status;
+use super::status::leadership_status;
 use super::{CALL_TIMEOUT, Services, unexpected};
 use crate::state::{
     Command, HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, Hold, Rejection, Response as CommandResponse,
@@ -52,10 +52,7 @@ pub(super) async fn reclaim_version(
         Command::RaiseSafePointFloor { version: now }
     };
     // From here on nothing can rely on older versions of these keys. Holds that were granted before are read below.
-    match services.propose(command).await? {
-        CommandResponse::Done { .. } => {}
-        other => return Err(unexpected(&other)),
-    }
+    services.propose(command).await?;
     Ok(services.consensus.read(|state| {
         let holds = state.holds().filter(|hold| hold.expires > now && hold.version < now);
         // A hold may have been released since the command was applied.
@@ -68,7 +65,7 @@ pub(super) async fn reclaim_version(
 
 pub(super) async fn now(services: &Services) -> Result<Timestamp, Status> {
     let allocated = services.timestamps.batch(1, Instant::now() + CALL_TIMEOUT).await;
-    let (now, _) = allocated.map_err(|error| timestamp_status(&services.consensus, &error))?;
+    let (now, _) = allocated.map_err(|error| leadership_status(&services.consensus, &error))?;
     Ok(now)
 }
 

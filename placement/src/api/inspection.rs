@@ -2,7 +2,7 @@
 
 use crate::consensus::Consensus;
 use rangedb_proto::destination::Destination;
-use rangedb_proto::internal::v1::inspection_server::{Inspection, InspectionServer};
+use rangedb_proto::internal::v1::inspection_server::Inspection;
 use rangedb_proto::internal::v1::{InspectRequest, NodeContendedKeys};
 use rangedb_proto::v1::{InspectProcessResponse, ListContendedKeysRequest};
 use rangedb_service::inspection::Inspector;
@@ -10,15 +10,8 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 pub(crate) struct InspectionService {
-    inspector: Arc<Inspector>,
-    consensus: Arc<Consensus>,
-}
-
-pub(crate) fn server(
-    inspector: Arc<Inspector>,
-    consensus: Arc<Consensus>,
-) -> InspectionServer<InspectionService> {
-    InspectionServer::new(InspectionService { inspector, consensus })
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) consensus: Arc<Consensus>,
 }
 
 impl Inspection for InspectionService {

@@ -15,11 +15,11 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until every node that is up follows the stored rules of the prefix.
 pub(super) async fn wait_until_in_force(leader: &LeaderState, prefix: &[u8]) -> Result<(), Status> {
-    let mut rounds = leader.keyspaces();
+    let mut rounds = leader.keyspaces.subscribe();
     let deadline = tokio::time::Instant::now() + CONFIRMATION_TIMEOUT;
     while !leader.with_state(|state, _, _| rounds.borrow_and_update().is_in_force(state, prefix)) {
         let changed = tokio::time::timeout_at(deadline, rounds.changed());
-        if !matches!(leader.ended().run_until_cancelled(changed).await, Some(Ok(Ok(())))) {
+        if !matches!(leader.ended.run_until_cancelled(changed).await, Some(Ok(Ok(())))) {
             return Err(Status::deadline_exceeded(
                 "the rules are stored, but not every storage node has confirmed them; repeat the call",
             ));

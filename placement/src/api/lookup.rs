@@ -10,8 +10,6 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
-/// Maximum number of routes in one response, and the default.
-const ROUTES_MAX: usize = 1_000;
 /// How long a request waits for a gap of the range map to close. After 3 s a gateway would try another member.
 const GAP_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -19,12 +17,8 @@ pub(super) fn routes(
     leader: &LeaderState,
     request: &wire::LookupRangesRequest,
 ) -> Result<Vec<wire::Route>, Status> {
-    let span = Span::new(request.start.to_vec(), request.end.to_vec())
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let limit = match request.limit as usize {
-        0 => ROUTES_MAX,
-        limit => limit.min(ROUTES_MAX),
-    };
+    let span = super::convert::span(&request.start, &request.end)?;
+    let limit = super::admin::page_size(request.limit);
     LOOKUPS.inc();
     Ok(leader.with_state(|state, view, now| {
         state.ranges_overlapping(&span).take(limit).map(|range| route(view, range, now)).collect()
@@ -79,7 +73,7 @@ pub(super) async fn wait_for_range<T>(
             Err(status) if status.code() == Code::NotFound => {}
             other => return other,
         }
-        let has_gap = leader.consensus.read(|it| have_gap(it.ranges_overlapping(&Span::all())));
+        let has_gap = leader.consensus.read(|it| have_gap(it.ranges()));
         if !has_gap || !matches!(timeout_at(deadline, revisions.changed()).await, Ok(Ok(()))) {
             // The gap may have closed since the last attempt.
             return find();

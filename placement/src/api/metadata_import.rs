@@ -2,13 +2,12 @@
 //!
 //! Invariants: no entry of this cluster is replaced; a restore of a prefix changes nothing outside of its target.
 
-use super::{CALL_TIMEOUT, Services, keyspaces, propose_status};
+use super::{Services, keyspaces};
 use crate::state::{Command, IndexDefinition, Keyspace, Response, State, StoredKey, settings};
 use rangedb_auth::Change as AuthChange;
 use rangedb_host::blocking;
 use rangedb_proto::internal::v1::{ImportMetadataRequest, ImportMetadataResponse};
-use rangedb_types::{FeatureLevel, SupportedLevels};
-use tokio::time::Instant;
+use rangedb_types::FeatureLevel;
 use tonic::Status;
 
 /// Leaves room for a suffix in the name of an index.
@@ -19,8 +18,7 @@ pub(super) async fn import(
     request: ImportMetadataRequest,
 ) -> Result<ImportMetadataResponse, Status> {
     services.confirmed_leader_state().await?;
-    let source = State::from_snapshot(&request.snapshot, SupportedLevels::THIS_RELEASE)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let source = super::convert::backed_up_state(&request.snapshot)?;
     let Plan { additions, kept } = services.consensus.read(|own| Plan::new(own, &source, &request));
     let mut response = ImportMetadataResponse::default();
     if request.dry_run {
@@ -39,9 +37,7 @@ pub(super) async fn import(
             response.keyspaces.push(keyspaces::to_wire(keyspace));
             continue;
         }
-        let proposed = services.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await;
-        let answer = proposed.map_err(|error| propose_status(&services.consensus, &error))?;
-        match refusal(&name, &answer) {
+        match refusal(&name, &services.execute(command).await?) {
             Some(why) => response.skipped.push(why),
             None => response.report.push(format!("added {name}")),
         }

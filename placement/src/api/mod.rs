@@ -43,7 +43,6 @@ use rangedb_proto::internal::v1::placement_backups_server::PlacementBackupsServe
 use rangedb_proto::internal::v1::placement_server::PlacementServer;
 use rangedb_proto::internal::v1::servers_server::ServersServer;
 use rangedb_service::grpc::MESSAGE_BYTES_MAX;
-use rangedb_types::PlacementId;
 use status::{leadership_status, not_leader, propose_status, rejection_status};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -52,8 +51,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 use tokio_util::task::TaskTracker;
-use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
+use tonic::service::{Interceptor, Routes};
 use tonic::{Request, Status};
 
 /// How long one call may wait for the quorum.
@@ -66,12 +65,9 @@ type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// The sending side of a `ResponseStream`.
 type ResponseSender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// A service behind [`ClusterCheck`].
-pub(crate) type CheckedService<S> = InterceptedService<S, ClusterCheck>;
-
 /// Refuses calls that are meant for another cluster.
 #[derive(Clone)]
-pub(crate) struct ClusterCheck(Arc<Consensus>);
+struct ClusterCheck(Arc<Consensus>);
 
 impl Interceptor for ClusterCheck {
     fn call(&mut self, call: Request<()>) -> Result<Request<()>, Status> {
@@ -83,48 +79,29 @@ impl Interceptor for ClusterCheck {
 /// Implements all services. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Services {
-    id: PlacementId,
-    consensus: Arc<Consensus>,
-    timestamps: Arc<TimestampService>,
-    leader: CurrentLeaderState,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) timestamps: Arc<TimestampService>,
+    pub(crate) leader: CurrentLeaderState,
     /// The tasks of open streams; they end with the leadership term.
-    tasks: TaskTracker,
+    pub(crate) tasks: TaskTracker,
 }
 
 impl Services {
-    pub(crate) const fn new(
-        id: PlacementId,
-        consensus: Arc<Consensus>,
-        timestamps: Arc<TimestampService>,
-        leader: CurrentLeaderState,
-        tasks: TaskTracker,
-    ) -> Self {
-        Self { id, consensus, timestamps, leader, tasks }
-    }
-
-    pub(crate) fn placement_server(&self) -> CheckedService<PlacementServer<Self>> {
-        let server = PlacementServer::new(self.clone())
+    /// All services, each behind the [`ClusterCheck`].
+    pub(crate) fn routes(self) -> Routes {
+        let check = ClusterCheck(Arc::clone(&self.consensus));
+        let placement = PlacementServer::new(self.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
-    }
-
-    pub(crate) fn backups_server(&self) -> CheckedService<PlacementBackupsServer<Self>> {
-        let server =
+        let admin = PlacementAdminServer::new(self.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let backups =
             PlacementBackupsServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
-    }
-
-    pub(crate) fn servers_server(&self) -> CheckedService<ServersServer<Self>> {
-        let server = ServersServer::new(self.clone());
-        InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
-    }
-
-    pub(crate) fn admin_server(&self) -> CheckedService<PlacementAdminServer<Self>> {
-        let server = PlacementAdminServer::new(self.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
+        Routes::new(InterceptedService::new(placement, check.clone()))
+            .add_service(InterceptedService::new(admin, check.clone()))
+            .add_service(InterceptedService::new(ServersServer::new(self), check.clone()))
+            .add_service(InterceptedService::new(backups, check))
     }
 
     /// The state of the leadership term, if this member leads.
@@ -145,12 +122,16 @@ impl Services {
 
     /// Executes a command. A rejection becomes a status.
     async fn propose(&self, command: Command) -> Result<Response, Status> {
-        let deadline = Instant::now() + CALL_TIMEOUT;
-        match self.consensus.propose(command, deadline).await {
-            Ok(Response::Rejected(rejection)) => Err(rejection_status(&rejection)),
-            Ok(response) => Ok(response),
-            Err(error) => Err(propose_status(&self.consensus, &error)),
+        match self.execute(command).await? {
+            Response::Rejected(rejection) => Err(rejection_status(&rejection)),
+            response => Ok(response),
         }
+    }
+
+    /// As [`Self::propose`], but a rejection is a response.
+    async fn execute(&self, command: Command) -> Result<Response, Status> {
+        let proposed = self.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await;
+        proposed.map_err(|error| propose_status(&self.consensus, &error))
     }
 }
 

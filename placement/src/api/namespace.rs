@@ -7,12 +7,11 @@
 //!
 //! Invariants: secrets are not shown; entries are ordered by key, so that a list can continue after any of them.
 
-use super::convert::role_name;
+use super::convert::{json, role_name};
 use crate::leader::view::View;
 use crate::state::{CONFIG, MetaEntry, RANGES, State, is_secret};
 use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId};
 use serde::Serialize;
-use std::iter::Peekable;
 
 const GROUPS: &str = "_/raft/groups/";
 const BACKUPS: &str = "_/backups/";
@@ -128,10 +127,6 @@ impl Namespace<'_> {
     }
 }
 
-fn json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("plain data has a JSON form")
-}
-
 /// The prefix and the last key of the ranges whose groups belong to a list; `None` if none do.
 fn in_ranges(prefix: &str, after: &str) -> Option<(String, String)> {
     let id = if GROUPS.starts_with(prefix) { "" } else { prefix.strip_prefix(GROUPS)? };
@@ -148,18 +143,12 @@ fn merged(
     one: impl Iterator<Item = MetaEntry>,
     other: impl Iterator<Item = MetaEntry>,
 ) -> impl Iterator<Item = MetaEntry> {
-    fn next<I: Iterator<Item = MetaEntry>, J: Iterator<Item = MetaEntry>>(
-        one: &mut Peekable<I>,
-        other: &mut Peekable<J>,
-    ) -> Option<MetaEntry> {
-        match (one.peek(), other.peek()) {
-            (Some(first), Some(second)) if first.key > second.key => other.next(),
-            (None, _) => other.next(),
-            _ => one.next(),
-        }
-    }
     let (mut one, mut other) = (one.peekable(), other.peekable());
-    std::iter::from_fn(move || next(&mut one, &mut other))
+    std::iter::from_fn(move || match (one.peek(), other.peek()) {
+        (Some(first), Some(second)) if first.key > second.key => other.next(),
+        (None, _) => other.next(),
+        _ => one.next(),
+    })
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! The stream of one storage node: first its registration, then its reports and the commands for it.
 
 use super::feed::while_leading;
-use super::status::LEADER_METADATA;
 use super::{ResponseSender, Services, keyspaces, rejection_status, unexpected};
 use crate::leader::{LeaderState, Session};
 use crate::metrics::REGISTRATIONS;
 use crate::state::{Command, Locality, NodeRecord, NodeState, Rejection, Response, StoreId};
+use rangedb_placement_client::LEADER_METADATA;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command as NodeCommand;
 use rangedb_proto::internal::v1::node_report::Report;
@@ -46,7 +46,7 @@ pub(super) async fn serve(
     if let Some(since_ms) = outdated_ms {
         while_leading(leader, super::replication::accept_outdated(services, since_ms)).await??;
     }
-    let cluster_id = services.consensus.cluster_id().map(|id| id.to_string()).unwrap_or_default();
+    let cluster_id = services.consensus.cluster_text();
     let confirmation = wire::Registered { cluster_id, node_id: node.node_id.get() };
     send(outgoing, NodeCommand::Registered(confirmation))?;
     let session = leader.open_session(node.node_id, outgoing.clone());
@@ -70,10 +70,10 @@ async fn serve_session(
     reports: &mut Streaming<wire::NodeReport>,
     outgoing: &ResponseSender<wire::NodeCommand>,
 ) -> Result<(), Status> {
-    let mut config = leader.config();
-    let mut addresses = leader.addresses();
-    let mut levels = leader.levels();
-    let mut shares = leader.keyspaces();
+    let mut config = leader.config.subscribe();
+    let mut addresses = leader.addresses.subscribe();
+    let mut levels = leader.levels.subscribe();
+    let mut shares = leader.keyspaces.subscribe();
     // A former leader may not know the newest guards.
     services.confirmed_leader_state().await?;
     let mut guards = leader.write_guards.subscribe();
@@ -203,17 +203,15 @@ async fn register(
 }
 
 fn command(services: &Services, request: &wire::RegisterNode) -> Result<Command, Status> {
-    let own = services.consensus.cluster_id().map(|id| id.to_string()).unwrap_or_default();
+    let own = services.consensus.cluster_text();
     let theirs = &request.cluster_id;
     if !theirs.is_empty() && *theirs != own {
         return Err(Status::failed_precondition(format!(
             "the node belongs to cluster {theirs}, this is cluster {own}; correct --placement, or give the node a new data folder and {KEEP_FOLDER}"
         )));
     }
-    let store_id: StoreId =
-        request.store_id.parse().map_err(|error: crate::state::InvalidStoreId| {
-            Status::invalid_argument(error.to_string())
-        })?;
+    let malformed = |_| Status::invalid_argument("a store id has 32 hexadecimal digits");
+    let store_id: StoreId = request.store_id.parse().map_err(malformed)?;
     grpc::endpoint(&request.address)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let node_id = (request.node_id != 0).then_some(NodeId(request.node_id));
@@ -242,11 +240,8 @@ fn command(services: &Services, request: &wire::RegisterNode) -> Result<Command,
 fn check_address(leader: &LeaderState, command: &Command) -> Result<(), Status> {
     let Command::RegisterNode { store_id, address, .. } = command else { return Ok(()) };
     let other = leader.with_state(|state, view, now| {
-        let mut others = state.nodes().filter(|node| {
-            node.address == *address
-                && node.store_id != *store_id
-                && node.state != NodeState::Removed
-        });
+        let mut others =
+            state.present_nodes().filter(|it| it.address == *address && it.store_id != *store_id);
         let uses_address = |node: &&NodeRecord| view.may_use_its_address(node.node_id, now);
         others.find(uses_address).map(|node| (node.node_id, view.has_seen(node.node_id)))
     });

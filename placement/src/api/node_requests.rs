@@ -4,9 +4,9 @@ use crate::consensus::QuorumMember;
 use crate::leader::LeaderState;
 use crate::leader::view::{View, policy};
 use crate::state::{NodeRecord, NodeState, State};
-use rangedb_planner::{DrainRefusal, Liveness, can_drain};
+use rangedb_planner::{DrainRefusal, Liveness, can_drain, count_of};
 use rangedb_proto::v1 as wire;
-use rangedb_types::{NodeId, PlacementId, Span};
+use rangedb_types::{NodeId, PlacementId};
 use tonic::Status;
 
 /// A request that passed all checks.
@@ -18,9 +18,7 @@ pub(super) struct CheckedState {
 
 fn known(state: &State, node_id: NodeId) -> Result<&NodeRecord, Status> {
     match state.node(node_id) {
-        None => Err(Status::not_found(format!(
-            "node {node_id} is not known; list the nodes to see what there is"
-        ))),
+        None => Err(super::range_requests::unknown_node(node_id)),
         Some(node) if node.state == NodeState::Removed => {
             Err(Status::not_found(format!("node {node_id} was removed from the cluster")))
         }
@@ -29,13 +27,8 @@ fn known(state: &State, node_id: NodeId) -> Result<&NodeRecord, Status> {
 }
 
 fn plan(state: &State, view: &View, node_id: NodeId, steps: Vec<String>) -> wire::NodePlan {
-    let replicas_left = view.count_replicas_on(state, &Span::all(), node_id) as u64;
+    let replicas_left = view.count_replicas_on(state, node_id) as u64;
     wire::NodePlan { node_id: node_id.get(), steps, replicas_left }
-}
-
-/// "1 replica", "2 replicas".
-fn count(number: u64, thing: &str) -> String {
-    if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
 }
 
 /// The placement member that runs in one process with the node, and ends with it. Of several nodes at an address, the
@@ -45,9 +38,8 @@ fn member_beside(
     members: &[QuorumMember],
     node: &NodeRecord,
 ) -> Option<PlacementId> {
-    let mut newer =
-        state.nodes().filter(|it| it.node_id > node.node_id && it.state != NodeState::Removed);
-    let is_replaced = newer.any(|it| it.address == node.address);
+    let is_replaced =
+        state.present_nodes().any(|it| it.node_id > node.node_id && it.address == node.address);
     members.iter().find(|it| it.address == node.address && !is_replaced).map(|member| member.id)
 }
 
@@ -76,8 +68,8 @@ pub(super) fn drain(leader: &LeaderState, node_id: NodeId) -> Result<CheckedStat
         let mut plan = plan(state, view, node_id, Vec::new());
         plan.steps = vec![
             format!("place no replicas and leaderships on node {node_id} any more"),
-            format!("transfer leadership of {} to other nodes", count(leads as u64, "range")),
-            format!("move {} to other nodes", count(plan.replicas_left, "replica")),
+            format!("transfer leadership of {} to other nodes", count_of(leads, "range")),
+            format!("move {} to other nodes", count_of(plan.replicas_left as usize, "replica")),
             match member_beside(state, &members, node) {
                 Some(id) => format!(
                     "set its state to `drained`; its server stays placement member {id}: {}",
@@ -125,7 +117,7 @@ pub(super) fn remove(leader: &LeaderState, node_id: NodeId) -> Result<CheckedSta
             } else {
                 "drain it, and wait until it is drained"
             };
-            let replicas = count(plan.replicas_left, "replica");
+            let replicas = count_of(plan.replicas_left as usize, "replica");
             return refuse(format!("node {node_id} still holds {replicas}; {advice}"));
         }
         if down {

@@ -23,7 +23,7 @@ impl Services {
             .map(|member| PlacementMember {
                 id: member.id.get(),
                 address: member.address,
-                role: member.role.as_str().to_owned(),
+                role: member.role.to_string(),
                 last_contact_ms: member
                     .last_contact
                     .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
@@ -83,7 +83,7 @@ impl Placement for Services {
         &self,
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        let cluster_id = self.consensus.cluster_id();
+        let cluster_id = self.consensus.cluster_text();
         // The certificate of a storage node must not be enough to stop a member.
         let peer = request.extensions().get::<ConnectionInfo>().and_then(|it| it.peer.as_ref());
         let gateways = ProcessKinds::of(ProcessKind::Gateway);
@@ -94,8 +94,8 @@ impl Placement for Services {
         Ok(Response::new(wire::HelloResponse {
             unreached_leader_node_ids: caller.map(|it| self.record_check(it)).unwrap_or_default(),
             generation: self.consensus.check_generation(known),
-            cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
-            member_id: self.id.get(),
+            cluster_id,
+            member_id: self.consensus.id().get(),
             leader_address: self.leader_address(),
             members: self.present_or_first_members(),
         }))
@@ -188,7 +188,7 @@ impl Placement for Services {
 }
 
 async fn send_addresses(feed: Feed<wire::NodeAddresses>) -> Result<(), Status> {
-    let mut changes = feed.leader.addresses();
+    let mut changes = feed.leader.addresses.subscribe();
     loop {
         let addresses = changes.borrow_and_update().clone();
         feed.send(addresses).await?;

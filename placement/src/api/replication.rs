@@ -1,5 +1,6 @@
 //! Links and exports as gateways see them.
 
+use super::convert::json;
 use super::holds::now;
 use super::{Services, keyspaces};
 use crate::state::{Command, State};
@@ -7,10 +8,6 @@ use rangedb_jobs::links::{Change, Records};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::Timestamp;
 use tonic::Status;
-
-fn json(record: &impl serde::Serialize) -> String {
-    serde_json::to_string(record).expect("plain records serialise")
-}
 
 /// The records, and the credentials of the link with this id if it exists.
 pub(super) fn list(state: &State, link_id: u64) -> wire::ReplicationRecords {

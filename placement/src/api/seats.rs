@@ -1,6 +1,6 @@
 //! The `Servers` service, and the requests of administrators to remove a server and to add members.
 
-use super::status::{propose_status, rejection_status};
+use super::status::rejection_status;
 use super::{CALL_TIMEOUT, Services};
 use crate::consensus::MEMBERS_MAX;
 use crate::leader::view::policy;
@@ -12,8 +12,8 @@ use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::internal::v1::servers_server::Servers;
 use rangedb_proto::v1 as wire;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity, ProcessKind};
+use rangedb_types::PlacementId;
 use rangedb_types::text::printable;
-use rangedb_types::{PlacementId, Span};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
@@ -91,30 +91,13 @@ impl Services {
         })
     }
 
-    pub(super) async fn remove_server_at(
-        &self,
-        request: wire::RemoveServerRequest,
-    ) -> Result<wire::ServerPlan, Status> {
-        repeat_if_overtaken(|| self.begin_removal(&request)).await
-    }
-
-    pub(super) async fn grow_quorum(
-        &self,
-        request: wire::GrowPlacementRequest,
-    ) -> Result<wire::ServerPlan, Status> {
-        repeat_if_overtaken(|| self.begin_growth(&request)).await
-    }
-
     /// False if the record is not `expected` any more.
     async fn store_seats(&self, expected: Seats, seats: Seats) -> Result<bool, Status> {
-        let (command, deadline) =
-            (Command::set_seats(expected, seats), Instant::now() + CALL_TIMEOUT);
-        let response = self.consensus.propose(command, deadline).await;
-        let response = response.map_err(|error| propose_status(&self.consensus, &error))?;
+        let response = self.execute(Command::set_seats(expected, seats)).await?;
         Ok(!matches!(response, crate::state::Response::Rejected(_)))
     }
 
-    async fn begin_removal(
+    pub(super) async fn begin_removal(
         &self,
         request: &wire::RemoveServerRequest,
     ) -> Result<Option<wire::ServerPlan>, Status> {
@@ -164,7 +147,7 @@ impl Services {
         let mut nodes: Vec<_> =
             roster.nodes.iter().filter(|it| it.record.address == *address).collect();
         let mut member_id = roster.members.iter().find(|it| it.address == *address).map(|it| it.id);
-        let responding = self.consensus.responding_members(member_id).await;
+        let responding = self.consensus.responding_members(member_id.into_iter().collect()).await;
         let runs = !responding.is_empty() || nodes.iter().any(|node| node.is_running);
         if is_lost {
             // What runs at the address is a replacement.
@@ -193,7 +176,7 @@ impl Services {
         Ok(Some(ServerRemoval { address: address.clone(), node_ids, member_id, is_lost }))
     }
 
-    async fn begin_growth(
+    pub(super) async fn begin_growth(
         &self,
         request: &wire::GrowPlacementRequest,
     ) -> Result<Option<wire::ServerPlan>, Status> {
@@ -260,7 +243,7 @@ pub(super) fn list(services: &Services, leader: &LeaderState) -> wire::ListPlace
 }
 
 /// The lines for `admin cluster status`.
-pub(super) fn pending(listed: &wire::ListPlacementResponse) -> Vec<wire::PendingWork> {
+pub(super) fn pending(listed: &wire::ListPlacementResponse) -> Vec<String> {
     let removals = listed.removals.iter().map(|removal| {
         format!(
             "the removal of the server at {} waits for {}",
@@ -269,11 +252,13 @@ pub(super) fn pending(listed: &wire::ListPlacementResponse) -> Vec<wire::Pending
     });
     let seats = (listed.vacant_seats > 0)
         .then(|| format!("a vacant seat in placement waits for {}", listed.seats_waiting_for));
-    removals.chain(seats).map(|reason| wire::PendingWork { reason }).collect()
+    removals.chain(seats).collect()
 }
 
 /// The leader also changes the record of seats by itself. An attempt that has planned with an outdated one returns `None`.
-async fn repeat_if_overtaken<Attempt: Future<Output = Result<Option<wire::ServerPlan>, Status>>>(
+pub(super) async fn repeat_if_overtaken<
+    Attempt: Future<Output = Result<Option<wire::ServerPlan>, Status>>,
+>(
     attempt: impl Fn() -> Attempt,
 ) -> Result<wire::ServerPlan, Status> {
     for _ in 0..ATTEMPTS_MAX {
@@ -311,8 +296,7 @@ async fn wait_for_reports(leader: &LeaderState, holds: impl Fn() -> bool) {
 /// False while a new leader cannot tell whether a node at this address runs.
 fn knows_who_runs(leader: &LeaderState, address: &str) -> bool {
     leader.with_state(|state, view, now| {
-        let mut here =
-            state.nodes().filter(|it| it.address == address && it.state != NodeState::Removed);
+        let mut here = state.present_nodes().filter(|it| it.address == address);
         here.all(|it| view.has_seen(it.node_id) || !view.may_use_its_address(it.node_id, now))
     })
 }
@@ -381,8 +365,7 @@ fn check_successors(leader: &LeaderState, removal: &ServerRemoval) -> Result<(),
 /// Refuses to give a server up while a range needs it for its majority.
 fn check_ranges_survive(leader: &LeaderState, removal: &ServerRemoval) -> Result<(), Status> {
     let stuck = leader.with_state(|state, view, now| {
-        let everything = Span::all();
-        let stuck = state.ranges_overlapping(&everything).find(|range| {
+        let stuck = state.ranges().find(|range| {
             removal.node_ids.iter().any(|node_id| range.replica_on(*node_id).is_some())
                 && !is_majority(range, |voter| view.may_use_its_address(voter.node_id, now))
         });
@@ -421,8 +404,7 @@ fn removal_steps(leader: &LeaderState, after: &Roster, removal: &ServerRemoval) 
     }
     let present = after.nodes.iter().map(|node| node.record.node_id);
     for node_id in present.filter(|node_id| removal.node_ids.contains(node_id)) {
-        let replicas = leader
-            .with_state(|state, view, _| view.count_replicas_on(state, &Span::all(), node_id));
+        let replicas = leader.with_state(|state, view, _| view.count_replicas_on(state, node_id));
         steps.push(format!(
             "move the replicas of node {node_id} to other nodes ({replicas} in all)"
         ));

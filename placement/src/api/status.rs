@@ -1,14 +1,11 @@
 //! Converts errors to gRPC statuses.
 
 use crate::consensus::{Consensus, LeadershipError, MembershipError, ProposeError};
-use crate::oracle::TimestampError;
 use crate::state::Rejection;
+use rangedb_placement_client::LEADER_METADATA;
 use rangedb_proto::{MEMBER_SILENT_METADATA, NODE_REMOVED_METADATA};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
-
-/// Metadata of the status of a member that does not lead: the leader's address, or an empty text.
-pub(super) const LEADER_METADATA: &str = "rangedb-placement-leader";
 
 /// The status of a member that does not lead, with the address of the leader if it is known.
 pub(super) fn not_leader(consensus: &Consensus) -> Status {
@@ -33,20 +30,13 @@ fn not_leader_status(address: &str) -> Status {
 pub(super) fn leadership_status(consensus: &Consensus, error: &LeadershipError) -> Status {
     match error {
         LeadershipError::Timeout => Status::unavailable("a quorum of placement cannot be reached"),
-        LeadershipError::NotLeader { .. } | LeadershipError::Stopped => not_leader(consensus),
-    }
-}
-
-pub(super) fn timestamp_status(consensus: &Consensus, error: &TimestampError) -> Status {
-    match error {
-        TimestampError::Timeout => Status::unavailable("a quorum of placement cannot be reached"),
-        TimestampError::NotLeader { .. } | TimestampError::Stopped => not_leader(consensus),
+        LeadershipError::NotLeader | LeadershipError::Stopped => not_leader(consensus),
     }
 }
 
 pub(super) fn propose_status(consensus: &Consensus, error: &ProposeError) -> Status {
     match error {
-        ProposeError::NotLeader { .. } => not_leader(consensus),
+        ProposeError::NotLeader => not_leader(consensus),
         ProposeError::OutcomeUnknown | ProposeError::Stopped => {
             Status::unknown("placement did not confirm the change in time; it may have been made")
         }

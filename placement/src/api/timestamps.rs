@@ -1,12 +1,12 @@
 //! The stream of timestamps. The task of the call itself reads a request, allocates its batch and writes the response.
 //! The quorum rounds of several requests overlap, but their batches are allocated in order.
 
-use super::status::timestamp_status;
+use super::status::leadership_status;
 use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader};
-use crate::consensus::Term;
+use crate::consensus::{LeadershipError, Term};
 use crate::leader::LeaderState;
 use crate::metrics::{OpenStream, TIMESTAMP_REQUESTS, TIMESTAMP_SECONDS, TIMESTAMPS};
-use crate::oracle::{BATCH_MAX, TimestampError};
+use crate::oracle::BATCH_MAX;
 use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::traces::{TraceContext, TraceSpan};
@@ -22,7 +22,7 @@ const CONFIRMING_MAX: usize = 128;
 /// A request, with the term in which the leadership was confirmed after its arrival.
 struct ConfirmedRequest {
     request: wire::TimestampRequest,
-    term: Result<Term, TimestampError>,
+    term: Result<Term, LeadershipError>,
     arrived: Instant,
     _spans: Vec<TraceSpan>,
 }
@@ -41,7 +41,7 @@ pub(super) fn responses(
         .map(move |request| confirm(Arc::clone(&confirming), request))
         .buffered(CONFIRMING_MAX)
         .then(move |confirmed| respond(Arc::clone(&services), confirmed));
-    let ended = leader.ended().clone();
+    let ended = leader.ended.clone();
     let batches = batches.take_until(ended.clone().cancelled_owned());
     let refusal = stream::once(async move {
         drop(open);
@@ -56,7 +56,7 @@ async fn confirm(services: Arc<Services>, request: wire::TimestampRequest) -> Co
     let arrived = Instant::now();
     let term = match services.consensus.leased_term() {
         Some(term) => Ok(term),
-        None => Box::pin(services.timestamps.confirm(arrived + CALL_TIMEOUT)).await,
+        None => Box::pin(services.consensus.confirm_for_timestamps(arrived + CALL_TIMEOUT)).await,
     };
     ConfirmedRequest { request, term, arrived, _spans }
 }
@@ -79,7 +79,7 @@ async fn respond(
         Err(error) => Err(error),
     };
     TIMESTAMP_SECONDS.observe(arrived.elapsed().as_secs_f64());
-    let first = first.map_err(|error| timestamp_status(&services.consensus, &error))?.0;
+    let first = first.map_err(|error| leadership_status(&services.consensus, &error))?.0;
     TIMESTAMP_REQUESTS.inc();
     rangedb_host::load::count_oracle_request();
     TIMESTAMPS.inc_by(u64::from(count));

@@ -76,16 +76,25 @@ impl Callers {
 }
 
 impl Core {
-    /// The answers of those of the members that respond.
-    async fn probe_members(
+    /// The answers of those of the other members that respond in time.
+    pub(super) async fn probe_members(
         &self,
-        ids: BTreeSet<PlacementId>,
+        ids: &BTreeSet<PlacementId>,
+        timeout: Duration,
     ) -> BTreeMap<PlacementId, ProbeResponse> {
-        let others = ids.into_iter().filter(|id| *id != self.own.id);
-        let addresses = others.filter_map(|id| Some((id, self.address_of(id)?)));
-        let answers = self.network.probe_all(Vec::from_iter(addresses), PROBE_TIMEOUT).await;
-        let answers = answers.into_iter().filter_map(|(id, answer)| Some((id, answer?)));
-        answers.filter(|(id, answer)| self.is_member(*id, answer)).collect()
+        let others = ids.iter().copied().filter(|id| *id != self.own.id);
+        let answers = join_few(others.map(|id| self.probe_member(id, timeout))).await;
+        answers.into_iter().flatten().collect()
+    }
+
+    /// `None` unless the member that the quorum knows under this id answers in time.
+    pub(super) async fn probe_member(
+        &self,
+        id: PlacementId,
+        timeout: Duration,
+    ) -> Option<(PlacementId, ProbeResponse)> {
+        let answer = self.network.probe_member(id, &self.address_of(id)?, false, timeout).await?;
+        self.is_member(id, &answer).then_some((id, answer))
     }
 
     /// Of the members that have answered, have more callers than this one and can be elected: those with the most.
@@ -103,25 +112,22 @@ impl Core {
 
     async fn callers_if_electable(&self, id: PlacementId) -> Option<(PlacementId, u32)> {
         let address = self.address_of(id)?;
-        let answer = self.network.probe_with_quorum_check(id, &address, 2 * PROBE_TIMEOUT).await?;
+        let answer = self.network.probe_member(id, &address, true, 2 * PROBE_TIMEOUT).await?;
         (answer.can_be_elected && self.is_member(id, &answer)).then_some((id, answer.callers?))
     }
 
     /// True if the calls of this member reach a majority of the voters, and its disk would not cost it the leadership
     /// again.
     pub(super) async fn can_be_elected(&self) -> bool {
-        let voters: Vec<_> = {
-            let metrics = self.raft.server_metrics();
-            metrics.borrow().membership_config.membership().voter_ids().collect()
-        };
+        let voters = self.voters();
         let mut probes = FuturesUnordered::new();
         for id in voters.iter().filter(|id| **id != self.own.id) {
-            probes.push(self.probe_members(BTreeSet::from([*id])));
+            probes.push(self.probe_member(*id, PROBE_TIMEOUT));
         }
         let mut reached = 1;
         while 2 * reached <= voters.len() {
-            let Some(answers) = probes.next().await else { return false };
-            reached += answers.len();
+            let Some(answer) = probes.next().await else { return false };
+            reached += usize::from(answer.is_some());
         }
         !self.network.watchdog.is_stalled() && !self.has_slowest_disk()
     }
@@ -145,21 +151,22 @@ impl Consensus {
 
     /// Those of the members that would serve more nodes and gateways as the leader than this one; of them, the best.
     pub(crate) async fn better_called(&self, ids: BTreeSet<PlacementId>) -> BTreeSet<PlacementId> {
-        self.core.better_called(&self.core.probe_members(ids).await).await
+        self.core.better_called(&self.core.probe_members(&ids, PROBE_TIMEOUT).await).await
     }
 
     /// Those of the other members that respond, and have no fewer callers than this one. A hand-over to any other member
-    /// would be undone. Members of version 0.2.0 count no callers, and are included.
+    /// would be undone.
     pub(crate) async fn called_as_well(&self, ids: BTreeSet<PlacementId>) -> BTreeSet<PlacementId> {
-        let answers = self.core.probe_members(ids).await.into_iter();
+        let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await.into_iter();
         let own = self.core.network.callers.count();
-        let equal = answers.filter(|(_, answer)| answer.callers.is_none_or(|count| count >= own));
+        let equal = answers.filter(|(_, answer)| answer.callers() >= own);
         equal.map(|(id, _)| id).collect()
     }
 
     /// True if another member follows a leader, or is one.
     pub(crate) async fn others_have_a_leader(&self) -> bool {
-        self.core.probe_members(self.voters()).await.values().any(|answer| answer.leader_alive)
+        let answers = self.core.probe_members(&self.voters(), PROBE_TIMEOUT).await;
+        answers.values().any(|answer| answer.leader_alive)
     }
 }
 

@@ -171,7 +171,7 @@ impl Rounds {
         let stored = self.apply_earlier_terms(vote).await?;
         // Votes never go back, so this member has had this one throughout, and no round of a later term has ended.
         if !core.newest_vote.is(&vote) {
-            return Err(core.not_leader());
+            return Err(LeadershipError::NotLeader);
         }
         let is_lease_used = uses_lease(core);
         let (mut lease, term) = (self.lease.lock(), Term(vote.leader_id.term));

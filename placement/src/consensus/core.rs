@@ -8,13 +8,14 @@ use super::newest_vote::NewestVote;
 use super::state_machine::SharedState;
 use super::store::{Store, StoreError};
 use super::tuning::Tuning;
-use super::types::{EffectiveMembership, Raft, Vote};
+use super::types::{EffectiveMembership, Raft, StoredMembership, Vote};
 use crate::state::StoreId;
 use openraft::ServerState;
 use openraft::error::Fatal;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::ProbeResponse;
 use rangedb_types::PlacementId;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -128,13 +129,9 @@ impl Core {
         let (vote, membership) =
             self.vote_and_membership().await.map_err(|_| LeadershipError::Stopped)?;
         if !vote.committed || vote.leader_id.voted_for() != Some(self.own.id) {
-            return Err(self.not_leader());
+            return Err(LeadershipError::NotLeader);
         }
         Ok((vote, membership))
-    }
-
-    pub(super) fn not_leader(&self) -> LeadershipError {
-        LeadershipError::NotLeader { address: self.leader_address() }
     }
 
     /// Waits until the first entry under this leader's vote is applied, and so everything of earlier terms.
@@ -144,7 +141,7 @@ impl Core {
             now.vote > vote || now.last_applied.is_some_and(|it| it.leader_id == vote.leader_id)
         });
         let is_deposed = ended.await.map_err(|_| LeadershipError::Stopped)?.vote > vote;
-        if is_deposed { Err(self.not_leader()) } else { Ok(()) }
+        if is_deposed { Err(LeadershipError::NotLeader) } else { Ok(()) }
     }
 
     /// Records that the member must stop. Only the first reason is kept.
@@ -163,11 +160,18 @@ impl Core {
         self.failure.subscribe()
     }
 
+    /// The quorum's membership, as far as this member knows it.
+    pub(super) fn membership(&self) -> Arc<StoredMembership> {
+        Arc::clone(&self.raft.server_metrics().borrow().membership_config)
+    }
+
+    pub(super) fn voters(&self) -> BTreeSet<PlacementId> {
+        self.membership().voter_ids().collect()
+    }
+
     /// The store id of a member, according to the quorum's membership.
     pub(super) fn store_of(&self, id: PlacementId) -> Option<StoreId> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow();
-        metrics.membership_config.membership().get_node(&id).map(|member| member.store_id)
+        self.membership().membership().get_node(&id).map(|member| member.store_id)
     }
 
     /// True if the probe was answered by the member that the quorum knows under this id. A new member may not have
@@ -183,14 +187,12 @@ impl Core {
         if let Some(address) = self.own.peers.get(&id) {
             return Some(address.clone());
         }
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow();
-        metrics.membership_config.membership().get_node(&id).map(|member| member.address.clone())
+        self.membership().membership().get_node(&id).map(|member| member.address.clone())
     }
 
     /// True once the quorum is formed and this member has its membership.
     pub(super) fn is_formed(&self) -> bool {
-        self.raft.server_metrics().borrow().membership_config.nodes().next().is_some()
+        self.membership().nodes().next().is_some()
     }
 
     pub(super) fn leadership(&self) -> Leadership {
@@ -202,10 +204,6 @@ impl Core {
         };
         let leader_address = leader_id.and_then(|id| self.address_of(id));
         Leadership { leader_id, leader_address, is_leader, term: Term(term) }
-    }
-
-    pub(super) fn leader_address(&self) -> Option<String> {
-        self.leadership().leader_address
     }
 
     pub(super) fn record_leader_message(&self) {

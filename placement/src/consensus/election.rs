@@ -60,7 +60,7 @@ pub(super) async fn campaign(
 /// should campaign instead.
 async fn request_votes(core: &Core, vote: Vote, voters: BTreeSet<PlacementId>) -> bool {
     let last_log_id = core.raft.data_metrics().borrow().last_log;
-    let stored = std::sync::Arc::clone(&core.raft.server_metrics().borrow().membership_config);
+    let stored = core.membership();
     let membership = stored.membership();
     let members = voters.into_iter().filter_map(|id| Some((id, membership.get_node(&id)?)));
     let mut answers: FuturesUnordered<_> = members

@@ -37,7 +37,7 @@ pub enum StartError {
 pub enum ProposeError {
     /// Not executed: this member does not lead.
     #[error("this placement member is not the leader")]
-    NotLeader { address: Option<String> },
+    NotLeader,
     /// The deadline has passed. The command may still be executed.
     #[error("the command was not confirmed in time; it may still take effect")]
     OutcomeUnknown,
@@ -50,7 +50,7 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeadershipError {
     #[error("this placement member is not the leader")]
-    NotLeader { address: Option<String> },
+    NotLeader,
     #[error("a quorum did not confirm leadership in time")]
     Timeout,
     #[error("this placement member has stopped")]

@@ -29,15 +29,13 @@ pub(super) async fn establish(core: &Core, timeout: Duration) -> Result<(), Prop
         return Ok(());
     }
     let members = member_levels(core).await;
-    let voters: Vec<_> =
-        core.raft.server_metrics().borrow().membership_config.voter_ids().collect();
-    match may_raise(&members, &voters) {
+    match may_raise(&members, &Vec::from_iter(core.voters())) {
         Ok(true) => {
             execute(Command::RaiseLevel { level: FeatureLevel::FLOOR }).await?;
             tracing::info!(level = %FeatureLevel::FLOOR, "raised the cluster's feature level");
             Ok(())
         }
-        Ok(false) => Err(ProposeError::NotLeader { address: None }),
+        Ok(false) => Err(ProposeError::NotLeader),
         Err(failure) => {
             core.fail(failure);
             Err(ProposeError::Stopped)

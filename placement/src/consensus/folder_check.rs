@@ -24,7 +24,7 @@ pub(super) async fn run(core: Arc<Core>, cancel: CancellationToken) {
 
 /// The other members. Storage nodes are peers too, but placement never connects to a node.
 fn peers(core: &Core) -> Peers {
-    let stored = Arc::clone(&core.raft.server_metrics().borrow().membership_config);
+    let stored = core.membership();
     let (membership, own) = (stored.membership(), core.own.id);
     let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != own);
     let addresses = others.filter_map(|id| core.address_of(id));

@@ -276,11 +276,11 @@ fn warn_of_other_clusters(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, Pe
 
 async fn probe_peers(core: &Core) -> BTreeMap<PlacementId, PeerAnswer> {
     let others = core.own.peers.iter().filter(|(id, _)| **id != core.own.id);
-    let others = others.map(|(id, address)| (*id, address.clone()));
-    let answers = core.network.probe_all(others, PROBE_TIMEOUT).await;
-    let read =
-        |(id, answer): (_, Option<wire::ProbeResponse>)| Some((id, PeerAnswer::read(&answer?)?));
-    answers.into_iter().filter_map(read).collect()
+    let probes = others.map(|(id, address)| async move {
+        let answer = core.network.probe_member(*id, address, false, PROBE_TIMEOUT).await?;
+        Some((*id, PeerAnswer::read(&answer)?))
+    });
+    join_few(probes).await.into_iter().flatten().collect()
 }
 
 /// Forms the quorum. The cluster id is durable before any other process receives it, so that the same cluster is formed

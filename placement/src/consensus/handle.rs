@@ -10,7 +10,7 @@ use super::network::Network;
 use super::newest_vote::NewestVote;
 use super::propose::propose;
 use super::service::Service;
-use super::state_machine::{OpenError, StateMachine};
+use super::state_machine::StateMachine;
 use super::store::{Store, StoreOptions};
 use super::tuning::{MEMBERS_MAX, Tuning};
 use super::types::Raft;
@@ -75,27 +75,14 @@ impl Consensus {
     /// Recovers the member's state and starts it. Returns before the quorum is formed, because that requires the
     /// service of every member to be reachable.
     pub async fn start(options: Options) -> Result<Arc<Self>, StartError> {
-        let Options {
-            id,
-            mut peers,
-            advertise,
-            listen,
-            region,
-            is_dev,
-            joins,
-            security,
-            data_dir,
-            tuning,
-            wall,
-            cancel,
-        } = options;
+        let Options { id, mut peers, security, data_dir, tuning, .. } = options;
         check_peers(id, &peers)?;
-        peers.insert(id, advertise.clone());
+        peers.insert(id, options.advertise.clone());
         let config = Arc::new(tuning.config()?);
         data_dir.set_node_id(NodeId(id.get()))?;
         let path = data_dir.private_dir(super::DATABASE_DIR)?;
         let had_cluster = data_dir.cluster_id().is_some();
-        let own = Arc::new(Identity::new(id, peers, region, Arc::clone(&data_dir)));
+        let own = Arc::new(Identity::new(id, peers, options.region, Arc::clone(&data_dir)));
         let store_id = own.store_id;
         let supported = own.levels().supported();
         let store = StoreOptions::of(&data_dir);
@@ -104,10 +91,10 @@ impl Consensus {
         let shared = machine.shared();
         let folder_check = FolderCheckOptions {
             kind: ProcessKind::Placement,
-            address: advertise,
-            listen,
+            address: options.advertise,
+            listen: options.listen,
             security: security.clone(),
-            is_enabled: !is_dev,
+            is_enabled: !options.is_dev,
         };
         let network = Network::new(
             Arc::clone(&own),
@@ -120,7 +107,7 @@ impl Consensus {
         let raft = Raft::new(id, config, network.clone(), log, machine).await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
         let core = Arc::new(Core::new(own, raft, shared, network, tuning, store, newest_vote));
-        Ok(Self::spawn(core, wall, joins, cancel.child_token()))
+        Ok(Self::spawn(core, options.wall, options.joins, options.cancel.child_token()))
     }
 
     fn spawn(
@@ -151,7 +138,8 @@ impl Consensus {
     /// The service for other members. The process's gRPC server must serve it.
     pub fn grpc_service(&self) -> ConsensusServer<Service> {
         let (core, wall) = (Arc::clone(&self.core), Arc::clone(&self.wall));
-        ConsensusServer::new(Service::new(core, wall, self.tasks.cancel.clone()))
+        let cancel = self.tasks.cancel.clone();
+        ConsensusServer::new(Service { core, wall, receiving: Default::default(), cancel })
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX)
     }
@@ -163,8 +151,7 @@ impl Consensus {
 
     /// The addresses in the quorum's membership, whatever `--peers` says.
     pub(crate) fn stored_addresses(&self) -> Vec<(PlacementId, String)> {
-        let stored = Arc::clone(&self.core.raft.server_metrics().borrow().membership_config);
-        stored.membership().nodes().map(|(id, member)| (*id, member.address.clone())).collect()
+        self.core.membership().nodes().map(|(id, member)| (*id, member.address.clone())).collect()
     }
 
     /// The folder check of this member. The process's gRPC server must serve its service, too.
@@ -272,6 +259,11 @@ impl Consensus {
         self.core.own.cluster_id()
     }
 
+    /// The same as text; empty if there is none.
+    pub(crate) fn cluster_text(&self) -> String {
+        self.core.own.cluster_text()
+    }
+
     /// Makes the member stop, because the replicated state is wrong.
     pub(crate) fn halt(&self, reason: String) {
         self.core.fail(Failure(reason));
@@ -280,14 +272,8 @@ impl Consensus {
     /// Returns the reason when the member must stop because of a failure.
     pub async fn failed(&self) -> Failure {
         let mut failures = self.core.failures();
-        let reason = match failures.wait_for(Option::is_some).await {
-            Ok(failure) => failure.clone(),
-            Err(_) => None,
-        };
-        match reason {
-            Some(failure) => failure,
-            None => std::future::pending().await,
-        }
+        let failure = failures.wait_for(Option::is_some).await.expect("the core keeps the sender");
+        failure.clone().expect("the wait ends with a failure")
     }
 
     /// Stops the member: its tasks, the calls to openraft, openraft, and then its database. Unless it has handed over,
@@ -346,8 +332,8 @@ fn open(
     let store =
         Store::open(path, options, id, store_id, had_cluster).map_err(|error| error.at(path))?;
     let machine = StateMachine::open(store.clone(), supported).map_err(|error| match error {
-        OpenError::Store(error) => StartError::Store(error.at(path)),
-        OpenError::Snapshot(error) => StartError::Snapshot(error),
+        StartError::Store(error) => StartError::Store(error.at(path)),
+        other => other,
     })?;
     // A command that raised the levels may have been applied just before this member stopped.
     machine.shared().read(|state| {

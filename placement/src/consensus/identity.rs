@@ -75,21 +75,15 @@ impl Identity {
     /// Persists the cluster's feature levels.
     pub(super) async fn persist_levels(&self, levels: ClusterLevels) -> Result<(), Failure> {
         let data_dir = Arc::clone(&self.data_dir);
-        match blocking(move || data_dir.persist_levels(levels)).catch_panic().await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(Failure(error.to_string())),
-            Err(error) => Err(Failure(error.to_string())),
-        }
+        let written = blocking(move || data_dir.persist_levels(levels)).catch_panic().await;
+        written.map_err(|it| Failure(it.to_string()))?.map_err(|it| Failure(it.to_string()))
     }
 
     /// Binds the data folder to a cluster, durably.
     pub(super) async fn join_cluster(&self, cluster_id: ClusterId) -> Result<(), Failure> {
         let data_dir = Arc::clone(&self.data_dir);
-        match blocking(move || data_dir.set_cluster_id(cluster_id)).catch_panic().await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(Failure(error.to_string())),
-            Err(error) => Err(Failure(error.to_string())),
-        }
+        let written = blocking(move || data_dir.set_cluster_id(cluster_id)).catch_panic().await;
+        written.map_err(|it| Failure(it.to_string()))?.map_err(|it| Failure(it.to_string()))
     }
 
     /// Checks a message of another member. `known` is the sender's store id according to the quorum's membership.

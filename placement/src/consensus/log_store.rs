@@ -51,11 +51,8 @@ impl LogStore {
 
 /// The id of the last entry, or of the last purged one if the log is empty.
 fn last_log_id(store: &Store) -> Result<Option<LogId>, StoreError> {
-    let last = store.last(Table::Log, |_, value| {
-        store::parse::<Entry>("log", value).map(|entry| entry.log_id)
-    })?;
-    match last {
-        Some(log_id) => Ok(Some(log_id)),
+    match store.last_entry()? {
+        Some(entry) => Ok(Some(entry.log_id)),
         None => store.get(PURGED),
     }
 }

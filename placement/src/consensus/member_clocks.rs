@@ -4,7 +4,6 @@ use super::core::Core;
 use super::handle::Consensus;
 use rangedb_host::join_few;
 use rangedb_types::PlacementId;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -16,36 +15,23 @@ impl Consensus {
     /// and this member are not a majority, or if the quorum is not formed yet.
     pub(crate) async fn other_clocks(&self) -> Option<Vec<u64>> {
         let core = &*self.core;
-        let voters: BTreeSet<PlacementId> = {
-            let metrics = core.raft.server_metrics();
-            let metrics = metrics.borrow();
-            metrics.membership_config.membership().voter_ids().collect()
-        };
+        let voters = core.voters();
         let others = voters.iter().filter(|id| **id != core.own.id);
         let answers = join_few(others.map(|id| read(core, *id))).await;
-        let clocks: Vec<u64> = answers.into_iter().flatten().map(Reading::now_ms).collect();
+        let now_ms = |(clock_ms, read_at): (u64, Instant)| {
+            clock_ms
+                .saturating_add(u64::try_from(read_at.elapsed().as_millis()).unwrap_or(u64::MAX))
+        };
+        let clocks: Vec<u64> = answers.into_iter().flatten().map(now_ms).collect();
         (!voters.is_empty() && 2 * (clocks.len() + 1) > voters.len()).then_some(clocks)
     }
 }
 
-struct Reading {
-    clock_ms: u64,
-    read_at: Instant,
-}
-
-impl Reading {
-    fn now_ms(self) -> u64 {
-        let passed = u64::try_from(self.read_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.clock_ms.saturating_add(passed)
-    }
-}
-
-async fn read(core: &Core, id: PlacementId) -> Option<Reading> {
-    let address = core.address_of(id)?;
+/// The clock of a member, and when it was read.
+async fn read(core: &Core, id: PlacementId) -> Option<(u64, Instant)> {
     let sent = Instant::now();
-    let answer = core.network.probe_member(id, &address, TIMEOUT).await?;
+    let (_, answer) = core.probe_member(id, TIMEOUT).await?;
     let took = sent.elapsed();
     // If this process was paused, a late answer does not count as a timeout.
-    let is_valid = took <= TIMEOUT && core.is_member(id, &answer);
-    is_valid.then_some(Reading { clock_ms: answer.clock_ms, read_at: sent + took / 2 })
+    (took <= TIMEOUT).then_some((answer.clock_ms, sent + took / 2))
 }

@@ -3,25 +3,25 @@
 use super::error::{MembershipError, ProposeError};
 use super::handle::Consensus;
 use super::tuning::MEMBERS_MAX;
-use super::types::{Member, TypeConfig};
+use super::types::Member;
 use crate::state::State;
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::raft::ClientWriteResponse;
+use openraft::error::{ChangeMembershipError, ClientWriteError};
 use openraft::{ChangeMembers, ServerState};
 use rangedb_host::detached;
 use rangedb_service::grpc;
 use rangedb_types::{PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A learner that lacks more log entries than this has not caught up.
 const LAG_ENTRIES_MAX: u64 = 64;
+const CHANGE_UNDER_WAY: &str = "another change of the members is under way";
 
 /// The role of a member, as shown to administrators.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum MemberRole {
     Leader,
     Follower,
@@ -29,18 +29,6 @@ pub enum MemberRole {
     Learner,
     /// Has not answered the leader for a few seconds.
     Down,
-}
-
-impl MemberRole {
-    /// The name in the public interface.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Follower => "follower",
-            Self::Learner => "learner",
-            Self::Down => "down",
-        }
-    }
 }
 
 /// A member of the quorum.
@@ -54,11 +42,6 @@ pub struct QuorumMember {
     /// How many log entries the member lacks; `None` if that is unknown, or if this member does not lead.
     pub lag_entries: Option<u64>,
 }
-
-type MembershipWriteResult = Result<
-    ClientWriteResponse<TypeConfig>,
-    RaftError<PlacementId, ClientWriteError<PlacementId, Member>>,
->;
 
 impl Consensus {
     /// The members as far as this one knows them, ordered by id.
@@ -180,7 +163,7 @@ impl Consensus {
         deadline: Instant,
     ) -> Result<(), MembershipError> {
         let Ok(_one_at_a_time) = self.membership_change.try_lock() else { return Ok(()) };
-        let stored = Arc::clone(&self.core.raft.server_metrics().borrow().membership_config);
+        let stored = self.core.membership();
         let [_, goal] = &stored.membership().get_joint_config()[..] else { return Ok(()) };
         if self.core.raft.metrics().borrow().last_applied < *stored.log_id() {
             return Ok(());
@@ -199,26 +182,24 @@ impl Consensus {
         members.map(|(id, _)| *id).collect()
     }
 
-    /// Those of the members that answer now, with the data folder that the quorum knows.
+    /// Those of the members that answer now, with the data folder that the quorum knows. This one counts as answering.
     pub(crate) async fn responding_members(
         &self,
-        ids: impl IntoIterator<Item = PlacementId>,
+        mut ids: BTreeSet<PlacementId>,
     ) -> BTreeSet<PlacementId> {
-        self.regions_of(ids).await.into_iter().map(|(id, _)| id).collect()
+        let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await;
+        ids.retain(|id| *id == self.id() || answers.contains_key(id));
+        ids
     }
 
-    /// The [`Self::responding_members`] with their regions.
-    pub(crate) async fn regions_of(
+    /// Those of the other members that answer now, and are in this region.
+    pub(crate) async fn members_in(
         &self,
-        ids: impl IntoIterator<Item = PlacementId>,
-    ) -> Vec<(PlacementId, String)> {
-        let (own, others): (BTreeSet<_>, _) = ids.into_iter().partition(|id| *id == self.id());
-        let others = others.into_iter().filter_map(|id| Some((id, self.core.address_of(id)?)));
-        let answers = self.core.network.probe_all(Vec::from_iter(others), PROBE_TIMEOUT).await;
-        let responding = answers.into_iter().filter_map(|(id, answer)| {
-            answer.filter(|answer| self.core.is_member(id, answer)).map(|it| (id, it.region))
-        });
-        responding.chain(own.into_iter().map(|id| (id, self.region().to_owned()))).collect()
+        region: &str,
+        ids: BTreeSet<PlacementId>,
+    ) -> BTreeSet<PlacementId> {
+        let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await.into_iter();
+        answers.filter(|(_, answer)| answer.region == region).map(|(id, _)| id).collect()
     }
 
     /// Refuses voters of which no majority runs: the change could be neither completed nor undone.
@@ -248,10 +229,16 @@ impl Consensus {
             let _call = call;
             tokio::time::timeout_at(deadline, raft.change_membership(change, false)).await
         });
-        match changing.await.map_err(|_| ProposeError::Stopped)? {
-            Ok(result) => self.outcome(result),
-            Err(_) => Err(ProposeError::OutcomeUnknown.into()),
-        }
+        let changed = changing.await.map_err(|_| ProposeError::Stopped)?;
+        let Err(error) = changed.map_err(|_| ProposeError::OutcomeUnknown)? else { return Ok(()) };
+        Err(match error.into_api_error() {
+            None => ProposeError::Stopped.into(),
+            Some(ClientWriteError::ForwardToLeader(_)) => ProposeError::NotLeader.into(),
+            Some(ClientWriteError::ChangeMembershipError(error)) => refused(match error {
+                ChangeMembershipError::InProgress(_) => CHANGE_UNDER_WAY.to_owned(),
+                other => other.to_string(),
+            }),
+        })
     }
 
     /// Removes a member, unless the others lack a running majority. If the leader removes itself, they elect a new one.
@@ -277,9 +264,7 @@ impl Consensus {
     }
 
     pub(crate) fn voters(&self) -> BTreeSet<PlacementId> {
-        let metrics = self.core.raft.server_metrics();
-        let metrics = metrics.borrow();
-        metrics.membership_config.membership().voter_ids().collect()
+        self.core.voters()
     }
 
     async fn lock_membership(
@@ -288,10 +273,9 @@ impl Consensus {
     ) -> Result<tokio::sync::MutexGuard<'_, ()>, MembershipError> {
         let guard = tokio::time::timeout_at(deadline, self.membership_change.lock())
             .await
-            .map_err(|_| refused("another change of the members is under way".to_owned()))?;
-        let leadership = self.core.leadership();
-        if !leadership.is_leader {
-            return Err(ProposeError::NotLeader { address: leadership.leader_address }.into());
+            .map_err(|_| refused(CHANGE_UNDER_WAY.to_owned()))?;
+        if !self.core.leadership().is_leader {
+            return Err(ProposeError::NotLeader.into());
         }
         Ok(guard)
     }
@@ -332,24 +316,6 @@ impl Consensus {
         self.read(|state| state.check_process_levels(supported))
             .map_err(|error| refused(format!("the member at {address} cannot join: {error}")))?;
         Ok(store_id)
-    }
-
-    fn outcome(&self, result: MembershipWriteResult) -> Result<(), MembershipError> {
-        match result {
-            Ok(_) => Ok(()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(ProposeError::NotLeader { address: self.core.leader_address() }.into())
-            }
-            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
-                Err(refused(match error {
-                    ChangeMembershipError::InProgress(_) => {
-                        "another change of the members is under way".to_owned()
-                    }
-                    other => other.to_string(),
-                }))
-            }
-            Err(RaftError::Fatal(_)) => Err(ProposeError::Stopped.into()),
-        }
     }
 }
 

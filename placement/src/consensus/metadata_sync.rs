@@ -17,12 +17,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The commands that the metadata lacks.
 fn missing_commands(core: &Core) -> Vec<Command> {
-    let wanted: BTreeMap<_, _> = {
-        let metrics = core.raft.server_metrics();
-        let metrics = metrics.borrow();
-        let members = metrics.membership_config.nodes();
-        members.map(|(id, member)| (*id, member.clone())).collect()
-    };
+    let membership = core.membership();
+    let wanted: BTreeMap<_, _> = membership.nodes().map(|(id, member)| (*id, member)).collect();
     let cluster_id = core.own.cluster_id();
     core.shared.read(|state| {
         let mut commands = Vec::new();
@@ -74,7 +70,7 @@ async fn sync(core: &Core) -> Result<(), ProposeError> {
     let applied =
         async { core.wait_for_first_entry(core.leading_vote_and_membership().await?.0).await };
     if tokio::time::timeout(TIMEOUT, applied).await != Ok(Ok(())) {
-        return Err(ProposeError::NotLeader { address: None });
+        return Err(ProposeError::NotLeader);
     }
     first_level::establish(core, TIMEOUT).await?;
     for command in missing_commands(core) {

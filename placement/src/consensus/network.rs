@@ -16,7 +16,6 @@ use openraft::raft::{
 };
 use parking_lot::Mutex;
 use rangedb_folder_check::FolderCheck;
-use rangedb_host::join_few;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::consensus_client::ConsensusClient;
 use rangedb_service::grpc::{self, PeerChannel, ProcessKind, Security};
@@ -37,7 +36,7 @@ use tonic::{Code, Status};
 const CONNECTIONS_MAX: usize = 32;
 /// Pause of replication to a member that cannot be reached.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
-/// In a probe: the member that it is for. Older releases name none.
+/// In a probe: the member that it is for. A probe of an address names none.
 const MEMBER_METADATA: &str = "rangedb-member";
 
 /// The connections to the other members.
@@ -156,26 +155,8 @@ impl Network {
     }
 
     /// Like [`Self::probe`], over the connection that is kept for a member. The answer may be that of another process.
+    /// With `checks_quorum` the member first probes the other voters, and reports whether it can be elected.
     pub(super) async fn probe_member(
-        &self,
-        id: PlacementId,
-        address: &str,
-        timeout: Duration,
-    ) -> Option<wire::ProbeResponse> {
-        self.probe_known(id, address, false, timeout).await
-    }
-
-    /// Like [`Self::probe_member`]. The member first probes the other voters, and reports whether it can be elected.
-    pub(super) async fn probe_with_quorum_check(
-        &self,
-        id: PlacementId,
-        address: &str,
-        timeout: Duration,
-    ) -> Option<wire::ProbeResponse> {
-        self.probe_known(id, address, true, timeout).await
-    }
-
-    async fn probe_known(
         &self,
         id: PlacementId,
         address: &str,
@@ -218,18 +199,6 @@ impl Network {
         let request = tonic::Request::from_parts(metadata, Default::default(), request);
         let answer = tokio::time::timeout(timeout, client(channel).probe(request)).await;
         Some(answer.ok()?.ok()?.into_inner())
-    }
-
-    /// Probes several members at once. The answer is `None` for members that do not answer.
-    pub(super) async fn probe_all(
-        &self,
-        members: impl IntoIterator<Item = (PlacementId, String)>,
-        timeout: Duration,
-    ) -> Vec<(PlacementId, Option<wire::ProbeResponse>)> {
-        let probes = members.into_iter().map(|(id, address)| async move {
-            (id, self.probe_member(id, &address, timeout).await)
-        });
-        join_few(probes).await
     }
 }
 

@@ -135,10 +135,7 @@ async fn ask_voters(
     others: &BTreeSet<PlacementId>,
 ) -> BTreeMap<PlacementId, ProbeResponse> {
     let (began, mut limit) = (Instant::now(), core.tuning.election_timeout_max);
-    let probe = move |id: PlacementId| async move {
-        let answer = core.network.probe_member(id, &core.address_of(id)?, limit).await?;
-        core.is_member(id, &answer).then_some((id, answer))
-    };
+    let probe = move |id| core.probe_member(id, limit);
     let mut probes: FuturesUnordered<_> = others.iter().copied().map(probe).collect();
     let mut answers = BTreeMap::new();
     while let Ok(Some(answer)) = timeout_at(began + limit, probes.next()).await {

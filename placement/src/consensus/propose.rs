@@ -16,7 +16,7 @@ pub(super) async fn propose(
     deadline: Instant,
 ) -> Result<(Response, Term), ProposeError> {
     let handed_over = tokio::time::timeout_at(deadline, core.handovers.wait()).await;
-    handed_over.map_err(|_| ProposeError::NotLeader { address: None })?;
+    handed_over.map_err(|_| ProposeError::NotLeader)?;
     let call = core.begin_call().map_err(|_| ProposeError::Stopped)?;
     let logged = LoggedCommand::new(core.own.levels().active(), command);
     let (raft, deadline) = (core.raft.clone(), deadline + core.disk_delay());
@@ -31,7 +31,7 @@ pub(super) async fn propose(
         Ok(Ok(written)) => Ok((written.data, Term(written.log_id.leader_id.term))),
         // openraft returns this only for commands that were not appended, or were truncated again.
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-            Err(ProposeError::NotLeader { address: core.leader_address() })
+            Err(ProposeError::NotLeader)
         }
         Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(_)))) => {
             Err(ProposeError::OutcomeUnknown)
@@ -40,7 +40,7 @@ pub(super) async fn propose(
     };
     let outcome = match &result {
         Ok(_) => "done",
-        Err(ProposeError::NotLeader { .. }) => "not_leader",
+        Err(ProposeError::NotLeader) => "not_leader",
         Err(_) => "unknown",
     };
     metrics::PROPOSALS.with_label_values(&[outcome]).inc();

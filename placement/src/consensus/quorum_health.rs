@@ -12,29 +12,23 @@ impl Consensus {
     /// True if the quorum has other voters, and no member has reached this one for seconds. It can lead
     /// nevertheless, because votes and acknowledgements are responses to its own calls.
     pub fn is_unreached(&self) -> bool {
-        let metrics = self.core.raft.server_metrics();
-        let metrics = metrics.borrow();
-        let mut voters = metrics.membership_config.membership().voter_ids();
-        !self.core.network.is_reached() && voters.any(|id| id != self.core.own.id)
+        !self.core.network.is_reached() && self.voters().iter().any(|id| *id != self.id())
     }
 
     /// True if placement has a leader whose messages a majority answers. A follower asks the leader, because it also
     /// receives messages from a leader that has lost its majority.
     pub async fn has_working_quorum(&self) -> bool {
         let core = &self.core;
-        let Leadership { leader_id, leader_address, is_leader, .. } = core.leadership();
-        let (Some(leader_id), Some(address)) = (leader_id, leader_address) else { return false };
+        let Leadership { leader_id: Some(leader_id), is_leader, .. } = core.leadership() else {
+            return false;
+        };
         if !core.has_live_leader() {
             return false;
         }
         if is_leader {
             return true;
         }
-        let answer =
-            core.network.probe_member(leader_id, &address, core.tuning.election_timeout_max).await;
-        answer.is_some_and(|answer| {
-            let leads = answer.leader_alive && answer.leader_id == leader_id.get();
-            leads && core.is_member(leader_id, &answer)
-        })
+        let answer = core.probe_member(leader_id, core.tuning.election_timeout_max).await;
+        answer.is_some_and(|(_, it)| it.leader_alive && it.leader_id == leader_id.get())
     }
 }

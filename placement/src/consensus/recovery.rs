@@ -3,7 +3,7 @@
 
 use super::error::{Failure, StartError};
 use super::handle::Consensus;
-use super::state_machine::{OpenError, replay_log, stage};
+use super::state_machine::{replay_log, stage};
 use super::store::{Batch, DATABASE_DIR, Store, StoreOptions, VOTE};
 use super::types::{LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
 use crate::state::{State, StoreId};
@@ -40,17 +40,9 @@ fn open(data_dir: &DataDir) -> Result<Store, StartError> {
     )?)
 }
 
-fn start_error(error: OpenError) -> StartError {
-    match error {
-        OpenError::Store(error) => error.into(),
-        OpenError::Snapshot(error) => error.into(),
-    }
-}
-
 /// The newest state of a stopped member, and term and index of its last log entry. Blocks on the disk.
 pub(crate) fn read_member(data_dir: &DataDir) -> Result<(State, Option<(u64, u64)>), StartError> {
-    let (state, last) =
-        replay_log(&open(data_dir)?, data_dir.levels().supported()).map_err(start_error)?;
+    let (state, last) = replay_log(&open(data_dir)?, data_dir.levels().supported())?;
     Ok((state, last.map(|last| (last.leader_id.term, last.index))))
 }
 
@@ -72,5 +64,5 @@ pub(crate) fn write_member(
     let mut batch = Batch::default();
     batch.put(VOTE, &Vote::new(1, id));
     store.write(batch)?;
-    stage(&store, data_dir.levels().supported(), &meta, &state.to_snapshot()).map_err(start_error)
+    stage(&store, data_dir.levels().supported(), &meta, &state.to_snapshot())
 }

@@ -4,7 +4,6 @@ use super::core::Core;
 use super::handle::Consensus;
 use super::types::Member;
 use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a member may take to answer.
@@ -35,11 +34,11 @@ impl Consensus {
 }
 
 pub(super) async fn member_levels(core: &Core) -> Vec<MemberLevels> {
-    let membership = Arc::clone(&core.raft.server_metrics().borrow().membership_config);
+    let membership = core.membership();
     let address = |id, member: &Member| core.address_of(id).unwrap_or(member.address.clone());
     let members: Vec<_> = membership.nodes().map(|(id, it)| (*id, address(*id, it))).collect();
-    let others = members.iter().filter(|(id, _)| *id != core.own.id).cloned();
-    let answers = core.network.probe_all(others, PROBE_TIMEOUT).await;
+    let ids = members.iter().map(|(id, _)| *id).collect();
+    let answers = core.probe_members(&ids, PROBE_TIMEOUT).await;
     let release = |id: PlacementId| {
         if id == core.own.id {
             return Some(Release {
@@ -48,8 +47,7 @@ pub(super) async fn member_levels(core: &Core) -> Vec<MemberLevels> {
                 persisted_level: core.own.levels().cluster().target,
             });
         }
-        let (_, answer) = answers.iter().find(|(from, _)| *from == id)?;
-        let answer = answer.as_ref().filter(|answer| core.is_member(id, answer))?;
+        let answer = answers.get(&id)?;
         Some(Release {
             software_version: answer.software_version.clone(),
             supported: answer.levels.unwrap_or_default().into(),

@@ -1,9 +1,9 @@
 //! The `Consensus` service: checks the messages of other members before openraft receives them.
 
 use super::core::Core;
-use super::error::Failure;
+use super::error::{Failure, StartError};
 use super::metrics::REFUSED;
-use super::state_machine::{self, OpenError};
+use super::state_machine::{self};
 use super::store::Store;
 use super::types::{Campaign, Entry, RaftError, SnapshotMeta, StorageError, TypeConfig};
 use crate::state::SnapshotError;
@@ -32,22 +32,14 @@ const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
 /// The service of one member.
 pub struct Service {
-    core: Arc<Core>,
-    wall: Arc<dyn WallClock>,
+    pub(super) core: Arc<Core>,
+    pub(super) wall: Arc<dyn WallClock>,
     /// The snapshot that is being received.
-    receiving: Mutex<Option<Streaming<TypeConfig>>>,
-    cancel: CancellationToken,
+    pub(super) receiving: Mutex<Option<Streaming<TypeConfig>>>,
+    pub(super) cancel: CancellationToken,
 }
 
 impl Service {
-    pub(super) fn new(
-        core: Arc<Core>,
-        wall: Arc<dyn WallClock>,
-        cancel: CancellationToken,
-    ) -> Self {
-        Self { core, wall, receiving: Mutex::default(), cancel }
-    }
-
     /// Checks the envelope, and decodes the message.
     async fn open<T: DeserializeOwned>(
         &self,
@@ -128,9 +120,9 @@ impl Service {
         match store.blocking(stage).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                if matches!(&error, OpenError::Snapshot(SnapshotError::Level(_))) {
+                if let StartError::Snapshot(level @ SnapshotError::Level(_)) = &error {
                     // The leader would send it again and again, and this member would never catch up.
-                    self.core.fail(Failure(error.to_string()));
+                    self.core.fail(Failure(level.to_string()));
                 }
                 let error = StorageIOError::write_snapshot(None, AnyError::new(&error));
                 Err(Fatal::StorageError(error.into()))

@@ -19,13 +19,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 impl Core {
     /// The number of voters, and the longest recent writes of those others that answer.
     fn times_of_voters(&self) -> (usize, Vec<Duration>) {
-        let voters = self.voter_ids();
+        let voters = self.voters();
         let times = voters.iter().filter_map(|id| self.network.write_times.of(*id));
         (voters.len(), times.map(|times| times.longest).collect())
-    }
-
-    fn voter_ids(&self) -> Vec<PlacementId> {
-        self.raft.server_metrics().borrow().membership_config.membership().voter_ids().collect()
     }
 
     /// How long a sync takes on this member and on the fastest others that make a majority with it.
@@ -53,11 +49,6 @@ impl Core {
 }
 
 impl Consensus {
-    /// How long a sync takes on the disks that a command waits for.
-    pub fn sync_time(&self) -> Duration {
-        self.core.sync_time()
-    }
-
     /// The time that slow disks add to a command.
     pub(crate) fn disk_delay(&self) -> Duration {
         self.core.disk_delay()
@@ -85,9 +76,7 @@ async fn ask_while_waiting(core: &Core) {
         let is_quorum_late = since_quorum
             .is_some_and(|ms| Duration::from_millis(ms) >= core.tuning.election_timeout_min);
         if is_quorum_late || core.network.watchdog.is_waiting() {
-            let others = core.voter_ids().into_iter().filter(|id| *id != core.own.id);
-            let addresses = others.filter_map(|id| Some((id, core.address_of(id)?)));
-            core.network.probe_all(addresses, ANSWER_TIMEOUT_MIN).await;
+            core.probe_members(&core.voters(), ANSWER_TIMEOUT_MIN).await;
         }
     }
 }

@@ -9,6 +9,7 @@
 //! Extensions of the oracle's window are the exception: they are all that an idle cluster logs, and are stored with a later
 //! entry, or before a snapshot. The log has them meanwhile, and a leader applies its whole log before it reads the window.
 
+use super::error::StartError;
 use super::store::{
     self, APPLIED, Batch, PURGED, STAGED_DATA, STAGED_META, Store, StoreError, Table,
 };
@@ -114,7 +115,7 @@ pub(super) struct StateMachine {
 
 impl StateMachine {
     /// Completes an interrupted install, then reads the state. Blocks on the disk.
-    pub(super) fn open(store: Store, supported: SupportedLevels) -> Result<Self, OpenError> {
+    pub(super) fn open(store: Store, supported: SupportedLevels) -> Result<Self, StartError> {
         finish_staged(&store, supported)?;
         reconcile_log(&store)?;
         let applied = load(&store)?;
@@ -136,15 +137,7 @@ impl StateMachine {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum OpenError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Snapshot(#[from] SnapshotError),
-}
-
-fn load(store: &Store) -> Result<Applied, OpenError> {
+fn load(store: &Store) -> Result<Applied, StartError> {
     let Some(row) = store.get::<AppliedRow>(APPLIED)? else { return Ok(Applied::default()) };
     let mut entries = Vec::new();
     store.scan(Table::Metadata, b"", |key, value| {
@@ -160,7 +153,7 @@ fn load(store: &Store) -> Result<Applied, OpenError> {
 pub(super) fn replay_log(
     store: &Store,
     supported: SupportedLevels,
-) -> Result<(State, Option<LogId>), OpenError> {
+) -> Result<(State, Option<LogId>), StartError> {
     let mut applied = StateMachine::open(store.clone(), supported)?.shared.applied.read().clone();
     let next = applied.last_applied.map_or(0, |last| last.index + 1);
     store.scan(Table::Log, &next.to_be_bytes(), |_, value| {
@@ -188,7 +181,7 @@ pub(super) fn stage(
     supported: SupportedLevels,
     meta: &SnapshotMeta,
     data: &[u8],
-) -> Result<(), OpenError> {
+) -> Result<(), StartError> {
     State::from_snapshot(data, supported)?;
     let mut batch = Batch::default();
     batch.put(STAGED_META, meta);
@@ -209,7 +202,7 @@ pub(super) fn unstage(store: &Store) -> Result<(), StoreError> {
 
 /// Installs a staged snapshot that was not installed before a restart. Its contents are committed, so this is correct
 /// even if its sender no longer leads.
-fn finish_staged(store: &Store, supported: SupportedLevels) -> Result<(), OpenError> {
+fn finish_staged(store: &Store, supported: SupportedLevels) -> Result<(), StartError> {
     let Some(meta) = store.get::<SnapshotMeta>(STAGED_META)? else { return Ok(()) };
     let applied = store.get::<AppliedRow>(APPLIED)?.and_then(|row| row.last_applied);
     let Some(last) = meta.last_log_id.filter(|last| Some(*last) > applied) else {

@@ -24,14 +24,13 @@ pub struct Member {
     pub store_id: StoreId,
 }
 
-/// The payload of the call `Campaign`. Members of earlier releases send and read only the vote.
+/// The payload of the call `Campaign`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Campaign {
     /// That of the leader that hands over.
     #[serde(flatten)]
     pub(super) vote: Vote,
     /// The member skips a term, and so gets the votes of candidates with higher ids, too.
-    #[serde(default)]
     pub(super) skips_term: bool,
 }
 

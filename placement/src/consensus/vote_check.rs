@@ -103,7 +103,7 @@ impl VoteChecker {
             let is_removed =
                 membership.get_node(&own).is_none() && !self.core.leadership().is_leader;
             if is_removed || !self.core.newest_vote.is(vote) {
-                return Err(self.core.not_leader());
+                return Err(LeadershipError::NotLeader);
             }
             for id in unasked.difference(&confirmed) {
                 self.streams.lock().send_request(*id, membership);

@@ -85,7 +85,7 @@ impl WriteTimes {
         self.own.lock().total
     }
 
-    /// Records the answer of another member. Earlier releases send no times, and count as fast.
+    /// Records the answer of another member. Without times it counts as fast.
     pub(super) fn record(&self, id: PlacementId, times: Option<wire::WriteTimes>) {
         let (times, now) = (times.unwrap_or_default(), self.clock.now());
         let time = |ms: u32| Duration::from_millis(ms.into());

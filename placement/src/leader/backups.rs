@@ -25,8 +25,3 @@ pub(super) fn update_metrics(state: &State) {
     BACKUP_RESTORABLE_AGE
         .set(last_restorable(&jobs).map_or(0, |moment| seconds(now.since(moment))));
 }
-
-pub(super) fn reset_metrics() {
-    BACKUP_OVERDUE.set(0);
-    BACKUP_RESTORABLE_AGE.set(0);
-}

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rangedb_host::blocking;
 use rangedb_planner::{ClusterView, Explanation, Liveness, Operator, Planner, Policy, RangeView};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{ClusterLevels, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
+use rangedb_types::{ClusterLevels, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -143,13 +143,14 @@ impl ControlLoop<'_> {
             Ok(response) => Ok(Some(response)),
             // The next round starts from the state as it is then.
             Err(ProposeError::OutcomeUnknown) => Ok(None),
-            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => Err(LeadershipLost),
+            Err(ProposeError::NotLeader | ProposeError::Stopped) => Err(LeadershipLost),
         }
     }
 
     async fn store_reported_ranges(&mut self) -> Result<(), LeadershipLost> {
-        while self.leader.has_unstored_ranges() {
-            let reported = self.leader.take_unstored_ranges(RANGES_PER_REPORT_MAX);
+        while let reported = self.leader.take_unstored_ranges(RANGES_PER_REPORT_MAX)
+            && !reported.is_empty()
+        {
             // A plan finds a reported range only once it is stored.
             self.scope.add(RangeChanges::of(reported.iter().map(|range| range.range_id)));
             let newer: Vec<_> = self.leader.consensus.read(|state| {
@@ -200,11 +201,8 @@ impl ControlLoop<'_> {
 
     /// The first range, while it has never changed since it was created.
     async fn first_range(&self) -> Result<Option<RangeDescriptor>, LeadershipLost> {
-        let stored = self.leader.consensus.read(|state| {
-            let everything = Span::all();
-            let range = state.ranges_overlapping(&everything).next().cloned();
-            (state.range_count(), range)
-        });
+        let stored =
+            self.leader.consensus.read(|it| (it.range_count(), it.ranges().next().cloned()));
         let range = match stored {
             (0, _) => {
                 let connected: Option<NodeId> = self.leader.sessions.lock().node_ids().next();
@@ -289,10 +287,9 @@ impl ControlLoop<'_> {
     async fn mark_drained(&mut self) -> Result<(), LeadershipLost> {
         let drained: Vec<NodeId> = self.leader.with_state(|state, view, now| {
             let draining = state.nodes().filter(|node| node.state == NodeState::Draining);
-            let everything = Span::all();
             let unmapped = draining
                 .map(|node| node.node_id)
-                .filter(|node_id| view.count_replicas_on(state, &everything, *node_id) == 0);
+                .filter(|node_id| view.count_replicas_on(state, *node_id) == 0);
             let report = |id| (id, view.has_full_report(id).then(|| view.stats(id)));
             self.drains.finished(unmapped.map(report), now)
         });
@@ -354,7 +351,7 @@ impl Planning {
         let (leader, policy) = (&self.leader, &inputs.policy);
         let dead_after = leader.consensus.read(State::node_dead_after);
         leader.view.lock().update_learners(dead_after, leader.now());
-        leader.view.lock().set_cold_after(inputs.cold_after);
+        leader.view.lock().cold_after = inputs.cold_after;
         let jobs: Vec<RangeJob> =
             leader.consensus.read(|state| state.range_jobs().cloned().collect());
         leader.retain_ranges();
@@ -442,9 +439,9 @@ impl Planning {
         metrics::RANGES_WITHOUT_LEADER.set(number(without_leader));
         metrics::OPERATORS.set(number(operators));
         metrics::VOTERS.set(number(self.leader.consensus.voters().len()));
-        metrics::RANGES_UNDER_REPLICATED.set(number(explanation.under_replicated()));
-        metrics::RANGES_MISPLACED.set(number(explanation.misplaced().ranges));
-        metrics::RANGES_MISPLACED_BLOCKED.set(number(explanation.misplaced().blocked));
+        metrics::RANGES_UNDER_REPLICATED.set(number(explanation.under_replicated));
+        metrics::RANGES_MISPLACED.set(number(explanation.misplaced.ranges));
+        metrics::RANGES_MISPLACED_BLOCKED.set(number(explanation.misplaced.blocked));
         metrics::PENDING.set(number(explanation.pending().len()));
         self.leader.with_state(|state, view, _| {
             metrics::NODES_UNREACHABLE.set(number(view.unreachable_count()));

@@ -58,7 +58,7 @@ impl LeaderState {
     /// The number of connected gateways whose release answers probes.
     pub(crate) fn probed_gateways(&self) -> usize {
         let gateways = self.gateways.lock();
-        gateways.all().filter(|it| it.release.supported.max >= FeatureLevel::SIXTH).count()
+        gateways.values().filter(|it| it.release.supported.max >= FeatureLevel::SIXTH).count()
     }
 
     /// The problems of the gateways that do not find the file. `None` if too many probes are open.

@@ -2,9 +2,9 @@
 //!
 //! Each entry has the release that the gateway reported. Invariant: an entry is removed with the gateway's stream.
 
+use super::LeaderState;
 use crate::consensus::Release;
 use rangedb_types::FeatureLevel;
-use std::collections::BTreeMap;
 
 /// Maximum number of gateways that can be connected.
 pub const GATEWAYS_MAX: usize = 10_000;
@@ -19,36 +19,43 @@ pub struct Gateway {
     pub etcd_url: String,
 }
 
-/// The connected gateways, by the number of their stream.
-#[derive(Debug, Default)]
-pub(super) struct Gateways {
-    connected: BTreeMap<u64, Gateway>,
-    last_stream: u64,
+/// Keeps a gateway registered until it is dropped, which happens when its stream ends for any reason.
+pub struct ConnectedGateway<'a> {
+    leader: &'a LeaderState,
+    stream: u64,
 }
 
-impl Gateways {
-    /// Returns the number of the gateway's stream, or `None` if there are too many.
-    pub(super) fn add(&mut self, gateway: Gateway) -> Option<u64> {
-        if self.connected.len() >= GATEWAYS_MAX {
+impl LeaderState {
+    /// Registers a connected gateway. `None` if there are too many.
+    pub fn add_gateway(&self, gateway: Gateway) -> Option<ConnectedGateway<'_>> {
+        let mut gateways = self.gateways.lock();
+        if gateways.len() >= GATEWAYS_MAX {
             return None;
         }
-        self.last_stream += 1;
-        self.connected.insert(self.last_stream, gateway);
-        Some(self.last_stream)
+        let stream = gateways.last_key_value().map_or(0, |(last, _)| last + 1);
+        gateways.insert(stream, gateway);
+        Some(ConnectedGateway { leader: self, stream })
     }
 
+    /// The connected gateways that serve the etcd API.
+    pub fn etcd_gateways(&self) -> Vec<Gateway> {
+        self.gateways.lock().values().filter(|it| !it.etcd_store.is_empty()).cloned().collect()
+    }
+}
+
+impl ConnectedGateway<'_> {
     /// Records the target level that the gateway has acknowledged.
-    pub(super) fn set_level(&mut self, stream: u64, level: FeatureLevel) {
-        if let Some(gateway) = self.connected.get_mut(&stream) {
+    pub fn set_level(&self, level: FeatureLevel) {
+        if let Some(gateway) = self.leader.gateways.lock().get_mut(&self.stream) {
             gateway.release.persisted_level = level;
         }
+        self.leader.wake.notify_one();
     }
+}
 
-    pub(super) fn remove(&mut self, stream: u64) {
-        self.connected.remove(&stream);
-    }
-
-    pub(super) fn all(&self) -> impl Iterator<Item = &Gateway> {
-        self.connected.values()
+impl Drop for ConnectedGateway<'_> {
+    fn drop(&mut self) {
+        self.leader.gateways.lock().remove(&self.stream);
+        self.leader.wake.notify_one();
     }
 }

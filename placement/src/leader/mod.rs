@@ -36,15 +36,13 @@ pub use sessions::Session;
 pub(crate) use slow_disks::slow_disks;
 pub use state::LeaderState;
 pub(crate) use state::index_to_wire;
-pub use upgrade::{Process, Upgrade};
 
 use crate::consensus::{Consensus, Term};
-use crate::metrics::{IS_LEADER, LEADER_TERMS};
+use crate::metrics::{self, IS_LEADER, LEADER_TERMS};
 use crate::oracle::TimestampService;
 use crate::settings::Deployment;
 use crate::state::State;
 use rangedb_host::{SystemClock, Tasks};
-use rangedb_types::MonotonicClock;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -71,13 +69,7 @@ pub(crate) async fn run(
     let mut leadership = consensus.leadership();
     while let Some(Some(term)) = cancel.run_until_cancelled(next_term(&consensus)).await {
         let tasks = Tasks { cancel: cancel.child_token(), ..Tasks::default() };
-        let leader = LeaderState::new(
-            consensus.clone(),
-            clock,
-            clock.now(),
-            deployment,
-            tasks.cancel.clone(),
-        );
+        let leader = LeaderState::new(consensus.clone(), clock, deployment, tasks.cancel.clone());
         let leader = Arc::new(leader);
         tracing::info!(term = term.0, "serving as placement's leader");
         LEADER_TERMS.inc();
@@ -91,9 +83,10 @@ pub(crate) async fn run(
         }
         current.send_replace(None);
         tasks.stop().await;
-        backups::reset_metrics();
-        power_failure::reset_metrics();
-        replication::reset_metrics();
+        metrics::BACKUP_OVERDUE.set(0);
+        metrics::BACKUP_RESTORABLE_AGE.set(0);
+        metrics::POSSIBLE_LOSS.set(0);
+        metrics::REPLICATION_LAG.set(0);
         IS_LEADER.set(0);
         tracing::info!(term = term.0, "no longer serving as placement's leader");
     }

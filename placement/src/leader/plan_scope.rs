@@ -38,7 +38,7 @@ impl PlanInputs {
             },
             cold_after: state.cold_after(),
             nodes: NodeConditions::of(view.node_views(state, now)),
-            node_changes: view.node_changes(),
+            node_changes: view.node_changes,
             keyspaces: state.keyspaces().cloned().collect(),
             required_bounds: state.keyspace_bounds(),
             has_jobs: state.range_jobs().next().is_some() || state.is_recovering(),

@@ -4,6 +4,7 @@ use super::backups::recent_time;
 use super::state::LeaderState;
 use crate::metrics::POSSIBLE_LOSS;
 use crate::state::{PowerFailure, State};
+use rangedb_planner::count_of;
 use rangedb_planner::recovery::Assessment;
 use rangedb_types::NodeId;
 use std::collections::BTreeSet;
@@ -58,21 +59,15 @@ pub(crate) fn power_failures(leader: &LeaderState) -> Vec<String> {
 fn possible_loss(failure: &PowerFailure) -> String {
     let time = UNIX_EPOCH + Duration::from_millis(failure.recovered_at.physical_ms());
     let nodes: Vec<String> = failure.nodes.iter().map(NodeId::to_string).collect();
-    let plural = |count: u64| if count == 1 { "" } else { "s" };
     format!(
-        "possible loss: node{} {} lost power, and placement recovered {} range{} at {}; writes of the last sync interval before the failure may be lost",
-        plural(nodes.len() as u64),
+        "possible loss: node{} {} lost power, and placement recovered {} at {}; writes of the last sync interval before the failure may be lost",
+        if nodes.len() == 1 { "" } else { "s" },
         nodes.join(", "),
-        failure.ranges,
-        plural(failure.ranges),
+        count_of(failure.ranges as usize, "range"),
         humantime::format_rfc3339_seconds(time),
     )
 }
 
 pub(super) fn update_metrics(state: &State) {
     POSSIBLE_LOSS.set(i64::from(recent_failure(state).is_some()));
-}
-
-pub(super) fn reset_metrics() {
-    POSSIBLE_LOSS.set(0);
 }

@@ -15,7 +15,7 @@ use rangedb_planner::recovery::{Assessment, RecoveryStep, Survivor, UnavailableS
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{
-    Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
+    Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Timestamp,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -124,7 +124,7 @@ impl RecoveryDriver<'_> {
     }
 
     fn range_map(&self) -> Vec<RangeDescriptor> {
-        self.leader.consensus.read(|it| it.ranges_overlapping(&Span::all()).cloned().collect())
+        self.leader.consensus.read(|it| it.ranges().cloned().collect())
     }
 
     /// The nodes that must answer before a step is taken, unless they are lost.

@@ -45,7 +45,6 @@ async fn successors(leader: &LeaderState, region: &str) -> BTreeSet<PlacementId>
     if consensus.region() == region {
         return BTreeSet::new();
     }
-    let regions = consensus.regions_of(leader.possible_successors()).await;
-    let inside = regions.into_iter().filter(|(_, own)| own == region).map(|(id, _)| id).collect();
+    let inside = consensus.members_in(region, leader.possible_successors()).await;
     consensus.called_as_well(inside).await
 }

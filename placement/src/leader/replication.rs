@@ -14,7 +14,3 @@ pub(super) fn update_metrics(state: &State) {
     let lag = state.links().iter().map(|link| link.lag(now)).max().unwrap_or_default();
     REPLICATION_LAG.set(i64::try_from(lag.as_secs()).unwrap_or(i64::MAX));
 }
-
-pub(super) fn reset_metrics() {
-    REPLICATION_LAG.set(0);
-}

@@ -1,7 +1,6 @@
 //! Puts the slow and hung disks of nodes and members into words, for `admin cluster status` and doctor.
 
 use super::state::LeaderState;
-use crate::state::NodeState;
 use rangedb_planner::Liveness;
 use rangedb_types::Tier;
 use rangedb_types::slow_disk::{STALL_MAX, is_clearly_slower, time_of_fastest};
@@ -23,9 +22,9 @@ pub(crate) fn slow_disks(leader: &LeaderState) -> Vec<String> {
     let mut found = sentences(&members.collect::<Vec<_>>(), "");
     for tier in Tier::ALL {
         let nodes: Vec<Disk> = leader.with_state(|state, view, now| {
-            let running = state.nodes().filter(|node| {
+            let running = state.present_nodes().filter(|node| {
                 let liveness = view.liveness(node.node_id, now, state.node_dead_after());
-                node.tier == tier && node.state != NodeState::Removed && liveness == Liveness::Up
+                node.tier == tier && liveness == Liveness::Up
             });
             let disks = running.map(|node| {
                 let name = format!("node {} at {}", node.node_id, node.address);

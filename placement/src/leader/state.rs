@@ -1,7 +1,7 @@
 //! The state of one leadership term, shared by the control loop and the services.
 
 use super::folder_probes::FolderProbes;
-use super::gateways::{Gateway, Gateways};
+use super::gateways::Gateway;
 use super::recovery_progress::RecoveryProgress;
 use super::seats::SeatProgress;
 use super::sessions::{CommandSender, Session, Sessions};
@@ -12,7 +12,7 @@ use crate::leader::range_jobs::RangeJobs;
 use crate::leader::view::{ArrivingCalls, KeyspaceShares, LeaderSite, View};
 use crate::metrics::HEARTBEATS;
 use crate::settings::Deployment;
-use crate::state::{Index, NodeRecord, NodeState, State};
+use crate::state::{Index, NodeRecord, State};
 use parking_lot::Mutex;
 use rangedb_host::SystemClock;
 use rangedb_planner::{ClusterView, Explanation, Operator};
@@ -43,12 +43,14 @@ pub struct LeaderState {
     pub(super) deployment: Deployment,
     /// The nodes that have registered in this term. Only kept within `dev`.
     registered: Mutex<BTreeSet<u64>>,
-    pub(super) gateways: Mutex<Gateways>,
+    /// The connected gateways, by the number of their stream.
+    pub(super) gateways: Mutex<BTreeMap<u64, Gateway>>,
     pub(super) view: Mutex<View>,
     pub(super) sessions: Mutex<Sessions>,
     pub(super) operators: Mutex<OperatorController>,
-    pub(super) explanation: Mutex<Explanation>,
-    pub(super) range_jobs: Mutex<RangeJobs>,
+    /// Of the last plan.
+    pub(crate) explanation: Mutex<Explanation>,
+    pub(crate) range_jobs: Mutex<RangeJobs>,
     pub(crate) recovery: RecoveryProgress,
     pub(crate) seats: SeatProgress,
     /// Reported descriptors that are newer than the range map and not yet proposed.
@@ -56,33 +58,35 @@ pub struct LeaderState {
     /// Starts the next round of the control loop at once.
     pub(super) wake: Notify,
     /// The runtime settings that nodes receive.
-    config: watch::Sender<wire::ClusterConfig>,
+    pub(crate) config: watch::Sender<wire::ClusterConfig>,
     /// The addresses that nodes and gateways receive.
-    addresses: watch::Sender<wire::NodeAddresses>,
+    pub(crate) addresses: watch::Sender<wire::NodeAddresses>,
     /// The cluster's feature levels that nodes and gateways receive.
-    levels: watch::Sender<ClusterLevels>,
+    pub(crate) levels: watch::Sender<ClusterLevels>,
     /// The rules of key spaces that nodes receive, each with its shares.
-    keyspaces: watch::Sender<KeyspaceShares>,
+    pub(crate) keyspaces: watch::Sender<KeyspaceShares>,
     pub(crate) write_guards: PublishedGuards,
     pub(crate) folder_probes: FolderProbes,
-    ended: CancellationToken,
+    /// Cancelled when the leadership term ends.
+    pub(crate) ended: CancellationToken,
 }
 
 impl LeaderState {
     pub(super) fn new(
         consensus: Arc<Consensus>,
         clock: SystemClock,
-        now: MonotonicTime,
         deployment: Deployment,
         ended: CancellationToken,
     ) -> Self {
+        let now = clock.now();
         let (config, mut addresses) = config_and_addresses(&consensus);
         if deployment == Deployment::Dev {
             addresses.nodes.clear();
         }
         let levels = consensus.read(|state| state.levels());
         let address = consensus.own_address().unwrap_or_default();
-        let site = LeaderSite { address, has_all_nodes: deployment == Deployment::Dev };
+        let mut view = View::new(now);
+        view.site = LeaderSite { address, has_all_nodes: deployment == Deployment::Dev };
         let write_guards = consensus.read(PublishedGuards::new);
         Self {
             consensus,
@@ -91,7 +95,7 @@ impl LeaderState {
             deployment,
             registered: Mutex::default(),
             gateways: Mutex::default(),
-            view: Mutex::new(View::new(now).with_site(site)),
+            view: Mutex::new(view),
             sessions: Mutex::default(),
             operators: Mutex::default(),
             explanation: Mutex::default(),
@@ -110,54 +114,8 @@ impl LeaderState {
         }
     }
 
-    /// Cancelled when the leadership term ends.
-    pub fn ended(&self) -> &CancellationToken {
-        &self.ended
-    }
-
     pub fn now(&self) -> MonotonicTime {
         self.clock.now()
-    }
-
-    /// The runtime settings for nodes, now and after every change.
-    pub fn config(&self) -> watch::Receiver<wire::ClusterConfig> {
-        self.config.subscribe()
-    }
-
-    /// The addresses of nodes and placement members, now and after every change.
-    pub fn addresses(&self) -> watch::Receiver<wire::NodeAddresses> {
-        self.addresses.subscribe()
-    }
-
-    /// The cluster's feature levels, now and after every change.
-    pub fn levels(&self) -> watch::Receiver<ClusterLevels> {
-        self.levels.subscribe()
-    }
-
-    /// The rules of key spaces and the shares of their byte limits, now and after every change.
-    pub fn keyspaces(&self) -> watch::Receiver<KeyspaceShares> {
-        self.keyspaces.subscribe()
-    }
-
-    /// Registers a connected gateway. Returns the number of its stream, or `None` if there are too many.
-    pub fn add_gateway(&self, gateway: Gateway) -> Option<u64> {
-        self.gateways.lock().add(gateway)
-    }
-
-    /// Records the target level that a gateway has acknowledged.
-    pub fn set_gateway_level(&self, stream: u64, level: FeatureLevel) {
-        self.gateways.lock().set_level(stream, level);
-        self.wake.notify_one();
-    }
-
-    /// The connected gateways that serve the etcd API.
-    pub fn etcd_gateways(&self) -> Vec<Gateway> {
-        self.gateways.lock().all().filter(|it| !it.etcd_store.is_empty()).cloned().collect()
-    }
-
-    pub fn remove_gateway(&self, stream: u64) {
-        self.gateways.lock().remove(stream);
-        self.wake.notify_one();
     }
 
     /// Records the target level that a node has persisted.
@@ -213,16 +171,6 @@ impl LeaderState {
         self.consensus.read(|state| self.view.lock().update_reachability(state, &calls, now));
     }
 
-    /// The number of ranges that had fewer live replicas than wanted at the last plan.
-    pub fn under_replicated(&self) -> usize {
-        self.explanation.lock().under_replicated()
-    }
-
-    /// The ranges outside their tier, as of the last plan.
-    pub fn misplaced(&self) -> rangedb_planner::Misplaced {
-        self.explanation.lock().misplaced()
-    }
-
     /// The running operators, and the reasons why other changes cannot start.
     pub fn operators_and_pending(&self) -> (Vec<Operator>, Vec<String>) {
         if self.consensus.read(State::is_recovering) {
@@ -237,16 +185,6 @@ impl LeaderState {
     pub fn operator_of(&self, range_id: RangeId) -> Option<Operator> {
         let operators = self.operators.lock();
         operators.running().find(|operator| operator.range_id == range_id).cloned()
-    }
-
-    /// Reads the progress of range jobs.
-    pub fn with_range_jobs<R>(&self, read: impl FnOnce(&RangeJobs) -> R) -> R {
-        read(&self.range_jobs.lock())
-    }
-
-    /// Keeps the ranges that an administrator's splits create with these ids from being merged again at once.
-    pub fn keep_new_ranges(&self, ids: std::ops::Range<u64>) {
-        self.range_jobs.lock().keep_new_ranges(ids, self.now());
     }
 
     /// Sends a command that no operator owns. False if the node has no stream, or its stream has no room.
@@ -290,9 +228,9 @@ impl LeaderState {
         let now = self.now();
         let (reported, changed) = {
             let mut view = self.view.lock();
-            let before = view.node_changes();
+            let before = view.node_changes;
             let reported = view.heartbeat(session.node_id, session.id, heartbeat, now)?;
-            (reported, view.node_changes() != before)
+            (reported, view.node_changes != before)
         };
         let newer: Vec<_> = self.consensus.read(|state| {
             reported.into_iter().filter(|range| state.is_newer_range(range)).collect()
@@ -321,12 +259,7 @@ impl LeaderState {
 
     pub(super) fn take_unstored_ranges(&self, count_max: usize) -> Vec<RangeDescriptor> {
         let mut unstored = self.unstored_ranges.lock();
-        let ids: Vec<_> = unstored.keys().take(count_max).copied().collect();
-        ids.into_iter().filter_map(|id| unstored.remove(&id)).collect()
-    }
-
-    pub(super) fn has_unstored_ranges(&self) -> bool {
-        !self.unstored_ranges.lock().is_empty()
+        std::iter::from_fn(|| Some(unstored.pop_first()?.1)).take(count_max).collect()
     }
 
     /// Publishes the next round of the rules and allowances of key spaces, if it is due.
@@ -382,29 +315,24 @@ impl LeaderState {
 
 /// The settings that nodes receive, and the addresses that nodes and gateways receive.
 fn config_and_addresses(consensus: &Consensus) -> (wire::ClusterConfig, wire::NodeAddresses) {
-    let members = consensus.members().into_iter().map(|member| member.address).collect();
-    let (config, nodes) = consensus.read(|state| (config_of(state), addresses_of(state)));
-    (config, wire::NodeAddresses { placement: members, ..nodes })
-}
-
-fn config_of(state: &State) -> wire::ClusterConfig {
-    let settings = state.settings().map(|setting| (setting.name, setting.value)).collect();
-    let indexes = state.indexes().map(index_to_wire).collect();
-    wire::ClusterConfig { settings, indexes, revision: state.revision() }
+    let placement = consensus.members().into_iter().map(|member| member.address).collect();
+    let address = |node: &NodeRecord| wire::NodeAddress {
+        node_id: node.node_id.get(),
+        address: node.address.clone(),
+    };
+    consensus.read(|state| {
+        let settings = state.settings().map(|setting| (setting.name, setting.value)).collect();
+        let indexes = state.indexes().map(index_to_wire).collect();
+        let (nodes, revision) = (state.present_nodes().map(address).collect(), state.revision());
+        (
+            wire::ClusterConfig { settings, indexes, revision },
+            wire::NodeAddresses { nodes, revision, placement },
+        )
+    })
 }
 
 pub(crate) fn index_to_wire(index: &Index) -> rangedb_proto::v1::Index {
     let Index { id, definition } = index.clone();
     let prefix = definition.prefix.0.into();
     rangedb_proto::v1::Index { name: definition.name, prefix, fields: definition.fields, id }
-}
-
-fn addresses_of(state: &State) -> wire::NodeAddresses {
-    let present = |node: &&NodeRecord| node.state != NodeState::Removed;
-    let address = |node: &NodeRecord| wire::NodeAddress {
-        node_id: node.node_id.get(),
-        address: node.address.clone(),
-    };
-    let nodes = state.nodes().filter(present).map(address).collect();
-    wire::NodeAddresses { nodes, revision: state.revision(), placement: Vec::new() }
 }

@@ -8,105 +8,65 @@ use super::LeaderState;
 use super::gateways::Gateway;
 use crate::consensus::{MemberLevels, Release};
 use crate::leader::view::View;
-use crate::state::{NodeRecord, NodeState};
+use crate::state::NodeRecord;
+use rangedb_proto::v1::{ProcessStatus, UpgradeStatus};
 use rangedb_types::{ClusterLevels, FeatureLevel, SupportedLevels};
-use std::fmt;
 use std::time::Duration;
 
 /// Gateways are known only from their streams. A new leader knows all of them after this time.
 const GATEWAY_CONNECT_TIME: Duration = Duration::from_secs(5);
 
-/// The kind and id of a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProcessKind {
-    Placement(u64),
-    Node(u64),
-    Gateway,
-}
-
-impl ProcessKind {
-    /// The name in the public interface, and the id.
-    pub const fn parts(self) -> (&'static str, u64) {
-        match self {
-            Self::Placement(id) => ("placement", id),
-            Self::Node(id) => ("node", id),
-            Self::Gateway => ("gateway", 0),
-        }
+/// The status of a process. Its levels are 0 where they are not known.
+fn process(kind: &str, id: u64, address: &str, release: Option<&Release>) -> ProcessStatus {
+    let level = |of: fn(&Release) -> FeatureLevel| release.map_or(0, |it| u32::from(of(it).get()));
+    ProcessStatus {
+        kind: kind.to_owned(),
+        id,
+        address: address.to_owned(),
+        software_version: release.map(|it| it.software_version.clone()).unwrap_or_default(),
+        level_min: level(|it| it.supported.min),
+        level_max: level(|it| it.supported.max),
+        persisted_level: level(|it| it.persisted_level),
+        halted: Vec::new(),
     }
 }
 
-/// A process of the cluster.
-#[derive(Clone, Debug)]
-pub struct Process {
-    pub kind: ProcessKind,
-    pub address: String,
-    /// As last reported.
-    pub software_version: String,
-    pub supported: Option<SupportedLevels>,
-    /// The target that it has persisted; `None` if the process does not answer.
-    pub persisted_level: Option<FeatureLevel>,
-    /// Its replicas that have halted, with the reason.
-    pub halted: Vec<String>,
+/// The release of a node is stored, so it is known also while the node does not answer.
+fn node_process(node: &NodeRecord, view: &View) -> ProcessStatus {
+    let release = Release {
+        software_version: node.software_version.clone(),
+        supported: node.levels,
+        persisted_level: view.persisted_level(node.node_id).unwrap_or(FeatureLevel(0)),
+    };
+    let halted = view.halted_texts(node.node_id).collect();
+    ProcessStatus { halted, ..process("node", node.node_id.get(), &node.address, Some(&release)) }
 }
 
-impl fmt::Display for Process {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.kind {
-            ProcessKind::Placement(id) => write!(f, "placement member {id} at {}", self.address),
-            ProcessKind::Node(id) => write!(f, "node {id} at {}", self.address),
-            ProcessKind::Gateway => write!(f, "the gateway at {}", self.address),
-        }
+/// Why a process prevents a level from being active. A level need not be persisted before it is the target.
+fn blocker(process: &ProcessStatus, level: FeatureLevel, target: FeatureLevel) -> Option<String> {
+    let ProcessStatus { id, address, software_version, .. } = process;
+    let name = match process.kind.as_str() {
+        "placement" => format!("placement member {id} at {address}"),
+        "node" => format!("node {id} at {address}"),
+        _ => format!("the gateway at {address}"),
+    };
+    if process.persisted_level == 0 {
+        return Some(format!(
+            "{name} does not answer; start it, or remove it from the cluster if it no longer exists"
+        ));
     }
-}
-
-impl Process {
-    fn new(kind: ProcessKind, address: String, release: Option<Release>) -> Self {
-        let persisted_level = release.as_ref().map(|release| release.persisted_level);
-        let supported = release.as_ref().map(|release| release.supported);
-        let software_version = release.map(|release| release.software_version).unwrap_or_default();
-        Self { kind, address, software_version, supported, persisted_level, halted: Vec::new() }
+    let [min, max] = [process.level_min, process.level_max].map(FeatureLevel::from_wire);
+    let supported = SupportedLevels { min, max };
+    if !supported.contains(level) {
+        return Some(format!(
+            "{name} runs release {software_version}, which supports {supported}; replace it with one that supports level {level}"
+        ));
     }
-
-    fn of_member(member: MemberLevels) -> Self {
-        Self::new(ProcessKind::Placement(member.id.get()), member.address, member.release)
+    if let Some(halted) = process.halted.first() {
+        return Some(format!("{name}: {halted}"));
     }
-
-    fn of_gateway(gateway: &Gateway) -> Self {
-        Self::new(ProcessKind::Gateway, gateway.address.clone(), Some(gateway.release.clone()))
-    }
-
-    fn of_node(node: &NodeRecord, view: &View) -> Self {
-        Self {
-            kind: ProcessKind::Node(node.node_id.get()),
-            address: node.address.clone(),
-            software_version: node.software_version.clone(),
-            supported: Some(node.levels),
-            persisted_level: view.persisted_level(node.node_id),
-            halted: view.halted(node.node_id).iter().map(ToString::to_string).collect(),
-        }
-    }
-
-    /// Why this process prevents a level from being active. A level need not be persisted before it is the target.
-    fn blocker(&self, level: FeatureLevel, target: FeatureLevel) -> Option<String> {
-        let (Some(persisted_level), Some(supported)) = (self.persisted_level, self.supported)
-        else {
-            return Some(format!(
-                "{self} does not answer; start it, or remove it from the cluster if it no longer exists"
-            ));
-        };
-        if !supported.contains(level) {
-            let version = &self.software_version;
-            return Some(format!(
-                "{self} runs release {version}, which supports {supported}; replace it with one that supports level {level}"
-            ));
-        }
-        if let Some(halted) = self.halted.first() {
-            return Some(format!("{self}: {halted}"));
-        }
-        (level <= target && persisted_level < level).then(|| {
-            format!("{self} has not persisted level {level} yet; this happens automatically")
-        })
-    }
+    (level <= target && process.persisted_level < u32::from(level.get()))
+        .then(|| format!("{name} has not persisted level {level} yet; this happens automatically"))
 }
 
 /// The state of an upgrade.
@@ -115,7 +75,7 @@ pub struct Upgrade {
     pub levels: ClusterLevels,
     /// The newest level that any process supports.
     pub newest: FeatureLevel,
-    pub processes: Vec<Process>,
+    pub processes: Vec<ProcessStatus>,
     /// What prevents the newest level from being active, in words.
     pub blockers: Vec<String>,
     /// True once gateways had enough time to connect to this leader.
@@ -123,13 +83,12 @@ pub struct Upgrade {
 }
 
 impl Upgrade {
-    fn new(levels: ClusterLevels, processes: Vec<Process>, gateways_known: bool) -> Self {
-        let supported = processes.iter().filter_map(|process| process.supported);
-        let newest = supported.map(|levels| levels.max).fold(levels.target, FeatureLevel::max);
+    fn new(levels: ClusterLevels, processes: Vec<ProcessStatus>, gateways_known: bool) -> Self {
+        let supported = processes.iter().map(|it| FeatureLevel::from_wire(it.level_max));
+        let newest = supported.fold(levels.target, FeatureLevel::max);
         let mut blockers = Vec::new();
         if newest > levels.active {
-            let blocker = |process: &Process| process.blocker(newest, levels.target);
-            blockers.extend(processes.iter().filter_map(blocker));
+            blockers.extend(processes.iter().filter_map(|it| blocker(it, newest, levels.target)));
             if !gateways_known {
                 blockers.push(format!(
                     "placement's leader has just changed, and waits {} s for gateways to connect; try again then",
@@ -143,10 +102,20 @@ impl Upgrade {
     /// True if the target is not active yet and every process has persisted it.
     pub fn can_activate(&self) -> bool {
         let ClusterLevels { target, active } = self.levels;
-        let ready = |process: &Process| {
-            process.persisted_level.is_some_and(|persisted_level| persisted_level >= target)
-        };
+        let ready = |process: &ProcessStatus| process.persisted_level >= u32::from(target.get());
         self.gateways_known && target > active && self.processes.iter().all(ready)
+    }
+}
+
+impl From<Upgrade> for UpgradeStatus {
+    fn from(upgrade: Upgrade) -> Self {
+        Self {
+            active_level: upgrade.levels.active.get().into(),
+            target_level: upgrade.levels.target.get().into(),
+            newest_level: upgrade.newest.get().into(),
+            processes: upgrade.processes,
+            blockers: upgrade.blockers,
+        }
     }
 }
 
@@ -154,13 +123,15 @@ impl LeaderState {
     /// Collects the state of every process. Asks the other placement members, which may take a second.
     pub async fn upgrade(&self) -> Upgrade {
         let members = self.consensus.member_levels().await;
-        let mut processes: Vec<_> = members.into_iter().map(Process::of_member).collect();
+        let of_member =
+            |it: &MemberLevels| process("placement", it.id.get(), &it.address, it.release.as_ref());
+        let mut processes: Vec<_> = members.iter().map(of_member).collect();
         let levels = self.with_state(|state, view, _| {
-            let present = state.nodes().filter(|node| node.state != NodeState::Removed);
-            processes.extend(present.map(|node| Process::of_node(node, view)));
+            processes.extend(state.present_nodes().map(|node| node_process(node, view)));
             state.levels()
         });
-        processes.extend(self.gateways.lock().all().map(Process::of_gateway));
+        let of_gateway = |it: &Gateway| process("gateway", 0, &it.address, Some(&it.release));
+        processes.extend(self.gateways.lock().values().map(of_gateway));
         let gateways_known = self.now().since(self.since) >= GATEWAY_CONNECT_TIME;
         Upgrade::new(levels, processes, gateways_known)
     }
@@ -174,30 +145,30 @@ mod tests {
     const SECOND: FeatureLevel = FeatureLevel(2);
 
     fn process(
-        kind: ProcessKind,
+        kind: &str,
+        id: u64,
         max: FeatureLevel,
         persisted_level: Option<FeatureLevel>,
-    ) -> Process {
+    ) -> ProcessStatus {
         let supported = SupportedLevels { max, ..SupportedLevels::THIS_RELEASE };
         let release = persisted_level.map(|persisted_level| Release {
             software_version: "0.1.0".to_owned(),
             supported,
             persisted_level,
         });
-        Process::new(kind, "h:1".to_owned(), release)
+        super::process(kind, id, "h:1", release.as_ref())
     }
 
-    fn upgrade(target: FeatureLevel, processes: [Process; 3]) -> Upgrade {
+    fn upgrade(target: FeatureLevel, processes: [ProcessStatus; 3]) -> Upgrade {
         let levels = ClusterLevels { target, active: FIRST };
         Upgrade::new(levels, processes.to_vec(), true)
     }
 
     #[test]
     fn every_process_must_support_a_level_and_then_persist_it() {
-        let member =
-            |max, persisted_level| process(ProcessKind::Placement(1), max, persisted_level);
-        let node = |max, persisted_level| process(ProcessKind::Node(4), max, persisted_level);
-        let gateway = |max, persisted_level| process(ProcessKind::Gateway, max, persisted_level);
+        let member = |max, persisted_level| process("placement", 1, max, persisted_level);
+        let node = |max, persisted_level| process("node", 4, max, persisted_level);
+        let gateway = |max, persisted_level| process("gateway", 0, max, persisted_level);
         let none = upgrade(
             FIRST,
             [member(FIRST, Some(FIRST)), node(FIRST, Some(FIRST)), gateway(FIRST, Some(FIRST))],
@@ -230,12 +201,12 @@ mod tests {
 
     #[test]
     fn a_new_leader_waits_for_gateways_to_connect() {
-        let processes = vec![process(ProcessKind::Node(4), SECOND, Some(FIRST))];
+        let processes = vec![process("node", 4, SECOND, Some(FIRST))];
         let upgrade = Upgrade::new(ClusterLevels::default(), processes, false);
         assert!(upgrade.blockers[0].contains("has just changed"), "{upgrade:?}");
         // The target is not activated either, even if all other processes have persisted it.
         let levels = ClusterLevels { target: SECOND, active: FIRST };
-        let processes = vec![process(ProcessKind::Node(4), SECOND, Some(SECOND))];
+        let processes = vec![process("node", 4, SECOND, Some(SECOND))];
         assert!(!Upgrade::new(levels, processes.clone(), false).can_activate());
         assert!(Upgrade::new(levels, processes, true).can_activate());
     }

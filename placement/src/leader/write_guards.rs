@@ -3,7 +3,7 @@
 //! A confirmation outlasts the stream of its node: a node keeps its guards while it reconnects, and after a restart it
 //! accepts no write until it has the present ones.
 
-use crate::state::{GuardKind, NodeState, State};
+use crate::state::State;
 use parking_lot::Mutex;
 use rangedb_jobs::links::Link;
 use rangedb_proto::internal::v1 as wire;
@@ -51,22 +51,27 @@ impl PublishedGuards {
         self.publish(state);
         let revision = self.guards.borrow().revision;
         let enforced = self.enforced.lock();
-        let nodes = state.nodes().filter(|node| node.state != NodeState::Removed);
+        let nodes = state.present_nodes();
         nodes.map(|node| node.node_id).filter(|id| enforced.get(id) != Some(&revision)).collect()
     }
 }
 
 fn guards_of(state: &State) -> wire::WriteGuards {
     let mut guards = Vec::new();
-    for guarded in state.guarded_prefixes() {
-        let spans = state.guarded_spans(&guarded.prefix).into_iter();
-        guards.extend(spans.map(|span| wire::WriteGuard {
+    let mut guard = |prefix: &[u8], two_way, link_id, name: &str| {
+        guards.extend(state.guarded_spans(prefix).into_iter().map(|span| wire::WriteGuard {
             start: span.start.into(),
             end: span.end.into(),
-            two_way: guarded.kind == GuardKind::TwoWay,
-            link_id: guarded.link_id,
-            name: guarded.name.clone(),
+            two_way,
+            link_id,
+            name: name.to_owned(),
         }));
+    };
+    for link in state.unpromoted_links() {
+        guard(&link.prefix, link.is_two_way(), link.id, &link.name);
+    }
+    for export in state.exports().iter().filter(|export| export.frozen.is_some()) {
+        guard(&export.prefix, false, 0, &export.name);
     }
     let part =
         |span: Span| wire::job_guard::Part { start: span.start.into(), end: span.end.into() };

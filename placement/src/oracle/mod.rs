@@ -9,5 +9,5 @@ mod service;
 mod window;
 
 pub use clock::{CLOCK_DIFFERENCE_MAX, CheckedTime, ClockReading, MemberClock};
-pub use service::{TimestampError, TimestampService};
+pub use service::TimestampService;
 pub use window::{BATCH_MAX, Oracle, WINDOW_MS, WindowExtension};

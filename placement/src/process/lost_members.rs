@@ -4,7 +4,7 @@
 //! recovered placement. Invariant: only a member of this cluster and of an older generation is told, and thereby stopped.
 
 use crate::consensus::Consensus;
-use crate::state::{NodeState, State};
+use crate::state::State;
 use futures::future::join_all;
 use rangedb_host::Tasks;
 use rangedb_proto::internal::v1::HelloRequest;
@@ -42,7 +42,7 @@ fn addresses_to_call(state: &State) -> Vec<String> {
         return state.nodes().map(|node| node.address.clone()).collect();
     }
     let is_taken = |address: &String| {
-        let mut present = state.nodes().filter(|node| node.state != NodeState::Removed);
+        let mut present = state.present_nodes();
         present.any(|node| node.address == *address && !recovery.lost.contains(&node.node_id))
     };
     let lost = recovery.lost.iter().filter_map(|id| state.node(*id));

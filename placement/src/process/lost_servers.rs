@@ -46,18 +46,16 @@ impl LostServers {
         rewinds: bool,
     ) -> Result<Self, LossError> {
         check_addresses(state, own, addresses)?;
-        let present = || state.nodes().filter(|node| node.state != NodeState::Removed);
         let (lost, left): (Vec<_>, Vec<_>) =
-            present().partition(|node| addresses.contains(&node.address));
+            state.present_nodes().partition(|node| addresses.contains(&node.address));
         let lost: BTreeSet<_> = lost.iter().map(|node| node.node_id).collect();
         let is_gone = |id: NodeId| {
             lost.contains(&id) || state.node(id).is_some_and(|it| it.state == NodeState::Removed)
         };
-        let everything = Span::all();
-        let ranges = || state.ranges_overlapping(&everything);
         let ranges_without_majority =
-            ranges().filter(|it| !is_majority(it, |voter| !is_gone(voter.node_id))).count();
-        let spans_without_survivor: Vec<_> = ranges()
+            state.ranges().filter(|it| !is_majority(it, |voter| !is_gone(voter.node_id))).count();
+        let spans_without_survivor: Vec<_> = state
+            .ranges()
             .filter(|range| range.replicas.iter().all(|replica| is_gone(replica.node_id)))
             .map(|range| range.span.clone())
             .collect();

@@ -11,7 +11,8 @@ pub mod lost_servers;
 mod readiness;
 pub mod recovery;
 
-use crate::api::{Services, inspection};
+use crate::api::Services;
+use crate::api::inspection::InspectionService;
 use crate::consensus::{self, Consensus, Options};
 use crate::leader;
 use crate::oracle::TimestampService;
@@ -20,6 +21,7 @@ use disk::Disk;
 use futures::future::BoxFuture;
 use rangedb_host::{SystemClock, Tasks, blocking, boxed, join_few};
 use rangedb_placement_client::LocalOracle;
+use rangedb_proto::internal::v1::inspection_server::InspectionServer;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
 use rangedb_service::encryption::SuppliedKeys;
@@ -29,7 +31,7 @@ use rangedb_service::server::{DirectOffer, Ports, PortsError, Running, SharedPro
 use rangedb_service::shutdown::STOP_LIMIT;
 use rangedb_service::traces::continue_traces;
 use rangedb_service::{Health, MemoryUsage, http};
-use rangedb_types::{ClusterId, FeatureGate, ReplicaRole, Span, SupportedLevels, WallClock};
+use rangedb_types::{ClusterId, FeatureGate, ReplicaRole, SupportedLevels, WallClock};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -101,18 +103,10 @@ pub struct Server {
 
 /// Starts a member. Returns once it listens. It is ready when the quorum is formed and has a leader.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
-    start_with(settings, Arc::new(SystemClock::new())).await
+    start_within(settings, SharedProcess::default()).await
 }
 
-/// As [`start`], with another wall clock.
-pub async fn start_with(
-    settings: Settings,
-    wall: Arc<dyn WallClock>,
-) -> Result<Server, StartError> {
-    start_at(settings, wall, SupportedLevels::THIS_RELEASE).await
-}
-
-/// As [`start_with`], with the feature levels of another release.
+/// As [`start`], with another wall clock, and the feature levels of another release.
 pub async fn start_at(
     settings: Settings,
     wall: Arc<dyn WallClock>,
@@ -214,13 +208,12 @@ async fn start_member(
         tasks.spawn(|stop| keys.maintain(NAME, stop));
     }
     let only_member = (deployment == Deployment::SingleServer).then(|| current_leader.clone());
-    let services = Services::new(
-        id,
-        consensus.clone(),
-        timestamps.clone(),
-        current_leader,
-        tasks.tracker.clone(),
-    );
+    let services = Services {
+        consensus: consensus.clone(),
+        timestamps: timestamps.clone(),
+        leader: current_leader,
+        tasks: tasks.tracker.clone(),
+    };
     lost_members::announce_generation(&tasks, consensus.clone(), security.clone());
     if security.is_enabled() {
         tasks.run(auth::maintain(Arc::clone(&consensus), folder, first_admin));
@@ -229,8 +222,9 @@ async fn start_member(
     tasks.spawn(|stop| memory.clone().watch(NAME, stop));
     let oracle: Weak<dyn LocalOracle> = Arc::<TimestampService>::downgrade(&timestamps);
     let direct = process.direct.share(&advertise, oracle);
-    let routes = grpc_services(&services, &consensus, memory)
-        .add_service(inspection::server(inspector, Arc::clone(&consensus)));
+    let inspection = InspectionService { inspector, consensus: Arc::clone(&consensus) };
+    let routes =
+        grpc_services(services, &consensus, memory).add_service(InspectionServer::new(inspection));
     let serving = grpc.serve(ProcessKind::Placement, routes, security.clone(), listening.clone());
     let grpc = tokio::spawn(boxed(serving));
     let (routes, clients) = (http::router(health.clone()), http::ClientKind::Servers);
@@ -254,7 +248,7 @@ async fn start_member(
     })
 }
 
-fn grpc_services(services: &Services, consensus: &Consensus, memory: CallMemory) -> Routes {
+fn grpc_services(services: Services, consensus: &Consensus, memory: CallMemory) -> Routes {
     let limits = CallLimits {
         server: NAME,
         memory,
@@ -263,12 +257,8 @@ fn grpc_services(services: &Services, consensus: &Consensus, memory: CallMemory)
             Status::resource_exhausted(format!("{exhausted}, by placement's memory_limit"))
         },
     };
-    let limited = Routes::new(services.placement_server())
-        .add_service(services.admin_server())
-        .add_service(services.servers_server())
-        .add_service(services.backups_server());
     // Messages between members are not limited, so that other calls cannot block them.
-    continue_traces(calls::limit(limited, limits))
+    continue_traces(calls::limit(services.routes(), limits))
         .add_service(consensus.grpc_service())
         .add_service(consensus.folder_check().grpc_service())
 }
@@ -326,8 +316,7 @@ impl Server {
     /// The number of voters of the first range in placement's map.
     pub fn first_range_voters(&self) -> usize {
         self.consensus.read(|state| {
-            let everything = Span::all();
-            let first = state.ranges_overlapping(&everything).next();
+            let first = state.ranges().next();
             first.map_or(0, |range| range.with_role(ReplicaRole::Voter).count())
         })
     }

@@ -83,8 +83,8 @@ impl SurvivingState {
         let (mut state, last_entry) = if path.join(IDENTITY_FILE).exists() {
             let data_dir = DataDir::open(path, DATA_DIR_KIND, FORMAT_VERSION)?;
             let is_encrypted = data_dir.storage().is_encrypted;
-            let keys = if is_encrypted { master_keys(&encryption, path)? } else { None };
-            let data_dir = data_dir.unlock(keys)?;
+            let keys = if is_encrypted { SuppliedKeys::read(&encryption, path) } else { Ok(None) };
+            let data_dir = data_dir.unlock(keys.map_err(DataDirError::from)?)?;
             engine = StoreOptions::of(&data_dir).engine;
             read_member(&data_dir)?
         } else if path.is_dir() {
@@ -127,7 +127,7 @@ impl SurvivingState {
         if !self.engine.is_built_in() {
             return Err(StartError::from(StoreError::NoRocksDb).into());
         }
-        let keys = master_keys(&self.encryption, folder)?;
+        let keys = SuppliedKeys::read(&self.encryption, folder).map_err(DataDirError::from)?;
         let now_ms = SystemClock::new().now_ms().max(self.newest_generation + 1);
         let mut state = self.state.next_generation(now_ms).map_err(SnapshotError::from)?;
         if let Some(ranges) = ranges {
@@ -144,13 +144,6 @@ impl SurvivingState {
         data_dir.set_cluster_id(self.cluster_id)?;
         Ok(state.generation().number)
     }
-}
-
-fn master_keys(
-    settings: &EncryptionSettings,
-    folder: &Path,
-) -> Result<Option<SuppliedKeys>, DataDirError> {
-    Ok(SuppliedKeys::read(settings, folder)?)
 }
 
 /// True also for a process that is frozen.

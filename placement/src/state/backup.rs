@@ -33,7 +33,7 @@ impl State {
 
     /// The encryption key of a running job.
     pub fn backup_key(&self, job_id: u64) -> Option<StoredEncryptionKey> {
-        serde_json::from_str(self.meta.get(&key_of(job_id))?.0).ok()
+        self.record(&key_of(job_id))
     }
 
     pub(super) fn change_backup_job(
@@ -132,10 +132,7 @@ impl State {
 
     /// False if the portable snapshot is known to be the same as at a revision.
     pub fn has_portable_changes(&self, after_revision: u64, with_secrets: bool) -> bool {
-        let has_changes = |prefix: &str| {
-            let events = self.meta_events(prefix, after_revision.saturating_add(1));
-            !events.is_ok_and(|events| events.is_empty())
-        };
+        let has_changes = |prefix| self.may_have_changed(prefix, after_revision);
         !(1..=self.revision()).contains(&after_revision)
             || PORTABLE.into_iter().filter(|it| with_secrets || !is_secret(it)).any(has_changes)
     }

@@ -8,26 +8,6 @@ use rangedb_jobs::claims::{Claim, ClaimKind};
 use rangedb_jobs::links::Link;
 use rangedb_types::{FeatureLevel, Span};
 
-/// What applications may not do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GuardKind {
-    /// Write or lock keys.
-    ReadOnly,
-    /// Delete spans.
-    TwoWay,
-}
-
-/// A prefix in which writes are restricted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GuardedPrefix {
-    pub prefix: Vec<u8>,
-    pub kind: GuardKind,
-    /// The link that may still write. 0: none.
-    pub link_id: u64,
-    /// Of the link or the export.
-    pub name: String,
-}
-
 impl State {
     /// The claims of all owners but links and exports, which `Records::claims_with` adds.
     pub(super) fn local_claims(&self) -> Vec<Claim> {
@@ -83,25 +63,6 @@ impl State {
             self.unpromoted_links().iter().map(|link| Span::of_prefix(&link.prefix)).collect();
         linked.sort_by(|one, other| one.start.cmp(&other.start));
         linked
-    }
-
-    /// The prefixes that are guarded for links and switches. They may overlap.
-    pub fn guarded_prefixes(&self) -> Vec<GuardedPrefix> {
-        let links = self.links().into_iter().filter(|link| !link.is_promoted());
-        let links = links.map(|link| GuardedPrefix {
-            kind: if link.is_two_way() { GuardKind::TwoWay } else { GuardKind::ReadOnly },
-            prefix: link.prefix,
-            link_id: link.id,
-            name: link.name,
-        });
-        let frozen = self.exports().into_iter().filter(|export| export.frozen.is_some());
-        let frozen = frozen.map(|export| GuardedPrefix {
-            prefix: export.prefix,
-            kind: GuardKind::ReadOnly,
-            link_id: 0,
-            name: export.name,
-        });
-        links.chain(frozen).collect()
     }
 
     /// The parts of a prefix that links copy: all but the key spaces that evict.

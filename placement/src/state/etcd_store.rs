@@ -60,9 +60,7 @@ fn opened(prefix: &[u8], users: StoreUsers) -> Result<StoreUsers, Rejection> {
 impl State {
     /// All stores, ordered by prefix.
     pub fn etcd_stores(&self) -> Vec<EtcdStore> {
-        let read = |json: &str| serde_json::from_str(json).expect("stored records were checked");
-        let mut stores: Vec<EtcdStore> =
-            self.meta_list(ETCD_STORES, "").map(|entry| read(&entry.value)).collect();
+        let mut stores: Vec<EtcdStore> = self.checked_records(ETCD_STORES);
         stores.sort_by(|a, b| a.prefix.0.cmp(&b.prefix.0));
         stores
     }

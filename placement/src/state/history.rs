@@ -6,6 +6,7 @@
 use super::meta::{Change, put};
 use super::{SAFE_POINT_FLOOR, State, StoredKey};
 use rangedb_jobs::backup::{Job, Task};
+use rangedb_jobs::claims::overlaps;
 use rangedb_types::{FeatureLevel, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -33,8 +34,7 @@ fn key_of(prefix: &[u8]) -> String {
 impl State {
     /// Versions below this one may be those of another cluster. Zero if the cluster was founded at level 1.
     pub fn history_start(&self) -> Timestamp {
-        let stored = self.meta.get(HISTORY_START);
-        stored.and_then(|(json, _)| serde_json::from_str(json).ok()).unwrap_or_default()
+        self.record(HISTORY_START).unwrap_or_default()
     }
 
     /// Starts the history if this is the first window of the oracle.
@@ -57,9 +57,8 @@ impl State {
 
     /// The version below which some key with this prefix may have lost its history by a reclaim of a prefix.
     pub fn reclaimed_version(&self, prefix: &[u8]) -> Timestamp {
-        let overlaps =
-            |it: &Reclaimed| it.prefix.0.starts_with(prefix) || prefix.starts_with(&it.prefix.0);
-        self.reclaimed().filter(overlaps).map(|it| it.version).max().unwrap_or_default()
+        let overlapping = self.reclaimed().filter(|it| overlaps(&it.prefix.0, prefix));
+        overlapping.map(|it| it.version).max().unwrap_or_default()
     }
 
     /// Records a reclaim, and drops the records of versions that no key keeps.

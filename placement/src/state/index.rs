@@ -4,6 +4,7 @@
 
 use super::meta::{Change, put};
 use super::{Eviction, Keyspace, Rejection, State, StoredKey};
+use rangedb_jobs::claims::overlaps;
 use rangedb_types::key::SYSTEM_PREFIX;
 use serde::{Deserialize, Serialize};
 
@@ -58,10 +59,6 @@ impl IndexDefinition {
             format!("the field `{}` is given twice", repeated?.1)
         })
     }
-
-    fn overlaps(&self, prefix: &[u8]) -> bool {
-        self.prefix.0.starts_with(prefix) || prefix.starts_with(&self.prefix.0)
-    }
 }
 
 fn meta_key(name: &str) -> String {
@@ -106,7 +103,7 @@ impl State {
             others().find(|other| other.prefix == new.prefix && other.fields == new.fields)
         {
             format!("the index `{}` has the same prefix and fields already", same.name)
-        } else if let Some(cache) = caches.find(|cache| new.overlaps(&cache.prefix.0)) {
+        } else if let Some(cache) = caches.find(|cache| overlaps(&new.prefix.0, &cache.prefix.0)) {
             format!(
                 "the prefix overlaps the key space `{}`, which evicts keys and can have no index; queries scan it",
                 cache.prefix.0.escape_ascii()
@@ -130,7 +127,7 @@ impl State {
 
     /// Refuses rules that would evict keys of an index.
     pub(super) fn check_beside_indexes(&self, keyspace: &Keyspace) -> Result<(), Rejection> {
-        match self.indexes().find(|index| index.definition.overlaps(&keyspace.prefix.0)) {
+        match self.indexes().find(|it| overlaps(&it.definition.prefix.0, &keyspace.prefix.0)) {
             Some(index) if keyspace.eviction != Eviction::None => Err(Rejection::IndexConflict {
                 why: format!(
                     "the prefix overlaps the index `{}`, and a key space that evicts can have no index; drop it first",

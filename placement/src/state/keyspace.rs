@@ -4,6 +4,7 @@
 
 use super::meta::{Change, put};
 use super::{KEYSPACES, Rejection, State, StoredKey};
+use rangedb_jobs::claims::overlaps;
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::{KEY_BYTES_MAX, TTL_MS_MAX};
 use rangedb_types::{Span, Tier};
@@ -125,9 +126,7 @@ impl State {
         let prefix = &keyspace.prefix.0;
         let is_other = |other: &&Vec<u8>| *other != prefix;
         let mut others = self.keyspaces.keys().filter(is_other);
-        if let Some(other) =
-            others.find(|other| other.starts_with(prefix) || prefix.starts_with(other))
-        {
+        if let Some(other) = others.find(|other| overlaps(other, prefix)) {
             return Err(Rejection::KeyspacesOverlap {
                 prefix: prefix.escape_ascii().to_string(),
                 other: other.escape_ascii().to_string(),

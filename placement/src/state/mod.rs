@@ -29,7 +29,6 @@ pub mod settings;
 mod snapshot;
 mod window;
 
-pub use claims::{GuardKind, GuardedPrefix};
 pub use command::{
     Command, CommandBody, IDS_PER_CALL_MAX, LoggedCommand, RANGES_PER_REPORT_MAX, Rejection,
     Response, UnsupportedCommand,
@@ -47,7 +46,7 @@ pub use range_job::{
     Goal, RANGE_JOBS_MAX, RANGE_JOBS_PER_CALL_MAX, RangeJob, SplitMethod, StoredKey,
 };
 pub use ranges::have_gap;
-pub use records::{InvalidStoreId, Locality, MemberRecord, NodeRecord, NodeState, StoreId};
+pub use records::{Locality, MemberRecord, NodeRecord, NodeState, StoreId};
 pub use recovery::{
     PowerFailure, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version,
 };
@@ -260,6 +259,11 @@ impl State {
         self.nodes.values()
     }
 
+    /// The nodes that were not removed.
+    pub fn present_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.nodes().filter(|node| node.state != NodeState::Removed)
+    }
+
     /// The members of the placement quorum according to the metadata.
     pub fn members(&self) -> impl Iterator<Item = &MemberRecord> {
         self.members.values()
@@ -271,6 +275,11 @@ impl State {
 
     pub fn range_count(&self) -> usize {
         self.ranges.len()
+    }
+
+    /// All ranges, in key order.
+    pub fn ranges(&self) -> impl Iterator<Item = &RangeDescriptor> {
+        self.ranges.overlapping(const { &Span::all() })
     }
 
     /// Ranges that overlap a span, in key order.
@@ -379,6 +388,12 @@ impl State {
         self.meta.events_since(prefix, from_revision)
     }
 
+    /// True if a key with this prefix has changed after a revision, or if the changes since then are no longer kept.
+    pub fn may_have_changed(&self, prefix: &str, after_revision: u64) -> bool {
+        let events = self.meta_events(prefix, after_revision.saturating_add(1));
+        !events.is_ok_and(|events| events.is_empty())
+    }
+
     /// The ranges that changed or were removed from a revision on. An id may occur more than once.
     pub fn ranges_changed_since(
         &self,
@@ -416,6 +431,19 @@ impl State {
                 why: "the key does not end in an id".to_owned(),
             })
         }
+        fn update<K: Ord + From<u64>, V: serde::de::DeserializeOwned>(
+            table: &mut BTreeMap<K, V>,
+            prefix: &str,
+            key: &str,
+            value: Option<&str>,
+        ) -> Result<(), CorruptState> {
+            let id = id_in(key, prefix)?;
+            match value {
+                Some(json) => table.insert(id, read(key, json)?),
+                None => table.remove(&id),
+            };
+            Ok(())
+        }
         match (key, value) {
             (CLUSTER_ID, Some(json)) => self.cluster_id = Some(read(key, json)?),
             (TOKEN_KEY, Some(json)) => self.token_key = Some(read(key, json)?),
@@ -426,38 +454,16 @@ impl State {
             (SAFE_POINT_FLOOR, Some(json)) => self.safe_point_floor = read(key, json)?,
             (LEVELS, Some(json)) => self.levels = read(key, json)?,
             (WRITTEN_LEVEL, Some(json)) => self.written_level = read(key, json)?,
-            _ if key.starts_with(HOLDS) => {
-                let hold_id: u64 = id_in(key, HOLDS)?;
-                match value {
-                    Some(json) => self.holds.insert(hold_id, read(key, json)?),
-                    None => self.holds.remove(&hold_id),
-                };
-            }
+            _ if key.starts_with(HOLDS) => update(&mut self.holds, HOLDS, key, value)?,
             _ if key.starts_with(BACKUP_JOBS) => {
-                let job_id: u64 = id_in(key, BACKUP_JOBS)?;
-                match value {
-                    Some(json) => self.backup_jobs.insert(job_id, read(key, json)?),
-                    None => self.backup_jobs.remove(&job_id),
-                };
+                update(&mut self.backup_jobs, BACKUP_JOBS, key, value)?
             }
             _ if key.starts_with(AUTH_PREFIX) => {
                 let updated = self.auth.update(key, value);
                 updated.map_err(|error| CorruptState { key: error.key, why: error.why })?;
             }
-            _ if key.starts_with(NODES) => {
-                let node_id = id_in(key, NODES)?;
-                match value {
-                    Some(json) => self.nodes.insert(node_id, read(key, json)?),
-                    None => self.nodes.remove(&node_id),
-                };
-            }
-            _ if key.starts_with(MEMBERS) => {
-                let id = id_in(key, MEMBERS)?;
-                match value {
-                    Some(json) => self.members.insert(id, read(key, json)?),
-                    None => self.members.remove(&id),
-                };
-            }
+            _ if key.starts_with(NODES) => update(&mut self.nodes, NODES, key, value)?,
+            _ if key.starts_with(MEMBERS) => update(&mut self.members, MEMBERS, key, value)?,
             _ if key.starts_with(RANGES) => match value {
                 Some(json) => {
                     let record: RangeRecord = read(key, json)?;
@@ -469,11 +475,7 @@ impl State {
                 None => self.ranges.remove(id_in(key, RANGES)?),
             },
             _ if key.starts_with(RANGE_JOBS) => {
-                let range_id = id_in(key, RANGE_JOBS)?;
-                match value {
-                    Some(json) => self.range_jobs.insert(range_id, read(key, json)?),
-                    None => self.range_jobs.remove(&range_id),
-                };
+                update(&mut self.range_jobs, RANGE_JOBS, key, value)?
             }
             _ if key.starts_with(KEYSPACES) => match value {
                 Some(json) => {
@@ -501,10 +503,8 @@ impl State {
             (_, Some(json)) if key.starts_with(replication::EXPORTS) => {
                 read::<rangedb_jobs::links::Export>(key, json)?;
             }
-            _ if key.starts_with(CONFIG) => {
-                if let Some(json) = value {
-                    read::<String>(key, json)?;
-                }
+            (_, Some(json)) if key.starts_with(CONFIG) => {
+                read::<String>(key, json)?;
             }
             _ if key.starts_with(COUNTERS) => {
                 return Err(CorruptState {

@@ -17,6 +17,17 @@ pub struct RangeJob {
     pub goal: Goal,
 }
 
+impl RangeJob {
+    /// The range of the job and, for a merge, the right range.
+    pub fn range_ids(&self) -> impl Iterator<Item = RangeId> {
+        let right = match self.goal {
+            Goal::Merge { right, .. } => Some(right),
+            _ => None,
+        };
+        std::iter::once(self.range_id).chain(right)
+    }
+}
+
 /// The requested state of the range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

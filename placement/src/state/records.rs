@@ -2,57 +2,12 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+pub use rangedb_types::ids::StoreId;
 use rangedb_types::{
     Epoch, NodeId, PlacementId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
     SupportedLevels, Tier,
 };
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::str::FromStr;
-
-/// Identifies a data folder for its whole life: 128 random bits, written as 32 hexadecimal digits. A process that lost
-/// its folder starts with a new store id.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-#[serde(try_from = "String", into = "String")]
-pub struct StoreId(pub u128);
-
-/// The text is not a store id.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a store id has 32 hexadecimal digits")]
-pub struct InvalidStoreId;
-
-impl fmt::Display for StoreId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl FromStr for StoreId {
-    type Err = InvalidStoreId;
-
-    fn from_str(text: &str) -> Result<Self, InvalidStoreId> {
-        if text.len() != 32 {
-            return Err(InvalidStoreId);
-        }
-        u128::from_str_radix(text, 16).map(Self).map_err(|_| InvalidStoreId)
-    }
-}
-
-impl TryFrom<String> for StoreId {
-    type Error = InvalidStoreId;
-
-    fn try_from(text: String) -> Result<Self, InvalidStoreId> {
-        text.parse()
-    }
-}
-
-impl From<StoreId> for String {
-    fn from(id: StoreId) -> Self {
-        id.to_string()
-    }
-}
 
 /// The location of a node, from the widest part to the narrowest. Unknown parts are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,6 +169,6 @@ mod tests {
     fn store_ids_survive_text() {
         let id = StoreId(0xabc);
         assert_eq!(id.to_string().parse(), Ok(id));
-        assert_eq!("abc".parse::<StoreId>(), Err(InvalidStoreId));
+        assert_eq!("abc".parse::<StoreId>(), Err(rangedb_types::ids::InvalidId));
     }
 }

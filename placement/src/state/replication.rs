@@ -49,7 +49,7 @@ impl State {
         self.record(&format!("{LINK_CREDENTIALS}{link_id}"))
     }
 
-    fn checked_records<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<T> {
+    pub(super) fn checked_records<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<T> {
         let read = |json: &str| serde_json::from_str(json).expect("stored records were checked");
         self.meta_list(prefix, "").map(|entry| read(&entry.value)).collect()
     }
@@ -239,7 +239,7 @@ mod tests {
         let backup = String::from_utf8_lossy(&state.export(true, false)).into_owned();
         assert!(!backup.contains("s3cret") && !backup.contains(LINKS), "{backup}");
         apply(&mut state, 1_001, ReplicationChange::Remove { id });
-        assert_eq!((state.link_credentials(id), state.guarded_prefixes()), (None, Vec::new()));
+        assert_eq!((state.link_credentials(id), state.links()), (None, Vec::new()));
         assert_eq!(state.safe_point(at(5_000)), at(1_000), "the replaced keys can be rewound");
     }
 

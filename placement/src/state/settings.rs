@@ -137,15 +137,7 @@ const LEVEL_GATED: &[(&str, FeatureLevel)] = &[
 
 /// Checks whether a setting may be changed while this feature level is active.
 pub(super) fn check_level(name: &str, active: FeatureLevel) -> Result<(), FeatureLevel> {
-    check_level_in(LEVEL_GATED, name, active)
-}
-
-fn check_level_in(
-    newer: &[(&str, FeatureLevel)],
-    name: &str,
-    active: FeatureLevel,
-) -> Result<(), FeatureLevel> {
-    match newer.iter().find(|(newer, _)| *newer == name) {
+    match LEVEL_GATED.iter().find(|(newer, _)| *newer == name) {
         Some((_, needed)) if *needed > active => Err(*needed),
         _ => Ok(()),
     }
@@ -319,10 +311,9 @@ mod tests {
 
     #[test]
     fn a_setting_of_the_next_level_waits_for_it() {
-        let newer = [("next", FeatureLevel(2))];
-        let check = |name, active| check_level_in(&newer, name, FeatureLevel(active));
-        assert_eq!(check("next", 1), Err(FeatureLevel(2)));
-        assert_eq!((check("next", 2), check(GC_RETENTION, 1)), (Ok(()), Ok(())));
+        let check = |name, active| check_level(name, FeatureLevel(active));
+        assert_eq!(check(COLD_AFTER, 1), Err(FeatureLevel(2)));
+        assert_eq!((check(COLD_AFTER, 2), check(GC_RETENTION, 1)), (Ok(()), Ok(())));
         assert_eq!(check_level(LEADER_REGION, FeatureLevel::SECOND), Err(FeatureLevel::THIRD));
         assert!(LEVEL_GATED.iter().all(|(name, _)| find(name).is_some()));
     }

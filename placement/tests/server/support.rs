@@ -84,7 +84,8 @@ impl Quorum {
     }
 
     pub async fn start_member_with(&mut self, id: u64, wall: Arc<dyn WallClock>) {
-        let server = rangedb_placement::start_with(self.settings(id), wall).await.unwrap();
+        let server =
+            rangedb_placement::start_at(self.settings(id), wall, Default::default()).await.unwrap();
         self.members.insert(id, server);
     }
 
@@ -168,7 +169,7 @@ impl FakeNode {
         client: &PlacementClient,
         request: wire::RegisterNode,
     ) -> Result<Self, Status> {
-        let channel = client.leader_channel(soon()).await.unwrap();
+        let channel = client.leader(soon()).await.unwrap().channel;
         let (reports, outgoing) = mpsc::channel(64);
         let report = wire::NodeReport { report: Some(Report::Register(request)), feature_level: 1 };
         reports.send(report).await.unwrap();

@@ -93,7 +93,9 @@ impl InProcessCluster {
                 encryption: encryption::settings(cluster.folder.path())?,
                 ..Default::default()
             };
-            let member = rangedb_placement::start_with(settings, Arc::clone(clock)).await?;
+            let member =
+                rangedb_placement::start_at(settings, Arc::clone(clock), Default::default())
+                    .await?;
             cluster.placement.push(member);
         }
         for _ in 0..nodes {

@@ -531,7 +531,7 @@ fn a_range_with_too_few_live_replicas_says_what_it_waits_for() {
         let (operators, explanation) =
             plan(&ClusterView { nodes, ranges: vec![range] }, &policy(3), SEED);
         assert!(operators.is_empty(), "{operators:?}");
-        (explanation.under_replicated(), explanation.pending())
+        (explanation.under_replicated, explanation.pending())
     };
     let (short, pending) = plan_for(nodes, range(&replicas, &[1, 2]));
     assert_eq!(short, 1);

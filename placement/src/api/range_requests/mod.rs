@@ -13,7 +13,7 @@ use rangedb_planner::{
 use rangedb_proto::v1 as wire;
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::KEY_BYTES_MAX;
-use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
+use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId};
 use std::collections::BTreeSet;
 use tonic::Status;
 
@@ -33,7 +33,7 @@ fn unknown_range(range_id: RangeId) -> Status {
     ))
 }
 
-fn unknown_node(node_id: NodeId) -> Status {
+pub(super) fn unknown_node(node_id: NodeId) -> Status {
     Status::not_found(format!("node {node_id} is not known; list the nodes to see what there is"))
 }
 
@@ -41,47 +41,26 @@ fn stored(state: &State, range_id: RangeId) -> Result<&RangeDescriptor, Status> 
     state.range(range_id).ok_or_else(|| unknown_range(range_id))
 }
 
-/// The state that a request is checked against.
-struct RangeContext<'a> {
-    state: &'a State,
-    cluster: ClusterView,
+/// The range of a request, and the nodes. The other ranges are left out, because there may be very many.
+fn range_and_nodes(
+    state: &State,
+    view: &View,
+    now: MonotonicTime,
+    range_id: RangeId,
+) -> Result<(RangeView, ClusterView), Status> {
+    let mut cluster = view.cluster_view_of(state, &stored(state, range_id)?.span, now);
+    Ok((cluster.ranges.pop().ok_or_else(|| unknown_range(range_id))?, cluster))
 }
 
-impl<'a> RangeContext<'a> {
-    /// Holds only the one range, because there may be very many.
-    fn of(
-        state: &'a State,
-        view: &View,
-        now: MonotonicTime,
-        range_id: RangeId,
-    ) -> Result<Self, Status> {
-        let span = &stored(state, range_id)?.span;
-        Ok(Self { state, cluster: view.cluster_view_of(state, span, now) })
-    }
-
-    fn range(&self, range_id: RangeId) -> Result<&RangeView, Status> {
-        let mut ranges = self.cluster.ranges.iter();
-        let range = ranges.find(|range| range.descriptor.range_id == range_id);
-        range.ok_or_else(|| unknown_range(range_id))
-    }
-
-    /// Refuses the request if another job concerns the range.
-    fn check_no_other_job(&self, range: &RangeView, goal: &Goal) -> Result<(), Status> {
-        let range_id = range.descriptor.range_id;
-        let refuse = |known: &RangeJob| {
-            Err(Status::failed_precondition(format!(
-                "range {range_id} has an unfinished job: {known}; wait until it has ended"
-            )))
-        };
-        if let Some(known) = self.state.range_job(range_id)
-            && known.goal != *goal
-        {
-            return refuse(known);
-        }
-        let involves =
-            |job: &&RangeJob| matches!(job.goal, Goal::Merge { right, .. } if right == range_id);
-        self.state.range_jobs().find(involves).map_or(Ok(()), refuse)
-    }
+/// Refuses the request if another job concerns the range.
+fn check_no_other_job(state: &State, range_id: RangeId, goal: &Goal) -> Result<(), Status> {
+    let involves =
+        |job: &&RangeJob| matches!(job.goal, Goal::Merge { right, .. } if right == range_id);
+    let own = state.range_job(range_id).filter(|known| known.goal != *goal);
+    let Some(known) = own.or_else(|| state.range_jobs().find(involves)) else { return Ok(()) };
+    Err(Status::failed_precondition(format!(
+        "range {range_id} has an unfinished job: {known}; wait until it has ended"
+    )))
 }
 
 /// Refuses the request while the range is being changed.
@@ -130,11 +109,9 @@ pub(super) fn merge(
 ) -> Result<CheckedJob, Status> {
     leader.with_state(|state, view, now| {
         let range_id = RangeId(request.range_id);
-        let context = RangeContext::of(state, view, now, range_id)?;
-        let left = context.range(range_id)?;
+        let (left, _) = &range_and_nodes(state, view, now, range_id)?;
         let right_id = right_neighbour(state, left)?;
-        let right_context = RangeContext::of(state, view, now, right_id)?;
-        let right = right_context.range(right_id)?;
+        let (right, _) = &range_and_nodes(state, view, now, right_id)?;
         let wanted = RangeId(request.right_range_id);
         if wanted != RangeId(0) && wanted != right_id {
             stored(state, wanted)?;
@@ -143,9 +120,9 @@ pub(super) fn merge(
             )));
         }
         let goal = Goal::Merge { right: right_id, version: left.descriptor.epoch.version };
-        context.check_no_other_job(left, &goal)?;
+        check_no_other_job(state, range_id, &goal)?;
         if state.range_job(range_id).is_none() {
-            context.check_no_other_job(right, &goal)?;
+            check_no_other_job(state, right_id, &goal)?;
         }
         check_settled(left)?;
         check_settled(right)?;
@@ -197,13 +174,12 @@ pub(super) fn move_replica(
     let (from, to) = (NodeId(request.from_node_id), NodeId(request.to_node_id));
     leader.with_state(|state, view, now| {
         let range_id = RangeId(request.range_id);
-        let context = RangeContext::of(state, view, now, range_id)?;
-        let range = context.range(range_id)?;
+        let (range, cluster) = &range_and_nodes(state, view, now, range_id)?;
         let goal = Goal::Move { from, to };
-        context.check_no_other_job(range, &goal)?;
+        check_no_other_job(state, range_id, &goal)?;
         if state.range_job(range.descriptor.range_id).is_none() {
             check_settled(range)?;
-            can_move(range, from, to, &context.cluster).map_err(|refusal| move_status(&refusal))?;
+            can_move(range, from, to, cluster).map_err(|refusal| move_status(&refusal))?;
         }
         let mut steps = vec![
             format!("add a learner on node {to}, and send it a snapshot"),
@@ -241,15 +217,14 @@ pub(super) fn transfer_leader(
     let to = NodeId(request.to_node_id);
     leader.with_state(|state, view, now| {
         let range_id = RangeId(request.range_id);
-        let context = RangeContext::of(state, view, now, range_id)?;
-        let range = context.range(range_id)?;
+        let (range, cluster) = &range_and_nodes(state, view, now, range_id)?;
         let goal = Goal::TransferLeader { to };
-        context.check_no_other_job(range, &goal)?;
+        check_no_other_job(state, range_id, &goal)?;
         if range.leader == Some(to) {
             return Ok(checked(range, None, Vec::new()));
         }
         check_settled(range)?;
-        can_transfer(range, to, &context.cluster).map_err(|refusal| transfer_status(&refusal))?;
+        can_transfer(range, to, cluster).map_err(|refusal| transfer_status(&refusal))?;
         let steps = vec![format!("transfer leadership to node {to}")];
         Ok(checked(range, Some(goal), steps))
     })
@@ -273,20 +248,13 @@ pub(super) fn scatter_ranges(
     leader: &LeaderState,
     request: &wire::ScatterRangesRequest,
 ) -> Result<(Vec<RangeJob>, wire::ScatterPlan), Status> {
-    let span = Span::new(request.start.to_vec(), request.end.to_vec())
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let span = convert::span(&request.start, &request.end)?;
     if !span.start.is_empty() {
         check_key(&span.start)?;
     }
     let cluster = leader.cluster_view();
     leader.consensus.read(|state| {
-        let busy: BTreeSet<RangeId> = state
-            .range_jobs()
-            .flat_map(|job| match job.goal {
-                Goal::Merge { right, .. } => [job.range_id, right],
-                _ => [job.range_id; 2],
-            })
-            .collect();
+        let busy: BTreeSet<RangeId> = state.range_jobs().flat_map(RangeJob::range_ids).collect();
         let is_busy = |range: &RangeView| {
             busy.contains(&range.descriptor.range_id) || check_settled(range).is_err()
         };
@@ -316,8 +284,7 @@ pub(super) fn get_range(
         let job = state.range_job(range.range_id).cloned();
         Ok::<_, Status>((range.range_id, convert::range(view, range, now), job))
     })?;
-    let job =
-        leader.with_range_jobs(|range_jobs| convert::range_job(range_jobs, range_id, job.as_ref()));
+    let job = convert::range_job(&leader.range_jobs.lock(), range_id, job.as_ref());
     let operator = leader.operator_of(range_id).map(convert::operator);
     Ok(wire::GetRangeResponse { range: Some(range), operator, job })
 }

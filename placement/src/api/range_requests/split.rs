@@ -8,7 +8,9 @@
 //! Both look their keys up again whenever the range map changes. Every command names an epoch, so of two that race for
 //! a range one has no effect.
 
-use super::{CheckedJob, NO_RANGE, RangeContext, check_key, check_settled, checked};
+use super::{
+    CheckedJob, NO_RANGE, check_key, check_no_other_job, check_settled, checked, range_and_nodes,
+};
 use crate::api::{Services, unexpected};
 use crate::leader::LeaderState;
 use crate::leader::view::View;
@@ -108,7 +110,8 @@ impl Services {
             Response::Ids { first } => first..first + u64::from(count),
             other => return Err(unexpected(&other)),
         };
-        leader.keep_new_ranges(ids.clone());
+        // So that the planner does not merge the new ranges again at once.
+        leader.range_jobs.lock().keep_new_ranges(ids.clone(), leader.now());
         for split in splits {
             let (range_id, node_id, keys) = (split.range_id, split.leader, split.keys.len());
             if leader.send_command(node_id, split.command(&mut ids)) {
@@ -167,7 +170,7 @@ async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>(
         let has_waited = refusal.code() == Code::NotFound
             && version_before.is_none()
             && leader.consensus.read(version).is_none();
-        if !has_raced || has_waited || leader.ended().is_cancelled() || Instant::now() >= deadline {
+        if !has_raced || has_waited || leader.ended.is_cancelled() || Instant::now() >= deadline {
             return Err(refusal);
         }
         if !await_next_round(&mut revisions, deadline).await {
@@ -201,11 +204,10 @@ fn split_job(leader: &LeaderState, request: &SplitRangeRequest) -> Result<Checke
     };
     leader.with_state(|state, view, now| {
         let range_id = range_of_split(state, request, &at)?;
-        let context = RangeContext::of(state, view, now, range_id)?;
-        let range = context.range(range_id)?;
+        let (range, _) = &range_and_nodes(state, view, now, range_id)?;
         let how = check_split(range, &at)?;
         let goal = Goal::Split { at, version: range.descriptor.epoch.version };
-        context.check_no_other_job(range, &goal)?;
+        check_no_other_job(state, range_id, &goal)?;
         check_settled(range)?;
         let steps = vec![
             format!(

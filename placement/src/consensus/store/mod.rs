@@ -215,10 +215,7 @@ impl Store {
 
     /// A row of the `raft` table.
     pub(super) fn get<T: DeserializeOwned>(&self, row: &str) -> Result<Option<T>, StoreError> {
-        match self.get_raw(row)? {
-            Some(bytes) => parse(row, &bytes).map(Some),
-            None => Ok(None),
-        }
+        self.get_raw(row)?.map(|bytes| parse(row, &bytes)).transpose()
     }
 
     pub(super) fn get_raw(&self, row: &str) -> Result<Option<Vec<u8>>, StoreError> {
@@ -254,13 +251,8 @@ impl Store {
         visited.map(drop)
     }
 
-    /// The last row of a table.
-    pub(super) fn last<T>(
-        &self,
-        table: Table,
-        read: impl FnOnce(&[u8], &[u8]) -> Result<T, StoreError>,
-    ) -> Result<Option<T>, StoreError> {
-        self.db.last(table)?.map(|(key, value)| read(&key, &value)).transpose()
+    pub(super) fn last_entry(&self) -> Result<Option<super::types::Entry>, StoreError> {
+        self.db.last(Table::Log)?.map(|(_, value)| parse("log", &value)).transpose()
     }
 
     /// Runs work that blocks on the disk on a thread for blocking tasks.

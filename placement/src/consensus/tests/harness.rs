@@ -170,7 +170,7 @@ impl Quorum {
             let leader = self.leader().await;
             match self.consensus(leader).propose(command.clone(), deadline).await {
                 Ok(response) => return response,
-                Err(ProposeError::NotLeader { .. }) => pause().await,
+                Err(ProposeError::NotLeader) => pause().await,
                 Err(error) => panic!("{error}"),
             }
         }

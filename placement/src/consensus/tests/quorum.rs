@@ -166,7 +166,7 @@ async fn without_a_quorum_nothing_is_confirmed_and_nothing_hangs() {
     let error = consensus.propose(command, deadline()).await.unwrap_err();
     assert_eq!(error, ProposeError::OutcomeUnknown);
     let error = consensus.confirm_leadership(deadline()).await.unwrap_err();
-    assert!(matches!(error, LeadershipError::Timeout | LeadershipError::NotLeader { .. }));
+    assert!(matches!(error, LeadershipError::Timeout | LeadershipError::NotLeader));
     quorum.shutdown().await;
 }
 

@@ -195,9 +195,7 @@ impl RunningOperator {
             command: wire::NodeCommand { command: Some(command) },
         }
     }
-}
 
-impl RunningOperator {
     fn split(&self, at: &SplitAt) -> wire::SplitRange {
         let at = match at {
             SplitAt::Key(key) => split_range::At::Key(key.clone().into()),

@@ -292,8 +292,8 @@ impl Round {
             NextStep::WaitUnlocked(why) => Ok(format!("waiting: {why}")),
             NextStep::WaitLocked(why) => {
                 // Lost replicas are repaired first.
-                if !ranges_of(job).any(|range_id| planner.has_lost_replica(range_id)) {
-                    self.lock_ranges(job);
+                if !job.range_ids().any(|range_id| planner.has_lost_replica(range_id)) {
+                    self.locked.extend(job.range_ids());
                 }
                 Ok(format!("waiting: {why}"))
             }
@@ -304,7 +304,7 @@ impl Round {
                     planner.count_copy(range, node_id);
                 }
                 let progress = format!("running: {step}");
-                self.lock_ranges(job);
+                self.locked.extend(job.range_ids());
                 self.locked.insert(range_id);
                 self.operators.push(Operator {
                     range_id,
@@ -318,10 +318,6 @@ impl Round {
         }
     }
 
-    fn lock_ranges(&mut self, job: &RangeJob) {
-        self.locked.extend(ranges_of(job));
-    }
-
     fn apply(self, plan: &mut Vec<Operator>) {
         let own: BTreeSet<_> = self.operators.iter().map(|operator| operator.range_id).collect();
         plan.retain(|planned| {
@@ -333,15 +329,6 @@ impl Round {
         plan.extend(self.operators);
         plan.sort_by_key(|operator| operator.range_id);
     }
-}
-
-/// The range of a job and, for a merge, the right range.
-fn ranges_of(job: &RangeJob) -> impl Iterator<Item = RangeId> {
-    let right = match job.goal {
-        Goal::Merge { right, .. } => Some(right),
-        _ => None,
-    };
-    std::iter::once(job.range_id).chain(right)
 }
 
 /// The stored goal in the planner's terms.

@@ -14,7 +14,7 @@ use crate::state::{Command, NodeRecord, NodeState, Response, Seats, State};
 use parking_lot::Mutex;
 use plan::{MemberFacts, NodeFacts, SeatStep, VOTERS_MIN};
 use rangedb_host::poll_pause;
-use rangedb_types::{MonotonicTime, Span};
+use rangedb_types::MonotonicTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -62,7 +62,7 @@ impl LeaderState {
         self.with_state(|state, view, now| {
             let facts = |node: &NodeRecord| {
                 let leaves = seats.removals.iter().any(|it| it.node_ids.contains(&node.node_id));
-                let count = || view.count_replicas_on(state, &Span::all(), node.node_id);
+                let count = || view.count_replicas_on(state, node.node_id);
                 let report = reports.get(&node.address);
                 let report = report.filter(|(_, at)| now.since(*at) < REPORT_LIFETIME);
                 NodeFacts {
@@ -72,9 +72,8 @@ impl LeaderState {
                     report: report.map(|(report, _)| *report),
                 }
             };
-            let present = state.nodes().filter(|node| node.state != NodeState::Removed);
             Roster {
-                nodes: present.map(facts).collect(),
+                nodes: state.present_nodes().map(facts).collect(),
                 seats,
                 unused_id,
                 members,

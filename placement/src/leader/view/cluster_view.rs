@@ -26,7 +26,7 @@ pub fn policy(state: &State) -> Policy {
 pub fn dev_policy(state: &State) -> Policy {
     let mut policy = policy(state);
     if state.setting(settings::REPLICATION_FACTOR).is_some_and(|factor| factor.version == 0) {
-        let nodes = state.nodes().filter(|node| node.state != NodeState::Removed).count();
+        let nodes = state.present_nodes().count();
         policy.replication_factor = policy.replication_factor.min(nodes.max(1));
     }
     policy
@@ -98,8 +98,7 @@ impl View {
             self.site.node_beside(state.nodes().filter(|it| self.is_connected(it.node_id)));
         let zone = beside.map(|it| &it.locality).filter(|it| !it.zone.is_empty());
         state
-            .nodes()
-            .filter(|node| node.state != NodeState::Removed)
+            .present_nodes()
             .map(|node| {
                 let mut liveness = self.effective_liveness(node.node_id, now, dead_after);
                 // Commands reach only nodes with an open stream.
@@ -147,7 +146,7 @@ impl View {
         let has_stopped = |replica_id: &ReplicaId| {
             let node_id = range.replica(*replica_id).map(|replica| replica.node_id);
             let halted = node_id.map_or(&[][..], |node_id| self.halted(node_id));
-            halted.iter().any(|halted| halted.replica_id == *replica_id)
+            halted.iter().any(|halted| halted.replica_id == replica_id.get())
         };
         let caught_up = reported.caught_up.iter().copied().chain(own.map(|own| own.replica_id));
         caught_up.filter(|replica_id| !has_stopped(replica_id)).collect()

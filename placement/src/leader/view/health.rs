@@ -24,14 +24,9 @@ impl View {
         calls: &ArrivingCalls,
         now: MonotonicTime,
     ) {
-        let is_alive = |node_id: &NodeId| {
-            let node = self.nodes.get(node_id);
-            node.is_some_and(|it| {
-                it.session.is_some() && now.since(it.last_heartbeat_at) < SUSPECT_AFTER
-            })
-        };
-        let present = state.nodes().filter(|node| node.state != NodeState::Removed);
-        let live: BTreeMap<NodeId, String> = present
+        let is_alive = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|it| it.is_live(now));
+        let live: BTreeMap<NodeId, String> = state
+            .present_nodes()
             .filter(|node| is_alive(&node.node_id))
             .map(|node| (node.node_id, node.address.clone()))
             .collect();
@@ -130,9 +125,7 @@ impl View {
     /// False if the node has left its address: its stream has ended, or its heartbeats have stopped.
     pub fn may_use_its_address(&self, node_id: NodeId, now: MonotonicTime) -> bool {
         match self.nodes.get(&node_id) {
-            Some(node) => {
-                node.session.is_some() && now.since(node.last_heartbeat_at) < SUSPECT_AFTER
-            }
+            Some(node) => node.is_live(now),
             // The node may not have found this leader yet.
             None => now.since(self.since) < SUSPECT_AFTER,
         }

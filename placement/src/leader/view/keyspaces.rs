@@ -5,7 +5,7 @@
 
 use super::allowances::divide;
 use super::{ReportedNode, SessionId, View};
-use crate::state::{Keyspace, NodeState, State};
+use crate::state::{Keyspace, State};
 use rangedb_planner::Liveness;
 use rangedb_proto::coverage::coverage;
 use rangedb_proto::internal::v1 as wire;
@@ -134,9 +134,8 @@ impl View {
     /// once: other nodes take over its ranges, and report them.
     fn reporting_nodes(&self, state: &State, now: MonotonicTime) -> Option<ReportingNodes<'_>> {
         let dead_after = state.node_dead_after();
-        let present = state.nodes().filter(|node| node.state != NodeState::Removed);
         let mut reporting = BTreeMap::new();
-        for node_id in present.map(|node| node.node_id) {
+        for node_id in state.present_nodes().map(|node| node.node_id) {
             if self.liveness(node_id, now, dead_after) != Liveness::Up {
                 continue;
             }

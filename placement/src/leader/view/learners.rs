@@ -166,18 +166,13 @@ mod tests {
     /// A voter and a learner.
     fn range() -> ReportedRange {
         let replica = |id, node, role| Replica { replica_id: id, node_id: NodeId(node), role };
-        ReportedRange {
-            leader: Some(NodeId(1)),
-            ..ReportedRange::of(RangeDescriptor {
-                range_id: RANGE,
-                span: Span::all(),
-                epoch: Epoch { version: 1, conf_version: 2 },
-                replicas: vec![
-                    replica(ReplicaId(11), 1, ReplicaRole::Voter),
-                    replica(NEW, TO.get(), ReplicaRole::Learner),
-                ],
-            })
-        }
+        let replicas = vec![
+            replica(ReplicaId(11), 1, ReplicaRole::Voter),
+            replica(NEW, TO.get(), ReplicaRole::Learner),
+        ];
+        let epoch = Epoch { version: 1, conf_version: 2 };
+        let descriptor = RangeDescriptor { range_id: RANGE, span: Span::all(), epoch, replicas };
+        ReportedRange { descriptor, leader: Some(NodeId(1)), ..ReportedRange::default() }
     }
 
     /// Updates every five seconds. Returns when the learner counted as failed.

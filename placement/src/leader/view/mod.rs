@@ -34,7 +34,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_types::slow_disk::{MEASURE_INTERVAL, SLOW_SYNC, STALL_MAX};
 use rangedb_types::{
     DiskState, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId,
-    ReplicaRole, Span,
+    ReplicaRole,
 };
 use reachability::Reachability;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +80,7 @@ pub struct NodeStats {
     pub load: Option<NodeLoad>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct ReportedNode {
     session: Option<SessionId>,
     /// True after the first heartbeat of the session, which begins the report of all ranges that the node leads.
@@ -95,7 +95,8 @@ struct ReportedNode {
     stats: NodeStats,
     /// The target feature level that the node has persisted, as reported on this stream.
     persisted_level: Option<FeatureLevel>,
-    halted: Vec<HaltedReplica>,
+    /// The replicas that stopped at a log entry which the node cannot apply.
+    halted: Vec<wire::HaltedReplica>,
     damage: Vec<String>,
     /// Whether the node reaches other nodes, and the results of the snapshots that it sends.
     peers: Vec<wire::PeerReachability>,
@@ -107,17 +108,15 @@ struct ReportedNode {
     indexes: Vec<wire::IndexProgress>,
 }
 
-/// A replica that stopped at a log entry which its node cannot apply.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("its replica {replica_id} of range {range_id} has stopped: {why}")]
-pub struct HaltedReplica {
-    pub range_id: RangeId,
-    pub replica_id: ReplicaId,
-    pub why: String,
+impl ReportedNode {
+    /// True if its stream is open, and its heartbeats arrive.
+    fn is_live(&self, now: MonotonicTime) -> bool {
+        self.session.is_some() && now.since(self.last_heartbeat_at) < SUSPECT_AFTER
+    }
 }
 
 /// The last report of a range's leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReportedRange {
     pub descriptor: RangeDescriptor,
     /// `None` after the node reported that it no longer leads.
@@ -143,35 +142,8 @@ pub struct ReportedRange {
     leader_since: Option<MonotonicTime>,
 }
 
-#[cfg(test)]
-impl ReportedRange {
-    /// A range of which only the descriptor is known.
-    fn of(descriptor: RangeDescriptor) -> Self {
-        Self {
-            descriptor,
-            leader: None,
-            term: 0,
-            size_bytes: None,
-            caught_up: BTreeSet::new(),
-            down: BTreeSet::new(),
-            reads_per_second: 0,
-            writes_per_second: 0,
-            bytes_written_per_second: 0,
-            load_splittable: false,
-            load: RangeLoad::default(),
-            is_recently_written: false,
-            merging: None,
-            reported_at: MonotonicTime::default(),
-            frozen_since: None,
-            usage: Usage::default(),
-            last_leader: None,
-            leader_since: None,
-        }
-    }
-}
-
 /// The state of one leadership term.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct View {
     /// When the term began. Nodes count as alive at this time, so that they can find the new leader.
     since: MonotonicTime,
@@ -186,44 +158,17 @@ pub struct View {
     pub new_leaders: NewLeaders,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
     complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
-    site: LeaderSite,
-    node_changes: u64,
+    pub(super) site: LeaderSite,
+    /// Increases with every change of a node that concerns its ranges. Those that follow from time alone are not counted.
+    pub(super) node_changes: u64,
     range_changes: RangeChanges,
-    cold_after: Option<Duration>,
+    /// Follows the setting `cold_after`.
+    pub(super) cold_after: Option<Duration>,
 }
 
 impl View {
     pub fn new(now: MonotonicTime) -> Self {
-        Self {
-            since: now,
-            nodes: BTreeMap::new(),
-            ranges: BTreeMap::new(),
-            with_learners: BTreeSet::new(),
-            reachability: Reachability::default(),
-            gateway_reach: GatewayReach::default(),
-            broken_links: BrokenLinks::default(),
-            learners: Learners::default(),
-            new_leaders: NewLeaders::default(),
-            complete_uses: BTreeMap::new(),
-            site: LeaderSite::default(),
-            node_changes: 0,
-            range_changes: RangeChanges::default(),
-            cold_after: None,
-        }
-    }
-
-    pub fn with_site(self, site: LeaderSite) -> Self {
-        Self { site, ..self }
-    }
-
-    /// Increases with every change of a node that concerns its ranges. Those that follow from time alone are not counted.
-    pub const fn node_changes(&self) -> u64 {
-        self.node_changes
-    }
-
-    /// Follows the setting `cold_after`.
-    pub const fn set_cold_after(&mut self, cold_after: Option<Duration>) {
-        self.cold_after = cold_after;
+        Self { since: now, ..Self::default() }
     }
 
     /// Registers a node's new stream. Reports of its earlier streams are ignored from now on.
@@ -233,20 +178,12 @@ impl View {
         let was_away = is_reconnected || now.since(self.since) >= SUSPECT_AFTER;
         let node = ReportedNode {
             session: Some(session),
-            full_report_received: false,
             is_reconnected,
             returned_at: was_away.then_some(now),
             slowed_at: self.nodes.get(&node_id).and_then(|node| node.slowed_at),
             last_heartbeat_at: now,
             stats,
-            persisted_level: None,
-            halted: Vec::new(),
-            damage: Vec::new(),
-            peers: Vec::new(),
-            snapshots: Vec::new(),
-            keyspaces: BTreeMap::new(),
-            keyspaces_round: 0,
-            indexes: Vec::new(),
+            ..ReportedNode::default()
         };
         self.nodes.insert(node_id, node);
         self.node_changes += 1;
@@ -303,9 +240,8 @@ impl View {
         {
             node.slowed_at = Some(now);
         }
-        let halted: Vec<_> = heartbeat.halted.iter().map(halted_replica).collect();
-        let halted_changed = node.halted != halted;
-        node.halted = halted;
+        let halted_changed = node.halted != heartbeat.halted;
+        node.halted.clone_from(&heartbeat.halted);
         node.damage.clone_from(&heartbeat.damage);
         self.node_changes += u64::from(node.stats.disk != disk_before);
         node.peers.clone_from(&heartbeat.peers);
@@ -350,8 +286,15 @@ impl View {
     }
 
     /// The replicas that have stopped on a node.
-    pub fn halted(&self, node_id: NodeId) -> &[HaltedReplica] {
+    pub fn halted(&self, node_id: NodeId) -> &[wire::HaltedReplica] {
         self.nodes.get(&node_id).map_or(&[], |node| &node.halted)
+    }
+
+    /// The same as sentences.
+    pub fn halted_texts(&self, node_id: NodeId) -> impl Iterator<Item = String> {
+        self.halted(node_id).iter().map(|wire::HaltedReplica { range_id, replica_id, reason }| {
+            format!("its replica {replica_id} of range {range_id} has stopped: {reason}")
+        })
     }
 
     /// What a node last reported about damage, as sentences.
@@ -444,17 +387,14 @@ impl View {
             .is_some_and(|node| node.session.is_some() && node.full_report_received)
     }
 
-    /// The number of ranges in a span with a replica on the node, in the stored or in a newer reported descriptor.
-    pub fn count_replicas_on(&self, state: &State, span: &Span, node_id: NodeId) -> usize {
+    /// The number of ranges with a replica on the node, in the stored or in a newer reported descriptor.
+    pub fn count_replicas_on(&self, state: &State, node_id: NodeId) -> usize {
         let has_replica = |range: &RangeDescriptor| range.replica_on(node_id).is_some();
-        let stored = state.ranges_overlapping(span);
-        let on_node = stored.filter(|stored| {
+        let on_node = state.ranges().filter(|stored| {
             let reported = self.range(stored.range_id).map(|reported| &reported.descriptor);
-            match reported.filter(|reported| reported.epoch.newer_than(stored.epoch)) {
-                // The stored descriptor is updated soon; the replica is gone once neither has it.
-                Some(reported) => has_replica(reported) || has_replica(stored),
-                None => has_replica(stored),
-            }
+            // The stored descriptor is updated soon; the replica is gone once neither has it.
+            has_replica(stored)
+                || reported.is_some_and(|it| it.epoch.newer_than(stored.epoch) && has_replica(it))
         });
         on_node.count()
     }
@@ -493,14 +433,6 @@ impl View {
     }
 }
 
-fn halted_replica(halted: &wire::HaltedReplica) -> HaltedReplica {
-    HaltedReplica {
-        range_id: RangeId(halted.range_id),
-        replica_id: ReplicaId(halted.replica_id),
-        why: halted.reason.clone(),
-    }
-}
-
 fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<ReportedRange, Malformed> {
     let ids = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
     let range = report.range.as_ref().ok_or(Malformed("range report without a range"))?;
@@ -523,11 +455,8 @@ fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<Reporte
             left_range_id: RangeId(intent.left_range_id),
             left_version: intent.left_version,
         }),
-        reported_at: MonotonicTime::default(),
-        frozen_since: None,
-        usage: Usage::default(),
         last_leader: Some(node_id),
-        leader_since: None,
+        ..ReportedRange::default()
     })
 }
 

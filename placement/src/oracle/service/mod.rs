@@ -33,27 +33,6 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause before the next comparison if too few members answered.
 const COMPARE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// No timestamps were allocated. The request can always be repeated, also on another member.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TimestampError {
-    #[error("this placement member is not the leader")]
-    NotLeader { address: Option<String> },
-    #[error("the quorum did not answer in time")]
-    Timeout,
-    #[error("this placement member has stopped")]
-    Stopped,
-}
-
-impl From<LeadershipError> for TimestampError {
-    fn from(error: LeadershipError) -> Self {
-        match error {
-            LeadershipError::NotLeader { address } => Self::NotLeader { address },
-            LeadershipError::Timeout => Self::Timeout,
-            LeadershipError::Stopped => Self::Stopped,
-        }
-    }
-}
-
 /// The state of the oracle in the present term.
 #[derive(Default)]
 struct OracleState {
@@ -140,13 +119,9 @@ impl TimestampService {
         &self,
         count: u32,
         deadline: Instant,
-    ) -> Result<(Timestamp, u32), TimestampError> {
-        self.batch_after(self.confirm(deadline).await?, count, deadline).await
-    }
-
-    /// The first step of [`Self::batch`].
-    pub(crate) async fn confirm(&self, deadline: Instant) -> Result<Term, TimestampError> {
-        Ok(self.consensus.confirm_for_timestamps(deadline).await?)
+    ) -> Result<(Timestamp, u32), LeadershipError> {
+        let term = self.consensus.confirm_for_timestamps(deadline).await?;
+        self.batch_after(term, count, deadline).await
     }
 
     /// The second step of [`Self::batch`]. A round or the lease has confirmed `term` after the caller's request.
@@ -155,19 +130,19 @@ impl TimestampService {
         term: Term,
         count: u32,
         deadline: Instant,
-    ) -> Result<(Timestamp, u32), TimestampError> {
+    ) -> Result<(Timestamp, u32), LeadershipError> {
         let (count, mut confirmed) = (count.clamp(1, BATCH_MAX), Some(term));
         loop {
             let term = match confirmed.take() {
                 Some(term) => term,
-                None => self.confirm(deadline).await?,
+                None => self.consensus.confirm_for_timestamps(deadline).await?,
             };
             self.wait_for_comparison(deadline).await?;
             let mut extended = self.extended.subscribe();
             match self.attempt(term, count) {
                 Attempt::Allocated(first) => return Ok((first, count)),
                 Attempt::LaterTerm => continue,
-                Attempt::Halted => return Err(TimestampError::Stopped),
+                Attempt::Halted => return Err(LeadershipError::Stopped),
                 Attempt::TooEarly(_) if Instant::now() >= deadline => {
                     return Err(self.deadline_error());
                 }
@@ -180,7 +155,7 @@ impl TimestampService {
             }
             match tokio::time::timeout_at(deadline, extended.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(TimestampError::Stopped),
+                Ok(Err(_)) => return Err(LeadershipError::Stopped),
                 Err(_) => return Err(self.deadline_error()),
             }
             // The confirmation is still valid, because it followed the call. If the extension failed, leadership may be
@@ -197,7 +172,7 @@ impl TimestampService {
         &self,
         timestamp: Timestamp,
         deadline: Instant,
-    ) -> Result<(), TimestampError> {
+    ) -> Result<(), LeadershipError> {
         while self.batch(1, deadline).await?.0 <= timestamp {
             if let Some((_, oracle)) = &mut self.current.lock().oracle {
                 oracle.skip_to(timestamp, self.clock.now());
@@ -215,24 +190,24 @@ impl TimestampService {
     }
 
     /// Waits for the first comparison: until then this member's clock may be wrong.
-    async fn wait_for_comparison(&self, deadline: Instant) -> Result<(), TimestampError> {
+    async fn wait_for_comparison(&self, deadline: Instant) -> Result<(), LeadershipError> {
         if *self.compared.borrow() {
             return Ok(());
         }
         let mut compared = self.compared.subscribe();
         match tokio::time::timeout_at(deadline, compared.wait_for(|compared| *compared)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(TimestampError::Stopped),
+            Ok(Err(_)) => Err(LeadershipError::Stopped),
             Err(_) => Err(self.deadline_error()),
         }
     }
 
     /// The error after a deadline has passed.
-    fn deadline_error(&self) -> TimestampError {
+    fn deadline_error(&self) -> LeadershipError {
         if self.tasks.cancel.is_cancelled() {
-            TimestampError::Stopped
+            LeadershipError::Stopped
         } else {
-            TimestampError::Timeout
+            LeadershipError::Timeout
         }
     }
 

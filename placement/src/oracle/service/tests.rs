@@ -1,6 +1,7 @@
 //! The timestamp service on whole quorums.
 
-use super::{TimestampError, TimestampService};
+use super::TimestampService;
+use crate::consensus::LeadershipError;
 use crate::consensus::tests::harness::{Quorum, soon, until};
 use crate::state::State;
 use rangedb_host::SystemClock;
@@ -171,7 +172,7 @@ async fn without_a_quorum_no_timestamps_are_handed_out_and_nothing_hangs() {
     until("the lease ends", || consensus.leased_term().is_none().then_some(())).await;
     let deadline = Instant::now() + Duration::from_millis(300);
     let error = service.batch(1, deadline).await.unwrap_err();
-    assert!(matches!(error, TimestampError::Timeout | TimestampError::NotLeader { .. }));
+    assert!(matches!(error, LeadershipError::Timeout | LeadershipError::NotLeader));
     service.shutdown().await;
     drop(service);
     quorum.shutdown().await;

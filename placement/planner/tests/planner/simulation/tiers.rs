@@ -122,7 +122,7 @@ fn repair_comes_before_the_tier_and_a_new_leader_of_placement_moves_nothing() {
             );
         }
         let explanation = world.plan().1;
-        assert_eq!((explanation.misplaced().ranges, explanation.misplaced().blocked), (10, 10));
+        assert_eq!((explanation.misplaced.ranges, explanation.misplaced.blocked), (10, 10));
         assert!(explanation.pending()[0].contains("no further cold node"), "{explanation:?}");
         world.ranges.iter_mut().for_each(|range| range.tier = None);
         let copies = world.copies;
