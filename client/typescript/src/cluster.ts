@@ -46,16 +46,16 @@ export class Cluster implements Probes {
 
   /**
    * Sends a request that only the expected cluster accepts. Throws a `FailedAnswer` if another one answers, or if the
-   * client has meanwhile chosen another gateway.
+   * client has meanwhile chosen another gateway. A comparison of the gateways takes at most `compareMs`.
    */
-  async fetch(gateway: string, path: string, init: Init, timeoutMs: number): Promise<Response> {
+  async fetch(gateway: string, path: string, init: Init, compareMs: number): Promise<Response> {
     const [began, chosen] = [now(), this.#choice.current];
     const response = await this.#send(gateway + path, init, this.#expected);
     const found = refusingCluster(response);
     if (!found) return response;
     await response.text();
     if (found !== this.#expected) {
-      this.#comparing ??= this.#compare(gateway, found, Math.min(now() - began + this.#waitMs, timeoutMs / 2)).finally(
+      this.#comparing ??= this.#compare(gateway, found, Math.min(now() - began + this.#waitMs, compareMs)).finally(
         () => {
           this.#comparing = undefined;
         },

@@ -1,4 +1,5 @@
 // Requests to the gateways of a cluster, with failover, retries and the token of a login.
+// Only this file divides the time of a call: a gateway that hangs applies no budget, and must leave time for another one.
 // Invariant: if an attempt of a write may have been applied, the call ends with an answer or with the result of its
 // `ifUnknown`.
 
@@ -226,7 +227,7 @@ export class Gateways {
     try {
       // A redirect could turn a write into a GET that succeeds.
       const init = { ...request, signal: controller.signal, redirect: "manual", cache: "no-store" } as const;
-      response = await this.#cluster.fetch(gateway, call.path, init, timeoutMs);
+      response = await this.#cluster.fetch(gateway, call.path, init, timeoutMs / 2);
       if (response.status === 200) return { result: await call.read(response, gateway) };
       const failure = await failureOfResponse(response, gateway);
       const isAbsent = response.status === 404 && failure.error.code === "condition_failed";

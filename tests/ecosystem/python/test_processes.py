@@ -87,10 +87,7 @@ def test_watches_and_locks_stay_with_the_parent(run):
             assert not lock.held
             refused(lambda: lock.put(P, "child"), "lock")
             lock.release()
-            try:
-                assert db.try_lock(P) is None
-            except RangeDBError as error:
-                assert "grpcio 1.81" in str(error)
+            assert db.try_lock(P) is None
         in_child(work)
         lock.put(P + "watched", "parent")
         assert next(changes).value == b"parent"

@@ -25,7 +25,14 @@ LOCAL = {"close", "save", "resume", "elect"}
 
 def freeze(gateway):
     gateway.signal(signal.SIGSTOP)
-    wait_until("the stop", lambda: "(stopped)" in Path(f"/proc/{gateway.process.pid}/status").read_text(), LIMIT)
+    threads = Path(f"/proc/{gateway.process.pid}/task")
+
+    def has_stopped():
+        # Each thread stops by itself, and may end instead.
+        with contextlib.suppress(OSError):
+            return all("(stopped)" in it.read_text() for it in threads.glob("*/status"))
+
+    wait_until("the stop", has_stopped, LIMIT)
 
 
 def in_thread(call, *arguments):

@@ -3,8 +3,6 @@
 Invariant: a task gets `CancelledError` only if it was cancelled itself, and then it always gets it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
@@ -116,15 +114,7 @@ class AsyncioStream:
 class AsyncioEvent:
     def __init__(self) -> None:
         self._event = asyncio.Event()
-
-    def set(self) -> None:
-        self._event.set()
-
-    def clear(self) -> None:
-        self._event.clear()
-
-    def is_set(self) -> bool:
-        return self._event.is_set()
+        self.set, self.is_set = self._event.set, self._event.is_set
 
     async def wait(self, seconds: float | None) -> bool:
         if not self.is_set():

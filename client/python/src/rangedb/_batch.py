@@ -3,8 +3,6 @@
 A batch is a transaction, because the call `Conditional` cannot be repeated safely after a lost response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, cast
 

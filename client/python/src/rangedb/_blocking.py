@@ -3,12 +3,11 @@
 Invariant: no coroutine of this runtime suspends, so one `send` runs it to its end.
 """
 
-from __future__ import annotations
-
+import inspect
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, cast
+from typing import Any, Concatenate, cast
 
 import grpc
 
@@ -34,43 +33,50 @@ def block_on(work: Work[Result]) -> Result:
     raise error
 
 
+def adapted[**Arguments, Inner, Outer](
+    method: Callable[Concatenate[Any, Arguments], Inner], convert: Callable[[Inner], Outer]
+) -> Callable[Concatenate[Any, Arguments], Outer]:
+    """A method of a blocking class that calls `method` on its `_inner`, with the same parameters and docstring."""
+
+    def call(self: Any, /, *positional: Arguments.args, **named: Arguments.kwargs) -> Outer:
+        return convert(method(self._inner, *positional, **named))
+
+    # Not `functools.wraps`: mocks follow `__wrapped__`, and would take the method for a coroutine function.
+    call.__name__, call.__doc__ = method.__name__, method.__doc__
+    call.__dict__["__signature__"] = inspect.signature(method).replace(return_annotation=inspect.Signature.empty)
+    return call
+
+
+def blocking[**Arguments, Outer](
+    method: Callable[Concatenate[Any, Arguments], Work[Outer]],
+) -> Callable[Concatenate[Any, Arguments], Outer]:
+    return adapted(method, block_on)
+
+
+def delegated[**Arguments, Outer](
+    method: Callable[Concatenate[Any, Arguments], Outer],
+) -> Callable[Concatenate[Any, Arguments], Outer]:
+    return adapted(method, lambda result: result)
+
+
 class BlockingStream:
     def __init__(self, call: Any, usage: Usage) -> None:
         self._call, self._usage = call, usage
         self._interrupted = False
-        running = object()
-
-        def end() -> None:
-            # A child keeps the record of what was in progress at the fork.
-            if not usage.is_inherited:
-                usage.calls.discard(running)
-
-        self._end = end
-        usage.calls.add(running)
-        # A short range has ended before the application has taken its entries.
-        if not call.add_callback(end):
-            end()
-
-    def __del__(self) -> None:
-        self._end()
 
     async def read(self) -> Any:
         self._usage.check_own()
         if self._interrupted:
             raise cancelled_call()
         try:
-            response = next(self._call, None)
+            return next(self._call, None)
         except grpc.RpcError:
-            self._end()
             raise
         except BaseException:
             # A signal handler has raised. gRPC still waits for this response, and refuses to read another one.
             self._interrupted = True
             self.cancel()
             raise
-        if response is None:
-            self._end()
-        return response
 
     async def metadata(self) -> Iterable[tuple[str, Any]]:
         return self._call.initial_metadata() or ()
@@ -78,13 +84,12 @@ class BlockingStream:
     def cancel(self) -> None:
         if not self._usage.is_inherited:
             self._call.cancel()
-        self._end()
 
 
 class BlockingEvent:
     def __init__(self) -> None:
         self._event = threading.Event()
-        self.set, self.clear, self.is_set = self._event.set, self._event.clear, self._event.is_set
+        self.set, self.is_set = self._event.set, self._event.is_set
 
     async def wait(self, seconds: float | None) -> bool:
         return self._event.wait(None if seconds is None else min(seconds, threading.TIMEOUT_MAX))

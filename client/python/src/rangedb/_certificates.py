@@ -1,7 +1,5 @@
 """The files of `certs_dir`. gRPC accepts any bytes and names no reason when they fail, so they are checked here."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 import re

@@ -5,8 +5,6 @@ also how a new client learns it. Only then are the other gateways asked. Invaria
 cluster that it has accepted; while gateways of two clusters answer, it expects none, so both refuse all its calls.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

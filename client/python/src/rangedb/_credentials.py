@@ -3,8 +3,6 @@
 Invariants: secrets are only sent over TLS; files that cannot be used leave the old credentials in use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Keys, values, spans and times to live, with their limits and conversions."""
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Invariants: a survey takes about two round trips to the gateway in use, whatever
 identity. The first one follows a refusal for the cluster, so there is none with gateways that would execute them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

@@ -4,8 +4,6 @@ Invariant: if an attempt may have been applied, the call ends with a response or
 and no other cluster accepts its further attempts.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import os
@@ -22,6 +20,7 @@ from rangedb import _time as time
 from rangedb._cluster import Cluster, channel_of_cluster, refusing_cluster
 from rangedb._credentials import Credentials, Secrets
 from rangedb._distance import Allowance, Surveys
+from rangedb._limit import attempt_time, preparation_time, time_for_attempts
 from rangedb._login import TokenRenewal
 from rangedb._pipeline import Pipeline
 from rangedb._runtime import Event, Runtime, Stream
@@ -43,15 +42,6 @@ _PAUSE_FIRST = 0.01
 _PAUSE_LONGEST = 0.4
 # Maximum pause that a server can request.
 _RETRY_AFTER_LONGEST = 5.0
-# The share of the remaining time for one attempt if there is more than one gateway. A gateway that hangs then leaves
-# time for another one. A large Commit starts from the beginning after an interrupted attempt, so its share is larger.
-_ATTEMPT_SHARE = 0.5
-_LONG_ATTEMPT_SHARE = 0.75
-# Over long links an attempt may take all but these seconds, in which one at another gateway can still start.
-_FAILOVER_RESERVE = 0.7
-_ATTEMPT_SHORTEST = 0.5
-# No attempt starts in this last part of a call's time: a late response would make a known outcome unknown.
-_LAST_SHARE = 0.2
 # Certificates are read again after this many seconds.
 _REFRESH_INTERVAL = 1.0
 # The seconds for which a channel with replaced credentials stays open, and the maximum number of such channels.
@@ -190,12 +180,10 @@ class Gateways:
         or raises; it also gets the cluster of that attempt. With `cluster`, the call fails at any other one.
         """
         began = time.monotonic()
-        last_attempt = began + timeout - min(timeout * _LAST_SHARE, _ATTEMPT_SHORTEST)
+        last_attempt = began + time_for_attempts(timeout)
         pause, maybe_applied, refused_token = _PAUSE_FIRST, False, ""
         while True:
             gateway = (await self.in_use())[(position := self._current)]
-            calls, running = self.runtime.usage.calls, object()
-            calls.add(running)
             token, is_sent, started = "", False, time.monotonic()
             try:
                 if self._renewal:
@@ -211,12 +199,10 @@ class Gateways:
                 # The error of gRPC if another thread has just closed the channel.
                 self._check_usable()
                 raise
-            finally:
-                calls.discard(running)
             if (found := refusing_cluster(cause)) and cluster not in (None, found):
                 failure = _at_other_cluster(cluster, gateway.address, found)
             elif found and (left := last_attempt - time.monotonic()) > 0:
-                conflict = await self._settle(gateway, found, started, left / 2)
+                conflict = await self._settle(gateway, found, started, preparation_time(left))
                 if conflict is None:
                     continue
                 failure = Failure(conflict, final=True)
@@ -336,11 +322,7 @@ class Gateways:
 
     def _attempt_time(self, deadline: float, long: bool) -> float:
         left = deadline - time.monotonic()
-        if len(self._gateways) == 1:
-            return left
-        share = _LONG_ATTEMPT_SHARE if long else _ATTEMPT_SHARE
-        distant = min(1.5 * self.allowance.seconds, max(left * _LONG_ATTEMPT_SHARE, left - _FAILOVER_RESERVE))
-        return min(left, max(left * share, distant, _ATTEMPT_SHORTEST))
+        return left if len(self._gateways) == 1 else attempt_time(left, long, self.allowance.seconds)
 
     def _check_usable(self) -> None:
         if self.closed:

@@ -1,7 +1,5 @@
 """Holds, which keep a version readable. Reads at a version that is gone raise, so a lost hold needs no signal."""
 
-from __future__ import annotations
-
 import contextlib
 
 from rangedb._gateways import Gateways

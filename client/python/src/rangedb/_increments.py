@@ -1,7 +1,5 @@
 """The increments of a transaction before its commit. A read adds them to the stored values as the servers would."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

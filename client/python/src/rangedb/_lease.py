@@ -4,8 +4,6 @@ Invariant: the token key is written only by an acquisition, so its version is th
 stays so.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

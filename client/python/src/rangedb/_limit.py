@@ -1,6 +1,7 @@
-"""Timeouts. Invariant: at a server that hangs, a call ends at most two seconds after its timeout."""
+"""Timeouts. Invariant: at a server that hangs, a call ends at most two seconds after its timeout.
 
-from __future__ import annotations
+Only this file divides the time of a call: a gateway that hangs applies no budget, and must leave time for another one.
+"""
 
 import math
 
@@ -14,6 +15,17 @@ _STEP_SHORTEST = 0.8
 CLEAN_UP_SHORTEST = 0.4
 # Longer timeouts overflow the timers of gRPC.
 _TIMEOUT_LONGEST = 365 * 86_400.0
+# The share of the remaining time for one attempt if there is more than one gateway. A gateway that hangs then leaves
+# time for another one. A large Commit starts from the beginning after an interrupted attempt, so its share is larger.
+_ATTEMPT_SHARE = 0.5
+_LONG_ATTEMPT_SHARE = 0.75
+# Over long links an attempt may take all but these seconds, in which one at another gateway can still start.
+_FAILOVER_RESERVE = 0.7
+_ATTEMPT_SHORTEST = 0.5
+# No attempt starts in this last part of a call's time: a late response would make a known outcome unknown.
+_LAST_SHARE = 0.2
+# A pipeline's gateway gets less time than the caller, so that its error arrives in time and the outcome is known.
+MARGIN_MS_MAX = 100
 
 
 class Limit:
@@ -33,6 +45,25 @@ class Limit:
     def step(self, shortest: float = _STEP_SHORTEST) -> float:
         """The timeout of a step that begins now."""
         return min(self._step_max, max(self._deadline - time.monotonic(), shortest))
+
+
+def attempt_time(left: float, long: bool, allowance: float) -> float:
+    """The timeout of an attempt at one of several gateways."""
+    share = _LONG_ATTEMPT_SHARE if long else _ATTEMPT_SHARE
+    distant = min(1.5 * allowance, max(left * _LONG_ATTEMPT_SHARE, left - _FAILOVER_RESERVE))
+    return min(left, max(left * share, distant, _ATTEMPT_SHORTEST))
+
+
+def time_for_attempts(timeout: float) -> float:
+    return timeout - min(timeout * _LAST_SHARE, _ATTEMPT_SHORTEST)
+
+
+def preparation_time(left: float) -> float:
+    return left / 2
+
+
+def operation_ms(timeout_ms: int) -> int:
+    return timeout_ms - min(timeout_ms // 10, MARGIN_MS_MAX)
 
 
 def to_timeout(timeout: Duration) -> float:

@@ -4,8 +4,6 @@ Each waiter writes a key, its place, and tries only when the lock is free and no
 missed their turn. Invariant: the line decides only when a caller tries, so exclusion does not depend on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

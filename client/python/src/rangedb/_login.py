@@ -1,7 +1,5 @@
 """Logins with a password. Invariant: concurrent calls share one login, because servers hash passwords slowly."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Errors for calls that would give a wrong result, and warnings for those that only cost time."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import inspect

@@ -3,8 +3,6 @@
 Invariant: calls that change the token never overlap, and only a rollback follows a failed Acquire.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import deque
@@ -17,7 +15,7 @@ from rangedb._data import TRANSACTION_BYTES_MAX
 from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit
 from rangedb._runtime import Event
-from rangedb.errors import Conflict, RangeDBError, Unavailable, classify
+from rangedb.errors import Conflict, RangeDBError, Unavailable, classify, is_too_large
 from rangedb.v1 import transactions_pb2 as wire
 
 # In seconds. Others may take the locks four seconds after the last renewal.
@@ -154,9 +152,8 @@ class KeyLocks:
                 call = gateway.transactions.Acquire(request, timeout=seconds)
                 response: wire.AcquireResponse = await self._gateways.runtime.response(call)
             except grpc.RpcError as error:
-                message = str(classify(error).error)
-                if message.startswith("RESOURCE_EXHAUSTED") and "larger than max" in message:
-                    raise _ValuesTooLarge(message) from error
+                if is_too_large(error):
+                    raise _ValuesTooLarge(str(classify(error).error)) from error
                 raise
             return response
 

@@ -4,8 +4,6 @@ It replaces methods of the generated stub, so retries and failover are those of 
 without a result of its own fails as one that may have been applied, unless the stream was refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from functools import partial
@@ -15,6 +13,7 @@ import grpc
 from grpc import aio
 
 from rangedb._cluster import refusing_cluster
+from rangedb._limit import MARGIN_MS_MAX, operation_ms
 from rangedb._runtime import Runtime
 from rangedb.errors import InvalidArgument, NotAuthenticated, classify
 from rangedb.status_pb2 import Status
@@ -25,8 +24,6 @@ _FIELDS = {"Get": "get", "BatchGet": "batch_get", "Put": "put", "Delete": "delet
 _OPERATIONS_MAX = 256
 _REQUEST_BYTES_MAX = 16 << 10
 _TIMEOUT_MS_MAX = 60_000
-# The gateway gets less time than the caller, so that its error arrives in time and the outcome is known.
-_MARGIN_MS_MAX = 100
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 _Calls = list[tuple[wire.PipelineOperation, "asyncio.Future[Any]"]]
@@ -59,7 +56,7 @@ class Pipeline:
         result = loop.create_future()
         self._open[result] = loop.call_later(timeout_ms / 1000, lambda: _fail(result, _lost("no result in time")))
         result.add_done_callback(lambda _: self._open.pop(result).cancel())
-        timeout_ms -= min(timeout_ms // 10, _MARGIN_MS_MAX)
+        timeout_ms = operation_ms(timeout_ms)
         operation = wire.PipelineOperation(tag=len(self._unsent), timeout_ms=timeout_ms, **{field: request})
         self._unsent.append((operation, result))
         return result
@@ -68,7 +65,7 @@ class Pipeline:
         if self._unsent is calls:
             self._unsent = []
         request = wire.PipelineRequest(operations=[operation for operation, _ in calls])
-        seconds = (max(operation.timeout_ms for operation, _ in calls) + _MARGIN_MS_MAX) / 1000
+        seconds = (max(operation.timeout_ms for operation, _ in calls) + MARGIN_MS_MAX) / 1000
         try:
             stream = self._runtime.stream(self._stub.Pipeline(iter([request]), timeout=seconds))
             while (response := await stream.read()) is not None:

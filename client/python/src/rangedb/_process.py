@@ -3,23 +3,16 @@
 gRPC hangs or crashes where it cannot work, so the clients check first and raise an error that names the remedy.
 """
 
-from __future__ import annotations
-
 import logging
 import os
-import re
 import sys
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Any
 
-import grpc
-
 from rangedb.errors import RangeDBError
 
-# Earlier releases of gRPC do not survive a fork while a call is in progress or a channel of asyncio exists.
-_FORKS_DURING_CALLS_SINCE = (1, 81)
 _SPAWN = "or start the processes with the method `spawn`"
 
 
@@ -31,8 +24,6 @@ class Usage:
         self.is_asyncio = is_asyncio
         self.is_open = True
         self.yields_to_gevent = False
-        # One item for each unary call in progress and each open stream. Adding and removing one is atomic.
-        self.calls: set[object] = set()
 
     @property
     def is_inherited(self) -> bool:
@@ -111,8 +102,7 @@ def keep_inherited() -> None:
 def check_after_fork(is_asyncio: bool) -> None:
     """Raises if this process cannot open a channel because of what it has inherited."""
     usages = [usage for _, usage in _all_channels() if usage.is_inherited]
-    has_asyncio = any(usage.is_asyncio for usage in usages)
-    if has_asyncio and is_asyncio:
+    if is_asyncio and any(usage.is_asyncio for usage in usages):
         raise RangeDBError(
             f"an AsyncClient was used before the process forked, which gRPC does not survive; "
             f"make its first call after the fork, {_SPAWN}"
@@ -120,12 +110,6 @@ def check_after_fork(is_asyncio: bool) -> None:
     forks_are_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "f", "false", "n", "no")
     if forks_are_off and any(usage.is_open for usage in usages):
         raise RangeDBError(f"a client was connected when the process forked; unset GRPC_ENABLE_FORK_SUPPORT, {_SPAWN}")
-    release = tuple(int(number) for number in re.findall(r"\d+", grpc.__version__)[:2])
-    if release < _FORKS_DURING_CALLS_SINCE and (has_asyncio or any(usage.calls for usage in usages)):
-        raise RangeDBError(
-            f"a call, a watch or an AsyncClient was active when the process forked, which grpcio {grpc.__version__} "
-            f"does not survive; install grpcio 1.81 or later, {_SPAWN}"
-        )
     # No error, because a child that ends with `os._exit` may work.
     if any(usage.is_open and usage.yields_to_gevent for usage in usages):
         logging.getLogger("rangedb").warning(

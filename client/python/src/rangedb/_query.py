@@ -3,8 +3,6 @@
 Invariants: a parameter never becomes a part of the text; no integer is rounded in either direction.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections import deque
@@ -15,7 +13,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from rangedb._blocking import block_on
+from rangedb._blocking import block_on, blocking
 from rangedb._gateways import Gateway, Gateways
 from rangedb._misuse import OMITTED, OnePass, OneReader
 from rangedb._range import fix_version
@@ -142,8 +140,8 @@ class _Reader:
         return rows
 
 
-class _Rows:
-    """What `Rows` and `AsyncRows` share."""
+class AsyncRows(AsyncIterator[dict[str, Any]]):
+    """`Rows` for `async with` and `async for`. After the cancellation of a task that waits for a row, it raises."""
 
     def __init__(self, gateways: Gateways, timeout: float, request: _Request) -> None:
         self._gateways, self._timeout = gateways, timeout
@@ -175,11 +173,6 @@ class _Rows:
         self._ready.extend(rows)
         self._pass.has_items |= bool(rows)
 
-    async def _enter(self) -> None:
-        if self._is_closed:
-            raise RangeDBError("this query is closed; call query_stream again for each `with`")
-        await self._begin()
-
     async def _fetch(self) -> bool:
         """Waits for rows. False at the end."""
         await self._begin()
@@ -203,41 +196,6 @@ class _Rows:
         self._ready.clear()
         self._reader.cancel()
 
-
-class Rows(_Rows, Iterator[dict[str, Any]]):
-    """The rows of a query, fetched on demand. Leaving its `with` block closes it.
-
-    It is true if the result has any row. A second pass after the last one raises.
-    """
-
-    def __bool__(self) -> bool:
-        return self._pass.has_items or block_on(self._fetch())
-
-    def __iter__(self) -> Iterator[dict[str, Any]]:
-        self._pass.begin()
-        # A plain iterator, which `islice` and the like may ask again after its end.
-        return iter(self.__next__, None)
-
-    def __next__(self) -> dict[str, Any]:
-        if not self._ready and not block_on(self._fetch()):
-            raise StopIteration
-        return self._ready.popleft()
-
-    def close(self) -> None:
-        """Ends the query before its last row."""
-        self._close()
-
-    def __enter__(self) -> Rows:
-        block_on(self._enter())
-        return self
-
-    def __exit__(self, *_exception: object) -> None:
-        self._close()
-
-
-class AsyncRows(_Rows, AsyncIterator[dict[str, Any]]):
-    """`Rows` for `async with` and `async for`. After the cancellation of a task that waits for a row, it raises."""
-
     def __bool__(self) -> bool:
         if not (self._pass.has_items or self._reader.is_complete):
             raise RangeDBError("the rows are not read yet; iterate over them, or write `if await db.query(…)`")
@@ -257,11 +215,50 @@ class AsyncRows(_Rows, AsyncIterator[dict[str, Any]]):
         self._close()
 
     async def __aenter__(self) -> AsyncRows:
-        await self._enter()
+        if self._is_closed:
+            raise RangeDBError("this query is closed; call query_stream again for each `with`")
+        await self._begin()
         return self
 
     async def __aexit__(self, *_exception: object) -> None:
         self._close()
+
+
+class Rows(Iterator[dict[str, Any]]):
+    """The rows of a query, fetched on demand. Leaving its `with` block closes it.
+
+    It is true if the result has any row. A second pass after the last one raises.
+    """
+
+    def __init__(self, rows: AsyncRows) -> None:
+        self._inner = rows
+
+    close = blocking(AsyncRows.aclose)
+
+    @property
+    def summary(self) -> QueryResult:
+        """The result without its rows: `columns` and `version` from the beginning on, the rest after the last row."""
+        return self._inner.summary
+
+    def __bool__(self) -> bool:
+        return self._inner._pass.has_items or block_on(self._inner._fetch())
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        self._inner._pass.begin()
+        # A plain iterator, which `islice` and the like may ask again after its end.
+        return iter(self.__next__, None)
+
+    def __next__(self) -> dict[str, Any]:
+        if not self._inner._ready and not block_on(self._inner._fetch()):
+            raise StopIteration
+        return self._inner._ready.popleft()
+
+    def __enter__(self) -> Rows:
+        block_on(self._inner.__aenter__())
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()
 
 
 def query_request(

@@ -4,8 +4,6 @@ Invariant: all entries have the same read version and are in order, without gaps
 served them.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Generator, Iterator

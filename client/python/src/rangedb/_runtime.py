@@ -5,8 +5,6 @@ The logic exists once, as coroutines that wait only through a `Runtime`. `AsyncC
 (`_blocking.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Protocol, TypeVar
 
@@ -33,8 +31,6 @@ class Stream(Protocol):
 
 class Event(Protocol):
     def set(self) -> None: ...
-
-    def clear(self) -> None: ...
 
     def is_set(self) -> bool: ...
 

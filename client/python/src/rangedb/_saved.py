@@ -5,8 +5,6 @@ state could commit a part of the writes. With increments the CRC has another ini
 refuses the state: it would take them for deletes.
 """
 
-from __future__ import annotations
-
 import zlib
 
 from rangedb._data import Span

@@ -3,8 +3,6 @@
 Warns of one that reads the key that a lock renews, which only delays it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextvars import ContextVar

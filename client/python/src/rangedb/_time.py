@@ -1,7 +1,5 @@
 """Clocks that keep running while a test of the application freezes those of `time`, as freezegun does."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import Callable

@@ -4,12 +4,9 @@ Invariant: every change is returned once, in the order of versions, even if seve
 is returned only after all changes of its transaction have arrived.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator
-from types import TracebackType
 from typing import Any, Literal, NamedTuple, Optional
 
 import grpc
@@ -81,9 +78,7 @@ class Watch(Iterator[Change]):
         self._watch._check_open()
         return self
 
-    def __exit__(
-        self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
-    ) -> None:
+    def __exit__(self, *_exception: object) -> None:
         self.close()
 
     def close(self) -> None:

@@ -3,8 +3,6 @@
 `docs/internals/life-of-a-write.md` describes how a retried write is applied only once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import math

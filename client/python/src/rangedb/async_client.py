@@ -1,7 +1,5 @@
 """The client for asyncio, which also does the work of `Client`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -93,7 +91,7 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connections. Calls in progress in other tasks fail, and locks are no longer renewed."""
+        """Closes the connections. Calls in progress in other threads or tasks fail, and locks are no longer renewed."""
         self._leases.end_all()
         try:
             await self._gateways.runtime.drain()
@@ -109,7 +107,12 @@ class AsyncClient:
         follower: bool = False,
         timeout: Duration | None = None,
     ) -> bytes | None:
-        """Returns the value of a key, or `None`: the latest, the one `at` a version, or one up to `max_age` s old."""
+        """Returns the value of a key, or `None`. Linearizable: includes all writes acknowledged before the call.
+
+        With `at` it returns the value at this version. With `max_age` any replica may answer, with a state that is at
+        most this many seconds old and includes the writes of this client. With `follower` the read is
+        linearizable, but a follower serves it. All reads take one of these three.
+        """
         entry = await self.get_entry(key, at=at, max_age=max_age, follower=follower, timeout=timeout)
         return entry and entry.value
 
@@ -122,7 +125,7 @@ class AsyncClient:
         follower: bool = False,
         timeout: Duration | None = None,
     ) -> Entry | None:
-        """Like `get`, with the version and the remaining time to live."""
+        """Like `get`, but also returns the version, which conditional writes need, and the remaining time to live."""
         request = wire.GetRequest(key=to_key(key), context=self._read_context(at, max_age, follower))
         response: wire.GetResponse = await self._gateways.unary(
             lambda it: it.key_value.Get, request, self._seconds(timeout)
@@ -173,7 +176,14 @@ class AsyncClient:
         follower: bool = False,
         timeout: Duration | None = None,
     ) -> AsyncEntries:
-        """For `await` or `async for`: the entries from `start` to `end` (exclusive), or with `prefix`."""
+        """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`, at one version.
+
+        The iterator fetches them page by page, each within `timeout`, and has the `version` of the read. With `after`,
+        such as the last key of a page, only those of the keys are read that follow it in the order of the read. A
+        `start` without an `end` must be named.
+
+        With asyncio, the result is for `await` or `async for`.
+        """
         context = self._read_context(at, max_age, follower)
         span = span_to_read(start, end, prefix)
         return read_range(self._gateways, self._seconds(timeout), span, limit, reverse, keys_only, context, after)
@@ -207,7 +217,14 @@ class AsyncClient:
         latest: bool = False,
         timeout: Duration | None = None,
     ) -> QueryResult:
-        """Runs SQL over the JSON values of a prefix, and returns all rows. See `Client.query`."""
+        """Runs a SELECT, EXPLAIN or DESCRIBE over the JSON values of a prefix, at one version, and returns all rows.
+
+        Text of users belongs into `parameters`, which are `$1`, `$2` and so on: strings, bytes, numbers, booleans,
+        `None`, and for `IN ($1)` lists. `at` and `max_age` work as in `get`. `no_index` scans every range. `timeout`
+        replaces that of the client, and applies to the whole result. `cursor` asks for one page of LIMIT rows: it is
+        `None` or `""` for the first page, and then the `cursor` of the previous result. With `latest` it continues in
+        the latest data and never expires, but rows may be missed or repeated.
+        """
         request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor, latest)
         return await run_query(self._gateways, self._seconds(timeout), request)
 
@@ -224,7 +241,13 @@ class AsyncClient:
         latest: bool = False,
         timeout: Duration | None = None,
     ) -> AsyncRows:
-        """For `async with` and `async for`: the rows of a query. See `Client.query_stream`."""
+        """Like `query`, for results of any size: the iterator fetches the rows as they are consumed.
+
+        `timeout` applies to each part of the result. After a long pause or the failure of a gateway, the query runs
+        again at its version, and continues after the rows so far.
+
+        With asyncio, the result is for `async with` and `async for`.
+        """
         request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor, latest)
         return AsyncRows(self._gateways, self._seconds(timeout), request)
 
@@ -241,7 +264,15 @@ class AsyncClient:
         kinds: Iterable[ChangeKind] = (),
         timeout: Duration | None = None,
     ) -> AsyncWatch:
-        """For `async with` and `async for`: the changes after the begin of the watch, or above `after_version`."""
+        """Returns an iterator over the changes of all keys with `prefix`, or from `start` to `end` (exclusive).
+
+        It has every change that is committed after this call, or above `after_version`. If those changes are no longer
+        kept, the call raises `VersionTooOld`. With `previous` each change also has the entry that it replaced.
+        `key` selects one key instead of a range, and `kinds` some kinds of changes. `timeout` limits the beginning of
+        the watch; `Watch.poll` limits the wait for a change.
+
+        With asyncio, the result is for `async with` and `async for`, and the watch begins there.
+        """
         has_bounds = start or end or (prefix is not None and prefix is not OMITTED)
         if key is None and not has_bounds:
             raise InvalidArgument("the key is None; for all keys, omit it", "key")
@@ -262,7 +293,13 @@ class AsyncClient:
         if_version: int | None = ANY_VERSION,
         timeout: Duration | None = None,
     ) -> int:
-        """Writes a key that expires after `ttl` seconds, and returns the version. May raise `ConditionFailed`."""
+        """Writes a key and returns the version of the write.
+
+        The key expires after `ttl` seconds. Without `ttl` it does not expire, even if it had a time to live before,
+        unless its key space has a default. With `if_absent` the key must not exist; with `if_version` it must have this
+        version. Otherwise the call raises `ConditionFailed`. `if_version=None` is refused unless `if_absent` is set;
+        `ANY_VERSION` is no condition.
+        """
         condition = _condition(if_absent, if_version)
         request = wire.PutRequest(key=to_key(key), value=to_value(value), condition=condition, ttl_ms=to_ttl_ms(ttl))
         return await self._write(request, lambda it: it.key_value.Put, timeout)
@@ -270,20 +307,24 @@ class AsyncClient:
     async def set_ttl(
         self, key: Data, ttl: Duration | None, *, if_version: int | None = ANY_VERSION, timeout: Duration | None = None
     ) -> int:
-        """Lets an existing key expire `ttl` seconds from now, or never, and returns the version of this write."""
+        """Lets an existing key expire `ttl` seconds from now, or never if `ttl` is `None`, and returns the version of
+        this write. The value stays as it is. Raises `ConditionFailed` if the key does not exist."""
         condition = _condition(False, if_version)
         request = wire.PutRequest(key=to_key(key), keep_value=True, condition=condition, ttl_ms=to_ttl_ms(ttl))
         return await self._write(request, lambda it: it.key_value.Put, timeout)
 
     async def delete(self, key: Data, *, if_version: int | None = ANY_VERSION, timeout: Duration | None = None) -> int:
-        """Deletes a key, if it exists, and returns the version of the write."""
+        """Deletes a key, if it exists, and returns the version of the write. `if_version` works as in `put`."""
         request = wire.DeleteRequest(key=to_key(key), condition=_condition(False, if_version))
         return await self._write(request, lambda it: it.key_value.Delete, timeout)
 
     async def delete_range(
         self, start: Data = b"", end: Data = b"", *, prefix: Data | None = None, timeout: Duration | None = None
     ) -> int:
-        """Deletes all keys of a range at one version, and returns it. See `Client.delete_range`."""
+        """Deletes all keys from `start` to `end` (exclusive), or with `prefix`, at one version, and returns it.
+
+        No bound may be empty, so that a variable without a value does not delete everything.
+        """
         span = to_span(start, end, prefix)
         if not (prefix or (start and end)):
             raise InvalidArgument("give a prefix, or a start and an end; none of them may be empty", "prefix")
@@ -293,7 +334,11 @@ class AsyncClient:
     async def increment(
         self, key: Data, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> int:
-        """Adds to the decimal number in a key, and returns the sum. `ttl` applies if the call creates the key."""
+        """Adds to the decimal number in a key, atomically, and returns the sum. An absent key counts as 0.
+
+        `ttl` applies if this call creates the key; a key that exists keeps its time to live. Raises `NotANumber` for
+        another value, and `Overflow` if the sum does not fit into a signed 64-bit integer.
+        """
         request = wire.IncrementRequest(key=to_key(key), delta=to_delta(by), ttl_ms=to_ttl_ms(ttl))
         return await self._writer.increment(request, Limit.of(self._seconds(timeout)))
 
@@ -305,7 +350,9 @@ class AsyncClient:
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Writes several keys atomically, and returns their version. `None` deletes a key."""
+        """Writes several keys atomically at one version, and returns the version. `None` deletes a key, and an
+        `Increment` adds to it. `ttl` applies to all keys that are put or created. Unless all `conditions` hold, the
+        call raises `ConditionFailed` and writes nothing."""
         isolation: Isolation = "serializable" if conditions else "read_committed"
         return (await self._writer.transact(write_all(writes, ttl, conditions), isolation, timeout))[1]
 
@@ -320,7 +367,10 @@ class AsyncClient:
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> ConditionalResult:
-        """Applies the batch `then` if all conditions hold, or else the batch `otherwise`."""
+        """Applies the batch `then` if all conditions hold, or else the batch `otherwise`. Both may be empty.
+
+        The `entries` of the result are those of the keys `reads`, or else `otherwise_reads`, before the writes.
+        """
         run = write_either(conditions, Branch(then, ttl, reads), Branch(otherwise or {}, ttl, otherwise_reads))
         (succeeded, entries), version = await self._writer.transact(run, "serializable", timeout)
         result = ConditionalResult(succeeded, version)
@@ -347,7 +397,11 @@ class AsyncClient:
     async def begin(
         self, *, isolation: Isolation = "serializable", timeout: Duration | None = None
     ) -> AsyncTransaction:
-        """Begins a transaction for `commit`. See `Client.begin`."""
+        """Begins a transaction for `commit`. It lives for `timeout` seconds, at least 60 and at most 600.
+
+        None of its calls takes longer than a given `timeout`. To roll it back, drop it: servers keep nothing before
+        the commit.
+        """
         return await self._writer.begin(isolation, timeout)
 
     async def commit(self, transaction: AsyncTransaction, *, timeout: Duration | None = None) -> int:
@@ -360,7 +414,7 @@ class AsyncClient:
         return _saved.save(transaction)
 
     def resume(self, saved: bytes, *, timeout: Duration | None = None) -> AsyncTransaction:
-        """Continues a saved transaction. See `Client.resume`."""
+        """Continues a saved transaction, within its lifetime. Resume it once: copies can commit separately."""
         return _saved.resume(self._gateways, self._seconds(timeout), saved)
 
     async def channel(self, *, timeout: Duration | None = None) -> aio.Channel:
@@ -384,9 +438,17 @@ class AsyncClient:
     def lock(
         self, name: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Duration | None = None, value: Data = b""
     ) -> Acquisition[AsyncLock]:
-        """For `async with` or `await`: waits until it holds the lock with this name. See `Client.lock`.
+        """Waits until it holds the lock with this name, and returns it. Use the result in a `with` statement.
 
-        A task renews the lock, so code that blocks the event loop for most of `ttl` loses it.
+        The client renews the lock until it is released. If this process dies or hangs, or if the result is dropped and
+        the calling thread has ended, the lock expires after `ttl` seconds.
+
+        After `timeout` seconds the call raises `LockTimeout`. `value` describes the holder
+        to others. A lock is not re-entrant, and waiting callers get it in any order. Its keys begin with
+        `NAME/.lock/`: queries and counts skip them, while ranges and watches show them.
+
+        With asyncio, the result is for `async with` or `await`. A task renews the lock, so code that blocks the event
+        loop for most of `ttl` loses it.
         """
         return Acquisition(AsyncLock._acquire(Lease(self._leases, name, ttl, value), timeout))
 
@@ -402,7 +464,8 @@ class AsyncClient:
         return AsyncElection(self._leases, name)
 
     async def commit_status(self, unknown: OutcomeUnknown, *, timeout: Duration | None = None) -> int | None:
-        """Returns the version of a write after `OutcomeUnknown`, or `None` if it was not applied and never will be."""
+        """Returns the final outcome of a write after `OutcomeUnknown`: its version, or `None` if it was not applied and
+        never will be. A `delete_range` that was not applied is applied by this call."""
         return await self._writer.commit_status(unknown, self._seconds(timeout))
 
     def _create_runtime(self) -> Runtime:

@@ -1,7 +1,5 @@
 """Elections: a lock whose holder is the leader, and publishes a value."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Generator
 from typing import NamedTuple
 

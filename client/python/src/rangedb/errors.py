@@ -3,8 +3,6 @@
 `proto/rangedb/v1/errors.proto` describes the error details that servers send.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple, Optional, cast
 
@@ -201,6 +199,15 @@ _LOST = (
     grpc.StatusCode.INTERNAL,
     grpc.StatusCode.UNKNOWN,
 )
+# The kinds of details that have only a message, and that a retry would meet again.
+_FINAL_KINDS: dict[str | None, type[RangeDBError]] = {
+    "storage_full": StorageFull,
+    "keyspace_full": KeyspaceFull,
+    "read_only": ReadOnly,
+    "not_implemented": NotSupported,
+    **dict.fromkeys(("system_key_refused", "permission_denied"), PermissionDenied),
+    **dict.fromkeys(("write_conflict", "transaction_aborted", "transaction_expired", "deadlock"), Conflict),
+}
 # Start of the gRPC message for failed connections. If a later version of gRPC changes the text, such writes are treated
 # as possibly applied, which is slower but equally safe.
 _NO_CONNECTION = "failed to connect to all addresses"
@@ -235,6 +242,15 @@ def classify(failed: grpc.RpcError) -> Failure:
     return Failure(_error_of_code(code, message), final=True)
 
 
+def is_too_large(failed: grpc.RpcError) -> bool:
+    """Whether a response exceeds the limit of the gateway, or that of gRPC, which says so only in its message."""
+    call = cast(grpc.Call, failed)
+    if call.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED:
+        return False
+    detail = _detail_of(call)
+    return "larger than max" in (call.details() or "") if detail is None else detail.WhichOneof("kind") is None
+
+
 def _detail_of(call: grpc.Call) -> Optional[wire.ErrorDetail]:
     for key, value in call.trailing_metadata() or ():
         if key == "grpc-status-details-bin":
@@ -247,6 +263,8 @@ def _detail_of(call: grpc.Call) -> Optional[wire.ErrorDetail]:
 
 def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: str) -> Failure:
     kind = detail.WhichOneof("kind")
+    if kind in _FINAL_KINDS:
+        return Failure(_FINAL_KINDS[kind](message), final=True)
     if kind == "invalid_request":
         return Failure(InvalidArgument(message, detail.invalid_request.field), final=True)
     if kind == "condition_failed":
@@ -264,25 +282,13 @@ def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: s
     if kind == "not_authenticated":
         expired = detail.not_authenticated.reason == wire.NotAuthenticated.REASON_EXPIRED
         return Failure(NotAuthenticated(message, expired), final=True)
-    if kind == "storage_full":
-        return Failure(StorageFull(message), final=True)
-    if kind == "keyspace_full":
-        return Failure(KeyspaceFull(message), final=True)
-    if kind == "read_only":
-        return Failure(ReadOnly(message), final=True)
     if kind == "version_too_old":
         return Failure(VersionTooOld(message, detail.version_too_old.oldest_version), final=True)
     if kind == "key_locked":
         return Failure(Conflict(message))
-    if kind in ("write_conflict", "transaction_aborted", "transaction_expired", "deadlock"):
-        return Failure(Conflict(message), final=True)
     if kind == "transaction_committed":
         # Committed by an earlier attempt of this call, so the version must be requested.
         return Failure(Conflict(message), final=True, maybe_applied=True)
-    if kind in ("system_key_refused", "permission_denied"):
-        return Failure(PermissionDenied(message), final=True)
-    if kind == "not_implemented":
-        return Failure(NotSupported(message), final=True)
     if kind == "outcome_unknown" or detail.retry == wire.RETRY_ADVICE_OUTCOME_UNKNOWN:
         # The message is advice for callers without a client.
         return Failure(Unavailable("the cluster did not confirm the call in time"), maybe_applied=True)

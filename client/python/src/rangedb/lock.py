@@ -4,14 +4,12 @@ Invariant: every guarded transaction has the token key among its reads, so it ca
 acquisition.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Self
 
 from rangedb._batch import Condition, write_all
-from rangedb._blocking import block_on
+from rangedb._blocking import block_on, blocking
 from rangedb._data import Data, Duration, in_seconds, to_key, to_value
 from rangedb._lease import Lease
 from rangedb._misuse import OneUse
@@ -19,9 +17,6 @@ from rangedb._runtime import Result, Work
 from rangedb._writer import Function, call_function
 from rangedb.errors import LockLost, RangeDBError
 from rangedb.transaction import AsyncTransaction, Transaction, _from_plain
-
-Held = TypeVar("Held", bound="AsyncLock")
-BlockingHeld = TypeVar("BlockingHeld", bound="Lock")
 
 
 class _State:
@@ -45,61 +40,6 @@ class _State:
         return f"<{type(self).__name__} {self.name!r} token={self.token} held={self.held}>"
 
 
-class Lock(_State):
-    """A lock that was acquired, and is renewed until it is released. Thread-safe.
-
-    Its writes are guarded: they are applied only if no other holder has acquired the lock since, and raise `LockLost`
-    otherwise. The end of a `with` statement releases it, and raises `LockLost` if it was lost before.
-
-    The object stands for one acquisition, so a second `with` raises. If it is dropped, the lock is renewed until the
-    thread that took it ends, with a warning.
-    """
-
-    def __init__(self, lock: AsyncLock) -> None:
-        self._lock, self._lease = lock, lock._lease
-
-    def __enter__(self: BlockingHeld) -> BlockingHeld:
-        self._lock._enter()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        block_on(self._lock.__aexit__(*exception))
-
-    def release(self, *, timeout: Duration | None = None) -> None:
-        """Lets another caller have the lock. If the call fails, the lock expires. A second release does nothing.
-
-        Raises `LockLost` if the lock was lost before: the protected work may have overlapped with another holder's.
-        """
-        block_on(self._lock.release(timeout=timeout))
-
-    def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Waits until the lock is lost or released. Returns `False` if it is still held after `timeout` seconds."""
-        return block_on(self._lock.wait_lost(timeout))
-
-    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
-        """A guarded `Client.put`."""
-        return block_on(self._lock.put(key, value, ttl=ttl, timeout=timeout))
-
-    def delete(self, key: Data, *, timeout: Duration | None = None) -> int:
-        """A guarded `Client.delete`."""
-        return block_on(self._lock.delete(key, timeout=timeout))
-
-    def batch(
-        self,
-        writes: Mapping[Data, Data | None],
-        *,
-        conditions: Sequence[Condition] = (),
-        ttl: Duration | None = None,
-        timeout: Duration | None = None,
-    ) -> int:
-        """A guarded `Client.batch`."""
-        return block_on(self._lock.batch(writes, conditions=conditions, ttl=ttl, timeout=timeout))
-
-    def transact(self, run: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
-        """A guarded `Client.transact`. It is always serializable."""
-        return block_on(self._lock.transact(_from_plain(run), timeout=timeout))
-
-
 class AsyncLock(_State):
     """A `Lock` for asyncio. A release is completed also if its task is cancelled."""
 
@@ -109,7 +49,7 @@ class AsyncLock(_State):
         weakref.finalize(self, lease.drop).atexit = False
 
     @classmethod
-    async def _acquire(cls: type[Held], lease: Lease, timeout: Duration | None) -> Held:
+    async def _acquire(cls, lease: Lease, timeout: Duration | None) -> Self:
         # The object exists first, so that the lease is dropped with it if the caller is interrupted.
         lock = cls(lease)
         await lease.acquire(timeout)
@@ -120,7 +60,7 @@ class AsyncLock(_State):
         if not self.held:
             raise LockLost(self.name)
 
-    async def __aenter__(self: Held) -> Held:
+    async def __aenter__(self) -> Self:
         self._enter()
         return self
 
@@ -133,20 +73,23 @@ class AsyncLock(_State):
                 raise
 
     async def release(self, *, timeout: Duration | None = None) -> None:
-        """See `Lock.release`."""
+        """Lets another caller have the lock. If the call fails, the lock expires. A second release does nothing.
+
+        Raises `LockLost` if the lock was lost before: the protected work may have overlapped with another holder's.
+        """
         await self._lease.release(self._lease.writer.seconds(timeout))
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """See `Lock.wait_lost`."""
+        """Waits until the lock is lost or released. Returns `False` if it is still held after `timeout` seconds."""
         seconds = None if timeout is None else in_seconds(timeout, "timeout")
         return not self.held or await self._lease.ended.wait(seconds)
 
     async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
-        """A guarded `AsyncClient.put`."""
+        """A guarded `Client.put`."""
         return await self.batch({to_key(key): to_value(value)}, ttl=ttl, timeout=timeout)
 
     async def delete(self, key: Data, *, timeout: Duration | None = None) -> int:
-        """A guarded `AsyncClient.delete`."""
+        """A guarded `Client.delete`."""
         return await self.batch({to_key(key): None}, timeout=timeout)
 
     async def batch(
@@ -157,7 +100,7 @@ class AsyncLock(_State):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """A guarded `AsyncClient.batch`."""
+        """A guarded `Client.batch`."""
         return (await self._guarded(write_all(writes, ttl, conditions), timeout))[1]
 
     async def transact(
@@ -180,7 +123,38 @@ class AsyncLock(_State):
         return await lease.writer.transact(guarded, "serializable", timeout)
 
 
-class Acquisition(Coroutine[Any, Any, Held]):
+class Lock(_State):
+    """A lock that was acquired, and is renewed until it is released. Thread-safe.
+
+    Its writes are guarded: they are applied only if no other holder has acquired the lock since, and raise `LockLost`
+    otherwise. The end of a `with` statement releases it, and raises `LockLost` if it was lost before.
+
+    The object stands for one acquisition, so a second `with` raises. If it is dropped, the lock is renewed until the
+    thread that took it ends, with a warning.
+    """
+
+    def __init__(self, lock: AsyncLock) -> None:
+        self._inner, self._lease = lock, lock._lease
+
+    release = blocking(AsyncLock.release)
+    wait_lost = blocking(AsyncLock.wait_lost)
+    put = blocking(AsyncLock.put)
+    delete = blocking(AsyncLock.delete)
+    batch = blocking(AsyncLock.batch)
+
+    def __enter__(self) -> Self:
+        self._inner._enter()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        block_on(self._inner.__aexit__(*exception))
+
+    def transact(self, run: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
+        """A guarded `Client.transact`. It is always serializable."""
+        return block_on(self._inner.transact(_from_plain(run), timeout=timeout))
+
+
+class Acquisition[Held: AsyncLock](Coroutine[Any, Any, Held]):
     """A coroutine that returns a lock. In `async with` it also releases the lock."""
 
     def __init__(self, acquire: Work[Held]) -> None:

@@ -4,14 +4,12 @@ Invariant: Commit sends every key and span whose content the function could obse
 `conflict=False`, or is locked and cannot expire.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections import ChainMap
 from collections.abc import Awaitable, Iterable, Iterator
 from typing import Callable, Literal, Optional
 
-from rangedb._blocking import EscapedStop, block_on
+from rangedb._blocking import EscapedStop, adapted, block_on, blocking, delegated
 from rangedb._data import (
     TRANSACTION_BYTES_MAX,
     Data,
@@ -48,73 +46,6 @@ LEVELS: dict[str, wire.Isolation] = {
 
 # Maximum size of the keys and values in one message of a Commit.
 _MESSAGE_BYTES = 1 << 20
-
-
-class Transaction:
-    """Consistent reads, and writes that are applied atomically.
-
-    `Client.transact` creates the transaction, commits it after the function has returned, and rolls it back if the
-    function raises. Reads include the transaction's own writes, and have its timeout. Not thread-safe.
-
-    The commit does not check a read with `conflict=False`. Use that where an outdated result does no harm.
-    """
-
-    def __init__(self, transaction: AsyncTransaction) -> None:
-        self._transaction = transaction
-
-    def get(self, key: Data, *, conflict: bool = True) -> Optional[bytes]:
-        """Returns the value of a key, or `None`."""
-        return block_on(self._transaction.get(key, conflict=conflict))
-
-    def get_for_update(self, key: Data) -> Optional[bytes]:
-        """In a pessimistic transaction: waits until it has locked a key, and returns its value."""
-        return block_on(self._transaction.get_for_update(key))
-
-    def get_many(self, keys: Iterable[Data], *, conflict: bool = True) -> list[Optional[bytes]]:
-        """Returns the values of up to 10,000 keys in their order, with `None` for an absent one."""
-        return block_on(self._transaction.get_many(keys, conflict=conflict))
-
-    @refuses_lone_start
-    def range(
-        self,
-        start: Data = b"",
-        end: Data = b"",
-        *,
-        prefix: Optional[Data] = OMITTED,
-        after: Optional[Data] = None,
-        limit: Optional[int] = None,
-        reverse: bool = False,
-        keys_only: bool = False,
-        conflict: bool = True,
-    ) -> EntryList:
-        """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`.
-
-        The transaction's own writes have version 0.
-        """
-        entries = self._transaction.range(
-            start, end, prefix=prefix, after=after, limit=limit, reverse=reverse, keys_only=keys_only, conflict=conflict
-        )
-        return block_on(entries._list())
-
-    def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
-        """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
-        self._transaction.put(key, value, ttl=ttl)
-
-    def delete(self, key: Data) -> None:
-        """Deletes a key when the transaction commits."""
-        self._transaction.delete(key)
-
-    def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> None:
-        """Adds to the number that a key has at the commit, by the rules of `Client.increment`.
-
-        Concurrent writes of the key are no conflict, unless the transaction also reads or checks it. A commit that raises
-        `NotANumber` or `Overflow` has written nothing. Not for pessimistic transactions.
-        """
-        self._transaction.increment(key, by, ttl=ttl)
-
-    def check(self, key: Data) -> None:
-        """Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads."""
-        self._transaction.check(key)
 
 
 class AsyncTransaction:
@@ -159,7 +90,7 @@ class AsyncTransaction:
         return with_increment(name, response.value if response.found else None, increment)
 
     async def get_for_update(self, key: Data) -> Optional[bytes]:
-        """See `Transaction.get_for_update`."""
+        """In a pessimistic transaction: waits until it has locked a key, and returns its value."""
         self._check_open()
         if self._locks is None:
             raise InvalidArgument("get_for_update needs transact(function, pessimistic=True)", "pessimistic")
@@ -167,7 +98,7 @@ class AsyncTransaction:
         return self._writes.get(name, await self._locks.lock(name, read=True))
 
     async def get_many(self, keys: Iterable[Data], *, conflict: bool = True) -> list[Optional[bytes]]:
-        """See `Transaction.get_many`."""
+        """Returns the values of up to 10,000 keys in their order, with `None` for an absent one."""
         self._check_open()
         names = to_keys(keys)
         known = ChainMap(self._writes, self._locks.values) if self._locks else self._writes
@@ -182,7 +113,12 @@ class AsyncTransaction:
         self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = OMITTED, after: Optional[Data] = None,
         limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False, conflict: bool = True,
     ) -> AsyncEntries:
-        """For `await` or `async for`. All entries are read at once. See `Transaction.range`."""
+        """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`.
+
+        The transaction's own writes have version 0.
+
+        With asyncio, the result is for `await` or `async for`. All entries are read at once.
+        """
         span = span_to_read(start, end, prefix)
         return _OnePage(lambda: self._read_range(span, after, limit, reverse, keys_only, conflict))
 
@@ -221,14 +157,18 @@ class AsyncTransaction:
         self._write(to_key(key), None, 0)
 
     def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> None:
-        """See `Transaction.increment`."""
+        """Adds to the number that a key has at the commit, by the rules of `Client.increment`.
+
+        Concurrent writes of the key are no conflict, unless the transaction also reads or checks it. A commit that raises
+        `NotANumber` or `Overflow` has written nothing. Not for pessimistic transactions.
+        """
         self._check_open()
         if self._locks:
             raise InvalidArgument("a pessimistic transaction cannot increment; use get_for_update and put", "pessimistic")
         self._increment(to_key(key), to_delta(by), to_ttl_ms(ttl))
 
     def check(self, key: Data) -> None:
-        """See `Transaction.check`."""
+        """Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads."""
         self._check_open()
         self._checks.add(to_key(key))
 
@@ -325,6 +265,28 @@ class AsyncTransaction:
             yield wire.CommitRequest(reads=wire.TransactionReads(keys=[key])), len(key)
 
 
+class Transaction:
+    """Consistent reads, and writes that are applied atomically.
+
+    `Client.transact` creates the transaction, commits it after the function has returned, and rolls it back if the
+    function raises. Reads include the transaction's own writes, and have its timeout. Not thread-safe.
+
+    The commit does not check a read with `conflict=False`. Use that where an outdated result does no harm.
+    """
+
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._inner = transaction
+
+    get = blocking(AsyncTransaction.get)
+    get_for_update = blocking(AsyncTransaction.get_for_update)
+    get_many = blocking(AsyncTransaction.get_many)
+    range = adapted(AsyncTransaction.range, lambda entries: block_on(entries._list()))
+    put = delegated(AsyncTransaction.put)
+    delete = delegated(AsyncTransaction.delete)
+    increment = delegated(AsyncTransaction.increment)
+    check = delegated(AsyncTransaction.check)
+
+
 class _OnePage(AsyncEntries):
     def __init__(self, read: Callable[[], Awaitable[EntryList]]) -> None:
         super().__init__()
@@ -340,7 +302,7 @@ class _OnePage(AsyncEntries):
 def _from_plain(run: Callable[[Transaction], Result]) -> Callable[[AsyncTransaction], Awaitable[Result]]:
     """Adapts the function of a blocking transaction."""
 
-    async def adapted(inner: AsyncTransaction) -> Result:
+    async def call(inner: AsyncTransaction) -> Result:
         transaction = Transaction(inner)
         try:
             result = run(transaction)
@@ -349,7 +311,7 @@ def _from_plain(run: Callable[[Transaction], Result]) -> Callable[[AsyncTransact
         _check_finished(run, result, transaction)
         return result
 
-    return adapted
+    return call
 
 
 def _check_finished(run: object, result: object, transaction: Transaction) -> None:

@@ -110,7 +110,7 @@ impl<'a> Locking<'a> {
             Err(Failure::TooLarge { message }) => {
                 // As after a conflict, a Rollback would name only the first key.
                 let _unlocked = self.unlock_from(1).await;
-                // The code and the words of gRPC's own limit, after which Python clients lock without reading.
+                // After the code of gRPC's own limit, Python clients lock without reading. 0.4.0 also needs its words.
                 let message = format!("the answer is larger than maximum allowed: {message}");
                 return Err(Failure::ChangeRefused { code: Code::ResourceExhausted, message });
             }
