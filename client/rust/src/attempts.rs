@@ -1,6 +1,9 @@
 //! The retry policy of one call: when it is retried, and the error that it ends with.
+//!
+//! Only this file divides the time of a call. A gateway budgets the time that it is given, but one that hangs does not
+//! answer at all, so the client must keep time for another one.
 
-use crate::error::{AttemptError, Error};
+use crate::error::{AttemptError, Breakage, Error};
 use crate::locator::Target;
 use crate::retry_budget::RetryBudget;
 use crate::write_id::WriteId;
@@ -25,12 +28,24 @@ const ATTEMPT_SHORTEST: Duration = Duration::from_millis(500);
 /// A write that had no effect so far is not retried in this last part of its time (at most [`ATTEMPT_SHORTEST`]). If
 /// the response of such an attempt were late, a known outcome would become unknown.
 const UNAPPLIED_SHARE: f64 = 0.2;
+/// The most that a pipeline keeps of an operation's time, so that the gateway's error arrives before the timeout.
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 /// Longer timeouts, such as `Duration::MAX`, would overflow the clock.
 const TIMEOUT_LONGEST: Duration = Duration::from_secs(365 * 86_400);
 
 /// The end of a timeout that begins now.
 pub fn deadline_after(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(TIMEOUT_LONGEST)
+}
+
+/// The time of a preparation, such as the comparison of clusters. The other half is left for the call itself.
+pub fn preparation_time(left: Duration) -> Duration {
+    left / 2
+}
+
+/// The time that a gateway gets for an operation of a pipeline. It keeps no margin of that, unlike of a call's timeout.
+pub fn operation_time(left: Duration) -> Duration {
+    left - (left / 20).min(RESPONSE_MARGIN_MAX)
 }
 
 /// The share of the remaining time that one attempt gets.
@@ -71,8 +86,8 @@ pub struct Attempts {
     has_used_budget: bool,
     backoff: Backoff,
     attempt_began: Instant,
-    /// The last error that was not caused by a lack of time.
-    failed: Option<Error>,
+    /// The last error that was not caused by a lack of time, and how its connection broke.
+    failed: Option<(Error, Option<Breakage>)>,
 }
 
 impl Attempts {
@@ -145,6 +160,11 @@ impl Attempts {
         self.maybe_applied
     }
 
+    /// How the connection broke, if that caused the error of the call.
+    pub fn breakage(&self) -> Option<Breakage> {
+        self.failed.as_ref()?.1
+    }
+
     pub const fn deadline(&self) -> Instant {
         self.deadline
     }
@@ -174,7 +194,7 @@ impl Attempts {
         attempt_error: AttemptError,
         budget: &RetryBudget,
     ) -> Result<(), Error> {
-        let error = match attempt_error {
+        let (error, breakage) = match attempt_error {
             // Final also for writes: before a server refuses a retried write, it checks whether an earlier attempt was
             // applied. Only without access to the key it cannot tell.
             AttemptError::Final(error) => {
@@ -186,10 +206,10 @@ impl Attempts {
                     _ => error,
                 });
             }
-            AttemptError::NotApplied(error) => error,
-            AttemptError::MaybeApplied(message) => {
+            AttemptError::NotApplied(error) => (error, None),
+            AttemptError::MaybeApplied(message, breakage) => {
                 self.maybe_applied = true;
-                Error::Unavailable { message }
+                (Error::Unavailable { message }, breakage)
             }
         };
         let refused_for = match &error {
@@ -200,7 +220,7 @@ impl Attempts {
         };
         // A write that may have been applied needs its retry to find out.
         let needs_budget = self.needs_budget && refused_for.is_some() && !self.maybe_applied;
-        let error = self.last_reason(error);
+        let error = self.last_reason(error, breakage);
         self.pause(refused_for.unwrap_or_default(), &error).await?;
         if needs_budget {
             if !budget.take_retry(self.end()).await {
@@ -237,12 +257,16 @@ impl Attempts {
 
     /// The error to report if there is no further attempt. An attempt that begins in the last part of the time may fail
     /// only because of that; the previous error is then more useful.
-    fn last_reason(&mut self, error: Error) -> Error {
+    fn last_reason(&mut self, error: Error, breakage: Option<Breakage>) -> Error {
         let lacked_time = self.attempt_began + self.allowance / 2 >= self.unapplied_deadline
             && matches!(error, Error::Unavailable { .. });
+        // The alert of TLS is often lost with its connection, so an earlier one explains a connection that only fails.
+        let is_unexplained =
+            breakage == Some(Breakage::Closed) || matches!(error, Error::NoGateway { .. });
+        let is_explained = is_unexplained && self.breakage() == Some(Breakage::RefusedByTls);
         match &self.failed {
-            Some(before) if lacked_time || before.explains(&error) => before.clone(),
-            _ => self.failed.insert(error).clone(),
+            Some((before, _)) if lacked_time || is_explained => before.clone(),
+            _ => self.failed.insert((error, breakage)).0.clone(),
         }
     }
 }
@@ -257,7 +281,7 @@ mod tests {
     }
 
     fn lost() -> AttemptError {
-        AttemptError::MaybeApplied("gone".to_owned())
+        AttemptError::lost("gone")
     }
 
     #[test]
@@ -393,6 +417,21 @@ mod tests {
                 .await
                 .unwrap_err();
             assert!(end.to_string().contains(named), "{end}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_closed_connection_does_not_replace_a_refusal_by_tls() {
+        let mut attempts = Attempts::new(Duration::from_secs(60), None);
+        for (breakage, kept) in [
+            (Some(Breakage::Closed), Some(Breakage::Closed)),
+            (Some(Breakage::RefusedByTls), Some(Breakage::RefusedByTls)),
+            (Some(Breakage::Closed), Some(Breakage::RefusedByTls)),
+            (None, None),
+        ] {
+            let error = AttemptError::MaybeApplied(String::new(), breakage);
+            attempts.failed(error, &budget()).await.unwrap();
+            assert_eq!(attempts.breakage(), kept);
         }
     }
 

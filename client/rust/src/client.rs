@@ -3,20 +3,21 @@
 //! Other modules add the calls themselves to [`Client`].
 
 use crate::allowance::{ALLOWANCE_MAX, Allowance};
-use crate::attempts::{Attempts, TimeShare, deadline_after};
+use crate::attempts::{Attempts, TimeShare, deadline_after, preparation_time};
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
-use crate::error::{AttemptError, Error, classify_status, refusing_cluster};
+use crate::error::{AttemptError, CallFailure, Error, classify_status, refusing_cluster};
 use crate::locator::Target;
 use crate::retry_budget::RetryBudget;
 use crate::routing::await_attempt;
 use crate::version_tracker::VersionTracker;
 use crate::{Version, WriteId};
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use rangedb_grpc::CONNECT_TIMEOUT;
 use rangedb_host::{SystemRandom, boxed};
-use rangedb_proto::v1::BatchGetRequest;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
+use rangedb_proto::v1::{BatchGetRequest, RequestContext};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::pin::pin;
 use std::sync::Arc;
@@ -71,12 +72,6 @@ pub struct Client {
     deadline: Option<Instant>,
     /// See [`Client::fail_fast`].
     fails_fast: bool,
-}
-
-/// The final error of a call.
-pub(crate) struct CallFailure {
-    pub(crate) error: Error,
-    pub(crate) maybe_applied: bool,
 }
 
 #[derive(Debug)]
@@ -184,7 +179,7 @@ impl Client {
     /// # Errors
     /// As for [`Self::connect_as`].
     pub async fn ping(&self) -> Result<(), Error> {
-        self.fetch_version().await.map_err(|error| error.with_tls_hint(self.shared.uses_tls))
+        self.fetch_version().await.map_err(|end| end.with_tls_hint(self.shared.uses_tls))
     }
 
     /// A client with the same connections, whose calls fail at once with [`Error::NoGateway`] if every address refuses
@@ -276,44 +271,30 @@ impl Client {
         self.shared().versions.update_session(version);
     }
 
-    // `attempt` is a closure that returns a future and not an async closure. The futures of async closures cannot be
+    /// Records the version of a write or of a snapshot, which is also the newest one that this client knows.
+    pub(crate) fn record_outcome(&self, version: u64) -> Version {
+        self.record_version(Version(version));
+        self.record_session_version(Version(version));
+        Version(version)
+    }
+
+    /// Sends a request with retries. `stub` makes the generated client, and `send` calls its method.
+    // `send` is a closure that returns a future and not an async closure. The futures of async closures cannot be
     // required to be `Send`, which callers need to spawn calls on tasks.
-    pub(crate) async fn read_unary<M, T, F, A>(
+    pub(crate) async fn unary<S, M: Clone, T, A>(
         &self,
-        attempt: F,
+        attempts: Attempts,
+        stub: fn(&Gateway) -> S,
         message: &M,
-        target: Option<Target>,
+        send: impl Fn(S, Request<M>) -> A,
     ) -> Result<Response<T>, Error>
     where
-        M: Clone,
-        F: Fn(KeyValueRpc, Request<M>) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let read = self.repeat_with(self.attempts().with_target(target), move |gateway, time| {
-            let response = attempt(key_value(gateway), timed(message.clone(), time));
-            async move { response.await.map_err(classify_status) }
+        let sent = self.repeat(attempts, move |gateway, time, _| {
+            send(stub(gateway), timed(message.clone(), time)).map_err(classify_status)
         });
-        read.await.map_err(|end| end.error)
-    }
-
-    /// Runs an idempotent call with retries.
-    pub(crate) async fn read<T, F, A>(&self, attempt: F) -> Result<T, Error>
-    where
-        F: Fn(KeyValueRpc, Duration) -> A,
-        A: Future<Output = Result<T, AttemptError>>,
-    {
-        self.repeat(|gateway, time| attempt(key_value(gateway), time))
-            .await
-            .map_err(|end| end.error)
-    }
-
-    /// Runs an idempotent call with retries and failover to other gateways.
-    pub(crate) async fn repeat<T, F, A>(&self, attempt: F) -> Result<T, CallFailure>
-    where
-        F: Fn(&Gateway, Duration) -> A,
-        A: Future<Output = Result<T, AttemptError>>,
-    {
-        self.repeat_with(self.attempts(), attempt).await
+        sent.await.map_err(|end| end.error)
     }
 
     /// The retry policy of an idempotent call.
@@ -321,14 +302,15 @@ impl Client {
         Attempts::new(self.step_timeout(), None).with_allowance(self.allowance())
     }
 
-    /// Like [`Self::repeat`], with another retry policy.
-    pub(crate) async fn repeat_with<T, F, A>(
+    /// Runs a call with retries and failover. An attempt gets its gateway, its timeout, and whether an earlier one may have
+    /// been applied.
+    pub(crate) async fn repeat<T, F, A>(
         &self,
         mut attempts: Attempts,
         attempt: F,
     ) -> Result<T, CallFailure>
     where
-        F: Fn(&Gateway, Duration) -> A,
+        F: Fn(&Gateway, Duration, bool) -> A,
         A: Future<Output = Result<T, AttemptError>>,
     {
         let endpoints = &self.shared.endpoints;
@@ -338,14 +320,9 @@ impl Client {
             let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
             let allowance = is_chosen.then(|| self.allowance());
             let time = attempts.attempt_time(endpoints.len());
-            let ended = await_attempt(
-                pin!(attempt(&gateway, time)),
-                attempt_limit(time),
-                &gateway,
-                allowance,
-            )
-            .await;
-            match ended.unwrap_or_else(|| Err(no_response())) {
+            let sent = pin!(attempt(&gateway, time, attempts.maybe_applied()));
+            let ended = await_attempt(sent, attempt_limit(time), &gateway, allowance).await;
+            match ended.unwrap_or_else(|| Err(AttemptError::lost("no complete response in time"))) {
                 Ok(response) => {
                     self.record_success(&gateway, began);
                     attempts.accepted(&self.shared.retry_budget);
@@ -354,67 +331,33 @@ impl Client {
                 Err(attempt_error) => {
                     let moved = self.handle_failure(&gateway, &mut attempts, attempt_error).await;
                     // A definite error may refer to the last attempt only.
-                    let maybe_applied = attempts.maybe_applied();
-                    moved.map_err(|error| CallFailure { error, maybe_applied })?;
+                    let (maybe_applied, breakage) = (attempts.maybe_applied(), attempts.breakage());
+                    moved.map_err(|error| CallFailure { error, maybe_applied, breakage })?;
                 }
             }
         }
     }
 
-    /// Runs a write with retries. All attempts have the same request id.
-    pub(crate) async fn write<F, A>(
+    /// Runs a write with retries. All attempts have the same request id, which `send` gets in the context of the request.
+    /// The caller records the version.
+    pub(crate) async fn write<T, A>(
         &self,
         key: &Bytes,
         time_share: TimeShare,
-        attempt: F,
-    ) -> Result<Version, Error>
-    where
-        F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
-        A: Future<Output = Result<u64, Status>>,
-    {
-        self.write_returning(key, time_share, attempt, |version| *version).await.map(Version)
-    }
-
-    /// As [`Self::write`], for a response with more than the version.
-    pub(crate) async fn write_returning<T, F, A>(
-        &self,
-        key: &Bytes,
-        time_share: TimeShare,
-        attempt: F,
-        version_of: fn(&T) -> u64,
+        send: impl Fn(KeyValueRpc, Option<RequestContext>, Duration) -> A,
     ) -> Result<T, Error>
     where
-        F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
-        A: Future<Output = Result<T, Status>>,
+        A: Future<Output = Result<Response<T>, Status>>,
     {
-        let endpoints = &self.shared.endpoints;
         let (write, time_left) = self.new_write(key).await?;
-        let mut attempts = Attempts::new(time_left, Some(write))
+        let attempts = Attempts::new(time_left, Some(write))
             .with_time_share(time_share)
             .with_target(Some(Target::Leader(key.clone())))
             .with_allowance(self.allowance());
-        let open = self.shared.retry_budget.begin_call();
-        loop {
-            let began = Instant::now();
-            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
-            let allowance = is_chosen.then(|| self.allowance());
-            let time = attempts.attempt_time(endpoints.len());
-            let sent = attempt(key_value(&gateway), write, attempts.maybe_applied(), time);
-            let ended = await_attempt(pin!(sent), attempt_limit(time), &gateway, allowance).await;
-            match ended.map_or_else(|| Err(no_response()), |it| it.map_err(classify_status)) {
-                Ok(response) => {
-                    let version = version_of(&response);
-                    self.record_success(&gateway, began);
-                    attempts.accepted(&self.shared.retry_budget);
-                    self.record_version(Version(version));
-                    self.record_session_version(Version(version));
-                    return Ok(response);
-                }
-                Err(attempt_error) => {
-                    self.handle_failure(&gateway, &mut attempts, attempt_error).await?;
-                }
-            }
-        }
+        let sent = self.repeat(attempts, move |gateway, time, repeated| {
+            send(key_value(gateway), Some(write.context(repeated)), time).map_err(classify_status)
+        });
+        sent.await.map(Response::into_inner).map_err(|end| end.error)
     }
 
     pub(crate) fn key_replacements(&self) -> u32 {
@@ -454,8 +397,9 @@ impl Client {
                 match refusing_cluster(&status).filter(|_| !left.is_zero()) {
                     // Boxed, because the future of every call would otherwise have room for it.
                     Some(found) => {
+                        let time = preparation_time(left);
                         let settled =
-                            Box::pin(self.shared.settle_cluster(gateway, found, left / 2)).await;
+                            Box::pin(self.shared.settle_cluster(gateway, found, time)).await;
                         attempts.set_allowance(self.allowance());
                         match settled {
                             Ok(()) => return Ok(()),
@@ -493,11 +437,12 @@ impl Client {
     }
 
     /// Asks a gateway for a recent version, with a read of no keys.
-    async fn fetch_version(&self) -> Result<(), Error> {
-        let request = BatchGetRequest::default();
-        let response = self
-            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request, None)
-            .await?;
+    async fn fetch_version(&self) -> Result<(), CallFailure> {
+        let read = self.repeat(self.attempts(), |gateway, time, _| {
+            let (mut rpc, request) = (key_value(gateway), timed(BatchGetRequest::default(), time));
+            async move { rpc.batch_get(request).await.map_err(classify_status) }
+        });
+        let response = read.await?;
         if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
             self.record_version(seen);
         }
@@ -508,11 +453,12 @@ impl Client {
     /// cannot be fetched, an older one may do.
     async fn renew_newest_version(&self) {
         if self.shared.versions.needs_renewal() {
-            let time = (RENEW_TIMEOUT + self.allowance() / 4).min(self.options.timeout / 2);
+            let time =
+                (RENEW_TIMEOUT + self.allowance() / 4).min(preparation_time(self.options.timeout));
             let brief = self.with_timeout(time);
             // A connection that is being established would hold the read for longer.
-            if let Ok(Err(error)) = timeout(time + TRANSPORT_MARGIN, brief.fetch_version()).await {
-                tracing::debug!(%error, "could not fetch a recent version");
+            if let Ok(Err(end)) = timeout(time + TRANSPORT_MARGIN, brief.fetch_version()).await {
+                tracing::debug!(error = %end.error, "could not fetch a recent version");
             }
         }
     }
@@ -522,10 +468,6 @@ impl Client {
 /// the body of the response. One connection attempt gets its time, because its failure proves that nothing was sent.
 fn attempt_limit(time: Duration) -> Duration {
     time.max(CONNECT_TIMEOUT) + TRANSPORT_MARGIN
-}
-
-fn no_response() -> AttemptError {
-    AttemptError::MaybeApplied("no complete response in time".to_owned())
 }
 
 /// Creates a request with a `grpc-timeout` header.

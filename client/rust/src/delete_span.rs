@@ -55,12 +55,11 @@ impl Client {
         self.check_outside_writes([Span { start: start.clone(), end: end.clone() }])?;
         let (from_first_key, to_last_key) = (start.is_empty(), end.is_empty());
         let request = DeleteRangeRequest { start, end, context: None, from_first_key, to_last_key };
-        self.write(&request.start, TimeShare::Steps, |mut rpc, write, repeated, time| {
-            let context = Some(write.context(repeated));
+        let written = self.write(&request.start, TimeShare::Steps, |mut rpc, context, time| {
             let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
-            async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }
-        })
-        .await
+            async move { rpc.delete_range(call).await }
+        });
+        Ok(self.record_outcome(written.await?.version))
     }
 }
 

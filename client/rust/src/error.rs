@@ -10,10 +10,6 @@ use std::error::Error as _;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// Start of the message if the connection failed during a call.
-const CONNECTION_BROKE: &str = "the connection broke";
-const TLS_REFUSED: &str = "the gateway has refused the connection";
-
 /// The `field` of [`Error::Invalid`] for each [`IncrementRefusal`].
 const NOT_A_NUMBER_FIELD: &str = "increment.value";
 const OVERFLOW_FIELD: &str = "increment.delta";
@@ -192,6 +188,7 @@ impl Error {
     #[must_use]
     pub fn query_position(&self) -> Option<(usize, usize)> {
         let Self::Invalid { field, message } = self else { return None };
+        // `queries.proto` defines this beginning of the message.
         let (place, _) = message.split_once(": ").filter(|_| field == "sql")?;
         let (line, column) = place.strip_prefix("line ")?.split_once(", column ")?;
         Some((line.parse().ok()?, column.parse().ok()?))
@@ -224,24 +221,34 @@ impl Error {
         matches!(self, Self::NotAuthenticated { .. } | Self::PermissionDenied { .. })
             || matches!(self, Self::Invalid { field, .. } if field == "endpoints" || field == PROXY_FIELD)
     }
+}
 
-    /// True for a refusal by TLS, if `later` is only a failed connection. The alert is often lost with its connection.
-    pub(crate) fn explains(&self, later: &Self) -> bool {
-        let begins = |error: &Self, start: &str| matches!(error, Self::Unavailable { message } if message.starts_with(start));
-        begins(self, TLS_REFUSED)
-            && (begins(later, CONNECTION_BROKE) || matches!(later, Self::NoGateway { .. }))
-    }
+/// The final error of a call.
+pub(crate) struct CallFailure {
+    pub(crate) error: Error,
+    pub(crate) maybe_applied: bool,
+    pub(crate) breakage: Option<Breakage>,
+}
 
-    /// Completes the error of a first call. A gateway with TLS closes plain connections without a response.
-    pub(crate) fn with_tls_hint(self, uses_tls: bool) -> Self {
-        match self {
-            Self::Unavailable { message } if !uses_tls && message.starts_with(CONNECTION_BROKE) => {
+impl CallFailure {
+    /// The error of a first call. A gateway with TLS closes plain connections without a response.
+    pub(crate) fn with_tls_hint(self, uses_tls: bool) -> Error {
+        let needs_hint = !uses_tls && self.breakage == Some(Breakage::Closed);
+        match self.error {
+            Error::Unavailable { message } if needs_hint => {
                 let hint = "if the gateway uses TLS, set the folder of its certificates; in a container, it must listen on 0.0.0.0";
-                Self::Unavailable { message: format!("{message}; {hint}") }
+                Error::Unavailable { message: format!("{message}; {hint}") }
             }
             error => error,
         }
     }
+}
+
+/// How a connection failed during a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Breakage {
+    RefusedByTls,
+    Closed,
 }
 
 /// The result of one failed attempt.
@@ -252,7 +259,14 @@ pub(crate) enum AttemptError {
     /// This attempt had no effect.
     NotApplied(Error),
     /// If the call is a write, it may have been applied.
-    MaybeApplied(String),
+    MaybeApplied(String, Option<Breakage>),
+}
+
+impl AttemptError {
+    /// An attempt without an outcome, for another reason than a broken connection.
+    pub(crate) fn lost(message: impl Into<String>) -> Self {
+        Self::MaybeApplied(message.into(), None)
+    }
 }
 
 /// The cluster of a gateway that has refused a call for another one.
@@ -282,12 +296,14 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
         return AttemptError::Final(Error::Invalid { field, message });
     }
     let message = status.message().to_owned();
-    let message = if let Some(alert) = tls_alert(&status) {
-        format!("{TLS_REFUSED} ({alert}); check the certificate client.crt")
+    let (message, breakage) = if let Some(alert) = tls_alert(&status) {
+        let advice = "check the certificate client.crt";
+        let message = format!("the gateway has refused the connection ({alert}); {advice}");
+        (message, Some(Breakage::RefusedByTls))
     } else if is_connection_broken(&status) {
-        format!("{CONNECTION_BROKE}: {message}")
+        (format!("the connection broke: {message}"), Some(Breakage::Closed))
     } else {
-        message
+        (message, None)
     };
     match status.code() {
         // A proxy or the transport may have generated the status after the request was delivered.
@@ -295,10 +311,10 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
         | Code::Unknown
         | Code::Cancelled
         | Code::DeadlineExceeded
-        | Code::Internal => AttemptError::MaybeApplied(message),
+        | Code::Internal => AttemptError::MaybeApplied(message, breakage),
         // HTTP/2 has this code for a connection that is closed because of its behaviour.
         Code::ResourceExhausted if is_connection_broken(&status) => {
-            AttemptError::MaybeApplied(message)
+            AttemptError::MaybeApplied(message, breakage)
         }
         Code::ResourceExhausted => {
             AttemptError::NotApplied(Error::Overloaded { message, retry_after: Duration::ZERO })
@@ -365,7 +381,7 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
         }
         // The message becomes part of an error only once the call is known to have had no effect.
         Some(Kind::OutcomeUnknown(_)) => {
-            AttemptError::MaybeApplied("the cluster did not confirm the call in time".to_owned())
+            AttemptError::lost("the cluster did not confirm the call in time")
         }
         Some(
             Kind::WriteConflict(_)
@@ -388,7 +404,7 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
 fn classify_advice(code: Code, message: String, advice: WireAdvice) -> Option<AttemptError> {
     Some(match advice {
         WireAdvice::Safe => AttemptError::NotApplied(Error::Unavailable { message }),
-        WireAdvice::OutcomeUnknown => AttemptError::MaybeApplied(message),
+        WireAdvice::OutcomeUnknown => AttemptError::lost(message),
         WireAdvice::Never => AttemptError::Final(error_of_code(Status::new(code, message))),
         WireAdvice::Unspecified => return None,
     })
@@ -491,7 +507,7 @@ mod tests {
         // A proxy or a broken connection can return this status although the request was applied.
         assert!(matches!(
             classify_status(Status::unavailable("gone")),
-            AttemptError::MaybeApplied(_)
+            AttemptError::MaybeApplied(..)
         ));
         let kind = Kind::RangeUnavailable(wire::RangeUnavailable { range_id: 1 });
         let typed = status(Code::Unavailable, WireAdvice::Safe, Some(kind));
@@ -556,14 +572,13 @@ mod tests {
 
     #[test]
     fn a_broken_first_connection_has_a_hint_about_tls() {
-        let error = || Error::Unavailable { message: format!("{CONNECTION_BROKE}: reset") };
-        assert!(error().with_tls_hint(false).to_string().contains("certificates"));
-        assert!(!error().with_tls_hint(true).to_string().contains("certificates"));
-        let typed = Error::Unavailable { message: "no leader".to_owned() };
-        assert_eq!(
-            typed.with_tls_hint(false).to_string(),
-            "unavailable, nothing was applied: no leader"
-        );
+        let text = |breakage, uses_tls| {
+            let error = Error::Unavailable { message: "cause".to_owned() };
+            CallFailure { error, maybe_applied: true, breakage }.with_tls_hint(uses_tls).to_string()
+        };
+        assert!(text(Some(Breakage::Closed), false).contains("certificates"));
+        assert!(!text(Some(Breakage::Closed), true).contains("certificates"));
+        assert_eq!(text(None, false), "unavailable, nothing was applied: cause");
     }
 
     #[test]

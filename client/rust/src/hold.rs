@@ -1,8 +1,8 @@
 //! Holds, which keep old versions readable.
 
 use crate::attempts::TimeShare;
-use crate::error::{Error, classify_status};
-use crate::{Client, Version};
+use crate::endpoints::Gateway;
+use crate::{AuthenticatedChannel, Client, Error, Version};
 use rangedb_host::boxed;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::{HoldVersionRequest, ReleaseVersionRequest, VersionHold};
@@ -42,9 +42,6 @@ impl Client {
     /// held.release().await?;
     /// # Ok(()) }
     /// ```
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn hold_now(&self, purpose: impl Into<String>) -> Result<HeldVersion, Error> {
         self.hold_version(Version::ZERO, purpose).await
     }
@@ -74,12 +71,14 @@ fn request(hold_id: u64, version: Version) -> HoldVersionRequest {
 async fn send_hold(client: &Client, request: HoldVersionRequest) -> Result<VersionHold, Error> {
     // Placement confirms its time before and after it has stored the hold.
     let attempts = client.attempts().with_time_share(TimeShare::Steps);
-    let held = client.repeat_with(attempts, |gateway, time| {
-        let mut rpc = AdminClient::new(gateway.channel.clone());
-        let request = crate::client::timed(request.clone(), time);
-        async move { rpc.hold_version(request).await.map_err(classify_status) }
+    let held = client.unary(attempts, admin, &request, |mut rpc, call| async move {
+        rpc.hold_version(call).await
     });
-    Ok(held.await.map_err(|end| end.error)?.into_inner())
+    Ok(held.await?.into_inner())
+}
+
+fn admin(gateway: &Gateway) -> AdminClient<AuthenticatedChannel> {
+    AdminClient::new(gateway.channel.clone())
 }
 
 async fn renew(client: Client, hold_id: u64) {
@@ -104,11 +103,12 @@ impl HeldVersion {
     /// See [`Error`]. If the call fails, the hold expires within a minute.
     pub async fn release(self) -> Result<(), Error> {
         let request = ReleaseVersionRequest { hold_id: self.hold_id };
-        let released = self.client.repeat(|gateway, time| {
-            let mut rpc = AdminClient::new(gateway.channel.clone());
-            let request = crate::client::timed(request, time);
-            async move { rpc.release_version(request).await.map_err(classify_status) }
-        });
-        released.await.map(|_| ()).map_err(|end| end.error)
+        let released = self.client.unary(
+            self.client.attempts(),
+            admin,
+            &request,
+            |mut rpc, call| async move { rpc.release_version(call).await },
+        );
+        released.await.map(drop)
     }
 }

@@ -6,9 +6,9 @@ use crate::pipeline::MISMATCH;
 use crate::value::ttl_ms;
 use crate::{Client, Error, Pipeline, Version, limits};
 use bytes::Bytes;
+use rangedb_proto::v1::IncrementRequest;
 use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;
-use rangedb_proto::v1::{IncrementRequest, IncrementResponse};
 use std::time::Duration;
 
 /// How [`Client::increment_with`] writes. By default a key that it creates does not expire.
@@ -88,18 +88,12 @@ impl Client {
     ) -> Result<Incremented, Error> {
         let request = options.request(key.into(), delta);
         limits::key(&request.key)?;
-        let sum = self.write_returning(
-            &request.key,
-            TimeShare::Short,
-            |mut rpc, write, repeated, time| {
-                let context = Some(write.context(repeated));
-                let call = timed(IncrementRequest { context, ..request.clone() }, time);
-                async move { rpc.increment(call).await.map(tonic::Response::into_inner) }
-            },
-            |sum: &IncrementResponse| sum.version,
-        );
+        let sum = self.write(&request.key, TimeShare::Short, |mut rpc, context, time| {
+            let call = timed(IncrementRequest { context, ..request.clone() }, time);
+            async move { rpc.increment(call).await }
+        });
         let sum = sum.await?;
-        Ok(Incremented { value: sum.value, version: Version(sum.version) })
+        Ok(Incremented { value: sum.value, version: self.record_outcome(sum.version) })
     }
 }
 

@@ -259,9 +259,7 @@ impl Client {
         let mut request = ExecuteRequest { query, cursor };
         let (mut first, stream) = self.open_query(&request, latest).await?;
         let part = first.part.as_mut().ok_or(Error::Protocol("a query returned no columns"))?;
-        let version = Version(part.version);
-        self.record_version(version);
-        self.record_session_version(version);
+        let version = self.record_outcome(part.version);
         fix_version(&mut request.query.get_or_insert_default().context, version);
         let columns = std::mem::take(&mut part.columns).into();
         let mut parts = Parts {
@@ -298,7 +296,7 @@ impl Client {
         request: &ExecuteRequest,
         latest: bool,
     ) -> Result<(ExecuteResponse, Streaming<ExecuteResponse>), Error> {
-        let opened = self.repeat(|gateway, time| {
+        let opened = self.repeat(self.attempts(), |gateway, time, _| {
             let rpc = QueriesClient::new(gateway.channel.clone());
             let mut rpc = rpc.max_decoding_message_size(RESPONSE_BYTES_MAX);
             let mut call = Request::new(request.clone());

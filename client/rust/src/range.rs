@@ -6,7 +6,7 @@ use crate::error::{AttemptError, Error, classify_status};
 use crate::value::expires_in;
 use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
-use futures::stream::{self, Stream, StreamExt as _};
+use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestContext};
 use rangedb_types::{Span, is_before_end};
@@ -234,22 +234,16 @@ impl Client {
         let request = query.into_request(self);
         let request = RangeRequest { context: context.or(request.context), ..request };
         let (first, stream) = self.open_range(&request).await?;
-        let version = Version(first.version);
-        self.record_version(version);
-        self.record_session_version(version);
+        let version = self.record_outcome(first.version);
         let (client, stream) = (self.clone(), Some(stream));
         let mut pages = Pages { client, request, version, stream, last_key: None, count: 0 };
         let first = pages.accept(first);
         let rest = stream::try_unfold(pages, |mut pages| async move {
             Ok(pages.next().await?.map(|page| (page, pages)))
         });
-        let entries = stream::iter([Ok(first)]).chain(rest).flat_map(|page| {
-            let entries: Vec<_> = match page {
-                Ok(entries) => entries.into_iter().map(|entry| Ok(entry.into())).collect(),
-                Err(error) => vec![Err(error)],
-            };
-            stream::iter(entries)
-        });
+        let pages = stream::iter([Ok::<_, Error>(first)]).chain(rest);
+        let entries =
+            pages.map_ok(|page| stream::iter(page).map(Entry::from).map(Ok)).try_flatten();
         Ok(Entries { version, entries: Box::pin(entries) })
     }
 
@@ -258,12 +252,12 @@ impl Client {
         &self,
         request: &RangeRequest,
     ) -> Result<(RangeResponse, Streaming<RangeResponse>), Error> {
-        let opened = self.read(|mut rpc, time| {
-            let request = request.clone();
+        let opened = self.repeat(self.attempts(), |gateway, time, _| {
+            let (mut rpc, request) = (key_value(gateway), request.clone());
             // Without a `grpc-timeout` header, because the whole read may take longer than one page.
             async move { first_message(rpc.range(request), time).await }
         });
-        let (first, stream) = opened.await?;
+        let (first, stream) = opened.await.map_err(|end| end.error)?;
         Ok((first.ok_or(Error::Protocol("a range read returned no page"))?, stream))
     }
 
@@ -282,7 +276,7 @@ impl Client {
         let Some(query) = query.narrowed() else { return Ok(0) };
         let request = self.count_request(query).await?;
         let attempts = self.attempts().with_time_share(TimeShare::Long);
-        let counted = self.repeat_with(attempts, |gateway, time| {
+        let counted = self.repeat(attempts, |gateway, time, _| {
             let (mut rpc, request) = (key_value(gateway), timed(request.clone(), time));
             async move { first_message(rpc.range(request), time).await }
         });
@@ -319,8 +313,7 @@ impl Client {
 
     fn take_count(&self, counted: Option<RangeResponse>) -> Result<u64, Error> {
         let counted = counted.ok_or(Error::Protocol("a range read returned no page"))?;
-        self.record_version(Version(counted.version));
-        self.record_session_version(Version(counted.version));
+        self.record_outcome(counted.version);
         Ok(counted.count)
     }
 }
@@ -337,9 +330,7 @@ pub(crate) async fn first_message<T>(
     };
     match tokio::time::timeout(time, first).await {
         Ok(opened) => opened.map_err(classify_status),
-        Err(_) => {
-            Err(AttemptError::MaybeApplied("the deadline passed before a response".to_owned()))
-        }
+        Err(_) => Err(AttemptError::lost("the deadline passed before a response")),
     }
 }
 
@@ -362,7 +353,7 @@ pub(crate) async fn next_message<T>(
     let message = received.map_err(|status| match classify_status(status) {
         AttemptError::Final(error) => StreamError::Final(error),
         AttemptError::NotApplied(error) => StreamError::Broken(error),
-        AttemptError::MaybeApplied(message) => broken(message),
+        AttemptError::MaybeApplied(message, _) => broken(message),
     })?;
     *stream = message.is_some().then_some(open);
     Ok(message)

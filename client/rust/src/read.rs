@@ -1,6 +1,6 @@
 //! Reads of single keys, and the session that keeps stale reads from going back.
 
-use crate::client::{SEEN_VERSION_METADATA, version_in};
+use crate::client::{SEEN_VERSION_METADATA, key_value, version_in};
 use crate::locator::Target;
 use crate::value::value_of;
 use crate::{Client, Consistency, Error, Value, Version, limits};
@@ -113,10 +113,12 @@ impl Client {
         context: Option<RequestContext>,
     ) -> Result<Option<Value>, Error> {
         limits::key(&key)?;
-        let target = target_of(&key, context.as_ref());
+        let attempts = self.attempts().with_target(target_of(&key, context.as_ref()));
         let request = GetRequest { key, context };
-        let response = self
-            .read_unary(|mut rpc, call| async move { rpc.get(call).await }, &request, target)
+        let response =
+            self.unary(attempts, key_value, &request, |mut rpc, call| async move {
+                rpc.get(call).await
+            })
             .await?;
         let read = self.record_read_version(&response);
         Ok(self.record_value(read, response.into_inner()))
@@ -153,9 +155,12 @@ impl Client {
         limits::keys(&keys)?;
         let count = keys.len();
         let target = keys.first().and_then(|key| target_of(key, context.as_ref()));
+        let attempts = self.attempts().with_target(target);
         let request = BatchGetRequest { keys, context };
         let response = self
-            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request, target)
+            .unary(attempts, key_value, &request, |mut rpc, call| async move {
+                rpc.batch_get(call).await
+            })
             .await?;
         if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
             self.record_version(seen);

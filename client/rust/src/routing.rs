@@ -56,7 +56,7 @@ impl Endpoints {
         match (error, &self.locator) {
             (AttemptError::Final(_), _) => return,
             (
-                AttemptError::MaybeApplied(_)
+                AttemptError::MaybeApplied(..)
                 | AttemptError::NotApplied(Error::NoGateway { .. } | Error::Unavailable { .. }),
                 Some(locator),
             ) => {

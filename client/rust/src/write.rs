@@ -1,8 +1,7 @@
 //! Writes of single keys: their options, conditions and outcomes.
 
 use crate::attempts::TimeShare;
-use crate::client::timed;
-use crate::error::classify_status;
+use crate::client::{key_value, timed};
 use crate::value::ttl_ms;
 use crate::{Client, Error, Version, WriteId, limits};
 use bytes::Bytes;
@@ -156,16 +155,13 @@ impl Client {
     pub(crate) async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
         limits::entry(&request.key, &request.value)?;
         let began = Instant::now();
-        let written = self.write(
-            &request.key,
-            TimeShare::of_write(request.value.len()),
-            |mut rpc, write, repeated, time| {
-                let context = Some(write.context(repeated));
-                let call = timed(PutRequest { context, ..request.clone() }, time);
-                async move { rpc.put(call).await.map(|response| response.into_inner().version) }
-            },
-        );
-        self.with_current_value(request.key.clone(), began, written.await).await
+        let share = TimeShare::of_write(request.value.len());
+        let written = self.write(&request.key, share, |mut rpc, context, time| {
+            let call = timed(PutRequest { context, ..request.clone() }, time);
+            async move { rpc.put(call).await }
+        });
+        let put = self.with_current_value(request.key.clone(), began, written.await).await?;
+        Ok(self.record_outcome(put.version))
     }
 
     /// Deletes a key. Succeeds if the key does not exist.
@@ -196,13 +192,12 @@ impl Client {
         limits::key(&key)?;
         let began = Instant::now();
         let request = DeleteRequest { key, condition: condition.map(Into::into), context: None };
-        let written =
-            self.write(&request.key, TimeShare::Short, |mut rpc, write, repeated, time| {
-                let context = Some(write.context(repeated));
-                let call = timed(DeleteRequest { context, ..request.clone() }, time);
-                async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
-            });
-        self.with_current_value(request.key.clone(), began, written.await).await
+        let written = self.write(&request.key, TimeShare::Short, |mut rpc, context, time| {
+            let call = timed(DeleteRequest { context, ..request.clone() }, time);
+            async move { rpc.delete(call).await }
+        });
+        let deleted = self.with_current_value(request.key.clone(), began, written.await).await?;
+        Ok(self.record_outcome(deleted.version))
     }
 
     /// Returns the final outcome of a write: its version, or `None` if it was not applied and never will be.
@@ -219,9 +214,6 @@ impl Client {
     /// }
     /// # Ok(()) }
     /// ```
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn commit_status(
         &self,
         key: impl Into<Bytes>,
@@ -233,9 +225,15 @@ impl Client {
             seen_version: write.seen.0,
             transaction_id: 0,
         };
-        let status = self.read(|mut rpc, time| {
-            let request = timed(request.clone(), time);
-            async move { rpc.commit_status(request).await.map_err(classify_status) }
+        self.fetch_status(&request).await
+    }
+
+    pub(crate) async fn fetch_status(
+        &self,
+        request: &v1::CommitStatusRequest,
+    ) -> Result<Option<Version>, Error> {
+        let status = self.unary(self.attempts(), key_value, request, |mut rpc, call| async move {
+            rpc.commit_status(call).await
         });
         let status = status.await?.into_inner();
         let version = status.committed.then_some(Version(status.version));

@@ -91,9 +91,6 @@ impl Election {
     }
 
     /// The current leader, if there is one.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn leader(&self) -> Result<Option<Leader>, Error> {
         Ok(self.read().await?.0.leader())
     }

@@ -6,7 +6,7 @@ use crate::attempts::{Attempts, TimeShare};
 use crate::client::{key_value, timed};
 use crate::error::{AttemptError, classify_status};
 use crate::value::ttl_ms;
-use crate::{Client, Error, Version};
+use crate::{Client, Error};
 use bytes::Bytes;
 use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::key_condition::Predicate;
@@ -15,7 +15,6 @@ use rangedb_proto::v1::{
     BatchRequest, ConditionalOperation, ConditionalRequest, ConditionalResponse, KeyCondition,
     TransactionWrite,
 };
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub fn put(key: &Bytes, value: Bytes, ttl: Option<Duration>) -> TransactionWrite {
@@ -49,19 +48,14 @@ pub async fn conditional(
     attempts: Attempts,
     request: ConditionalRequest,
 ) -> Result<(ConditionalResponse, bool), Error> {
-    let unanswered = &AtomicBool::new(false);
-    let sent = client.repeat_with(attempts.with_time_share(TimeShare::Steps), |gateway, time| {
+    let attempts = attempts.with_time_share(TimeShare::Steps);
+    let sent = client.repeat(attempts, |gateway, time, is_repeated| {
         let (mut rpc, request) = (key_value(gateway), timed(request.clone(), time));
         async move {
-            let is_repeated = unanswered.swap(true, Ordering::Relaxed);
             match rpc.conditional(request).await.map_err(classify_status) {
                 Ok(response) => Ok((response.into_inner(), is_repeated)),
                 // A gateway reports a conflict at the end of the attempt, when the call may have time left.
-                Err(
-                    AttemptError::Final(error @ Error::Conflict { .. })
-                    | AttemptError::NotApplied(error),
-                ) => {
-                    unanswered.store(is_repeated, Ordering::Relaxed);
+                Err(AttemptError::Final(error @ Error::Conflict { .. })) => {
                     Err(AttemptError::NotApplied(error))
                 }
                 Err(error) => Err(error),
@@ -77,13 +71,14 @@ pub async fn conditional(
         }
         error => error,
     })?;
-    client.record_version(Version(response.version));
-    client.record_session_version(Version(response.version));
+    client.record_outcome(response.version);
     Ok((response, is_repeated))
 }
 
 pub async fn batch(client: &Client, writes: Vec<TransactionWrite>) -> Result<(), Error> {
     let request = BatchRequest { writes };
-    client.read_unary(|mut rpc, call| async move { rpc.batch(call).await }, &request, None).await?;
-    Ok(())
+    let sent = client.unary(client.attempts(), key_value, &request, |mut rpc, call| async move {
+        rpc.batch(call).await
+    });
+    sent.await.map(drop)
 }

@@ -58,19 +58,16 @@ impl Client {
     /// Opens a stream for many concurrent operations.
     #[must_use]
     pub fn pipeline(&self) -> Pipeline {
-        Pipeline::open(self.clone())
+        let options = self.options();
+        let state = State::new(options.pipeline_operations_max);
+        // `close` wakes the task, which then ends.
+        tokio::spawn(boxed(driver::run(Arc::clone(&state), self.shared())));
+        let handle = Arc::new(Handle { state, client: self.clone() });
+        Pipeline { handle, timeout: options.timeout }
     }
 }
 
 impl Pipeline {
-    fn open(client: Client) -> Self {
-        let options = client.options();
-        let state = State::new(options.pipeline_operations_max);
-        // `close` wakes the task, which then ends.
-        tokio::spawn(boxed(driver::run(Arc::clone(&state), client.shared())));
-        Self { handle: Arc::new(Handle { state, client }), timeout: options.timeout }
-    }
-
     /// Reads a key.
     ///
     /// # Errors
@@ -203,9 +200,7 @@ impl Pipeline {
     }
 
     pub(crate) fn record_write(&self, version: u64) -> Version {
-        self.handle.client.record_version(Version(version));
-        self.handle.client.record_session_version(Version(version));
-        Version(version)
+        self.handle.client.record_outcome(version)
     }
 
     /// Runs one operation with retries. The argument of `build` is true for retries.
@@ -229,14 +224,12 @@ impl Pipeline {
                     attempts.accepted(retry_budget);
                     return Ok(response);
                 }
-                Finished::Completed(None) => {
-                    AttemptError::MaybeApplied("empty response".to_owned())
-                }
+                Finished::Completed(None) => AttemptError::lost("empty response"),
                 Finished::NotSent => AttemptError::NotApplied(Error::Unavailable {
                     message: "no gateway was reachable in time".to_owned(),
                 }),
-                Finished::Lost => AttemptError::MaybeApplied("the stream broke".to_owned()),
-                Finished::TimedOut => AttemptError::MaybeApplied("no response in time".to_owned()),
+                Finished::Lost => AttemptError::lost("the stream broke"),
+                Finished::TimedOut => AttemptError::lost("no response in time"),
                 Finished::Refused(status) => classify_status(status),
             };
             let shared = self.handle.client.shared();

@@ -5,6 +5,7 @@
 //! * If a stream breaks, the operations that were not sent stay in the queue.
 //! * A cancelled operation counts towards the limit until it completes.
 
+use crate::attempts::operation_time;
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -16,7 +17,6 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -24,10 +24,6 @@ use tonic::Status;
 /// Maximum number of operations in a message, and the size from which no more are added.
 const MESSAGE_OPERATIONS_MAX: usize = 512;
 const MESSAGE_BYTES_SOFT_MAX: usize = 512 << 10;
-
-/// Part of an operation's timeout that is reserved for the response, so that the gateway's error arrives before the
-/// client's timeout.
-const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// The result of one attempt of an operation.
 #[derive(Debug)]
@@ -241,8 +237,7 @@ fn drain(inner: &mut Inner) -> Vec<PipelineOperation> {
         let Some((mut operation, deadline)) = inner.queue.pop_front() else { break };
         inner.first_unsent = operation.tag + 1;
         bytes += operation.operation.as_ref().map_or(0, cost_bytes);
-        let left = deadline.saturating_duration_since(now);
-        let served = left - (left / 20).min(RESPONSE_MARGIN_MAX);
+        let served = operation_time(deadline.saturating_duration_since(now));
         operation.timeout_ms = u32::try_from(served.as_millis()).unwrap_or(u32::MAX).max(1);
         operations.push(operation);
     }
@@ -264,6 +259,7 @@ mod tests {
     use super::*;
     use futures::{FutureExt as _, StreamExt as _};
     use rangedb_proto::v1::GetRequest;
+    use std::time::Duration;
 
     fn get() -> Operation {
         Operation::Get(GetRequest { key: "k".into(), context: None })

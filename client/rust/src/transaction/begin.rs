@@ -1,11 +1,10 @@
 //! The options of a transaction, and the call that begins one.
 
-use crate::client::{RESPONSE_BYTES_MAX, timed};
+use crate::client::RESPONSE_BYTES_MAX;
 use crate::credentials::AuthenticatedChannel;
 use crate::endpoints::Gateway;
-use crate::error::{Error, classify_status};
 use crate::locator::Target;
-use crate::{Client, Version};
+use crate::{Client, Error, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
 use rangedb_proto::v1::{self, BeginRequest, BeginResponse};
@@ -35,15 +34,7 @@ pub struct TransactionOptions {
 impl Client {
     /// A current version, as the id of a transaction. That uses no resources on servers.
     pub(crate) async fn fetch_timestamp(&self) -> Result<Version, Error> {
-        Ok(self.begin_token(TransactionOptions::default()).await?.1)
-    }
-
-    pub(crate) async fn begin_token(
-        &self,
-        options: TransactionOptions,
-    ) -> Result<(Bytes, Version), Error> {
-        let begun = self.send_begin(options, false, Bytes::new()).await?;
-        Ok((begun.token, Version(begun.id)))
+        Ok(Version(self.send_begin(TransactionOptions::default(), false, Bytes::new()).await?.id))
     }
 
     /// `retry_token` is empty for a first attempt.
@@ -53,34 +44,22 @@ impl Client {
         pessimistic: bool,
         retry_token: Bytes,
     ) -> Result<BeginResponse, Error> {
-        let request = begin_request(options, pessimistic, retry_token);
-        let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
-        let attempts = client.attempts().with_target(Some(Target::Anywhere));
-        let begun = client.repeat_with(attempts, |gateway, time| {
-            let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
-            async move { rpc.begin(request).await.map_err(classify_status) }
-        });
-        let begun = begun.await.map_err(|end| end.error)?.into_inner();
-        self.record_version(Version(begun.id));
-        Ok(begun)
-    }
-}
-
-fn begin_request(
-    options: TransactionOptions,
-    pessimistic: bool,
-    retry_token: Bytes,
-) -> BeginRequest {
-    BeginRequest {
-        isolation: match options.isolation {
+        let isolation = match options.isolation {
             Isolation::ReadCommitted => v1::Isolation::ReadCommitted,
             Isolation::Snapshot => v1::Isolation::Snapshot,
             Isolation::Serializable => v1::Isolation::Serializable,
-        }
-        .into(),
-        pessimistic,
-        timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
-        retry_token,
+        };
+        let timeout_ms = u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX);
+        let request =
+            BeginRequest { isolation: isolation.into(), pessimistic, timeout_ms, retry_token };
+        let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
+        let attempts = client.attempts().with_target(Some(Target::Anywhere));
+        let begun = client.unary(attempts, transactions, &request, |mut rpc, call| async move {
+            rpc.begin(call).await
+        });
+        let begun = begun.await?.into_inner();
+        self.record_version(Version(begun.id));
+        Ok(begun)
     }
 }
 

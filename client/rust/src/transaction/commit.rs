@@ -2,8 +2,8 @@
 
 use super::begin::transactions;
 use crate::attempts::TimeShare;
-use crate::client::{CallFailure, timed};
-use crate::error::{AttemptError, Error, classify_status};
+use crate::client::timed;
+use crate::error::{AttemptError, CallFailure, Error};
 use crate::locator::Target;
 use crate::{Client, Version};
 use bytes::Bytes;
@@ -124,7 +124,7 @@ impl Client {
         let is_pending = &AtomicBool::new(false);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
         let attempts = attempts.with_target(Some(Target::Commit(key.clone())));
-        let committed = self.repeat_with(attempts, |gateway, time| {
+        let committed = self.repeat(attempts, |gateway, time, _| {
             let mut rpc = transactions(gateway);
             let mut messages = commit.messages.clone();
             let first_attempt = is_first.swap(false, Ordering::Relaxed);
@@ -139,12 +139,7 @@ impl Client {
             }
         });
         let failure = match committed.await {
-            Ok(response) => {
-                let version = Version(response.into_inner().version);
-                self.record_version(version);
-                self.record_session_version(version);
-                return Ok(version);
-            }
+            Ok(response) => return Ok(self.record_outcome(response.into_inner().version)),
             Err(failure) => failure,
         };
         let client = match failure {
@@ -161,9 +156,6 @@ impl Client {
 
     /// Returns the final outcome of a transaction: the version of its commit, or `None` if it was not committed and
     /// never will be.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn transaction_status(
         &self,
         id: Version,
@@ -174,13 +166,7 @@ impl Client {
             transaction_id: id.0,
             ..CommitStatusRequest::default()
         };
-        let status = self.read(|mut rpc, time| {
-            let request = timed(request.clone(), time);
-            async move { rpc.commit_status(request).await.map_err(classify_status) }
-        });
-        let status = status.await?.into_inner();
-        let version = status.committed.then_some(Version(status.version));
-        Ok(version.inspect(|version| self.record_session_version(*version)))
+        self.fetch_status(&request).await
     }
 }
 

@@ -45,7 +45,9 @@ impl LockWait {
                 return attempt_error;
             }
             AttemptError::NotApplied(error) => error.clone(),
-            AttemptError::MaybeApplied(message) => Error::Unavailable { message: message.clone() },
+            AttemptError::MaybeApplied(message, _) => {
+                Error::Unavailable { message: message.clone() }
+            }
         };
         let since = *self.outage_since.lock().get_or_insert(now);
         if now - since < self.outage_max { attempt_error } else { AttemptError::Final(error) }
@@ -95,12 +97,12 @@ mod tests {
         };
         let away =
             || AttemptError::NotApplied(Error::Unavailable { message: "no leader".to_owned() });
-        let lost = || AttemptError::MaybeApplied("the connection broke".to_owned());
+        let lost = || AttemptError::lost("the connection broke");
         let waiting = LockWait::new(Duration::from_secs(5));
         for seconds in [1, 30, 59] {
             assert!(matches!(waiting.classify(locked(), at(seconds)), AttemptError::NotApplied(_)));
         }
-        assert!(matches!(waiting.classify(lost(), at(59)), AttemptError::MaybeApplied(_)));
+        assert!(matches!(waiting.classify(lost(), at(59)), AttemptError::MaybeApplied(..)));
         assert!(matches!(waiting.classify(away(), at(63)), AttemptError::NotApplied(_)));
         let ended = waiting.classify(away(), at(64));
         assert!(matches!(ended, AttemptError::Final(Error::Unavailable { .. })), "{ended:?}");

@@ -3,8 +3,6 @@
 use super::begin::{TransactionOptions, transactions};
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
-use crate::client::timed;
-use crate::error::classify_status;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -67,11 +65,13 @@ impl TransactionAttempts {
     pub(super) async fn release(&mut self, client: &Client) {
         let Some(token) = self.reserved.take() else { return };
         let release = |client: Client| async move {
-            let released = client.repeat(|gateway, time| {
-                let request = RollbackRequest { token: token.clone(), key: Bytes::new() };
-                let (mut rpc, request) = (transactions(gateway), timed(request, time));
-                async move { rpc.rollback(request).await.map_err(classify_status) }
-            });
+            let request = RollbackRequest { token, key: Bytes::new() };
+            let released = client.unary(
+                client.attempts(),
+                transactions,
+                &request,
+                |mut rpc, call| async move { rpc.rollback(call).await },
+            );
             // After a failure the reservation expires.
             drop(released.await);
         };

@@ -1,7 +1,7 @@
 //! Optimistic transactions: consistent reads, and writes that are applied atomically.
 
 use super::begin::TransactionOptions;
-use super::lost_attempts::LastConflict;
+use super::lost_attempts::{LastConflict, TransactionAttempts};
 use super::saved::SavedTransaction;
 use super::scope::TransactionScope;
 use crate::error::{Error, classify_status};
@@ -33,7 +33,8 @@ impl Client {
     /// Continues a saved transaction.
     #[must_use]
     pub fn resume(&self, saved: SavedTransaction) -> Transaction {
-        Transaction::new(TransactionScope::resume(self.clone(), saved))
+        let scope = TransactionScope::resume(self.clone(), saved);
+        Transaction { scope, last_conflict: Arc::default() }
     }
 
     /// Begins a transaction.
@@ -58,21 +59,12 @@ impl Client {
     /// txn.put("greeting", "too late");
     /// # Ok(()) }
     /// ```
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn begin(&self, options: TransactionOptions) -> Result<Transaction, Error> {
-        let (token, id) = self.begin_token(options).await?;
-        let scope = TransactionScope::new(self.clone(), token, id, options.isolation);
-        Ok(Transaction::new(scope))
+        TransactionAttempts::default().begin(self, options).await
     }
 }
 
 impl Transaction {
-    pub(super) fn new(scope: TransactionScope) -> Self {
-        Self { scope, last_conflict: Arc::default() }
-    }
-
     /// Returns the state of the transaction, with which another process can continue it.
     #[must_use]
     pub fn save(&self) -> SavedTransaction {

@@ -153,9 +153,6 @@ impl Client {
     /// txn.commit().await?;
     /// # Ok(()) }
     /// ```
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn begin_pessimistic(
         &self,
         options: TransactionOptions,
@@ -233,11 +230,11 @@ async fn renew(client: &Client, shared: &Mutex<State>) -> Result<(), Error> {
         }
         RenewRequest { token: state.token.clone() }
     };
-    let renewed = client.repeat_with(client.attempts().without_budget(), |gateway, time| {
-        let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
-        async move { rpc.renew(request).await.map_err(classify_status) }
+    let attempts = client.attempts().without_budget();
+    let renewed = client.unary(attempts, transactions, &request, |mut rpc, call| async move {
+        rpc.renew(call).await
     });
-    renewed.await.map(|_| ()).map_err(|end| end.error)
+    renewed.await.map(drop)
 }
 
 impl PessimisticTransaction {
@@ -351,7 +348,7 @@ impl PessimisticTransaction {
         let began = Instant::now();
         let time = self.end.saturating_duration_since(began).max(CALL_SHORTEST);
         let client = self.client.with_timeout(time);
-        let taken = client.repeat(|gateway, time| {
+        let taken = client.repeat(client.attempts(), |gateway, time, _| {
             let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
             let classify = move |status| waiting.classify_status(status);
             async move { rpc.acquire(request).await.map_err(classify) }
@@ -383,9 +380,6 @@ impl PessimisticTransaction {
     }
 
     /// Reads a key from the transaction's snapshot without locking it.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         self.read_key(key.into(), Read::Checked).await
     }
@@ -411,9 +405,6 @@ impl PessimisticTransaction {
 
     /// Reads a span of keys from the transaction's snapshot without locking them. Includes the transaction's own
     /// writes, with version zero.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn range(&self, query: RangeQuery) -> Result<Vec<Entry>, Error> {
         self.read_range(query, Read::Checked).await
     }
@@ -488,11 +479,13 @@ impl PessimisticTransaction {
             state.token.clone()
         };
         let request = TakeSnapshotRequest { token };
-        let taken = self.client.repeat(|gateway, time| {
-            let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
-            async move { rpc.take_snapshot(request).await.map_err(classify_status) }
-        });
-        let taken = taken.await.map_err(|end| end.error)?.into_inner();
+        let taken = self.client.unary(
+            self.client.attempts(),
+            transactions,
+            &request,
+            |mut rpc, call| async move { rpc.take_snapshot(call).await },
+        );
+        let taken = taken.await?.into_inner();
         let mut state = self.shared.lock();
         state.token = taken.token;
         state.has_snapshot = true;
@@ -565,13 +558,13 @@ impl PessimisticTransaction {
         };
         // The gateway's own "unknown" lasts once the records of the transaction are collected.
         let classify = |status: tonic::Status| match (detail_of(&status), classify_status(status)) {
-            (Some(_), AttemptError::MaybeApplied(_)) => {
+            (Some(_), AttemptError::MaybeApplied(..)) => {
                 AttemptError::Final(Error::TransactionUnknown { id: self.id, key: primary.clone() })
             }
             (_, attempt_error) => attempt_error,
         };
         let attempts = self.client.attempts().without_budget();
-        let rolled_back = self.client.repeat_with(attempts, |gateway, time| {
+        let rolled_back = self.client.repeat(attempts, |gateway, time, _| {
             let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
             async move { rpc.rollback(request).await.map_err(classify) }
         });

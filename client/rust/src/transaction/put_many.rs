@@ -42,7 +42,7 @@ impl Client {
         let messages = commit.into_messages();
         let begin = || BeginRequest { isolation: Isolation::Snapshot.into(), ..Default::default() };
         let attempts = self.attempts().with_time_share(TimeShare::Long);
-        let committed = self.repeat_with(attempts, |gateway, time| {
+        let committed = self.repeat(attempts, |gateway, time, _| {
             let (mut rpc, mut messages) = (transactions(gateway), messages.clone());
             let end = Instant::now() + time;
             async move {
@@ -56,9 +56,6 @@ impl Client {
                 rpc.commit(request).await.map_err(classify_status)
             }
         });
-        let version = Version(committed.await.map_err(|end| end.error)?.into_inner().version);
-        self.record_version(version);
-        self.record_session_version(version);
-        Ok(version)
+        Ok(self.record_outcome(committed.await.map_err(|end| end.error)?.into_inner().version))
     }
 }

@@ -181,9 +181,6 @@ impl TransactionScope {
     }
 
     /// Reads several keys. Values are in the order of the keys.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn get_many<K>(&self, keys: K) -> Result<Vec<Option<Bytes>>, Error>
     where
         K: IntoIterator,
@@ -223,9 +220,6 @@ impl TransactionScope {
     }
 
     /// Reads a span of keys. Includes the transaction's own writes, with version zero.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn range(&self, query: RangeQuery) -> Result<Vec<Entry>, Error> {
         self.read_range(query, Read::Checked).await
     }

@@ -10,9 +10,6 @@ impl TransactionScope {
     /// Like [`Self::get`], but the transaction commits even if the key has changed by then. Use it where an outdated value
     /// does no harm. The key still conflicts if the transaction also puts, deletes or checks it, or reads it in the
     /// ordinary way.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn get_without_conflict(
         &self,
         key: impl Into<Bytes>,
@@ -21,9 +18,6 @@ impl TransactionScope {
     }
 
     /// Like [`Self::get_many`], [without a conflict](Self::get_without_conflict).
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn get_many_without_conflict<K>(&self, keys: K) -> Result<Vec<Option<Bytes>>, Error>
     where
         K: IntoIterator,
@@ -33,9 +27,6 @@ impl TransactionScope {
     }
 
     /// Like [`Self::range`], [without a conflict](Self::get_without_conflict).
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn range_without_conflict(&self, query: RangeQuery) -> Result<Vec<Entry>, Error> {
         self.read_range(query, Read::WithoutConflict).await
     }
@@ -43,9 +34,6 @@ impl TransactionScope {
 
 impl PessimisticTransaction {
     /// Like [`Self::get`], but the transaction commits even if the key has changed by then.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn get_without_conflict(
         &self,
         key: impl Into<Bytes>,
@@ -54,9 +42,6 @@ impl PessimisticTransaction {
     }
 
     /// Like [`Self::range`], [without a conflict](Self::get_without_conflict).
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn range_without_conflict(&self, query: RangeQuery) -> Result<Vec<Entry>, Error> {
         self.read_range(query, Read::WithoutConflict).await
     }

@@ -46,7 +46,7 @@ impl Connection {
     pub async fn open(&mut self) -> Result<Vec<Progress>, Error> {
         let after_version = self.assembly.position().0;
         let request = WatchRequest { after_version, ..self.request.clone() };
-        let opened = self.client.repeat(|gateway, time| {
+        let opened = self.client.repeat(self.client.attempts(), |gateway, time, _| {
             // Without a `grpc-timeout` header, which would end the watch.
             let (gateway, mut request) = (gateway.clone(), Request::new(request.clone()));
             let required = AsciiMetadataValue::from_static("true");
@@ -62,7 +62,7 @@ impl Connection {
                     Ok::<_, Status>(response)
                 };
                 let (first, stream) = first_message(open, time).await?;
-                let ended = || AttemptError::MaybeApplied("the watch ended at once".to_owned());
+                let ended = || AttemptError::lost("the watch ended at once");
                 Ok((first.ok_or_else(ended)?, cluster_id, (gateway, stream)))
             }
         });

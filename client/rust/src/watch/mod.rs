@@ -11,7 +11,7 @@ use assembly::Progress;
 use bytes::Bytes;
 pub use change::{Change, ChangeKind};
 use connection::Connection;
-use futures::stream::{self, Stream, StreamExt as _};
+use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use rangedb_proto::v1::{self, WatchRequest};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -143,12 +143,8 @@ impl Stream for CommittedVersions {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         // Ends at the first step with changes, or when no further step is ready.
         loop {
-            let step = ready!(self.steps.as_mut().poll_next(context));
-            let Progress { changes, reached } = match step {
-                Some(Ok(step)) => step,
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
-            };
+            let step = ready!(self.steps.as_mut().poll_next(context)?);
+            let Some(Progress { changes, reached }) = step else { return Poll::Ready(None) };
             self.version = reached;
             if let Some(first) = changes.first() {
                 let version = first.version;
@@ -187,11 +183,9 @@ impl Stream for Changes {
             if let Some(change) = self.rest.next() {
                 return Poll::Ready(Some(Ok(change)));
             }
-            match ready!(self.versions.poll_next_unpin(context)) {
-                Some(Ok(committed)) => self.rest = committed.changes.into_iter(),
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
-            }
+            let next = ready!(self.versions.poll_next_unpin(context)?);
+            let Some(committed) = next else { return Poll::Ready(None) };
+            self.rest = committed.changes.into_iter();
         }
     }
 }
@@ -239,26 +233,12 @@ impl Client {
             }
             _ => after,
         };
-        let rest = stream::unfold(Some(connection), next_steps);
-        let steps = stream::iter([Ok(first)]).chain(rest).flat_map(|steps| {
-            let steps: Vec<_> = match steps {
-                Ok(steps) => steps.into_iter().map(Ok).collect(),
-                Err(error) => vec![Err(error)],
-            };
-            stream::iter(steps)
+        let rest = stream::try_unfold(connection, |mut connection| async move {
+            connection.next().await.map(|steps| Some((steps, connection)))
         });
+        let steps = stream::iter([Ok(first)]).chain(rest);
+        let steps = steps.map_ok(|steps| stream::iter(steps).map(Ok)).try_flatten();
         Ok(CommittedVersions { version: begin, steps: Box::pin(steps) })
-    }
-}
-
-/// After an error there is no connection, and the stream ends.
-async fn next_steps(
-    connection: Option<Connection>,
-) -> Option<(Result<Vec<Progress>, Error>, Option<Connection>)> {
-    let mut connection = connection?;
-    match connection.next().await {
-        Ok(steps) => Some((Ok(steps), Some(connection))),
-        Err(error) => Some((Err(error), None)),
     }
 }
 
