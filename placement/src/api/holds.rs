@@ -65,8 +65,7 @@ pub(super) async fn reclaim_version(
 
 pub(super) async fn now(services: &Services) -> Result<Timestamp, Status> {
     let allocated = services.timestamps.batch(1, Instant::now() + CALL_TIMEOUT).await;
-    let (now, _) = allocated.map_err(|error| leadership_status(&services.consensus, &error))?;
-    Ok(now)
+    allocated.map_err(|error| leadership_status(&services.consensus, &error))
 }
 
 pub(super) async fn hold(

@@ -3,25 +3,15 @@
 
 use super::Services;
 use super::feed::Feed;
-use crate::consensus::Release;
-use crate::leader::{GATEWAYS_MAX, Gateway, LeaderState};
+use crate::leader::{GATEWAYS_MAX, LeaderState};
 use crate::state::{Command, State};
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
-use rangedb_types::FeatureLevel;
 use std::time::Duration;
 use tonic::{Status, Streaming};
 
 /// How long a gateway may take to send its supported levels after it opened its stream.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-
-fn release(reported: &internal::GatewayLevels) -> Release {
-    Release {
-        software_version: reported.software_version.clone(),
-        supported: reported.supported.unwrap_or_default().into(),
-        persisted_level: FeatureLevel::from_wire(reported.acknowledged),
-    }
-}
 
 /// Serves a gateway's stream until it ends. The gateway receives an error as the last message.
 pub(super) async fn serve(
@@ -33,8 +23,7 @@ pub(super) async fn serve(
         .await
         .map_err(|_| Status::deadline_exceeded("the gateway did not send its supported levels"))?;
     let Ok(Some(first)) = first else { return Ok(()) };
-    let release = release(&first);
-    let supported = release.supported;
+    let supported = first.supported.unwrap_or_default().into();
     let check_levels = || {
         let admitted = services.consensus.read(|state| state.check_process_levels(supported));
         admitted.map_err(|error| {
@@ -43,13 +32,7 @@ pub(super) async fn serve(
         })
     };
     check_levels()?;
-    let connected = leader.add_gateway(Gateway {
-        address: first.address.clone(),
-        release,
-        etcd_store: first.etcd_store.to_vec(),
-        etcd_url: first.etcd_url.clone(),
-    });
-    let connected = connected.ok_or_else(|| {
+    let connected = leader.add_gateway(first.clone()).ok_or_else(|| {
         Status::resource_exhausted(format!("a cluster has at most {GATEWAYS_MAX} gateways"))
     })?;
     // The target may have been raised before the gateway was registered, and then did not wait for it.
@@ -65,7 +48,7 @@ pub(super) async fn serve(
             }
             report = reports.message() => {
                 let Ok(Some(report)) = report else { return Ok(()) };
-                connected.set_level( FeatureLevel::from_wire(report.acknowledged));
+                connected.set_level( report.acknowledged);
             }
         }
     }

@@ -73,9 +73,7 @@ async fn respond(
     let first = match term.map(|term| (term, oracle.batch_at_once(term, count))) {
         Ok((_, Some(first))) => Ok(first),
         // Boxed, so that the usual case moves a small future.
-        Ok((term, None)) => {
-            Box::pin(oracle.batch_after(term, count, arrived + CALL_TIMEOUT)).await.map(|it| it.0)
-        }
+        Ok((term, None)) => Box::pin(oracle.batch_after(term, count, arrived + CALL_TIMEOUT)).await,
         Err(error) => Err(error),
     };
     TIMESTAMP_SECONDS.observe(arrived.elapsed().as_secs_f64());

@@ -58,7 +58,10 @@ impl LeaderState {
     /// The number of connected gateways whose release answers probes.
     pub(crate) fn probed_gateways(&self) -> usize {
         let gateways = self.gateways.lock();
-        gateways.values().filter(|it| it.release.supported.max >= FeatureLevel::SIXTH).count()
+        let newest = gateways
+            .values()
+            .map(|it| FeatureLevel::from_wire(it.supported.unwrap_or_default().max));
+        newest.filter(|level| *level >= FeatureLevel::SIXTH).count()
     }
 
     /// The problems of the gateways that do not find the file. `None` if too many probes are open.

@@ -28,7 +28,7 @@ pub mod view;
 mod write_guards;
 
 pub(crate) use backups::{backup_warnings, recent_time};
-pub use gateways::{GATEWAYS_MAX, Gateway};
+pub use gateways::GATEWAYS_MAX;
 pub(crate) use power_failure::power_failures;
 pub(crate) use replication::replication_warnings;
 pub(crate) use seats::{JOIN_ADVICE, Roster, ServerReport};

@@ -1,7 +1,6 @@
 //! The state of one leadership term, shared by the control loop and the services.
 
 use super::folder_probes::FolderProbes;
-use super::gateways::Gateway;
 use super::recovery_progress::RecoveryProgress;
 use super::seats::SeatProgress;
 use super::sessions::{CommandSender, Session, Sessions};
@@ -44,7 +43,7 @@ pub struct LeaderState {
     /// The nodes that have registered in this term. Only kept within `dev`.
     registered: Mutex<BTreeSet<u64>>,
     /// The connected gateways, by the number of their stream.
-    pub(super) gateways: Mutex<BTreeMap<u64, Gateway>>,
+    pub(super) gateways: Mutex<BTreeMap<u64, wire::GatewayLevels>>,
     pub(super) view: Mutex<View>,
     pub(super) sessions: Mutex<Sessions>,
     pub(super) operators: Mutex<OperatorController>,

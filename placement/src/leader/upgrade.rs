@@ -5,10 +5,10 @@
 //! leader first waits for gateways to connect.
 
 use super::LeaderState;
-use super::gateways::Gateway;
 use crate::consensus::{MemberLevels, Release};
 use crate::leader::view::View;
 use crate::state::NodeRecord;
+use rangedb_proto::internal::v1::GatewayLevels;
 use rangedb_proto::v1::{ProcessStatus, UpgradeStatus};
 use rangedb_types::{ClusterLevels, FeatureLevel, SupportedLevels};
 use std::time::Duration;
@@ -40,6 +40,15 @@ fn node_process(node: &NodeRecord, view: &View) -> ProcessStatus {
     };
     let halted = view.halted_texts(node.node_id).collect();
     ProcessStatus { halted, ..process("node", node.node_id.get(), &node.address, Some(&release)) }
+}
+
+fn gateway_process(gateway: &GatewayLevels) -> ProcessStatus {
+    let release = Release {
+        software_version: gateway.software_version.clone(),
+        supported: gateway.supported.unwrap_or_default().into(),
+        persisted_level: FeatureLevel::from_wire(gateway.acknowledged),
+    };
+    process("gateway", 0, &gateway.address, Some(&release))
 }
 
 /// Why a process prevents a level from being active. A level need not be persisted before it is the target.
@@ -130,8 +139,7 @@ impl LeaderState {
             processes.extend(state.present_nodes().map(|node| node_process(node, view)));
             state.levels()
         });
-        let of_gateway = |it: &Gateway| process("gateway", 0, &it.address, Some(&it.release));
-        processes.extend(self.gateways.lock().values().map(of_gateway));
+        processes.extend(self.gateways.lock().values().map(gateway_process));
         let gateways_known = self.now().since(self.since) >= GATEWAY_CONNECT_TIME;
         Upgrade::new(levels, processes, gateways_known)
     }

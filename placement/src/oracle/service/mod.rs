@@ -113,13 +113,8 @@ impl TimestampService {
         }
     }
 
-    /// The same after a quorum round, so the state that is read next is up to date, too. Returns the first timestamp,
-    /// and the number.
-    pub async fn batch(
-        &self,
-        count: u32,
-        deadline: Instant,
-    ) -> Result<(Timestamp, u32), LeadershipError> {
+    /// The same after a quorum round, so the state that is read next is up to date, too.
+    pub async fn batch(&self, count: u32, deadline: Instant) -> Result<Timestamp, LeadershipError> {
         let term = self.consensus.confirm_for_timestamps(deadline).await?;
         self.batch_after(term, count, deadline).await
     }
@@ -130,7 +125,7 @@ impl TimestampService {
         term: Term,
         count: u32,
         deadline: Instant,
-    ) -> Result<(Timestamp, u32), LeadershipError> {
+    ) -> Result<Timestamp, LeadershipError> {
         let (count, mut confirmed) = (count.clamp(1, BATCH_MAX), Some(term));
         loop {
             let term = match confirmed.take() {
@@ -140,7 +135,7 @@ impl TimestampService {
             self.wait_for_comparison(deadline).await?;
             let mut extended = self.extended.subscribe();
             match self.attempt(term, count) {
-                Attempt::Allocated(first) => return Ok((first, count)),
+                Attempt::Allocated(first) => return Ok(first),
                 Attempt::LaterTerm => continue,
                 Attempt::Halted => return Err(LeadershipError::Stopped),
                 Attempt::TooEarly(_) if Instant::now() >= deadline => {
@@ -161,7 +156,7 @@ impl TimestampService {
             // The confirmation is still valid, because it followed the call. If the extension failed, leadership may be
             // lost, and is confirmed again.
             if let Attempt::Allocated(first) = self.attempt(term, count) {
-                return Ok((first, count));
+                return Ok(first);
             }
         }
     }
@@ -173,7 +168,7 @@ impl TimestampService {
         timestamp: Timestamp,
         deadline: Instant,
     ) -> Result<(), LeadershipError> {
-        while self.batch(1, deadline).await?.0 <= timestamp {
+        while self.batch(1, deadline).await? <= timestamp {
             if let Some((_, oracle)) = &mut self.current.lock().oracle {
                 oracle.skip_to(timestamp, self.clock.now());
             }

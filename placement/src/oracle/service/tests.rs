@@ -31,12 +31,12 @@ async fn request_batches(
         for service in running {
             let deadline = Instant::now() + Duration::from_millis(500);
             let batch = match service.batch_under_lease(10) {
-                Some(first) => Ok((first, 10)),
+                Some(first) => Ok(first),
                 None => service.batch(10, deadline).await,
             };
-            if let Ok((first, count)) = batch {
+            if let Ok(first) = batch {
                 assert!(first >= end, "{first} after {end}");
-                end = Timestamp(first.0 + u64::from(count));
+                end = Timestamp(first.0 + 10);
                 batches += 1;
             }
         }
@@ -82,7 +82,7 @@ async fn a_leader_whose_handover_has_failed_goes_on_and_voids_its_end() {
     let quorum = Quorum::formed(1..=3).await;
     let leader = quorum.leader().await;
     let (service, consensus) = (start(&quorum, leader), quorum.consensus(leader));
-    let (last, _) = service.batch(1, soon()).await.unwrap();
+    let last = service.batch(1, soon()).await.unwrap();
     let unused_from = || consensus.read(State::stored_window).unused_from;
     let deadline = soon();
     // On a slow machine the window may have run out, which leaves nothing to end.
@@ -92,7 +92,7 @@ async fn a_leader_whose_handover_has_failed_goes_on_and_voids_its_end() {
     }
     let ended = unused_from().unwrap();
     assert!(ended > last);
-    assert!(service.batch(1, soon()).await.unwrap().0 >= ended);
+    assert!(service.batch(1, soon()).await.unwrap() >= ended);
     assert_eq!(unused_from(), None);
     service.shutdown().await;
     drop(service);
@@ -108,7 +108,7 @@ async fn get_lease(service: &TimestampService) -> Timestamp {
     let command = crate::state::Command::SetConfig { name, value, expected_version: 0 };
     service.consensus.propose(command, deadline).await.unwrap();
     loop {
-        let (confirmed, _) = service.batch(1, deadline).await.unwrap();
+        let confirmed = service.batch(1, deadline).await.unwrap();
         if let Some(leased) = service.batch_under_lease(1) {
             assert!(leased > confirmed);
             return leased;
@@ -129,7 +129,7 @@ async fn a_successor_that_is_elected_at_once_waits_for_the_lease() {
     let deadline = soon();
     let first = loop {
         assert!(Instant::now() < deadline, "the remaining member leads");
-        if let Ok((first, _)) = new.batch(1, deadline).await {
+        if let Ok(first) = new.batch(1, deadline).await {
             break first;
         }
     };
