@@ -110,6 +110,7 @@ fn no_request_path_asks_for_a_level_up_to_the_floor() {
 #[test]
 fn the_time_of_a_call_is_divided_in_one_file() {
     check_every_source(rules::deadlines::check);
+    report(Repository::open().texts().iter().flat_map(rules::deadlines::check_client).collect());
 }
 
 #[test]
