@@ -1,18 +1,20 @@
 //! Many callers want the same large answer from a server with little memory. Each gets it, perhaps after refusals, and
-//! the server stays below its limit. `RANGEDB_TEST_ROUNDS` multiplies the callers.
+//! the server stays below its limit. `RANGEDB_TEST_ROUNDS` multiplies the callers, and makes the kernel enforce the limit.
 
+use crate::locked_values::{KEYS, lock, value_of};
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
-use rangedb_client::Client;
 use rangedb_client::proto::key_value_client::KeyValueClient;
 use rangedb_client::proto::{CreateEtcdStoreRequest, WatchRequest};
+use rangedb_client::{Client, Error};
 use rangedb_etcd::wire::kv_client::KvClient;
 use rangedb_etcd::wire::watch_client::WatchClient;
 use rangedb_etcd::wire::{self, watch_request::RequestUnion};
+use rangedb_tests::memory_cap::MemoryCap;
 use rangedb_tests::processes::READY_LIMIT;
 use rangedb_tests::server::Server;
-use rangedb_tests::{admin, etcd, ports, rounds, usage, wait};
+use rangedb_tests::{admin, etcd, full, ports, rounds, usage, wait};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -21,6 +23,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 const MEMORY_LIMIT: u64 = 768 << 20;
+/// Less than the values that one caller locks.
+const MEMORY_LIMIT_FOR_LOCKS: u64 = 256 << 20;
 /// So long that a call which reaches it was not refused in time.
 const CALL_LIMIT: Duration = Duration::from_secs(60);
 /// For all callers of one round.
@@ -38,6 +42,8 @@ struct SmallServer {
     client: Client,
     etcd: String,
     refusals: AtomicU64,
+    /// Dropped after the server.
+    _cap: Option<MemoryCap>,
     _folder: TempDir,
 }
 
@@ -53,15 +59,16 @@ fn patient<T>(message: T) -> Request<T> {
 }
 
 impl SmallServer {
-    async fn start() -> Result<Self> {
+    async fn start(memory_limit: u64) -> Result<Self> {
         let (folder, etcd) = (TempDir::new()?, ports::free_address()?);
         let mut server =
             Server::new(folder.path(), &format!("--cluster-init --etcd-listen {etcd}"))?;
-        server.environment.push(("RANGEDB_MEMORY_LIMIT".to_owned(), MEMORY_LIMIT.to_string()));
+        server.environment.push(("RANGEDB_MEMORY_LIMIT".to_owned(), memory_limit.to_string()));
         server.start()?;
+        let cap = if full() { MemoryCap::apply(server.child()?.id(), memory_limit)? } else { None };
         server.wait_until_ready().await?;
         let client = Client::connect([server.client.clone()]).await?.with_timeout(CALL_LIMIT);
-        Ok(Self { server, client, etcd, refusals: AtomicU64::new(0), _folder: folder })
+        Ok(Self { server, client, etcd, refusals: AtomicU64::new(0), _cap: cap, _folder: folder })
     }
 
     /// Creates the store of the etcd port, with the listed keys.
@@ -126,6 +133,10 @@ impl SmallServer {
         let peak = usage::peak_resident_bytes(self.server.child()?.id())?;
         println!("{what}: {} MiB at most, {:?} refusals", peak >> 20, self.refusals);
         ensure!(peak < MEMORY_LIMIT, "the server had {} MiB", peak >> 20);
+        self.check_alive().await
+    }
+
+    async fn check_alive(mut self) -> Result<()> {
         self.client.put("after", vec![7_u8; 1 << 20]).await?;
         self.server.stop().await
     }
@@ -138,7 +149,7 @@ async fn within_limit<T>(callers: impl Future<Output = Result<T>>) -> Result<T> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watches_of_one_large_version_keep_a_server_below_its_memory_limit() -> Result<()> {
-    let small = SmallServer::start().await?;
+    let small = SmallServer::start(MEMORY_LIMIT).await?;
     for key in ["w/1", "w/2"] {
         admin::split_at(&small.client, key.as_bytes()).await?;
     }
@@ -168,7 +179,7 @@ async fn watches_of_one_large_version_keep_a_server_below_its_memory_limit() -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_watches_of_one_large_revision_keep_a_server_below_its_memory_limit() -> Result<()> {
-    let small = SmallServer::start().await?;
+    let small = SmallServer::start(MEMORY_LIMIT).await?;
     let deletion = wire::TxnRequest { success: vec![etcd::delete_op("k/")], ..Default::default() };
     let deleted = small.fill_store().await?.txn(patient(deletion)).await?.into_inner();
     let start_revision = etcd::revision(deleted.header);
@@ -178,7 +189,11 @@ async fn etcd_watches_of_one_large_revision_keep_a_server_below_its_memory_limit
         let mut rpc = WatchClient::new(connect(&small.etcd)?).max_decoding_message_size(usize::MAX);
         let response = small.until_served(async || {
             let mut responses = rpc.watch(tokio_stream::once(request.clone())).await?.into_inner();
-            let _created = responses.message().await?;
+            // A gateway without memory for another watch refuses it in etcd's way, and keeps the stream open.
+            let created = responses.message().await?.unwrap_or_default();
+            if created.canceled && created.cancel_reason.contains("memory_limit") {
+                return Err(Status::resource_exhausted(created.cancel_reason));
+            }
             responses.message().await
         });
         let events = response.await?.context("the watch has ended")?.events;
@@ -191,9 +206,33 @@ async fn etcd_watches_of_one_large_revision_keep_a_server_below_its_memory_limit
     small.finish(&format!("{} etcd watches", served.len())).await
 }
 
+/// Only the kernel can judge so small a limit, because the resident code of a debug build takes a third of it. The short
+/// form of this test is in `locked_values`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_survives_locks_on_values_that_exceed_its_memory() -> Result<()> {
+    if !full() {
+        return Ok(());
+    }
+    let small = SmallServer::start(MEMORY_LIMIT_FOR_LOCKS).await?;
+    let keys: Vec<_> = (0..KEYS).map(|number| format!("large/{number:03}")).collect();
+    for key in &keys {
+        small.client.put(key.clone(), value_of(key)).await?;
+    }
+    // First each caller locks a tenth of the keys, whose values fit into an answer, and then all of them.
+    let tenths = keys.chunks(KEYS / 10).cycle().take(rounds(1));
+    let ends = within_limit(try_join_all(tenths.map(|own| lock(&small.client, own)))).await?;
+    let is_honest = |end: &Result<_, _>| matches!(end, Ok(()) | Err(Error::Overloaded { .. }));
+    ensure!(ends.iter().all(is_honest) && ends.iter().any(Result::is_ok), "{ends:?}");
+    let ends = within_limit(try_join_all((0..rounds(1)).map(|_| lock(&small.client, &keys))));
+    for end in ends.await? {
+        ensure!(matches!(end, Err(Error::Invalid { .. } | Error::Overloaded { .. })), "{end:?}");
+    }
+    small.check_alive().await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn large_etcd_lists_do_not_wait_for_each_others_memory() -> Result<()> {
-    let small = SmallServer::start().await?;
+    let small = SmallServer::start(MEMORY_LIMIT).await?;
     small.fill_store().await?;
     let (key, range_end) = etcd::prefix_range("k/");
     let request = wire::RangeRequest { key, range_end, ..Default::default() };

@@ -10,7 +10,7 @@ use rangedb_tests::{ProcessCluster, Topology, child, usage};
 use std::time::Duration;
 
 const CALLERS: usize = 10;
-const KEYS: usize = 360;
+pub const KEYS: usize = 360;
 const DELETED: usize = 56;
 const VALUE_BYTES: usize = 1 << 20;
 
@@ -20,7 +20,7 @@ async fn begin(client: &Client) -> Result<PessimisticTransaction> {
 }
 
 /// Locks and reads the keys. Each value repeats the last byte of its key.
-async fn lock(client: &Client, keys: &[String]) -> Result<Result<(), Error>> {
+pub async fn lock(client: &Client, keys: &[String]) -> Result<Result<(), Error>> {
     let txn = begin(client).await?;
     let found = txn.get_many_for_update(keys.to_vec()).await;
     txn.rollback().await?;
@@ -30,7 +30,7 @@ async fn lock(client: &Client, keys: &[String]) -> Result<Result<(), Error>> {
     Ok(found.map(drop))
 }
 
-fn value_of(key: &str) -> Vec<u8> {
+pub fn value_of(key: &str) -> Vec<u8> {
     vec![key.as_bytes()[key.len() - 1]; VALUE_BYTES]
 }
 

@@ -19,6 +19,7 @@ pub mod flags;
 pub mod http;
 pub mod in_process;
 pub mod logs;
+pub mod memory_cap;
 pub mod names;
 pub mod network;
 pub mod ports;
