@@ -6,6 +6,7 @@
 
 use super::metrics;
 use super::{LogChange, LogError, LogState, LogWrite, RaftLog};
+use delegate::delegate;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use protobuf::Message as _;
@@ -47,50 +48,27 @@ impl CachedLog {
     }
 }
 
-/// The change of the cache that corresponds to a change of the log.
-enum CacheUpdate {
-    Append(ReplicaId, Vec<Entry>),
-    Truncate(ReplicaId, u64),
-    Remove(ReplicaId),
-}
-
-impl CacheUpdate {
-    /// Payloads are shared, not copied.
-    fn of(change: &LogChange) -> Option<Self> {
-        match change {
-            LogChange::Append { replica_id, entries } => {
-                Some(Self::Append(*replica_id, entries.clone()))
-            }
-            LogChange::Truncate { replica_id, position } => {
-                Some(Self::Truncate(*replica_id, position.index))
-            }
-            LogChange::ResetTo { replica_id, .. } | LogChange::Remove { replica_id } => {
-                Some(Self::Remove(*replica_id))
-            }
-            LogChange::SetHardState { .. } => None,
-        }
-    }
-}
-
 impl RaftLog for CachedLog {
     fn write(&self, batch: LogWrite, sync: bool) -> Result<(), LogError> {
-        let updates: Vec<_> = batch.changes.iter().filter_map(CacheUpdate::of).collect();
+        // Payloads are shared, not copied.
+        let changes = batch.changes.clone();
         self.log.write(batch, sync)?;
         let mut cache = self.cache.lock();
-        for update in updates {
-            match update {
-                CacheUpdate::Append(replica_id, entries) => cache.append(replica_id, entries),
-                CacheUpdate::Truncate(replica_id, index) => cache.truncate(replica_id, index),
-                CacheUpdate::Remove(replica_id) => cache.remove(replica_id),
+        for change in changes {
+            match change {
+                LogChange::Append { replica_id, entries } => cache.append(replica_id, entries),
+                LogChange::Truncate { replica_id, position } => {
+                    cache.truncate(replica_id, position.index)
+                }
+                LogChange::ResetTo { replica_id, .. } | LogChange::Remove { replica_id } => {
+                    cache.truncate(replica_id, u64::MAX)
+                }
+                LogChange::SetHardState { .. } => {}
             }
         }
         cache.evict();
         metrics::CACHE_BYTES.set(i64::try_from(cache.bytes).unwrap_or(i64::MAX));
         Ok(())
-    }
-
-    fn load(&self, replica_id: ReplicaId) -> Result<Option<LogState>, LogError> {
-        self.log.load(replica_id)
     }
 
     fn entries(
@@ -120,32 +98,17 @@ impl RaftLog for CachedLog {
         Ok(entries)
     }
 
-    fn replicas(&self) -> Vec<ReplicaId> {
-        self.log.replicas()
-    }
-
-    fn purge(&self) -> Result<Vec<ReplicaId>, LogError> {
-        self.log.purge()
-    }
-
-    fn checksum_errors(&self) -> u64 {
-        self.log.checksum_errors()
-    }
-
-    fn size_bytes(&self) -> u64 {
-        self.log.size_bytes()
-    }
-
-    fn reserve_space(&self, bytes: u64) {
-        self.log.reserve_space(bytes);
-    }
-
-    fn is_waiting_for_space(&self) -> bool {
-        self.log.is_waiting_for_space()
-    }
-
-    fn take_mean_sync_time(&self) -> Option<Duration> {
-        self.log.take_mean_sync_time()
+    delegate! {
+        to self.log {
+            fn replicas(&self) -> Vec<ReplicaId>;
+            fn load(&self, replica_id: ReplicaId) -> Result<Option<LogState>, LogError>;
+            fn purge(&self) -> Result<Vec<ReplicaId>, LogError>;
+            fn checksum_errors(&self) -> u64;
+            fn size_bytes(&self) -> u64;
+            fn reserve_space(&self, bytes: u64);
+            fn is_waiting_for_space(&self) -> bool;
+            fn take_mean_sync_time(&self) -> Option<Duration>;
+        }
     }
 }
 
@@ -154,9 +117,8 @@ impl Cache {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         let (first, last) = (first.index, last.index);
         let tail = self.tails.entry(replica_id).or_default();
-        while tail.back().is_some_and(|entry| entry.index >= first) {
-            let overwritten = tail.pop_back();
-            self.bytes -= overwritten.as_ref().map_or(0, memory_bytes);
+        while let Some(overwritten) = tail.pop_back_if(|entry| entry.index >= first) {
+            self.bytes -= memory_bytes(&overwritten);
         }
         if tail.back().is_some_and(|entry| entry.index + 1 != first) {
             // The entries in between are not cached, so the older ones have to go.
@@ -169,18 +131,11 @@ impl Cache {
 
     fn truncate(&mut self, replica_id: ReplicaId, index: u64) {
         let Some(tail) = self.tails.get_mut(&replica_id) else { return };
-        while tail.front().is_some_and(|entry| entry.index <= index) {
-            let dropped = tail.pop_front();
-            self.bytes -= dropped.as_ref().map_or(0, memory_bytes);
+        while let Some(dropped) = tail.pop_front_if(|entry| entry.index <= index) {
+            self.bytes -= memory_bytes(&dropped);
         }
         if tail.is_empty() {
             self.tails.remove(&replica_id);
-        }
-    }
-
-    fn remove(&mut self, replica_id: ReplicaId) {
-        if let Some(tail) = self.tails.remove(&replica_id) {
-            self.bytes -= tail.iter().map(memory_bytes).sum::<u64>();
         }
     }
 

@@ -5,6 +5,7 @@
 //! Terms, votes, indexes and the contexts of entries hold no data of users, and stay readable.
 
 use super::{LogChange, LogError, LogState, LogWrite, RaftLog};
+use delegate::delegate;
 use raft::eraftpb::Entry;
 use rangedb_encryption::Keyring;
 use rangedb_types::ReplicaId;
@@ -41,10 +42,6 @@ impl RaftLog for EncryptedLog {
         self.log.write(batch, sync)
     }
 
-    fn load(&self, replica_id: ReplicaId) -> Result<Option<LogState>, LogError> {
-        self.log.load(replica_id)
-    }
-
     /// `bytes_max` counts the entries with their envelopes.
     fn entries(
         &self,
@@ -67,32 +64,20 @@ impl RaftLog for EncryptedLog {
         Ok(entries)
     }
 
-    fn replicas(&self) -> Vec<ReplicaId> {
-        self.log.replicas()
-    }
-
-    fn purge(&self) -> Result<Vec<ReplicaId>, LogError> {
-        self.log.purge()
-    }
-
-    fn size_bytes(&self) -> u64 {
-        self.log.size_bytes()
-    }
-
     fn checksum_errors(&self) -> u64 {
         self.log.checksum_errors() + self.failed_decryptions.load(Ordering::Relaxed)
     }
 
-    fn reserve_space(&self, bytes: u64) {
-        self.log.reserve_space(bytes);
-    }
-
-    fn is_waiting_for_space(&self) -> bool {
-        self.log.is_waiting_for_space()
-    }
-
-    fn take_mean_sync_time(&self) -> Option<Duration> {
-        self.log.take_mean_sync_time()
+    delegate! {
+        to self.log {
+            fn take_mean_sync_time(&self) -> Option<Duration>;
+            fn load(&self, replica_id: ReplicaId) -> Result<Option<LogState>, LogError>;
+            fn replicas(&self) -> Vec<ReplicaId>;
+            fn purge(&self) -> Result<Vec<ReplicaId>, LogError>;
+            fn size_bytes(&self) -> u64;
+            fn reserve_space(&self, bytes: u64);
+            fn is_waiting_for_space(&self) -> bool;
+        }
     }
 }
 

@@ -26,11 +26,11 @@ use raft::eraftpb::{Entry, HardState};
 use raft_engine::env::{DefaultFileSystem, FileSystem};
 use raft_engine::{Command, Config, Engine, LogBatch, ReadableSize, RecoveryMode};
 use rangedb_service::disk::{Reserve, is_full};
+use rangedb_service::panics;
 use rangedb_types::ReplicaId;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Called when it is unknown whether the log is on disk. It must not return in production.
@@ -79,8 +79,8 @@ pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     /// The total duration and the number of synced writes since the last `take_mean_sync_time`.
     sync_time: Mutex<(Duration, u32)>,
     spare: Arc<Reserve>,
-    /// The number of writes that wait because the disk is full.
-    waiting: AtomicUsize,
+    /// Every write that waits because the disk is full holds a clone.
+    waiting: Arc<()>,
     checksum_errors: AtomicU64,
     cache: CacheOwner,
     marks: Option<SyncMarks>,
@@ -130,10 +130,9 @@ impl<F: FileSystem> EngineLog<F> {
         let synced_ends = Arc::new(Mutex::new(ends.map_err(|error| refuse(error.to_string()))?));
         let inner = ZeroFillFileSystem::new(file_system, Arc::clone(&spare));
         let file_system = Arc::new(SyncedFiles { inner, ends: Arc::clone(&synced_ends) });
-        let engine =
-            catch_unwind(AssertUnwindSafe(|| Engine::open_with_file_system(config, file_system)))
-                .map_err(|panic| refuse(panic_text(panic.as_ref())))?
-                .map_err(|error| refuse(error.to_string()))?;
+        let engine = panics::catch(|| Engine::open_with_file_system(config, file_system))
+            .map_err(refuse)?
+            .map_err(|error| refuse(error.to_string()))?;
         let mut bounds = HashMap::default();
         for group in engine.raft_groups() {
             let replica_id = ReplicaId(group);
@@ -150,7 +149,7 @@ impl<F: FileSystem> EngineLog<F> {
             broken: Broken::new(path),
             sync_time: Mutex::default(),
             spare,
-            waiting: AtomicUsize::new(0),
+            waiting: Arc::default(),
             checksum_errors: AtomicU64::new(0),
             cache: CacheOwner::new(),
             marks,
@@ -197,31 +196,30 @@ impl<F: FileSystem> EngineLog<F> {
             if !sync {
                 self.gate.unsynced.store(true, Ordering::SeqCst);
             }
-            if self.write_batch(&mut batch, sync)? == WriteAttempt::Written {
+            if self.write_batch(&mut batch, sync)? {
                 return Ok(after);
             }
             drop(writing);
             waiting.get_or_insert_with(|| {
                 tracing::warn!("the disk is full; writes to the raft log wait for free space");
-                WaitingGuard::new(&self.waiting)
+                Arc::clone(&self.waiting)
             });
             std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
         }
     }
 
-    fn write_batch(&self, batch: &mut LogBatch, sync: bool) -> Result<WriteAttempt, LogError> {
-        let written = catch_unwind(AssertUnwindSafe(|| self.engine().write(batch, sync)));
+    /// False if nothing was written because the disk is full.
+    fn write_batch(&self, batch: &mut LogBatch, sync: bool) -> Result<bool, LogError> {
+        let written = panics::catch(|| self.engine().write(batch, sync));
         let error = match written {
-            Ok(Ok(_)) => return Ok(WriteAttempt::Written),
+            Ok(Ok(_)) => return Ok(true),
             // raft-engine has truncated the partial write, and has not changed its index.
-            Ok(Err(raft_engine::Error::Io(error))) if is_full(&error) => {
-                return Ok(WriteAttempt::DiskFull);
-            }
+            Ok(Err(raft_engine::Error::Io(error))) if is_full(&error) => return Ok(false),
             Ok(Err(error)) => {
                 self.broken.set();
                 error.to_string()
             }
-            Err(panic) => self.fail(panic_text(panic.as_ref())),
+            Err(panic) => self.fail(panic),
         };
         Err(LogError::Io(error))
     }
@@ -353,9 +351,9 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
         if low >= high {
             return Ok(entries);
         }
-        let read = catch_unwind(AssertUnwindSafe(|| {
+        let read = panics::catch(|| {
             self.cache.run(|| self.read_entries(replica_id, low..high, bytes_max, &mut entries))
-        }));
+        });
         match read {
             Ok(Ok(_)) if !entries.is_empty() => Ok(entries),
             Ok(Ok(_)) => Err(damaged(format!("entry {low} is missing"))),
@@ -368,7 +366,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
                 self.count_checksum_error(&error);
                 Err(damaged(format!("entries from {low} on: {error}")))
             }
-            Err(panic) => Err(damaged(panic_text(panic.as_ref()))),
+            Err(panic) => Err(damaged(panic)),
         }
     }
 
@@ -377,7 +375,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
     }
 
     fn purge(&self) -> Result<Vec<ReplicaId>, LogError> {
-        let purged = catch_unwind(AssertUnwindSafe(|| self.purge_files()));
+        let purged = panics::catch(|| self.purge_files());
         metrics::SIZE_BYTES.set(i64::try_from(self.size_bytes()).unwrap_or(i64::MAX));
         match purged {
             Ok(Ok(groups)) => Ok(groups.into_iter().map(ReplicaId).collect()),
@@ -395,7 +393,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
                 tracing::error!(%error, "cannot read old entries of the raft log");
                 Ok(self.replicas())
             }
-            Err(panic) => Err(LogError::Io(self.fail(panic_text(panic.as_ref())))),
+            Err(panic) => Err(LogError::Io(self.fail(panic))),
         }
     }
 
@@ -414,7 +412,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
     }
 
     fn is_waiting_for_space(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
+        Arc::strong_count(&self.waiting) > 1
     }
 
     fn take_mean_sync_time(&self) -> Option<Duration> {
@@ -427,8 +425,7 @@ impl<F: FileSystem> Drop for EngineLog<F> {
     fn drop(&mut self) {
         // Closing syncs the active files, and raft-engine panics if that fails.
         let engine = self.engine.take();
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| drop(engine))) {
-            let reason = panic_text(panic.as_ref());
+        if let Err(reason) = panics::catch(|| drop(engine)) {
             tracing::error!(reason, "cannot close the raft log");
         }
     }
@@ -439,30 +436,6 @@ fn barrier() -> LogBatch {
     let mut batch = LogBatch::with_capacity(1);
     batch.add_command(NO_GROUP, Command::Compact { index: 0 });
     batch
-}
-
-/// Counts a write as waiting until the guard is dropped.
-struct WaitingGuard<'a>(&'a AtomicUsize);
-
-impl<'a> WaitingGuard<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(count)
-    }
-}
-
-impl Drop for WaitingGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// The result of one attempt to write a batch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum WriteAttempt {
-    Written,
-    /// Nothing was written.
-    DiskFull,
 }
 
 fn config(dir: &str, settings: &RaftLogSettings) -> Config {
@@ -478,12 +451,4 @@ fn config(dir: &str, settings: &RaftLogSettings) -> Config {
         prefill_for_recycle: settings.prefill,
         ..Config::default()
     }
-}
-
-fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
-    panic
-        .downcast_ref::<String>()
-        .cloned()
-        .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-        .unwrap_or_else(|| "it panicked".to_owned())
 }

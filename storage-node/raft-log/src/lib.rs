@@ -79,7 +79,7 @@ pub struct LogWrite {
 }
 
 /// One change of one replica's log.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum LogChange {
     /// Appends contiguous entries. Stored entries at or after the first one's index are replaced.
     Append {

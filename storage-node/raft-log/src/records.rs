@@ -64,12 +64,8 @@ fn decode<const N: usize>(record: &[u8]) -> Result<[u64; N], String> {
         ));
     }
     let (numbers, rest) = rest.as_chunks::<8>();
-    if !rest.is_empty() {
-        return Err("a record has the wrong length".to_owned());
-    }
-    let numbers: [[u8; 8]; N] =
-        numbers.try_into().map_err(|_| "a record has the wrong length".to_owned())?;
-    Ok(numbers.map(u64::from_be_bytes))
+    let numbers = numbers.as_array::<N>().filter(|_| rest.is_empty());
+    Ok(numbers.ok_or("a record has the wrong length")?.map(u64::from_be_bytes))
 }
 
 #[cfg(test)]

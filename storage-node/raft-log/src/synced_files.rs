@@ -2,6 +2,7 @@
 //! below that point, which raft-engine's recovery does with only a warning when it meets a broken batch.
 
 use super::sync_marks::{LogFile, SyncedEnd, damage};
+use delegate::delegate;
 use parking_lot::Mutex;
 use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 use std::io::{Result, Seek, SeekFrom, Write};
@@ -52,16 +53,12 @@ impl<F: FileSystem> FileSystem for SyncedFiles<F> {
         Ok(self.wrap(path.as_ref(), self.inner.open(path.as_ref(), permission)?))
     }
 
-    fn delete<P: AsRef<Path>>(&self, path: P) -> Result<()> {
-        self.inner.delete(path)
-    }
-
-    fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()> {
-        self.inner.rename(from, to)
-    }
-
-    fn reuse<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()> {
-        self.inner.reuse(from, to)
+    delegate! {
+        to self.inner {
+            fn delete<P: AsRef<Path>>(&self, path: P) -> Result<()>;
+            fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()>;
+            fn reuse<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()>;
+        }
     }
 
     fn reuse_and_open<P: AsRef<Path>>(&self, from: P, to: P) -> Result<Self::Handle> {

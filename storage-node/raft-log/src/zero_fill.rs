@@ -13,6 +13,7 @@
 //! the file contains zeros anyway, so a crash leaves the same states as without them. An error because of a full
 //! disk never makes raft-engine start another file, which would need space as well.
 
+use delegate::delegate;
 use raft_engine::env::{FileSystem, Permission, WriteExt};
 use rangedb_service::disk::{Reserve, is_full};
 use std::io::{Error, ErrorKind, Result, Seek, SeekFrom, Write};
@@ -69,36 +70,17 @@ impl<F: FileSystem> FileSystem for ZeroFillFileSystem<F> {
         }
     }
 
-    fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> Result<F::Handle> {
-        self.inner.open(path, permission)
-    }
-
-    fn delete<P: AsRef<Path>>(&self, path: P) -> Result<()> {
-        self.inner.delete(path)
-    }
-
-    fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()> {
-        self.inner.rename(from, to)
-    }
-
-    fn reuse<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()> {
-        self.inner.reuse(from, to)
-    }
-
-    fn reuse_and_open<P: AsRef<Path>>(&self, from: P, to: P) -> Result<F::Handle> {
-        self.inner.reuse_and_open(from, to)
-    }
-
-    fn delete_metadata<P: AsRef<Path>>(&self, path: P) -> Result<()> {
-        self.inner.delete_metadata(path)
-    }
-
-    fn exists_metadata<P: AsRef<Path>>(&self, path: P) -> bool {
-        self.inner.exists_metadata(path)
-    }
-
-    fn new_reader(&self, handle: Arc<F::Handle>) -> Result<F::Reader> {
-        self.inner.new_reader(handle)
+    delegate! {
+        to self.inner {
+            fn open<P: AsRef<Path>>(&self, path: P, permission: Permission) -> Result<F::Handle>;
+            fn delete<P: AsRef<Path>>(&self, path: P) -> Result<()>;
+            fn rename<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()>;
+            fn reuse<P: AsRef<Path>>(&self, from: P, to: P) -> Result<()>;
+            fn reuse_and_open<P: AsRef<Path>>(&self, from: P, to: P) -> Result<F::Handle>;
+            fn delete_metadata<P: AsRef<Path>>(&self, path: P) -> Result<()>;
+            fn exists_metadata<P: AsRef<Path>>(&self, path: P) -> bool;
+            fn new_reader(&self, handle: Arc<F::Handle>) -> Result<F::Reader>;
+        }
     }
 
     fn new_writer(&self, handle: Arc<F::Handle>) -> Result<Self::Writer> {
