@@ -23,8 +23,7 @@ pub trait Engine: Send + Sync {
     /// Applies a batch atomically. If the disk is full, the call waits for free space; reads are not affected.
     /// Megabytes of new keys of the data family may be stored just before the rest, and survive a crash without it.
     ///
-    /// If an error [`is fatal`](crate::EngineError::is_fatal), it is unknown whether the batch was applied, and the
-    /// process must end.
+    /// After an error it may be unknown whether the batch was applied, and the process must end.
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()>;
 
     /// A view of all writes so far. It may outlive `close`. As long as it exists, the disk space of everything it shows
@@ -46,8 +45,7 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Makes all writes so far durable. It waits for free space like `write`. Without a write-ahead log it is `flush`.
-    /// A failure is fatal.
+    /// Makes all writes so far durable. It waits for free space like `write`. A failure is fatal.
     fn sync_wal(&self) -> Result<()>;
 
     /// Writes the in-memory tables to files, durably. A failure is fatal, unless the disk is full.
@@ -60,11 +58,6 @@ pub trait Engine: Send + Sync {
     /// The ratio of uncompressed keys and values to their size on disk ([`Engine::approximate_size`]), over all
     /// files. It reads the properties of every file, so call it once for many spans.
     fn compression_ratio(&self) -> f64;
-
-    /// Removes every key of `[start, end)` and reclaims its disk space, which may take a second or more. It is
-    /// meant for spans without readers (removed replicas); to remove keys quickly or together with other changes,
-    /// use [`WriteBatch::delete_span`]. Durable once `sync_wal` or `flush` has returned. A failure is fatal.
-    fn delete_span(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()>;
 
     /// Reclaims the disk space of deleted keys in `[start, end)`, in all families with data of ranges. It may take
     /// long, and needs free space for a few files.
@@ -112,10 +105,6 @@ pub trait Engine: Send + Sync {
         EngineStats::default()
     }
 
-    /// Checks whether a flush or compaction has failed in the background. The engine recovers by itself if the disk was
-    /// full, and refuses writes after any other failure.
-    fn health(&self) -> Result<()>;
-
     /// How often a write was repeated because the disk is full. It grows while a write waits, and does not block.
     fn full_disk_retries(&self) -> u64 {
         0
@@ -124,9 +113,6 @@ pub trait Engine: Send + Sync {
     fn damage(&self) -> EngineDamage {
         EngineDamage::default()
     }
-
-    /// Reads all data and verifies every checksum. Slow.
-    fn verify(&self) -> Result<VerifyReport>;
 
     /// Makes all writes durable, stops background work, and refuses further writes. The files are released when the
     /// last snapshot and handle are dropped. A failure is fatal.
@@ -223,9 +209,6 @@ pub trait BulkLoader: Send {
     /// Adds a key. Keys of one family must be in ascending order; families may be interleaved.
     fn add(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()>;
 
-    /// Bytes of the keys and values added so far.
-    fn byte_size(&self) -> u64;
-
     /// Makes all keys visible, durably. It is not atomic: after a crash, some keys may be loaded and others not, so
     /// the caller must record the load beforehand and repeat it (after clearing the span). Existing keys are replaced.
     /// A failure is fatal.
@@ -251,11 +234,4 @@ pub struct DiskUsage {
 pub struct MemorySpace {
     pub size_bytes: u64,
     pub used_bytes: u64,
-}
-
-/// The amount of data that a verification has read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VerifyReport {
-    pub entries: u64,
-    pub bytes: u64,
 }

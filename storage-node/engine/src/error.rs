@@ -3,8 +3,8 @@
 use crate::{EngineKind, Family};
 use std::path::PathBuf;
 
-/// An error of the engine. None may be ignored: a failed write may be partly on disk, and after an error that
-/// [`EngineError::is_fatal`] the process must end.
+/// An error of the engine. None may be ignored: a failed write may be partly on disk, and a failed sync is never
+/// retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     #[error(
@@ -49,15 +49,6 @@ pub enum EngineError {
 }
 
 impl EngineError {
-    /// True if the engine must not be written to any more: the process has to end, and the outcome of unacknowledged
-    /// writes is unknown. A failed sync is never retried.
-    pub const fn is_fatal(&self) -> bool {
-        !matches!(
-            self,
-            Self::Closed | Self::Invalid { .. } | Self::NotAvailable(_) | Self::Full { .. }
-        )
-    }
-
     /// True if stored data is corrupt, as opposed to a failing device.
     pub const fn is_corruption(&self) -> bool {
         matches!(self, Self::Corruption { .. } | Self::MissingFamily { .. })

@@ -9,7 +9,7 @@ pub(crate) fn without_version(key: &[u8]) -> &[u8] {
 }
 
 /// A column family: one ordered map of the engine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::FromRepr)]
 #[repr(u32)]
 pub enum Family {
     /// Values that are too long for their write record.
@@ -39,15 +39,7 @@ impl Family {
 
     /// The family with this number.
     pub const fn from_number(number: u32) -> Option<Self> {
-        match number {
-            1 => Some(Self::Data),
-            2 => Some(Self::Lock),
-            3 => Some(Self::Write),
-            4 => Some(Self::RangeTombstone),
-            5 => Some(Self::Meta),
-            6 => Some(Self::Expiry),
-            _ => None,
-        }
+        Self::from_repr(number)
     }
 
     /// The name on disk.

@@ -22,8 +22,7 @@ mod stats;
 pub use batch::{BatchOp, RUN_BYTES_MIN, WriteBatch};
 pub use damage::{DamagedFile, EngineDamage};
 pub use engine::{
-    BulkLoader, DiskUsage, Durability, Engine, Iter, MemorySpace, Snapshot, VerifyReport,
-    VersionEntry,
+    BulkLoader, DiskUsage, Durability, Engine, Iter, MemorySpace, Snapshot, VersionEntry,
 };
 pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};

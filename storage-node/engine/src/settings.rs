@@ -1,11 +1,10 @@
 //! The kinds of engines and their settings.
 
 use rangedb_encryption::Keyring;
-use std::fmt;
-use std::str::FromStr;
 
 /// The kind of an engine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase", parse_err_ty = UnknownEngine, parse_err_fn = unknown_engine)]
 pub enum EngineKind {
     #[default]
     RocksDb,
@@ -22,32 +21,13 @@ impl EngineKind {
     }
 }
 
-impl fmt::Display for EngineKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::RocksDb => "rocksdb",
-            Self::BTree => "btree",
-            Self::Memory => "memory",
-        })
-    }
-}
-
 /// An unknown engine name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown engine `{0}`; choose rocksdb, btree or memory")]
 pub struct UnknownEngine(String);
 
-impl FromStr for EngineKind {
-    type Err = UnknownEngine;
-
-    fn from_str(name: &str) -> Result<Self, UnknownEngine> {
-        match name {
-            "rocksdb" => Ok(Self::RocksDb),
-            "btree" => Ok(Self::BTree),
-            "memory" => Ok(Self::Memory),
-            _ => Err(UnknownEngine(name.to_owned())),
-        }
-    }
+fn unknown_engine(name: &str) -> UnknownEngine {
+    UnknownEngine(name.to_owned())
 }
 
 /// The settings of an engine. Only `keyring` changes the format on disk.
@@ -60,9 +40,6 @@ pub struct EngineSettings {
     pub write_buffer_bytes: u64,
     /// The total size of the in-memory tables of all families.
     pub write_buffer_total_bytes: u64,
-    /// Uses a write-ahead log. Without it, writes survive the end of the process only after a `flush`, and the
-    /// caller must be able to repeat all later ones.
-    pub wal: bool,
     /// The number of threads for flushes and compactions.
     pub background_jobs: u32,
     /// The maximum number of open files.
@@ -86,7 +63,6 @@ impl Default for EngineSettings {
             block_cache_bytes: 256 << 20,
             write_buffer_bytes: 32 << 20,
             write_buffer_total_bytes: 256 << 20,
-            wal: true,
             background_jobs: 2,
             open_files_max: 1024,
             is_cold: false,

@@ -2,9 +2,10 @@
 
 use crate::indexes::Indexes;
 use bytes::Bytes;
+use delegate::delegate;
 use rangedb_engine::{
     BulkLoader, DiskUsage, Durability, Engine, EngineDamage, EngineStats, Family, Keyring, Result,
-    Snapshot, VerifyReport, VersionEntry, WriteBatch,
+    Snapshot, VersionEntry, WriteBatch,
 };
 use rangedb_mvcc::SpanBounds;
 use std::path::Path;
@@ -38,96 +39,29 @@ impl Engine for IndexedEngine {
         Ok(Box::new(IndexedLoader { inner, engine: self.clone(), versions: None }))
     }
 
-    fn snapshot(&self) -> Arc<dyn Snapshot> {
-        self.inner.snapshot()
-    }
-
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        self.inner.get(family, key)
-    }
-
-    fn cached_version(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
-        self.inner.cached_version(prefix)
-    }
-
-    fn cache_versions(&self, start: &[u8], end: &[u8], keys: usize) -> Result<()> {
-        self.inner.cache_versions(start, end, keys)
-    }
-
-    fn sync_wal(&self) -> Result<()> {
-        self.inner.sync_wal()
-    }
-
-    fn flush(&self) -> Result<()> {
-        self.inner.flush()
-    }
-
-    fn approximate_size(&self, start: &[u8], end: &[u8]) -> u64 {
-        self.inner.approximate_size(start, end)
-    }
-
-    fn compression_ratio(&self) -> f64 {
-        self.inner.compression_ratio()
-    }
-
-    fn delete_span(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
-        self.inner.delete_span(family, start, end)
-    }
-
-    fn compact(&self, start: &[u8], end: &[u8]) -> Result<()> {
-        self.inner.compact(start, end)
-    }
-
-    fn compact_family(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
-        self.inner.compact_family(family, start, end)
-    }
-
-    fn keyring(&self) -> Option<&Keyring> {
-        self.inner.keyring()
-    }
-
-    fn limit_compactions(&self, bytes: u64) -> Result<()> {
-        self.inner.limit_compactions(bytes)
-    }
-
-    fn pace_background_work(&self, each_second: Option<Duration>) {
-        self.inner.pace_background_work(each_second);
-    }
-
-    fn record_sync_time(&self, time: Duration) {
-        self.inner.record_sync_time(time);
-    }
-
-    fn compaction_bytes(&self) -> u64 {
-        self.inner.compaction_bytes()
-    }
-
-    fn disk_usage(&self) -> DiskUsage {
-        self.inner.disk_usage()
-    }
-
-    fn stats(&self) -> EngineStats {
-        self.inner.stats()
-    }
-
-    fn health(&self) -> Result<()> {
-        self.inner.health()
-    }
-
-    fn full_disk_retries(&self) -> u64 {
-        self.inner.full_disk_retries()
-    }
-
-    fn damage(&self) -> EngineDamage {
-        self.inner.damage()
-    }
-
-    fn verify(&self) -> Result<VerifyReport> {
-        self.inner.verify()
-    }
-
-    fn close(&self) -> Result<()> {
-        self.inner.close()
+    delegate! {
+        to self.inner {
+            fn snapshot(&self) -> Arc<dyn Snapshot>;
+            fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
+            fn cached_version(&self, prefix: &[u8]) -> Option<Option<VersionEntry>>;
+            fn cache_versions(&self, start: &[u8], end: &[u8], keys: usize) -> Result<()>;
+            fn sync_wal(&self) -> Result<()>;
+            fn flush(&self) -> Result<()>;
+            fn approximate_size(&self, start: &[u8], end: &[u8]) -> u64;
+            fn compression_ratio(&self) -> f64;
+            fn compact(&self, start: &[u8], end: &[u8]) -> Result<()>;
+            fn compact_family(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()>;
+            fn keyring(&self) -> Option<&Keyring>;
+            fn limit_compactions(&self, bytes: u64) -> Result<()>;
+            fn pace_background_work(&self, each_second: Option<Duration>);
+            fn record_sync_time(&self, time: Duration);
+            fn compaction_bytes(&self) -> u64;
+            fn disk_usage(&self) -> DiskUsage;
+            fn stats(&self) -> EngineStats;
+            fn full_disk_retries(&self) -> u64;
+            fn damage(&self) -> EngineDamage;
+            fn close(&self) -> Result<()>;
+        }
     }
 }
 
@@ -150,10 +84,6 @@ impl BulkLoader for IndexedLoader {
             upper.push(0);
         }
         Ok(())
-    }
-
-    fn byte_size(&self) -> u64 {
-        self.inner.byte_size()
     }
 
     fn ingest(self: Box<Self>) -> Result<()> {

@@ -11,12 +11,11 @@ pub(super) struct BTreeBulkLoader {
     batch: WriteBatch,
     /// By [`Family::index`].
     last_keys: [Option<Vec<u8>>; Family::ALL.len()],
-    bytes: u64,
 }
 
 impl BTreeBulkLoader {
     pub(super) fn new(tree: Arc<Tree>) -> Self {
-        Self { tree, batch: WriteBatch::new(), last_keys: Default::default(), bytes: 0 }
+        Self { tree, batch: WriteBatch::new(), last_keys: Default::default() }
     }
 }
 
@@ -29,16 +28,11 @@ impl BulkLoader for BTreeBulkLoader {
         }
         key.clone_into(last.get_or_insert_default());
         self.batch.put(family, key, value);
-        self.bytes += (key.len() + value.len()) as u64;
         if self.batch.byte_size() >= COMMIT_BYTES {
             self.tree.write(&self.batch, Durability::Buffered)?;
             self.batch.clear();
         }
         Ok(())
-    }
-
-    fn byte_size(&self) -> u64 {
-        self.bytes
     }
 
     fn ingest(self: Box<Self>) -> Result<()> {

@@ -18,7 +18,7 @@ pub(crate) use open::FILE;
 
 use crate::{
     BulkLoader, DiskUsage, Durability, Engine, EngineDamage, EngineSettings, EngineStats, Family,
-    MemorySpace, Result, Snapshot, VerifyReport, WriteBatch,
+    MemorySpace, Result, Snapshot, WriteBatch,
 };
 use bulk::BTreeBulkLoader;
 use bytes::Bytes;
@@ -100,12 +100,6 @@ impl Engine for BTreeEngine {
         1.0
     }
 
-    fn delete_span(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        batch.delete_span(family, start, end);
-        self.write(&batch, Durability::Buffered)
-    }
-
     fn keyring(&self) -> Option<&Keyring> {
         self.keyring.as_ref()
     }
@@ -138,31 +132,12 @@ impl Engine for BTreeEngine {
         }
     }
 
-    fn health(&self) -> Result<()> {
-        let failure = self.tree.status.failure().cloned();
-        failure.map_or(Ok(()), |failure| Err(open::convert(&self.tree.path, failure)))
-    }
-
     fn full_disk_retries(&self) -> u64 {
         self.tree.status.full_disk_retries()
     }
 
     fn damage(&self) -> EngineDamage {
         self.tree.damage()
-    }
-
-    fn verify(&self) -> Result<VerifyReport> {
-        let (view, mut report) = (self.view(), VerifyReport::default());
-        for family in Family::ALL {
-            let mut iter = view.iterator(family, &[], &[])?;
-            iter.seek_to_first()?;
-            while iter.valid() {
-                report.entries += 1;
-                report.bytes += (iter.key().len() + iter.value().len()) as u64;
-                iter.next()?;
-            }
-        }
-        Ok(report)
     }
 
     fn close(&self) -> Result<()> {

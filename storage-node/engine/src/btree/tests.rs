@@ -35,6 +35,12 @@ fn put(engine: &dyn Engine, numbers: Range<u32>, durability: Durability) -> Resu
     engine.write(&batch, durability)
 }
 
+fn delete(engine: &dyn Engine, numbers: Range<u32>) {
+    let mut batch = WriteBatch::new();
+    batch.delete_span(Family::Write, &key(numbers.start), &key(numbers.end));
+    engine.write(&batch, Durability::Buffered).unwrap();
+}
+
 fn files(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(path).unwrap().map(|file| file.unwrap().path());
     paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
@@ -131,10 +137,12 @@ fn a_damaged_page_leaves_the_rest_usable_and_is_remembered() {
         let (engine, copy) = open_copy(kind, &EngineSettings::default(), &bytes);
         let engine = engine.unwrap();
         assert!(engine.get(Family::Write, &key(7)).unwrap_err().is_corruption());
-        assert!(engine.verify().unwrap_err().is_corruption());
+        let snapshot = engine.snapshot();
+        let sought = snapshot.iterator(Family::Write, &[], &[]).and_then(|mut it| it.seek(&key(7)));
+        assert!(sought.unwrap_err().is_corruption());
+        drop(snapshot);
         put(&*engine, 1_000..1_001, Durability::Synced).unwrap();
         assert_eq!(engine.get(Family::Write, &key(1_000)).unwrap().unwrap(), value(1_000));
-        engine.health().unwrap();
         let damage = engine.damage();
         assert!(damage.errors >= 2 && damage.last_error.ends_with("has a wrong checksum"));
         drop(engine);
@@ -153,7 +161,7 @@ fn a_power_failure_leaves_the_last_synced_write() {
         put(&*engine, 0..150, Durability::Buffered).unwrap();
         put(&*engine, 150..200, Durability::Synced).unwrap();
         let before = fs::read(folder.path().join(FILE)).unwrap();
-        engine.delete_span(Family::Write, &key(0), &key(100)).unwrap();
+        delete(&*engine, 0..100);
         put(&*engine, 0..300, Durability::Buffered).unwrap();
         engine.sync_wal().unwrap();
         let after = fs::read(folder.path().join(FILE)).unwrap();
@@ -193,7 +201,7 @@ fn ten_rounds_of_filling_and_deleting_leave_the_file_bounded() {
             let first_bytes = *first_bytes.get_or_insert(full.file_bytes);
             assert!(full.file_bytes <= first_bytes * 3 / 2, "round {round}: {full:?}");
             assert!(full.reusable_bytes < full.file_bytes / 3, "round {round}: {full:?}");
-            engine.delete_span(Family::Write, &key(numbers.start), &key(numbers.end)).unwrap();
+            delete(&*engine, numbers.clone());
             if round == 5 {
                 drop(engine);
                 engine = open_as(kind, folder.path()).unwrap();

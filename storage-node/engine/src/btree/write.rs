@@ -15,9 +15,7 @@ pub(super) fn apply(
     let mut tables: [Option<Table<'_, Raw, Raw>>; Family::ALL.len()] = Default::default();
     let mut samples = SampleChanges::default();
     for op in batch.sorted_changes() {
-        let (BatchOp::Put { family, .. }
-        | BatchOp::Delete { family, .. }
-        | BatchOp::DeleteSpan { family, .. }) = op;
+        let family = op.family();
         let table = match &mut tables[family.index()] {
             Some(table) => table,
             unopened => unopened.insert(transaction.open_table(table_of(family))?),

@@ -135,7 +135,11 @@ fn cached_reads_equal_plain_ones_under_all_changes() {
         let (mut old, mut hits) = (engine.snapshot(), 0);
         for round in 0..1000 {
             match random.below(200) {
-                0 => engine.delete_span(Family::Write, &random.prefix(), &random.prefix()).unwrap(),
+                0 => {
+                    let mut batch = WriteBatch::new();
+                    batch.delete_span(Family::Write, &random.prefix(), &random.prefix());
+                    engine.write(&batch, Durability::Buffered).unwrap();
+                }
                 1 => {
                     let files = folder.path().join(round.to_string());
                     std::fs::create_dir(&files).unwrap();

@@ -29,7 +29,6 @@ pub(super) struct RocksBulkLoader {
     file_options: fn(&Tuning, Family) -> Options,
     dir: PathBuf,
     files: u64,
-    bytes: u64,
     families: [FamilyLoad; Family::ALL.len()],
 }
 
@@ -51,7 +50,6 @@ impl RocksBulkLoader {
             file_options: Tuning::family,
             dir: dir.to_owned(),
             files: 0,
-            bytes: 0,
             families: Default::default(),
         }
     }
@@ -118,14 +116,8 @@ impl BulkLoader for RocksBulkLoader {
         let load = &mut self.families[family.index()];
         let writer = load.writer.as_mut().expect("a file was started above");
         writer.with_dependent_mut(|_, writer| writer.put(key, value)).map_err(convert_external)?;
-        load.last_key.clear();
-        load.last_key.extend_from_slice(key);
-        self.bytes += (key.len() + value.len()) as u64;
+        key.clone_into(&mut load.last_key);
         Ok(())
-    }
-
-    fn byte_size(&self) -> u64 {
-        self.bytes
     }
 
     fn ingest(mut self: Box<Self>) -> Result<()> {

@@ -69,7 +69,8 @@ mod tests {
     fn a_used_up_quota_is_fatal_and_names_its_cause() {
         let detail = "IO error: While appending to file: /d/000004.log: Disk quota exceeded";
         let error = classify(ErrorKind::IOError, detail.to_owned());
-        assert!(error.is_fatal() && error.to_string().starts_with("the disk quota is used up"));
+        assert!(matches!(error, EngineError::DiskQuota { .. }));
+        assert!(error.to_string().starts_with("the disk quota is used up"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The engine on RocksDB.
 //!
-//! Invariants: every write is one batch and, unless the write-ahead log is off, goes through the log, whose files
+//! Invariants: every write is one batch and goes through the write-ahead log, whose files
 //! are never recycled. Recovery restores a prefix of all writes, across all families, that includes every synced
 //! write: a power failure loses the newest writes only, and any other loss is an error. A write that fails because
 //! the disk is full was not applied, and is repeated until RocksDB has recovered (`docs/internals/disk-states.md`).
@@ -23,7 +23,7 @@ mod synced_sequence;
 use crate::newest::VersionCache;
 use crate::{
     BatchOp, BulkLoader, DiskUsage, Durability, Engine, EngineDamage, EngineError, EngineSettings,
-    EngineStats, Family, Result, Snapshot, VerifyReport, VersionEntry, WriteBatch,
+    EngineStats, Family, Result, Snapshot, VersionEntry, WriteBatch,
 };
 use bulk::RocksBulkLoader;
 use bytes::Bytes;
@@ -89,13 +89,9 @@ impl Database {
         // compaction has written are not written again.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         if self.may_compact(family) {
-            self.compact_with(family, (start, end), &options);
+            let (db, handle) = (self.db(), self.handle(family));
+            pacing::unpaced(|| db.compact_range_cf_opt(handle, Some(start), Some(end), &options));
         }
-    }
-
-    fn compact_with(&self, family: Family, (start, end): (&[u8], &[u8]), options: &CompactOptions) {
-        let (db, handle) = (self.db(), self.handle(family));
-        pacing::unpaced(|| db.compact_range_cf_opt(handle, Some(start), Some(end), options));
     }
 
     /// The conversion for all errors of an open database: it records damage.
@@ -128,8 +124,6 @@ pub(crate) struct RocksEngine {
     /// The limit of all compactions together, and the present `max_compaction_bytes`.
     compactions_total_bytes: AtomicU64,
     compaction_bytes_max: AtomicU64,
-    /// Cloned into every snapshot: the reference count is the number of snapshots plus one.
-    snapshots: Arc<()>,
 }
 
 impl RocksEngine {
@@ -139,19 +133,13 @@ impl RocksEngine {
         let tuning = Tuning::new(settings);
         let open::Opened { database, synced_sequence, options: counters } =
             pacing::unpaced(|| open::open(path, &tuning))?;
-        let mut buffered = WriteOptions::default();
-        buffered.disable_wal(!settings.wal);
         let mut synced = WriteOptions::default();
-        if settings.wal {
-            synced.set_sync(true);
-        } else {
-            synced.disable_wal(true);
-        }
+        synced.set_sync(true);
         let engine = Self {
             path: path.to_owned(),
             database: Arc::new(database),
             tuning,
-            buffered,
+            buffered: WriteOptions::default(),
             synced,
             synced_sequence,
             counters,
@@ -163,18 +151,13 @@ impl RocksEngine {
             small_files: SmallFiles::default(),
             compactions_total_bytes: AtomicU64::new(u64::MAX),
             compaction_bytes_max: AtomicU64::new(compaction_size::COMPACTION_BYTES_MAX),
-            snapshots: Arc::new(()),
         };
         engine.undo_interrupted_run()?;
         Ok(engine)
     }
 
     fn latest_snapshot(&self) -> Arc<dyn Snapshot> {
-        Arc::new(RocksSnapshot::new(Arc::clone(&self.database), Arc::clone(&self.snapshots)))
-    }
-
-    fn has_log(&self) -> bool {
-        self.tuning.settings().wal
+        Arc::new(RocksSnapshot::new(Arc::clone(&self.database)))
     }
 
     fn check_open(&self) -> Result<()> {
@@ -194,8 +177,8 @@ impl RocksEngine {
         if durability == Durability::Buffered {
             return Ok(());
         }
-        // The write itself was not synced: there is no log, or the batch had no changes.
-        if batch.is_empty() || !self.has_log() {
+        // Nothing was written, so nothing was synced.
+        if batch.is_empty() {
             return self.sync_wal();
         }
         // Every change takes one sequence number. Concurrent writes may have taken higher ones already, but are not
@@ -245,12 +228,6 @@ impl RocksEngine {
         let (db, handle) = (self.database.db(), self.database.handle(family));
         db.get_approximate_sizes_cf(handle, &[Range::new(start, end)]).into_iter().sum()
     }
-
-    /// RocksDB keeps files for iterators, but not for snapshots: as long as a snapshot exists, files that it may read
-    /// must not be deleted.
-    fn has_snapshots(&self) -> bool {
-        Arc::strong_count(&self.snapshots) > 1
-    }
 }
 
 impl Drop for RocksEngine {
@@ -294,9 +271,6 @@ impl Engine for RocksEngine {
 
     fn sync_wal(&self) -> Result<()> {
         self.check_open()?;
-        if !self.has_log() {
-            return self.flush();
-        }
         if self.is_low_on_space() {
             // RocksDB stops accepting writes for good if its log is synced after a write to the log has failed. A
             // synced write is only refused until RocksDB has recovered, but it delays concurrent writes.
@@ -337,40 +311,6 @@ impl Engine for RocksEngine {
             stored += self.property(family, "rocksdb.live-sst-files-size");
         }
         if uncompressed == 0 || stored == 0 { 1.0 } else { uncompressed as f64 / stored as f64 }
-    }
-
-    fn delete_span(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
-        self.check_open()?;
-        if start >= end {
-            return Ok(());
-        }
-        // Deleted keys may still use disk space.
-        if self.size_on_disk(family, start, end) == 0 && self.is_empty(family, start, end)? {
-            return Ok(());
-        }
-        let (db, handle) = (self.database.db(), self.database.handle(family));
-        let may_drop = !self.has_snapshots() && self.database.may_compact(family);
-        let last = key_before(end);
-        if may_drop && start <= last.as_slice() {
-            // Unlike a range deletion, this call includes its end (`include_end` in RocksDB's `convenience.h`).
-            let drop_files = || {
-                db.delete_file_in_range_cf(handle, start, last.as_slice())
-                    .map_err(self.database.errors())
-            };
-            let versions = self.database.versions();
-            versions.track_span(family, (start, end), || self.retry_while_disk_full(drop_files))?;
-        }
-        let mut batch = WriteBatch::new();
-        batch.delete_span(family, start, end);
-        self.write(&batch, Durability::Buffered)?;
-        if may_drop {
-            // Removes the remaining keys (from files that are new or only partly in the span) together with the
-            // tombstone, which would slow down later reads of the span.
-            let mut options = CompactOptions::default();
-            options.set_exclusive_manual_compaction(false);
-            self.database.compact_with(family, (start, end), &options);
-        }
-        Ok(())
     }
 
     fn compact(&self, start: &[u8], end: &[u8]) -> Result<()> {
@@ -425,46 +365,12 @@ impl Engine for RocksEngine {
         self.read_stats()
     }
 
-    fn health(&self) -> Result<()> {
-        let errors: u64 =
-            Family::ALL.into_iter().map(|f| self.property(f, "rocksdb.background-errors")).sum();
-        if errors == 0 {
-            return Ok(());
-        }
-        Err(EngineError::Io {
-            detail: format!(
-                "{errors} flushes or compactions failed; see the file LOG in {}",
-                self.path.display()
-            ),
-        })
-    }
-
     fn full_disk_retries(&self) -> u64 {
         self.full_disk.retries()
     }
 
     fn damage(&self) -> EngineDamage {
         self.database.damage().clone()
-    }
-
-    fn verify(&self) -> Result<VerifyReport> {
-        let mut report = VerifyReport::default();
-        for family in Family::ALL {
-            let mut options = ReadOptions::default();
-            options.fill_cache(false);
-            options.set_verify_checksums(true);
-            options.set_total_order_seek(true);
-            let handle = self.database.handle(family);
-            let mut iter = self.database.db().raw_iterator_cf_opt(handle, options);
-            iter.seek_to_first();
-            while let Some((key, value)) = iter.item() {
-                report.entries += 1;
-                report.bytes += (key.len() + value.len()) as u64;
-                iter.next();
-            }
-            iter.status().map_err(self.database.errors())?;
-        }
-        Ok(report)
     }
 
     fn close(&self) -> Result<()> {
@@ -476,15 +382,6 @@ impl Engine for RocksEngine {
         pacing::unpaced(|| self.database.db().cancel_all_background_work(true));
         synced
     }
-}
-
-/// A key closely below `end`, which must not be empty. Most keys have no direct predecessor.
-fn key_before(end: &[u8]) -> Vec<u8> {
-    let mut key = end.to_vec();
-    if let Some(lower) = key.pop().and_then(|last| last.checked_sub(1)) {
-        key.extend_from_slice(&[lower, u8::MAX]);
-    }
-    key
 }
 
 /// The uncompressed size of keys and values, from the text of a family's aggregated table properties.

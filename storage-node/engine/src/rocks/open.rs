@@ -65,17 +65,10 @@ pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
 }
 
 fn handles<'a>(path: &Path, db: &'a DB) -> Result<Handles<'a>> {
-    let mut missing = None;
-    let handles = Family::ALL.map(|family| {
-        db.cf_handle(family.name()).or_else(|| {
-            missing = Some(family);
-            None
-        })
-    });
-    if let Some(family) = missing {
+    if let Some(family) = Family::ALL.into_iter().find(|it| db.cf_handle(it.name()).is_none()) {
         return Err(EngineError::MissingFamily { path: path.to_owned(), family });
     }
-    Ok(handles.map(|handle| handle.expect("a missing family was refused above")))
+    Ok(Family::ALL.map(|it| db.cf_handle(it.name()).expect("a missing family was refused above")))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

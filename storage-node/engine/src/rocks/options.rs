@@ -126,8 +126,6 @@ impl Tuning {
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         options.set_recycle_log_file_num(0);
         options.set_max_total_wal_size(settings.write_buffer_total_bytes.saturating_mul(2));
-        // Without a log, all families must be flushed at the same sequence number.
-        options.set_atomic_flush(!settings.wal);
         options.set_max_background_jobs(to_i32(settings.background_jobs.max(2)));
         options.set_max_open_files(to_i32(settings.open_files_max.max(64)));
         options.set_writable_file_max_buffer_size(PIECE_BYTES as u64);

@@ -34,15 +34,13 @@ pub(super) struct RocksSnapshot {
     snapshot: OwnedSnapshot,
     /// See [`CacheView`].
     settled: u64,
-    /// The engine counts its snapshots by the references to this value.
-    counted: Arc<()>,
 }
 
 impl RocksSnapshot {
-    pub(super) fn new(database: Arc<Database>, counted: Arc<()>) -> Self {
+    pub(super) fn new(database: Arc<Database>) -> Self {
         let settled = database.versions().settled();
         let snapshot = OwnedSnapshot::new(database, |database| database.db().snapshot());
-        Self { snapshot, settled, counted }
+        Self { snapshot, settled }
     }
 
     fn cache(&self) -> CacheView<'_> {
@@ -126,7 +124,7 @@ impl Snapshot for RocksSnapshot {
 
     fn report_removed_locks(&self, count: usize) {
         let latest = || -> Arc<dyn Snapshot> {
-            Arc::new(Self::new(Arc::clone(self.snapshot.borrow_owner()), Arc::clone(&self.counted)))
+            Arc::new(Self::new(Arc::clone(self.snapshot.borrow_owner())))
         };
         if count >= REMOVED_LOCKS_MIN {
             // The read itself has succeeded, and the engine has recorded any damage.

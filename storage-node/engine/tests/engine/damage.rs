@@ -1,5 +1,6 @@
 //! Crashes, damaged and missing files, and concurrent use of one folder.
 
+use crate::{count_entries, delete_span};
 use rangedb_engine::{
     Durability, Engine, EngineError, EngineKind, EngineSettings, Family, Result, WriteBatch, open,
     remove_damaged_files,
@@ -199,7 +200,7 @@ fn every_kind_of_synced_write_is_recovered() {
     let steps: [Step<'_>; 5] = [
         &|engine| put(engine, "k", b"v", Durability::Buffered),
         &load,
-        &|engine| engine.delete_span(Family::Lock, b"a", b"z").expect("delete_span"),
+        &|engine| delete_span(engine, Family::Lock, b"a", b"z"),
         &delete,
         &|_| {},
     ];
@@ -273,7 +274,7 @@ fn a_damaged_file_is_an_error_and_not_an_absence() {
     }
     assert!(visited < 2_000 && moved.is_err(), "the iterator must not end without an error");
     assert!(!iter.valid());
-    assert!(engine.verify().expect_err("verify finds it").is_corruption());
+    assert!(count_entries(&*engine).expect_err("a full read finds it").is_corruption());
 }
 
 /// Writes a table file of level 0 with keys from `a` to `z`, and one key of its own.
@@ -299,7 +300,7 @@ fn a_damaged_table_file_is_kept_from_compactions_and_removed_alone() {
 
         let engine = try_open(dir.path()).expect("open");
         // A compaction finds the damage where the family is compacted by this call, a read otherwise.
-        let found = engine.compact(b"a", b"zz").and_then(|()| engine.verify());
+        let found = engine.compact(b"a", b"zz").and_then(|()| count_entries(&*engine));
         assert!(found.expect_err("damaged").is_corruption());
         let damage = engine.damage();
         assert!(damage.has_new_file && damage.errors == 1, "{damage:?}");
@@ -322,7 +323,7 @@ fn a_damaged_table_file_is_kept_from_compactions_and_removed_alone() {
         }
         let engine = try_open(dir.path()).expect("open");
         engine.compact(b"a", b"zz").expect("compacted");
-        assert_eq!(engine.verify().expect("intact").entries, 4, "a, newer, older, z");
+        assert_eq!(count_entries(&*engine).expect("intact"), 4, "a, newer, older, z");
         assert!(engine.damage().files.is_empty() && !table.exists());
     }
 }

@@ -1,14 +1,14 @@
 //! Closing, bulk loads and sizes: of every engine (`open_as`), and of RocksDB (`open_at`).
 
+use crate::{count_entries, delete_span};
 use rangedb_engine::{
     BatchOp, Durability, Engine, EngineError, EngineKind, EngineSettings, Family, WriteBatch, open,
 };
 use std::path::Path;
 use std::sync::Arc;
 
-fn open_at(path: &Path, wal: bool) -> Arc<dyn Engine> {
-    let settings = EngineSettings { wal, ..Default::default() };
-    open(EngineKind::RocksDb, path, &settings).expect("open")
+fn open_at(path: &Path) -> Arc<dyn Engine> {
+    open_as(EngineKind::RocksDb, path)
 }
 
 fn open_as(kind: EngineKind, path: &Path) -> Arc<dyn Engine> {
@@ -42,31 +42,9 @@ fn a_closed_engine_refuses_writes_and_still_serves_snapshots() {
 }
 
 #[test]
-fn without_a_log_a_synced_write_still_survives() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let path = dir.path().join("engine");
-    let engine = open_at(&path, false);
-    let log_bytes = engine.disk_usage().log_bytes;
-    put(&*engine, Family::Meta, b"early", b"v");
-    let mut batch = WriteBatch::new();
-    batch.put(Family::Lock, b"late", b"v");
-    engine.write(&batch, Durability::Synced).expect("write");
-    assert!(engine.disk_usage().log_bytes <= log_bytes);
-    let copy = dir.path().join("copy");
-    std::fs::create_dir(&copy).expect("a folder");
-    // What a crash leaves. A file that RocksDB deletes meanwhile is not needed.
-    for file in std::fs::read_dir(&path).expect("the folder").flatten() {
-        let _ = std::fs::copy(file.path(), copy.join(file.file_name()));
-    }
-    let engine = open_at(&copy, false);
-    assert!(engine.get(Family::Meta, b"early").expect("get").is_some());
-    assert!(engine.get(Family::Lock, b"late").expect("get").is_some());
-}
-
-#[test]
 fn statistics_reflect_writes_flushes_and_reads() {
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(dir.path(), true);
+    let engine = open_at(dir.path());
     let before = engine.stats();
     for number in 0..100_u8 {
         put(&*engine, Family::Meta, &[number; 9], &[number; 4096]);
@@ -88,7 +66,7 @@ fn statistics_reflect_writes_flushes_and_reads() {
 #[test]
 fn a_flush_removes_older_log_files() {
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(dir.path(), true);
+    let engine = open_at(dir.path());
     for number in 0..5_u8 {
         put(&*engine, Family::Write, &[number; 9], b"v");
         put(&*engine, Family::Meta, &[number], b"v");
@@ -116,15 +94,13 @@ fn loaded_keys_must_ascend_and_are_invisible_until_ingestion() {
         loader.add(Family::Meta, b"a", b"other family").expect("families are independent");
         loader.add(Family::Lock, b"b", b"new").expect("add");
         let error = loader.add(Family::Lock, b"b", b"again").expect_err("does not ascend");
-        assert!(matches!(error, EngineError::Invalid { .. }) && !error.is_fatal());
-        assert_eq!(loader.byte_size(), 19);
+        assert!(matches!(error, EngineError::Invalid { .. }));
         assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
         let before = engine.snapshot();
         loader.ingest().expect("ingest");
         assert_eq!(engine.get(Family::Lock, b"b").expect("get").as_deref(), Some(&b"new"[..]));
         assert_eq!(before.get(Family::Lock, b"b").expect("get").as_deref(), Some(&b"old"[..]));
-        assert_eq!(engine.verify().expect("verify").entries, 3);
-        engine.health().expect("healthy");
+        assert_eq!(count_entries(&*engine).expect("readable"), 3);
     }
 }
 
@@ -136,10 +112,10 @@ fn a_deleted_span_does_not_include_its_end() {
             let engine = open_as(kind, dir.path());
             put(&*engine, Family::Lock, b"a", b"inside");
             put(&*engine, Family::Lock, end, b"outside");
-            // One file that ends with the end of the span, below level 0, whose files are never dropped.
+            // One file that ends with the end of the span.
             engine.flush().expect("flush");
             engine.compact(b"a", b"z").expect("compact");
-            engine.delete_span(Family::Lock, b"a", end).expect("delete_span");
+            delete_span(&*engine, Family::Lock, b"a", end);
             assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
             assert_eq!(
                 engine.get(Family::Lock, end).expect("get").as_deref(),
@@ -170,15 +146,14 @@ fn a_deleted_span_frees_its_space_unless_a_snapshot_exists() {
         assert!(engine.disk_usage().file_bytes >= stored_min);
 
         let snapshot = engine.snapshot();
-        engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
+        delete_span(&*engine, Family::Write, b"k", b"l");
         assert_eq!(engine.get(Family::Write, &key(7)).expect("get"), None);
         assert!(
             snapshot.get(Family::Write, &key(7)).expect("get").is_some(),
             "a snapshot does not change"
         );
         drop(snapshot);
-        engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
-        engine.flush().expect("flush");
+        engine.compact(b"k", b"l").expect("compact");
         assert!(engine.approximate_size(b"k", b"l") < all / 10);
     }
 }
@@ -186,7 +161,7 @@ fn a_deleted_span_frees_its_space_unless_a_snapshot_exists() {
 #[test]
 fn the_compression_ratio_restores_the_uncompressed_size() {
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(dir.path(), true);
+    let engine = open_at(dir.path());
     assert_eq!(engine.compression_ratio().to_bits(), 1f64.to_bits(), "there are no files");
     let mut written = 0;
     for n in 0..4_000u32 {
@@ -207,7 +182,7 @@ fn the_compression_ratio_restores_the_uncompressed_size() {
 fn limited_compactions_need_little_more_space_than_the_data() {
     const MIB: u64 = 1 << 20;
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(dir.path(), true);
+    let engine = open_at(dir.path());
     engine.limit_compactions(16 * MIB).expect("a limit");
     let (mut random, mut value) = (1_u64, vec![0; 64 << 10]);
     for round in 0..32_u16 {
@@ -255,7 +230,7 @@ fn long_run(fill: u8) -> (WriteBatch, Vec<Vec<u8>>) {
 #[test]
 fn a_sorted_run_of_long_values_bypasses_the_log_and_can_be_repeated() {
     let dir = tempfile::tempdir().expect("a folder");
-    let mut engine = open_at(dir.path(), true);
+    let mut engine = open_at(dir.path());
     // The second batch meets the keys of the first, like one that is repeated after a crash.
     for (fill, is_logged) in [(1, false), (2, true)] {
         let (batch, keys) = long_run(fill);
@@ -263,7 +238,7 @@ fn a_sorted_run_of_long_values_bypasses_the_log_and_can_be_repeated() {
         assert_eq!(engine.disk_usage().log_bytes > 1 << 20, is_logged);
         engine.close().expect("close");
         drop(engine);
-        engine = open_at(dir.path(), true);
+        engine = open_at(dir.path());
         for key in keys {
             let get = |family| engine.get(family, &key).expect("get").expect("it was written");
             assert!(get(Family::Data) == vec![fill; 64 << 10] && get(Family::Write) == vec![fill]);
@@ -276,7 +251,7 @@ fn a_sorted_run_keeps_its_place_among_the_changes_of_its_batch() {
     let (run, keys) = long_run(1);
     for earlier in [None, Some(b"earlier")] {
         let dir = tempfile::tempdir().expect("a folder");
-        let engine = open_at(dir.path(), true);
+        let engine = open_at(dir.path());
         let mut batch = WriteBatch::new();
         match earlier {
             Some(value) => batch.put(Family::Data, &keys[7], value),

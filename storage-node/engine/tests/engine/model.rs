@@ -168,7 +168,7 @@ fn run(kind: EngineKind, steps: Vec<Step>) {
                 model = pending.clone();
             }
             Step::DeleteSpanNow(family, start, end) => {
-                engine.delete_span(family, &start, &end).expect("delete_span");
+                crate::delete_span(&*engine, family, &start, &end);
                 delete_span(&mut model, family, &start, &end);
                 (pending, _) = (model.clone(), batch.clear());
             }
@@ -202,7 +202,7 @@ fn run(kind: EngineKind, steps: Vec<Step>) {
         }
     }
     check(&*engine.snapshot(), &model);
-    engine.verify().expect("verify");
+    crate::count_entries(&*engine).expect("readable");
 }
 
 proptest! {

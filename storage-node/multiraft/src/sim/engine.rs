@@ -4,8 +4,7 @@ use super::power::Power;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_engine::{
-    BulkLoader, DiskUsage, Durability, Engine, EngineError, Family, Result, Snapshot, VerifyReport,
-    WriteBatch,
+    BulkLoader, DiskUsage, Durability, Engine, EngineError, Family, Result, Snapshot, WriteBatch,
 };
 use rangedb_sim_tables::Tables;
 use rangedb_types::Random;
@@ -113,12 +112,6 @@ impl Engine for SimEngine {
         1.0
     }
 
-    fn delete_span(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        batch.delete_span(family, start, end);
-        self.write(&batch, Durability::Buffered)
-    }
-
     fn bulk_loader(&self, _: &Path) -> Result<Box<dyn BulkLoader>> {
         let (state, power) = (Arc::clone(&self.state), Arc::clone(&self.power));
         Ok(Box::new(Loader { state, power, batches: BTreeMap::new() }))
@@ -126,14 +119,6 @@ impl Engine for SimEngine {
 
     fn disk_usage(&self) -> DiskUsage {
         DiskUsage::default()
-    }
-
-    fn health(&self) -> Result<()> {
-        Ok(())
-    }
-
-    fn verify(&self) -> Result<VerifyReport> {
-        Ok(VerifyReport::default())
     }
 
     fn close(&self) -> Result<()> {
@@ -152,10 +137,6 @@ impl BulkLoader for Loader {
     fn add(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()> {
         self.batches.entry(family).or_default().put(family, key, value);
         Ok(())
-    }
-
-    fn byte_size(&self) -> u64 {
-        self.batches.values().map(|batch| batch.byte_size() as u64).sum()
     }
 
     fn ingest(self: Box<Self>) -> Result<()> {

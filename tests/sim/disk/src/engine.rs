@@ -5,7 +5,7 @@ use crate::store::Store;
 use bytes::Bytes;
 use rangedb_engine::{
     BulkLoader, DiskUsage, Durability, Engine, EngineError, Family, Keyring, Result, Snapshot,
-    VerifyReport, VersionCache, VersionEntry, WriteBatch,
+    VersionCache, VersionEntry, WriteBatch,
 };
 use rangedb_sim_tables::Tables;
 use rangedb_sim_world::random;
@@ -103,12 +103,6 @@ impl Engine for DiskEngine {
         1.0
     }
 
-    fn delete_span(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
-        let mut deletion = WriteBatch::new();
-        deletion.delete_span(family, start, end);
-        self.write(&deletion, Durability::Buffered)
-    }
-
     fn compact(&self, _: &[u8], _: &[u8]) -> Result<()> {
         self.flush()
     }
@@ -128,18 +122,8 @@ impl Engine for DiskEngine {
         DiskUsage { file_bytes: self.store.read(Tables::size_bytes), ..DiskUsage::default() }
     }
 
-    fn health(&self) -> Result<()> {
-        Ok(())
-    }
-
     fn full_disk_retries(&self) -> u64 {
         self.store.space_waits().retries
-    }
-
-    fn verify(&self) -> Result<VerifyReport> {
-        let tables = self.store.snapshot();
-        let rows = Family::ALL.into_iter().flat_map(|family| tables.rows_from(family, b""));
-        Ok(VerifyReport { entries: rows.count() as u64, bytes: tables.size_bytes() })
     }
 
     fn close(&self) -> Result<()> {
@@ -179,10 +163,6 @@ impl BulkLoader for FileLoader {
         file.rows.put(family, key, value);
         key.clone_into(&mut file.last_key);
         Ok(())
-    }
-
-    fn byte_size(&self) -> u64 {
-        self.files.values().map(|file| file.rows.byte_size() as u64).sum()
     }
 
     fn ingest(self: Box<Self>) -> Result<()> {

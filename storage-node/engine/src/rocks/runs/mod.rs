@@ -114,7 +114,7 @@ impl RocksEngine {
 
     fn find_runs<'a>(&self, batch: &'a WriteBatch) -> Result<Vec<Run<'a>>> {
         let mut runs = Vec::new();
-        if batch.byte_size() < RUN_BYTES_MIN || !self.has_log() || self.is_low_on_space() {
+        if batch.byte_size() < RUN_BYTES_MIN || self.is_low_on_space() {
             return Ok(runs);
         }
         let changes = batch.sorted_changes();

@@ -12,6 +12,18 @@ fn key(run: u8, number: u32) -> Vec<u8> {
     [&[b'k', run][..], &number.to_be_bytes(), b"-version"].concat()
 }
 
+fn count_entries(engine: &RocksEngine) -> u64 {
+    let (snapshot, mut count) = (engine.snapshot(), 0);
+    for family in Family::ALL {
+        let mut iter = snapshot.iterator(family, &[], &[]).unwrap();
+        let mut valid = iter.seek_to_first().unwrap();
+        while valid {
+            (count, valid) = (count + 1, iter.next().unwrap());
+        }
+    }
+    count
+}
+
 /// Write records of 1 KiB, and the number of the run as the applied index.
 fn run(run: u8) -> WriteBatch {
     let mut batch = WriteBatch::new();
@@ -90,7 +102,7 @@ fn a_crash_at_any_step_leaves_all_of_a_batch_or_nothing() {
         assert_eq!(applied_run(&*engine.snapshot()), if steps == 3 { 2 } else { 1 });
         engine.write(&batch, Durability::Buffered).unwrap();
         drop(engine);
-        assert_eq!(open(dir.path()).verify().unwrap().entries, u64::from(2 * KEYS + 2));
+        assert_eq!(count_entries(&open(dir.path())), u64::from(2 * KEYS + 2));
     }
 }
 
@@ -164,7 +176,7 @@ fn the_files_of_runs_are_merged_when_they_cannot_all_be_open() {
         engine.small_files.wait_for_merge();
     }
     assert_eq!(engine.file_count(Family::Write, 0..LEVELS), 70 - 15);
-    assert_eq!(engine.verify().unwrap().entries, u64::from(70 * KEYS + 1));
+    assert_eq!(count_entries(&engine), u64::from(70 * KEYS + 1));
 }
 
 #[test]
