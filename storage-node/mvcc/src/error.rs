@@ -21,14 +21,3 @@ pub enum MvccError {
     #[error("the value is encrypted with key {key_id}, which this version cannot use")]
     Encrypted { key_id: u32 },
 }
-
-impl MvccError {
-    /// True if stored data is corrupt: the replica must be rebuilt and must serve nothing until then.
-    pub const fn is_corruption(&self) -> bool {
-        match self {
-            Self::Engine(error) => error.is_corruption(),
-            Self::Damaged { .. } => true,
-            Self::KeyLocked { .. } | Self::NewerFormat { .. } | Self::Encrypted { .. } => false,
-        }
-    }
-}

@@ -165,7 +165,7 @@ mod tests {
     fn invalid_keys_are_reported_as_damage() {
         for broken in [&b""[..], b"k", b"ka", b"ka\0", b"ka\0\x02", b"xa\0\x01", b"ka\0\x01b"] {
             let error = decode_key(Family::Write, broken).expect_err("not a key");
-            assert!(error.is_corruption(), "{broken:?}");
+            assert!(matches!(error, MvccError::Damaged { .. }), "{broken:?}");
         }
         assert!(split_version(Family::Write, b"short").is_err());
     }

@@ -69,7 +69,10 @@ mod tests {
             }
         }
         for broken in [&b""[..], &[1], &[1, 4], &[1, 1, 0], &[1, 2, 0, 0, 0, 9, 1], &[0, 0]] {
-            assert!(TombstoneRecord::decode(broken).expect_err("broken").is_corruption());
+            assert!(matches!(
+                TombstoneRecord::decode(broken).expect_err("broken"),
+                MvccError::Damaged { .. }
+            ));
         }
     }
 }

@@ -31,7 +31,10 @@ mod tests {
         for value in [&b""[..], b"v", &[0xff; 300]] {
             assert_eq!(decode_value(encode_value(value)), Ok(Bytes::copy_from_slice(value)));
         }
-        assert!(decode_value(Bytes::new()).expect_err("empty").is_corruption());
+        assert!(matches!(
+            decode_value(Bytes::new()).expect_err("empty"),
+            MvccError::Damaged { .. }
+        ));
         let newer = decode_value(Bytes::from_static(&[2, 1])).expect_err("newer");
         assert_eq!(newer, MvccError::NewerFormat { family: Family::Data, found: 2 });
     }

@@ -319,10 +319,16 @@ mod tests {
         let refused = |bytes: &[u8]| WriteRecord::decode(bytes).expect_err("refused");
         assert_eq!(refused(&[5]), MvccError::NewerFormat { family: Family::Write, found: 5 });
         let cut_receipt = [3, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 7];
-        assert!(refused(&cut_receipt).is_corruption());
-        assert!(refused(&[1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 1]).is_corruption());
-        assert!(refused(&[1, 1, 0x80, 0, 0, 0, 0, 0, 0, 0, 1]).is_corruption());
-        assert!(refused(&[1, 1, 0, 0, 0]).is_corruption());
-        assert!(refused(&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 7]).is_corruption());
+        assert!(matches!(refused(&cut_receipt), MvccError::Damaged { .. }));
+        assert!(matches!(refused(&[1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 1]), MvccError::Damaged { .. }));
+        assert!(matches!(
+            refused(&[1, 1, 0x80, 0, 0, 0, 0, 0, 0, 0, 1]),
+            MvccError::Damaged { .. }
+        ));
+        assert!(matches!(refused(&[1, 1, 0, 0, 0]), MvccError::Damaged { .. }));
+        assert!(matches!(
+            refused(&[1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 7]),
+            MvccError::Damaged { .. }
+        ));
     }
 }

@@ -1,6 +1,6 @@
 //! The record of a replica whose data must not be used.
 
-use super::{DAMAGE_MARK, RangeRecord, decode_number, encode_number, key_of};
+use super::{DAMAGE_MARK, RangeRecord, decode_numbers, encode_numbers, key_of};
 use crate::Result;
 use rangedb_engine::Snapshot;
 use rangedb_types::{RangeId, ReplicaId};
@@ -29,10 +29,10 @@ impl RangeRecord for DamageMark {
     }
 
     fn encode(&self) -> Vec<u8> {
-        encode_number(self.replica_id.0)
+        encode_numbers(&[self.replica_id.0])
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        Ok(Self { replica_id: ReplicaId(decode_number(record)?) })
+        decode_numbers(record).map(|[number]| Self { replica_id: ReplicaId(number) })
     }
 }

@@ -196,7 +196,7 @@ mod tests {
         let (mut pass, spans) = (GcState::default(), [Span::of_prefix(b"k")]);
         pass.raise(&Span::all(), Timestamp(90), &spans);
         pass.raise_discarded(&spans[0], Timestamp(newest));
-        let mut state = GcState::decode(&crate::state::encode_number(20)).unwrap();
+        let mut state = GcState::decode(&crate::state::encode_numbers(&[20])).unwrap();
         state.raise_to(&Span::all(), &pass);
         state
     }
@@ -217,7 +217,7 @@ mod tests {
         state.raise(&Span::of_prefix(b"k9"), Timestamp(70), &[]);
         assert_eq!(discarded(&state), [90, 30, 70, 90]);
         state.raise(&Span::all(), Timestamp(95), &[]);
-        assert_eq!(state.encode(), crate::state::encode_number(95));
+        assert_eq!(state.encode(), crate::state::encode_numbers(&[95]));
     }
 
     #[test]
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn only_a_record_with_spans_has_the_second_format() {
-        assert_eq!(reclaimed(20, &[]).encode(), crate::state::encode_number(20));
+        assert_eq!(reclaimed(20, &[]).encode(), crate::state::encode_numbers(&[20]));
         let state = reclaimed(20, &[("b/", 50), ("c", 60)]);
         let record = state.encode();
         assert_eq!((record[0], GcState::decode(&record)), (2, Ok(state)));

@@ -176,16 +176,21 @@ fn range_id_of(key: &[u8]) -> Result<RangeId> {
         .ok_or(MvccError::Damaged { family: Family::Meta, detail: "a key is too short" })
 }
 
-/// A record whose only field is a number.
-fn encode_number(number: u64) -> Vec<u8> {
-    seal([&[FORMAT][..], &number.to_be_bytes()].concat())
+/// A record whose fields are numbers.
+fn encode_numbers(numbers: &[u64]) -> Vec<u8> {
+    let mut record = Vec::with_capacity(1 + size_of_val(numbers) + 4);
+    record.push(FORMAT);
+    record.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
+    seal(record)
 }
 
-fn decode_number(record: &[u8]) -> Result<u64> {
-    let mut reader = open(record)?;
-    let number = reader.u64()?;
+fn decode_numbers<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
+    let (mut reader, mut numbers) = (open(record)?, [0; N]);
+    for number in &mut numbers {
+        *number = reader.u64()?;
+    }
     reader.end()?;
-    Ok(number)
+    Ok(numbers)
 }
 
 /// Verifies a sealed record and returns a reader of its fields.

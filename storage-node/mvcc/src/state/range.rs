@@ -2,7 +2,7 @@
 
 use super::{
     APPLIED_STATE, FORMAT, FREEZE_STATE, HISTORY_FLOOR, LEVEL_STATE, PENDING_INSTALL, RANGE_STATE,
-    REPLICA_TOMBSTONE, RangeRecord, decode_number, encode_number, key_of, open, range_key,
+    REPLICA_TOMBSTONE, RangeRecord, decode_numbers, encode_numbers, key_of, open, range_key,
 };
 use crate::codec::{Reader, put_bytes, seal};
 use crate::{MvccError, Result};
@@ -98,20 +98,12 @@ impl RangeRecord for AppliedState {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut record = Vec::with_capacity(1 + 24 + 4);
-        record.push(FORMAT);
-        for number in [self.index, self.term, self.max_version.0] {
-            record.extend_from_slice(&number.to_be_bytes());
-        }
-        seal(record)
+        encode_numbers(&[self.index, self.term, self.max_version.0])
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
-        let (index, term) = (reader.u64()?, reader.u64()?);
-        let max_version = Timestamp(reader.u64()?);
-        reader.end()?;
-        Ok(Self { index, term, max_version })
+        let [index, term, max_version] = decode_numbers(record)?;
+        Ok(Self { index, term, max_version: Timestamp(max_version) })
     }
 }
 
@@ -121,19 +113,12 @@ impl RangeRecord for FreezeState {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut record = vec![FORMAT];
-        for number in [self.left_range_id.0, self.left_version, self.index, self.term] {
-            record.extend_from_slice(&number.to_be_bytes());
-        }
-        seal(record)
+        encode_numbers(&[self.left_range_id.0, self.left_version, self.index, self.term])
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
-        let (left_range_id, left_version) = (RangeId(reader.u64()?), reader.u64()?);
-        let (index, term) = (reader.u64()?, reader.u64()?);
-        reader.end()?;
-        Ok(Self { left_range_id, left_version, index, term })
+        let [left, left_version, index, term] = decode_numbers(record)?;
+        Ok(Self { left_range_id: RangeId(left), left_version, index, term })
     }
 }
 
@@ -143,11 +128,11 @@ impl RangeRecord for HistoryFloor {
     }
 
     fn encode(&self) -> Vec<u8> {
-        encode_number(self.0.0)
+        encode_numbers(&[self.0.0])
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        Ok(Self(Timestamp(decode_number(record)?)))
+        decode_numbers(record).map(|[number]| Self(Timestamp(number)))
     }
 }
 
@@ -174,11 +159,11 @@ impl RangeRecord for ReplicaTombstone {
     }
 
     fn encode(&self) -> Vec<u8> {
-        encode_number(self.replica_id.0)
+        encode_numbers(&[self.replica_id.0])
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        Ok(Self { replica_id: ReplicaId(decode_number(record)?) })
+        decode_numbers(record).map(|[number]| Self { replica_id: ReplicaId(number) })
     }
 }
 

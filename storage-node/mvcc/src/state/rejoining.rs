@@ -1,8 +1,7 @@
 //! The record of a replica whose log may have lost entries in a power failure.
 
-use super::{FORMAT, REJOINING_REPLICA, RangeRecord, key_of, open};
+use super::{REJOINING_REPLICA, RangeRecord, decode_numbers, encode_numbers, key_of};
 use crate::Result;
-use crate::codec::seal;
 use rangedb_types::{RangeId, ReplicaId};
 
 /// This replica does not vote until it has caught up with a leader (`docs/internals/durability.md`).
@@ -19,13 +18,10 @@ impl RangeRecord for RejoiningReplica {
     }
 
     fn encode(&self) -> Vec<u8> {
-        seal([&[FORMAT][..], &self.replica_id.0.to_be_bytes(), &self.nonce.to_be_bytes()].concat())
+        encode_numbers(&[self.replica_id.0, self.nonce])
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
-        let (replica_id, nonce) = (ReplicaId(reader.u64()?), reader.u64()?);
-        reader.end()?;
-        Ok(Self { replica_id, nonce })
+        decode_numbers(record).map(|[id, nonce]| Self { replica_id: ReplicaId(id), nonce })
     }
 }

@@ -1,6 +1,6 @@
 //! The record of a replica that a recovery has sealed.
 
-use super::{RangeRecord, SEALED_REPLICA, decode_number, encode_number, key_of};
+use super::{RangeRecord, SEALED_REPLICA, decode_numbers, encode_numbers, key_of};
 use crate::Result;
 use rangedb_types::{RangeId, ReplicaId};
 
@@ -16,10 +16,10 @@ impl RangeRecord for SealedReplica {
     }
 
     fn encode(&self) -> Vec<u8> {
-        encode_number(self.replica_id.0)
+        encode_numbers(&[self.replica_id.0])
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        Ok(Self { replica_id: ReplicaId(decode_number(record)?) })
+        decode_numbers(record).map(|[number]| Self { replica_id: ReplicaId(number) })
     }
 }
