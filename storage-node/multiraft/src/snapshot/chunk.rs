@@ -13,38 +13,14 @@ pub(super) const FORMAT: u32 = 1;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The counts and the checksum that follow a snapshot's last chunk. The receiver compares them with what has arrived.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Totals {
-    pub chunks: u64,
-    pub bytes: u64,
-    /// CRC-32 over the chunks' checksums, in order.
-    pub checksum: u32,
-}
+pub(super) type Totals = wire::SnapshotEnd;
 
-/// Computes the totals of consecutive chunks.
-#[derive(Default)]
-pub(super) struct Sum {
-    chunks: u64,
-    bytes: u64,
-    checksum: crc32fast::Hasher,
-}
-
-impl Sum {
-    /// The number of chunks so far, which is the sequence number of the next one.
-    pub fn chunks(&self) -> u64 {
-        self.chunks
-    }
-
-    pub fn add(&mut self, entries: &[u8], checksum: u32) {
-        self.chunks += 1;
-        self.bytes += entries.len() as u64;
-        self.checksum.update(&checksum.to_be_bytes());
-    }
-
-    pub fn totals(&self) -> Totals {
-        let Self { chunks, bytes, checksum } = self;
-        Totals { chunks: *chunks, bytes: *bytes, checksum: checksum.clone().finalize() }
-    }
+fn add_chunk(totals: &mut Totals, chunk: &wire::SnapshotChunk) {
+    let mut checksum = crc32fast::Hasher::new_with_initial(totals.checksum);
+    checksum.update(&chunk.checksum.to_be_bytes());
+    totals.checksum = checksum.finalize();
+    totals.chunks += 1;
+    totals.bytes += chunk.entries.len() as u64;
 }
 
 /// Reads a range from an engine snapshot and passes it to `emit` in chunks, until `emit` returns false.
@@ -55,17 +31,19 @@ pub(super) fn read_range(
     range: &RangeDescriptor,
     mut emit: impl FnMut(wire::SnapshotChunk) -> bool,
 ) -> Result<Totals> {
-    let mut sum = Sum::default();
+    let mut totals = Totals::default();
     let mut flush = |family: Family, entries: &mut Vec<u8>| {
         if entries.is_empty() {
             return true;
         }
-        let entries = std::mem::take(entries);
-        let checksum = crc32fast::hash(&entries);
-        let sequence = sum.chunks();
-        sum.add(&entries, checksum);
-        let entries = entries.into();
-        emit(wire::SnapshotChunk { sequence, family: family.number(), entries, checksum })
+        let chunk = wire::SnapshotChunk {
+            sequence: totals.chunks,
+            family: family.number(),
+            checksum: crc32fast::hash(entries),
+            entries: std::mem::take(entries).into(),
+        };
+        add_chunk(&mut totals, &chunk);
+        emit(chunk)
     };
     for span in replicated_spans(range) {
         let mut iter = data.iterator(span.family, &span.lower, &span.upper)?;
@@ -85,7 +63,7 @@ pub(super) fn read_range(
             return Err(Aborted);
         }
     }
-    Ok(sum.totals())
+    Ok(totals)
 }
 
 fn put(entries: &mut Vec<u8>, bytes: &[u8]) {
@@ -114,40 +92,41 @@ pub(super) struct Verifier {
     spans: Vec<FamilySpan>,
     at: usize,
     last_key: Vec<u8>,
-    sum: Sum,
+    pub totals: Totals,
 }
 
 impl Verifier {
     pub fn new(range: &RangeDescriptor) -> Self {
-        Self { spans: replicated_spans(range), at: 0, last_key: Vec::new(), sum: Sum::default() }
-    }
-
-    pub fn totals(&self) -> Totals {
-        self.sum.totals()
+        Self {
+            spans: replicated_spans(range),
+            at: 0,
+            last_key: Vec::new(),
+            totals: Totals::default(),
+        }
     }
 
     /// Verifies a chunk and passes its entries to `each`.
     pub fn check(
         &mut self,
-        chunk: &ChunkRef<'_>,
+        chunk: &wire::SnapshotChunk,
         mut each: impl FnMut(Family, &[u8], &[u8]) -> Result<()>,
     ) -> Result<()> {
-        let (sequence, expected) = (chunk.sequence, self.sum.chunks());
+        let (sequence, expected) = (chunk.sequence, self.totals.chunks);
         if sequence != expected {
             return Err(Invalid(format!("received chunk {sequence} instead of chunk {expected}")));
         }
-        if crc32fast::hash(chunk.entries) != chunk.checksum {
+        if crc32fast::hash(&chunk.entries) != chunk.checksum {
             return Err(Invalid(format!("the checksum of chunk {sequence} does not match")));
         }
         self.enter(chunk.family)?;
-        let mut rest = chunk.entries;
+        let mut rest = &chunk.entries[..];
         while !rest.is_empty() {
             let (key, value) =
                 next(&mut rest).ok_or_else(|| Invalid(format!("chunk {sequence} is cut short")))?;
             self.check_key(key)?;
             each(self.spans[self.at].family, key, value)?;
         }
-        self.sum.add(chunk.entries, chunk.checksum);
+        add_chunk(&mut self.totals, chunk);
         Ok(())
     }
 
@@ -173,28 +152,8 @@ impl Verifier {
         if !self.last_key.is_empty() && key <= self.last_key.as_slice() {
             return Err(Invalid(format!("the keys of {} do not ascend", span.family)));
         }
-        self.last_key.clear();
-        self.last_key.extend_from_slice(key);
+        key.clone_into(&mut self.last_key);
         Ok(())
-    }
-}
-
-/// A borrowed chunk, from a message or from a staged file.
-pub(super) struct ChunkRef<'a> {
-    pub sequence: u64,
-    pub family: u32,
-    pub entries: &'a [u8],
-    pub checksum: u32,
-}
-
-impl<'a> From<&'a wire::SnapshotChunk> for ChunkRef<'a> {
-    fn from(chunk: &'a wire::SnapshotChunk) -> Self {
-        Self {
-            sequence: chunk.sequence,
-            family: chunk.family,
-            entries: &chunk.entries,
-            checksum: chunk.checksum,
-        }
     }
 }
 

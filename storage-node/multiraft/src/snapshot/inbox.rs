@@ -1,9 +1,9 @@
 //! Receives snapshots: stages a stream on disk, verifies it and delivers it to the store.
 
-use super::chunk::{ChunkRef, FORMAT, Totals};
+use super::chunk::{FORMAT, Totals};
 use super::interrupted::{ActiveStream, InterruptedTransfer, InterruptedTransfers};
 use super::metrics::{self, failed};
-use super::stage::{CompleteFolder, Staging};
+use super::stage::{StagedFolder, Staging};
 use super::{Result, SnapshotError, SnapshotReceiver, SnapshotSettings, StagedSnapshot};
 use crate::transport::{NodeIdentity, check_hello, decode_inbound};
 use raft::eraftpb::MessageType;
@@ -33,12 +33,15 @@ pub struct SnapshotInbox {
     identity: NodeIdentity,
     dir: PathBuf,
     settings: SnapshotSettings,
-    supported: SupportedLevels,
+    /// Snapshots are accepted if their data requires one of these feature levels.
+    pub supported: SupportedLevels,
     receiver: Arc<dyn SnapshotReceiver>,
     slots: Arc<Semaphore>,
     interrupted: Arc<InterruptedTransfers>,
-    disk: Arc<SharedDiskState>,
-    keyring: Option<Keyring>,
+    /// Snapshots are rejected while this disk is nearly full.
+    pub disk: Arc<SharedDiskState>,
+    /// Encrypts staged chunks. It must be that of the engine that installs them.
+    pub keyring: Option<Keyring>,
 }
 
 /// A transfer whose stream has begun.
@@ -59,35 +62,17 @@ impl SnapshotInbox {
         settings: SnapshotSettings,
         receiver: Arc<dyn SnapshotReceiver>,
     ) -> Self {
-        let slots = Arc::new(Semaphore::new(settings.receives_max));
-        let interrupted = InterruptedTransfers::new(settings.stall_timeout.get());
-        let (supported, disk) = (SupportedLevels::THIS_RELEASE, Arc::default());
         Self {
             identity,
             dir,
-            settings,
-            supported,
+            supported: SupportedLevels::THIS_RELEASE,
             receiver,
-            slots,
-            interrupted,
-            disk,
+            slots: Arc::new(Semaphore::new(settings.receives_max)),
+            interrupted: InterruptedTransfers::new(settings.stall_timeout.get()),
+            settings,
+            disk: Arc::default(),
             keyring: None,
         }
-    }
-
-    /// Accepts snapshots whose data requires one of these feature levels.
-    pub fn supporting(self, supported: SupportedLevels) -> Self {
-        Self { supported, ..self }
-    }
-
-    /// Rejects snapshots while this disk is nearly full.
-    pub fn with_disk(self, disk: Arc<SharedDiskState>) -> Self {
-        Self { disk, ..self }
-    }
-
-    /// Encrypts staged chunks with `keyring`, which must be that of the engine that installs them.
-    pub fn with_keyring(self, keyring: Option<&Keyring>) -> Self {
-        Self { keyring: keyring.cloned(), ..self }
     }
 
     /// Returns how many chunks are kept of a snapshot whose stream broke.
@@ -130,9 +115,8 @@ impl SnapshotInbox {
         &self,
         parts: &mut Streaming<wire::SnapshotPart>,
     ) -> Result<(StagedSnapshot, OwnedSemaphorePermit), Status> {
-        let header = match self.next(parts).await? {
-            Part::Header(header) => header,
-            _ => return Err(Status::invalid_argument("a snapshot begins with its header")),
+        let Part::Header(header) = self.next(parts).await? else {
+            return Err(Status::invalid_argument("a snapshot begins with its header"));
         };
         let transfer = self.begin_transfer(&header)?;
         let (chunks, receiver) = mpsc::channel(CHUNKS_AHEAD);
@@ -154,14 +138,12 @@ impl SnapshotInbox {
         // A failure to write the chunks also makes `forward` fail, with `Aborted`. The write error is then the cause,
         // and is the one to report.
         match (written, forwarded) {
-            (Ok(StagingResult::Complete { folder, mut metadata, slot }), Ok(())) => {
+            (Ok(Some((folder, mut metadata, slot))), Ok(())) => {
                 metadata.path = folder.into_path();
-                Ok((*metadata, slot))
+                Ok((metadata, slot))
             }
             (Ok(_), Err(status)) => Err(status),
-            (Ok(StagingResult::Incomplete), Ok(())) => {
-                Err(Status::aborted("the snapshot has no end"))
-            }
+            (Ok(None), Ok(())) => Err(Status::aborted("the snapshot has no end")),
             (Err(_), Err(status)) if status.code() != tonic::Code::Aborted => Err(status),
             (Err(error), _) => Err(Status::aborted(error.to_string())),
         }
@@ -227,8 +209,7 @@ impl SnapshotInbox {
                     metrics::RECEIVED_BYTES.inc_by(chunk.entries.len() as u64);
                     chunks.send(StagingInput::Chunk(chunk)).await.map_err(stopped)?;
                 }
-                Part::End(wire::SnapshotEnd { chunks: count, bytes, checksum }) => {
-                    let totals = Totals { chunks: count, bytes, checksum };
+                Part::End(totals) => {
                     return chunks.send(StagingInput::End(totals)).await.map_err(stopped);
                 }
                 Part::Header(_) => {
@@ -293,18 +274,6 @@ enum StagingInput {
     Refused,
 }
 
-/// Result of the thread that writes the staged chunks.
-enum StagingResult {
-    Complete {
-        folder: CompleteFolder,
-        metadata: Box<StagedSnapshot>,
-        slot: OwnedSemaphorePermit,
-    },
-    /// The stream ended before the snapshot was complete. If the connection broke, the staged chunks are kept so that
-    /// the sender can resume.
-    Incomplete,
-}
-
 /// True if a stream ended because of the connection or the process, and not because of the snapshot.
 pub(super) fn is_connection_failure(status: &Status) -> bool {
     use tonic::Code;
@@ -318,13 +287,15 @@ pub(super) fn is_connection_failure(status: &Status) -> bool {
     )
 }
 
+/// `None` if the stream ended before the snapshot was complete. If the connection broke, the staged chunks are kept so
+/// that the sender can resume.
 fn write_chunks(
     transfer: IncomingTransfer,
     mut chunks: mpsc::Receiver<StagingInput>,
     reserve: u64,
     interrupted: &Arc<InterruptedTransfers>,
     keyring: Option<&Keyring>,
-) -> Result<StagingResult> {
+) -> Result<Option<(StagedFolder, StagedSnapshot, OwnedSemaphorePermit)>> {
     // `_stream` marks the transfer as being received, and must live until an interrupted transfer is saved below. A
     // sender that asked for its progress in between would find no chunks, and start from the beginning.
     let IncomingTransfer { metadata, slot, staging, transfer_id, _stream } = transfer;
@@ -339,20 +310,19 @@ fn write_chunks(
         let chunk = match next {
             StagingInput::Chunk(chunk) => chunk,
             StagingInput::End(totals) => {
-                let folder = staging.finish(totals)?;
-                return Ok(StagingResult::Complete { folder, metadata: Box::new(metadata), slot });
+                return Ok(Some((staging.finish(totals)?, metadata, slot)));
             }
-            StagingInput::Refused => return Ok(StagingResult::Incomplete),
+            StagingInput::Refused => return Ok(None),
         };
         unchecked += chunk.entries.len() as u64;
         if unchecked >= SPACE_CHECK_BYTES {
             check_space(&path, reserve)?;
             unchecked = 0;
         }
-        staging.add(&ChunkRef::from(&chunk))?;
+        staging.add(&chunk)?;
     }
     interrupted.add(transfer_id, InterruptedTransfer { staging, metadata, slot });
-    Ok(StagingResult::Incomplete)
+    Ok(None)
 }
 
 /// Checks the free disk space: the installation needs about as much as the staged chunks.

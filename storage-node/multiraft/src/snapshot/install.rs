@@ -11,7 +11,7 @@ use rangedb_mvcc::state::{
 use rangedb_raft_log::LogPosition;
 use rangedb_service::advice::REPLACE_NODE;
 use rangedb_types::{RangeDescriptor, RangeId, Timestamp, planted};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -240,9 +240,5 @@ pub fn finish_recovery(
     engine: &dyn Engine,
     ranges: impl IntoIterator<Item = RangeId>,
 ) -> Result<(), RecoverError> {
-    let distinct: HashSet<RangeId> = ranges.into_iter().collect();
-    for range_id in distinct {
-        remove_pending_install(engine, range_id)?;
-    }
-    Ok(())
+    Ok(ranges.into_iter().try_for_each(|range_id| remove_pending_install(engine, range_id))?)
 }

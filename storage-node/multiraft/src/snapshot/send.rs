@@ -1,12 +1,12 @@
 //! Sends snapshots: a blocking reader of the engine feeds a stream, as fast as the receiver and the bandwidth limit
 //! allow.
 
-use super::chunk::{self, FORMAT, Totals};
+use super::chunk::{self, FORMAT};
 use super::inbox::is_connection_failure;
 use super::metrics::{self, failed};
 use super::send_attempts::{FailureKind, SendAttempts};
 use super::{SendJob, SnapshotError, SnapshotSettings};
-use crate::transport::{AddressBook, NodeIdentity, encode_parts, error_text, hello};
+use crate::transport::{AddressBook, NodeIdentity, Outbound, encode, hello};
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
 use parking_lot::Mutex;
@@ -15,11 +15,12 @@ use rangedb_mvcc::state::{LevelState, RangeRecord as _};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_proto::internal::v1::snapshot_part::Part;
+use rangedb_service::error_chain;
 use rangedb_types::bandwidth::transfer_time;
-use rangedb_types::{NodeId, Pacer, Random as _, RangeId, ReplicaId};
+use rangedb_types::{NodeId, Pacer, Random as _};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -27,6 +28,8 @@ use tonic::transport::Channel;
 
 /// The burst of the bandwidth limit: outgoing snapshots may save up unused bandwidth for at most this long.
 const BURST: Duration = Duration::from_millis(250);
+/// Maximum number of snapshots that wait to be sent. Each holds a snapshot of the engine.
+const SENDS_WAITING_MAX: usize = 32;
 /// Maximum number of chunks that are read before the connection accepts them.
 const CHUNKS_AHEAD: usize = 4;
 /// How often a transfer is checked for a stall.
@@ -40,7 +43,7 @@ pub(super) struct Sender {
     pacer: Arc<Mutex<Pacer<Instant>>>,
     queue_slots: Arc<Semaphore>,
     send_slots: Semaphore,
-    attempts: Arc<SendAttempts>,
+    pub attempts: Arc<SendAttempts>,
     cancel: CancellationToken,
 }
 
@@ -56,8 +59,8 @@ struct SendFailure {
 
 enum FailureCause {
     Final,
-    /// The receiver is busy with other snapshots.
-    ReceiverBusy,
+    /// This node or the receiver is busy with other snapshots.
+    Busy,
     /// The connection broke; the receiver may have kept the chunks that arrived.
     ConnectionBroken {
         /// The whole snapshot had been passed to the connection.
@@ -85,14 +88,13 @@ impl Sender {
         identity: NodeIdentity,
         addresses: Arc<AddressBook>,
         settings: SnapshotSettings,
-        waiting_max: usize,
         cancel: CancellationToken,
     ) -> Self {
         Self {
             identity,
             addresses,
             pacer: Arc::new(Mutex::new(Pacer::new(settings.bandwidth.0, BURST, Instant::now()))),
-            queue_slots: Arc::new(Semaphore::new(waiting_max + settings.sends_max)),
+            queue_slots: Arc::new(Semaphore::new(SENDS_WAITING_MAX + settings.sends_max)),
             send_slots: Semaphore::new(settings.sends_max),
             attempts: Arc::default(),
             settings,
@@ -100,78 +102,58 @@ impl Sender {
         }
     }
 
-    pub const fn attempts(&self) -> &Arc<SendAttempts> {
-        &self.attempts
-    }
-
-    /// Reserves a slot in the queue; `None` if it is full.
-    pub fn try_reserve_slot(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.queue_slots).try_acquire_owned().ok()
-    }
-
     /// Returns true if the peer installed the snapshot. After a failure it returns only after a pause, because Raft
     /// retries at once.
-    pub async fn send(&self, job: SendJob, slot: OwnedSemaphorePermit) -> bool {
-        let range_id = job.descriptor.range_id;
+    pub fn send(self: Arc<Self>, job: SendJob) -> impl Future<Output = bool> + Send {
+        let (range_id, index) = (job.descriptor.range_id, job.position.index);
         let (to_node, to_replica) = (job.to_node, job.to_replica);
-        let index = job.position.index;
-        self.attempts.begin(range_id, to_replica, Instant::now());
-        let outcome = tokio::select! {
-            outcome = self.run(job) => outcome,
-            () = self.cancel.cancelled() => Err(SendFailure::of(SnapshotError::Stopping)),
-        };
-        drop(slot);
-        let Err(SendFailure { reason, cause }) = outcome else {
-            metrics::SENT.inc();
-            self.attempts.succeeded(to_replica);
-            tracing::info!(%range_id, %to_node, %to_replica, index, "sent a snapshot");
-            return true;
-        };
-        let kind = if matches!(cause, FailureCause::ReceiverBusy) {
-            FailureKind::Busy
-        } else {
-            FailureKind::Failed
-        };
-        self.record_failure(range_id, to_node, to_replica, kind, &reason).await;
-        false
-    }
-
-    /// Records that a snapshot was not sent because too many others are waiting, and pauses before Raft may try again.
-    pub async fn postpone(&self, range_id: RangeId, to_node: NodeId, to_replica: ReplicaId) {
-        self.attempts.begin(range_id, to_replica, Instant::now());
-        let reason = "too many snapshots wait to be sent";
-        self.record_failure(range_id, to_node, to_replica, FailureKind::Busy, reason).await;
-    }
-
-    /// Records and logs a failure, and pauses before the next attempt may begin.
-    async fn record_failure(
-        &self,
-        range_id: RangeId,
-        to_node: NodeId,
-        to_replica: ReplicaId,
-        kind: FailureKind,
-        reason: &str,
-    ) {
-        let now = Instant::now();
-        let (pause, is_first) = self.attempts.failed(to_replica, kind, reason, now);
-        match kind {
-            FailureKind::Failed => {
-                metrics::FAILURES.with_label_values(&[failed::SEND]).inc();
-                // Single failures are expected: the receiver has not applied a split yet, was removed, or stops.
-                if self.attempts.keeps_failing(to_replica, now) {
-                    tracing::warn!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
-                } else {
-                    tracing::info!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
+        // Without a slot the job is dropped here, because its snapshot of the engine must not be held during the pause.
+        let queued = Arc::clone(&self.queue_slots).try_acquire_owned().map(|slot| (job, slot));
+        async move {
+            self.attempts.begin(range_id, to_replica, Instant::now());
+            let outcome = match queued {
+                Ok((job, _slot)) => self
+                    .cancel
+                    .run_until_cancelled(self.run(job))
+                    .await
+                    .unwrap_or_else(|| Err(SendFailure::of(SnapshotError::Stopping))),
+                Err(_) => Err(SendFailure {
+                    reason: "too many snapshots wait to be sent".to_owned(),
+                    cause: FailureCause::Busy,
+                }),
+            };
+            let Err(SendFailure { reason, cause }) = outcome else {
+                metrics::SENT.inc();
+                self.attempts.succeeded(to_replica);
+                tracing::info!(%range_id, %to_node, %to_replica, index, "sent a snapshot");
+                return true;
+            };
+            let kind = match cause {
+                FailureCause::Busy => FailureKind::Busy,
+                _ => FailureKind::Failed,
+            };
+            let now = Instant::now();
+            let (pause, is_first) = self.attempts.failed(to_replica, kind, &reason, now);
+            match kind {
+                FailureKind::Failed => {
+                    metrics::FAILURES.with_label_values(&[failed::SEND]).inc();
+                    // Single failures are expected: the receiver has not applied a split yet, was removed, or stops.
+                    if self.attempts.keeps_failing(to_replica, now) {
+                        tracing::warn!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
+                    } else {
+                        tracing::info!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
+                    }
+                }
+                FailureKind::Busy if is_first => {
+                    tracing::info!(%range_id, %to_node, %to_replica, reason, "a snapshot must wait");
+                }
+                FailureKind::Busy => {
+                    tracing::debug!(%range_id, %to_node, %to_replica, reason, "a snapshot must still wait");
                 }
             }
-            FailureKind::Busy if is_first => {
-                tracing::info!(%range_id, %to_node, %to_replica, reason, "a snapshot must wait");
-            }
-            FailureKind::Busy => {
-                tracing::debug!(%range_id, %to_node, %to_replica, reason, "a snapshot must still wait");
-            }
+            self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
+            false
         }
-        self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 
     async fn run(&self, job: SendJob) -> Result<(), SendFailure> {
@@ -213,7 +195,7 @@ impl Sender {
         let unknown = || SendFailure::of(format!("node {to} has no known address"));
         let address = self.addresses.get(to).ok_or_else(unknown)?;
         let endpoint = self.addresses.endpoint(&address).map_err(SendFailure::of)?;
-        let channel = endpoint.connect().await.map_err(|it| SendFailure::of(error_text(&it)))?;
+        let channel = endpoint.connect().await.map_err(|it| SendFailure::of(error_chain(&it)))?;
         Ok(RaftTransportClient::new(channel))
     }
 
@@ -262,7 +244,7 @@ impl Sender {
             receipt = call => receipt.map_err(|status| {
                 let all_sent = progress.lock().ended;
                 let cause = match status.code() {
-                    Code::ResourceExhausted => FailureCause::ReceiverBusy,
+                    Code::ResourceExhausted => FailureCause::Busy,
                     _ if is_connection_failure(&status) => FailureCause::ConnectionBroken { all_sent },
                     _ => FailureCause::Final,
                 };
@@ -307,23 +289,24 @@ impl Sender {
         first_chunk: u64,
     ) -> Result<wire::SnapshotPart, SnapshotError> {
         let range = &job.descriptor;
-        let mut message = encode_parts(
-            self.identity.node_id,
-            range.range_id,
-            job.from_replica,
-            job.to_replica,
-            Some(&job.message),
-        );
-        message.epoch = Some(range.epoch.into());
-        message.start = range.span.start.clone().into();
-        message.end = range.span.end.clone().into();
+        let outbound = Outbound {
+            to_node: job.to_node,
+            range_id: range.range_id,
+            from_replica: job.from_replica,
+            to_replica: job.to_replica,
+            epoch: range.epoch,
+            span: Arc::new(range.span.clone()),
+            message: Some(job.message.clone()),
+            removal_proof: None,
+            support_epoch: None,
+        };
         // This read need not leave the async runtime: the record is short, and was cached when the snapshot was taken.
         let level = LevelState::load(job.data.as_ref(), range.range_id)?.unwrap_or_default().level;
         Ok(part(Part::Header(wire::SnapshotHeader {
             hello: Some(hello(self.identity, job.to_node)),
             format: FORMAT,
             range: Some(range.as_ref().into()),
-            message: Some(message),
+            message: Some(encode(&outbound, self.identity.node_id)),
             transfer_id,
             first_chunk,
             feature_level: level.get().into(),
@@ -350,18 +333,13 @@ fn read(
             }
         })
     };
-    let Totals { chunks, bytes, checksum } =
-        chunk::read_range(job.data.as_ref(), &job.descriptor, |chunk| {
-            if chunk.sequence < first_chunk {
-                return !stop.is_cancelled();
-            }
-            send(Part::Chunk(chunk))
-        })?;
-    if send(Part::End(wire::SnapshotEnd { chunks, bytes, checksum })) {
-        Ok(())
-    } else {
-        Err(SnapshotError::Aborted)
-    }
+    let totals = chunk::read_range(job.data.as_ref(), &job.descriptor, |chunk| {
+        if chunk.sequence < first_chunk {
+            return !stop.is_cancelled();
+        }
+        send(Part::Chunk(chunk))
+    })?;
+    if send(Part::End(totals)) { Ok(()) } else { Err(SnapshotError::Aborted) }
 }
 
 fn throttled(

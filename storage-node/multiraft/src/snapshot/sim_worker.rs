@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 /// Transfers a whole snapshot and stages it in `path`.
 pub(crate) fn transfer(job: &SendJob, from_node: NodeId, path: PathBuf) -> Result<StagedSnapshot> {
     let mut staging = Staging::begin(path, &job.descriptor, None)?;
-    let totals = chunk::read_range(job.data.as_ref(), &job.descriptor, |chunk| {
-        staging.add(&(&chunk).into()).is_ok()
-    })?;
+    let totals =
+        chunk::read_range(job.data.as_ref(), &job.descriptor, |chunk| staging.add(&chunk).is_ok())?;
     Ok(StagedSnapshot {
         from_node,
         to_replica: job.to_replica,

@@ -4,9 +4,10 @@
 //! entries) and, once it is complete and durable, `complete` (totals of 64, 64 and 32 bits, then their CRC-32).
 //! On an encrypted node each head, the entries of each chunk, and the totals are envelopes.
 
-use super::chunk::{ChunkRef, Totals, Verifier};
+use super::chunk::{Totals, Verifier};
 use super::{Result, SnapshotError, metrics};
 use rangedb_engine::{Family, Keyring};
+use rangedb_proto::internal::v1::SnapshotChunk;
 use rangedb_service::encryption::TRAILER_BYTES;
 use rangedb_types::RangeDescriptor;
 use std::borrow::Cow;
@@ -16,7 +17,6 @@ use std::path::{Path, PathBuf};
 
 const CHUNKS: &str = "chunks";
 const COMPLETE: &str = "complete";
-const HEAD_BYTES: usize = 12;
 const TOTALS_BYTES: usize = 24;
 /// Encryption authenticates each part of a staged file with the sequence number of its chunk. The totals belong to no
 /// chunk, and use this number.
@@ -28,8 +28,8 @@ const CHUNK_BYTES_MAX: usize = 32 << 20;
 
 /// A folder that is being written. It is deleted if this value is dropped before `finish`.
 pub(super) struct Staging {
-    path: PathBuf,
-    chunks: Option<BufWriter<File>>,
+    folder: StagedFolder,
+    chunks: BufWriter<File>,
     verifier: Verifier,
     /// The checksum of all bytes that were written to `chunks`.
     written: crc32fast::Hasher,
@@ -44,90 +44,75 @@ impl Staging {
     ) -> Result<Self> {
         std::fs::create_dir_all(&path).map_err(SnapshotError::io(&path))?;
         let file = File::create(path.join(CHUNKS)).map_err(SnapshotError::io(&path))?;
-        let chunks = Some(BufWriter::with_capacity(BUFFER_BYTES, file));
         Ok(Self {
-            path,
-            chunks,
+            folder: StagedFolder(path),
+            chunks: BufWriter::with_capacity(BUFFER_BYTES, file),
             verifier: Verifier::new(range),
             written: crc32fast::Hasher::new(),
             keyring: keyring.cloned(),
         })
     }
 
-    pub fn add(&mut self, chunk: &ChunkRef<'_>) -> Result<()> {
+    pub fn add(&mut self, chunk: &SnapshotChunk) -> Result<()> {
         self.verifier.check(chunk, |_, _, _| Ok(()))?;
         if chunk.entries.len() > CHUNK_BYTES_MAX {
             return Err(SnapshotError::Invalid(format!("chunk {} is too long", chunk.sequence)));
         }
         let length = u32::try_from(chunk.entries.len()).expect("checked above");
-        let mut head = [0; HEAD_BYTES];
-        head[..4].copy_from_slice(&chunk.family.to_be_bytes());
-        head[4..8].copy_from_slice(&length.to_be_bytes());
-        head[8..].copy_from_slice(&chunk.checksum.to_be_bytes());
-        let chunks = self.chunks.as_mut().expect("open until it is finished");
-        for part in [&head[..], chunk.entries] {
+        let head = [chunk.family, length, chunk.checksum].map(u32::to_be_bytes);
+        for part in [head.as_flattened(), &chunk.entries[..]] {
             let stored = seal(self.keyring.as_ref(), chunk.sequence, part);
             self.written.update(&stored);
-            chunks.write_all(&stored).map_err(SnapshotError::io(&self.path))?;
+            self.chunks.write_all(&stored).map_err(SnapshotError::io(&self.folder.0))?;
         }
         Ok(())
     }
 
     /// The number of staged chunks.
     pub fn chunks_count(&self) -> u64 {
-        self.verifier.totals().chunks
+        self.verifier.totals.chunks
     }
 
     /// Makes the folder durable, if the totals match those of the sender.
     ///
     /// The file is read back and checked now, while a damaged snapshot can still be refused. Once the installation has
     /// cleared the range, damage would stop the node.
-    pub fn finish(mut self, totals: Totals) -> Result<CompleteFolder> {
-        if self.verifier.totals() != totals {
+    pub fn finish(mut self, totals: Totals) -> Result<StagedFolder> {
+        if self.verifier.totals != totals {
             let why = "the received chunks do not match the sender's totals";
             return Err(SnapshotError::Invalid(why.to_owned()));
         }
-        self.sync(totals).map_err(SnapshotError::io(&self.path))?;
-        let stored = file_checksum(&self.path.join(CHUNKS));
-        if stored.map_err(SnapshotError::io(&self.path))? != self.written.clone().finalize() {
+        let path = self.folder.0.clone();
+        self.sync(totals).map_err(SnapshotError::io(&path))?;
+        let stored = file_checksum(&path.join(CHUNKS)).map_err(SnapshotError::io(&path))?;
+        if stored != self.written.finalize() {
             metrics::DAMAGED.inc();
-            return Err(SnapshotError::Damaged(self.path.clone()));
+            return Err(SnapshotError::Damaged(path));
         }
-        self.chunks = None;
-        Ok(CompleteFolder(std::mem::take(&mut self.path)))
+        Ok(self.folder)
     }
 
     fn sync(&mut self, totals: Totals) -> std::io::Result<()> {
-        if let Some(chunks) = &mut self.chunks {
-            chunks.flush()?;
-            chunks.get_ref().sync_all()?;
-        }
-        let mut complete = File::create(self.path.join(COMPLETE))?;
+        self.chunks.flush()?;
+        self.chunks.get_ref().sync_all()?;
+        let mut complete = File::create(self.folder.0.join(COMPLETE))?;
         complete.write_all(&seal(self.keyring.as_ref(), TOTALS_SEQUENCE, &encode(totals)))?;
         complete.sync_all()?;
-        sync_folder(&self.path)?;
-        self.path.parent().map_or(Ok(()), sync_folder)
+        sync_folder(&self.folder.0)?;
+        self.folder.0.parent().map_or(Ok(()), sync_folder)
     }
 }
 
-impl Drop for Staging {
-    fn drop(&mut self) {
-        if !self.path.as_os_str().is_empty() {
-            remove(&self.path);
-        }
-    }
-}
+/// A folder that is deleted on drop, unless `into_path` is called.
+pub(super) struct StagedFolder(PathBuf);
 
-/// A folder that is complete and durable. It is deleted on drop, unless `into_path` is called.
-pub(super) struct CompleteFolder(PathBuf);
-
-impl CompleteFolder {
+impl StagedFolder {
     pub fn into_path(mut self) -> PathBuf {
         std::mem::take(&mut self.0)
     }
 }
 
-impl Drop for CompleteFolder {
+impl Drop for StagedFolder {
     fn drop(&mut self) {
         if !self.0.as_os_str().is_empty() {
             remove(&self.0);
@@ -150,7 +135,6 @@ pub(super) fn read(
     let file = File::open(path.join(CHUNKS)).map_err(SnapshotError::io(path))?;
     let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
     let mut verifier = Verifier::new(range);
-    let mut entries = Vec::new();
     for sequence in 0..totals.chunks {
         let mut head = [[0; 4]; 3];
         read_part(&mut file, keyring, sequence, head.as_flattened_mut())
@@ -159,12 +143,12 @@ pub(super) fn read(
         if length as usize > CHUNK_BYTES_MAX {
             return Err(SnapshotError::Damaged(path.to_owned()));
         }
-        entries.resize(length as usize, 0);
+        let mut entries = vec![0; length as usize];
         read_part(&mut file, keyring, sequence, &mut entries).map_err(SnapshotError::io(path))?;
-        let chunk = ChunkRef { sequence, family, entries: &entries, checksum };
+        let chunk = SnapshotChunk { sequence, family, entries: entries.into(), checksum };
         verifier.check(&chunk, &mut each)?;
     }
-    if verifier.totals() == totals { Ok(()) } else { Err(SnapshotError::Damaged(path.to_owned())) }
+    if verifier.totals == totals { Ok(()) } else { Err(SnapshotError::Damaged(path.to_owned())) }
 }
 
 fn seal<'a>(keyring: Option<&Keyring>, sequence: u64, part: &'a [u8]) -> Cow<'a, [u8]> {

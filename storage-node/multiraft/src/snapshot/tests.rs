@@ -1,6 +1,6 @@
 //! Snapshots between two engines, and crashes at every step of an installation.
 
-use super::chunk::{ChunkRef, Totals, read_range};
+use super::chunk::{Totals, read_range};
 use super::install::{self, Step};
 use super::stage::Staging;
 use super::{
@@ -146,7 +146,7 @@ fn settings() -> SnapshotSettings {
 fn stage(engine: &dyn Engine, path: PathBuf) -> StagedSnapshot {
     let mut staging = Staging::begin(path, &descriptor(), None).expect("a folder");
     let totals = read_range(engine.snapshot().as_ref(), &descriptor(), |chunk| {
-        staging.add(&ChunkRef::from(&chunk)).expect("valid");
+        staging.add(&chunk).expect("valid");
         true
     });
     StagedSnapshot {
@@ -272,7 +272,7 @@ fn damaged_missing_and_foreign_chunks_are_rejected() {
     let attempt = |number: u32, chunks: &[wire::SnapshotChunk], totals: Totals| {
         let path = dir.path().join(format!("staged-{number}"));
         let mut staging = Staging::begin(path.clone(), &descriptor(), None).expect("a folder");
-        let added = chunks.iter().try_for_each(|chunk| staging.add(&ChunkRef::from(chunk)));
+        let added = chunks.iter().try_for_each(|chunk| staging.add(chunk));
         let result =
             added.and_then(|()| staging.finish(totals)).map(|folder| drop(folder.into_path()));
         assert_eq!(path.exists(), result.is_ok());
@@ -366,7 +366,7 @@ impl Pair {
         let source = engine(&dir.path().join("source"));
         fill(source.as_ref());
         let target = engine(&dir.path().join("target"));
-        let addresses = Arc::new(AddressBook::new());
+        let addresses = Arc::new(AddressBook::default());
         let worker = |node, engine: &Arc<dyn Engine>| {
             SnapshotWorker::start(SnapshotOptions {
                 identity: identity(node),
@@ -383,8 +383,8 @@ impl Pair {
         let receiver = Arc::clone(&store) as Arc<dyn SnapshotReceiver>;
         let staged = dir.path().join("snapshots");
         let disk = Arc::<SharedDiskState>::default();
-        let inbox = SnapshotInbox::new(identity(2), staged, settings, receiver);
-        let inbox = inbox.with_disk(Arc::clone(&disk));
+        let mut inbox = SnapshotInbox::new(identity(2), staged, settings, receiver);
+        inbox.disk = Arc::clone(&disk);
         let cancel = CancellationToken::new();
         let service = raft_transport_service(
             identity(2),
@@ -495,8 +495,18 @@ async fn a_node_without_disk_space_rejects_a_snapshot_with_that_reason() {
 }
 
 fn header(from: NodeIdentity) -> wire::SnapshotPart {
-    let mut message = crate::transport::encode_parts(NodeId(1), RANGE, FROM, TO, Some(&message()));
-    message.epoch = Some(descriptor().epoch.into());
+    let outbound = crate::transport::Outbound {
+        to_node: NodeId(2),
+        range_id: RANGE,
+        from_replica: FROM,
+        to_replica: TO,
+        epoch: descriptor().epoch,
+        span: Arc::new(descriptor().span),
+        message: Some(message()),
+        removal_proof: None,
+        support_epoch: None,
+    };
+    let message = crate::transport::encode(&outbound, NodeId(1));
     wire::SnapshotPart {
         part: Some(Part::Header(wire::SnapshotHeader {
             hello: Some(hello(from, NodeId(2))),

@@ -21,9 +21,6 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Maximum number of snapshots that wait to be sent. Each holds a snapshot of the engine.
-const SENDS_WAITING_MAX: usize = 32;
-
 /// The parts and settings of a worker.
 pub struct SnapshotOptions {
     pub identity: NodeIdentity,
@@ -60,13 +57,8 @@ impl SnapshotWorker {
         let engine = Arc::clone(&options.engine);
         let thread = spawn_thread("snapshot-install", move || run(engine.as_ref(), &receiver))?;
         let cancel = CancellationToken::new();
-        let sender = Sender::new(
-            options.identity,
-            options.addresses,
-            options.settings,
-            SENDS_WAITING_MAX,
-            cancel.clone(),
-        );
+        let sender =
+            Sender::new(options.identity, options.addresses, options.settings, cancel.clone());
         Ok(Arc::new(Self {
             sender: Arc::new(sender),
             runtime: options.runtime,
@@ -79,7 +71,7 @@ impl SnapshotWorker {
 
     /// The results of attempts to send snapshots.
     pub fn attempts(&self) -> Arc<SendAttempts> {
-        Arc::clone(self.sender.attempts())
+        Arc::clone(&self.sender.attempts)
     }
 
     /// Aborts the snapshots that are being sent, finishes the installations, and waits for both.
@@ -107,30 +99,10 @@ impl SnapshotWorker {
 
 impl Snapshots for SnapshotWorker {
     fn send(&self, job: SendJob, done: SendDone) {
-        let sender = Arc::clone(&self.sender);
+        let sending = Arc::clone(&self.sender).send(job);
         // The guard calls `done` even if the sending task is cancelled, so the leader always learns the result.
-        let done = SendReply(Some(done));
-        let Some(slot) = sender.try_reserve_slot() else {
-            let range_id = job.descriptor.range_id;
-            let (to_node, to_replica) = (job.to_node, job.to_replica);
-            // Drops the engine snapshot, which must not be held during the pause.
-            drop(job);
-            self.tasks.spawn_on(
-                async move {
-                    sender.postpone(range_id, to_node, to_replica).await;
-                    done.reply(false);
-                },
-                &self.runtime,
-            );
-            return;
-        };
-        self.tasks.spawn_on(
-            async move {
-                let installed = sender.send(job, slot).await;
-                done.reply(installed);
-            },
-            &self.runtime,
-        );
+        let mut done = SendReply(Some(done));
+        self.tasks.spawn_on(async move { done.reply(sending.await) }, &self.runtime);
     }
 
     fn install(&self, staged: StagedSnapshot, done: InstallDone) {
@@ -156,7 +128,7 @@ impl Snapshots for SnapshotWorker {
 struct SendReply(Option<SendDone>);
 
 impl SendReply {
-    fn reply(mut self, installed: bool) {
+    fn reply(&mut self, installed: bool) {
         if let Some(done) = self.0.take() {
             done(installed);
         }
@@ -165,9 +137,7 @@ impl SendReply {
 
 impl Drop for SendReply {
     fn drop(&mut self) {
-        if let Some(done) = self.0.take() {
-            done(false);
-        }
+        self.reply(false);
     }
 }
 

@@ -49,6 +49,7 @@ pub use work::StoreWork;
 
 use crate::snapshot::{DeliveryDone, SnapshotReceiver, StagedSnapshot};
 use raft_task::{RaftTask, RaftTaskSender};
+use rangedb_replica::Input;
 use rangedb_replica::command::{BoundaryChange, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{Epoch, MonotonicTime, RangeDescriptor, RangeId, Replica, ReplicaId, Span};
@@ -159,7 +160,7 @@ impl Store {
         leave_joint: bool,
     ) {
         if let Some(handle) = self.replica(range_id)
-            && !handle.change_replicas(epoch, changes, leave_joint)
+            && !handle.try_send(Input::ChangeReplicas { epoch, changes, leave_joint })
         {
             tracing::debug!(%range_id, "dropped a change of replicas: the Raft thread's inbox is full");
         }
@@ -169,7 +170,7 @@ impl Store {
     pub fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId) {
         if let Some(handle) = self.replica(range_id)
             && handle.descriptor().epoch == epoch
-            && !handle.transfer_leader(to)
+            && !handle.try_send(Input::TransferLeader { to })
         {
             tracing::debug!(%range_id, "dropped a leadership transfer: the Raft thread's inbox is full");
         }

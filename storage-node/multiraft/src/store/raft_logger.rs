@@ -22,10 +22,5 @@ impl Drain for ToTracing {
 
 /// A logger for `RawNode`. Nothing is formatted while the level is off.
 pub fn logger() -> Logger {
-    let filtered = ToTracing.filter(|record: &Record<'_>| match record.level() {
-        Level::Critical | Level::Error => true,
-        Level::Warning | Level::Info => tracing::enabled!(target: "raft", tracing::Level::DEBUG),
-        Level::Debug | Level::Trace => tracing::enabled!(target: "raft", tracing::Level::TRACE),
-    });
-    Logger::root(filtered.fuse(), slog::o!())
+    Logger::root(ToTracing, slog::o!())
 }

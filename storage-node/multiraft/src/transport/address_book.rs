@@ -7,33 +7,18 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 
 /// The addresses (`HOST:PORT`) of the nodes; changes can be subscribed to.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct AddressBook {
     addresses: watch::Sender<HashMap<NodeId, String>>,
     security: Security,
     stream_metadata: MetadataMap,
 }
 
-impl Default for AddressBook {
-    fn default() -> Self {
-        Self::with_security(Security::default())
-    }
-}
-
 impl AddressBook {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// An empty address book. Connections use TLS if `security` has certificates.
-    pub fn with_security(security: Security) -> Self {
-        let addresses = watch::channel(HashMap::new()).0;
-        Self { addresses, security, stream_metadata: MetadataMap::new() }
-    }
-
-    /// Sets the metadata with which Raft streams are opened.
-    pub fn with_stream_metadata(self, stream_metadata: MetadataMap) -> Self {
-        Self { stream_metadata, ..self }
+    /// An empty address book. Connections use TLS if `security` has certificates, and Raft streams are opened with
+    /// `stream_metadata`.
+    pub fn new(security: Security, stream_metadata: MetadataMap) -> Self {
+        Self { addresses: watch::Sender::default(), security, stream_metadata }
     }
 
     pub(super) fn stream_request<T>(&self, frames: T) -> tonic::Request<T> {
@@ -62,7 +47,7 @@ impl AddressBook {
         self.addresses.borrow().clone()
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<HashMap<NodeId, String>> {
+    pub fn subscribe(&self) -> watch::Receiver<HashMap<NodeId, String>> {
         self.addresses.subscribe()
     }
 }

@@ -10,6 +10,7 @@ use futures::stream::{self, Stream};
 use rangedb_host::Backoff;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
+use rangedb_service::error_chain;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -150,10 +151,10 @@ impl PeerConnection {
         };
         let channel = match endpoint.connect().await {
             Ok(channel) => channel,
-            Err(error) => return StreamEnd::Failed(error_text(&error)),
+            Err(error) => return StreamEnd::Failed(error_chain(&error)),
         };
         metrics::CONNECTS.inc();
-        let connected = Connected::new(&self.peer);
+        let _connected = Connected::new(&self.peer);
         // The connection may outlive this call, and must not take frames that belong on the next stream.
         let ended = CancellationToken::new();
         let source = FrameSource::new(self.identity.node_id, self.to, Arc::clone(&self.own));
@@ -165,7 +166,7 @@ impl PeerConnection {
         let healthy = tokio::time::sleep(HEALTHY_AFTER);
         tokio::pin!(call, receipts, healthy);
         let mut is_healthy = false;
-        let end = loop {
+        loop {
             tokio::select! {
                 ended = &mut call => break StreamEnd::of_call(ended.err()),
                 ended = &mut receipts => break StreamEnd::of_call(ended.err()),
@@ -183,9 +184,7 @@ impl PeerConnection {
                     }
                 }
             }
-        };
-        drop(connected);
-        end
+        }
     }
 
     /// Passes the node's receipts on to the frames.
@@ -242,15 +241,4 @@ impl Drop for Connected {
     fn drop(&mut self) {
         metrics::CONNECTED.dec();
     }
-}
-
-/// The text of an error and its causes: tonic's own text is only `transport error`.
-pub(crate) fn error_text(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
 }

@@ -4,7 +4,6 @@
 //! Invariant: nothing depends on the file; an unreadable file is treated as missing, and is replaced when placement
 //! sends the addresses again.
 
-use super::AddressBook;
 use rangedb_host::blocking;
 use rangedb_placement_client::Members;
 use rangedb_service::atomic_file::replace_json;
@@ -46,16 +45,7 @@ pub fn load(folder: &Path) -> KnownAddresses {
 }
 
 /// Writes every change to the data folder, until `stop` is cancelled. A write that has begun is finished.
-pub fn persist_changes(
-    book: &AddressBook,
-    members: Members,
-    folder: PathBuf,
-    stop: CancellationToken,
-) -> impl Future<Output = ()> + Send + 'static {
-    follow(book.subscribe(), members, folder, stop)
-}
-
-async fn follow(
+pub async fn persist_changes(
     mut nodes: watch::Receiver<HashMap<NodeId, String>>,
     mut members: Members,
     folder: PathBuf,

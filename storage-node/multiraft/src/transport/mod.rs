@@ -23,13 +23,12 @@ mod window;
 mod wire;
 
 pub use address_book::AddressBook;
-pub(crate) use connection::error_text;
 pub use inbox::PresentationReceiver;
 pub(crate) use inbox::RaftInbox;
 pub use outbox::Outbox;
 pub use reachability::ReachabilityChecker;
 pub use settings::TransportSettings;
-pub(crate) use wire::{check_hello, decode_inbound, encode_parts, hello};
+pub(crate) use wire::{check_hello, decode_inbound, encode, hello};
 
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::destination::Destination;

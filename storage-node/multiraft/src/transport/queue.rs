@@ -1,7 +1,7 @@
 //! The bounded queue of messages to one node: filled by the Raft threads, emptied by the node's connection task.
 
 use super::window::PIECE_BYTES_MIN;
-use super::wire::queued_bytes;
+use super::wire::payload_bytes;
 use super::{Attachment, Outbound};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -28,7 +28,7 @@ impl Queued {
     /// Never 0.
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Message(message) => queued_bytes(message),
+            Self::Message(message) => payload_bytes(message.message.as_ref()),
             Self::Attachment(Attachment::Notice(_) | Attachment::Presentation(_)) => {
                 size_of::<Self>()
             }
@@ -86,7 +86,7 @@ impl PeerQueue {
         let mut refused = 0;
         let mut waiting = self.waiting.lock();
         for message in messages {
-            let bytes = queued_bytes(&message);
+            let bytes = payload_bytes(message.message.as_ref());
             if !waiting.has_room(bytes, self.bytes_max) {
                 refused += 1;
                 continue;

@@ -3,13 +3,13 @@
 //! A node pings a few others every few seconds, with the address and handshake of Raft streams. Invariant: every node
 //! is pinged by the same number of nodes, however large the cluster is.
 
-use super::connection::error_text;
 use super::wire::hello;
 use super::{AddressBook, NodeIdentity};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
+use rangedb_service::error_chain;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -137,7 +137,7 @@ async fn ping(
 
 /// Why a call failed: the connection error if there is one, otherwise the receiver's message.
 fn reason(status: &Status) -> String {
-    status.source().map_or_else(|| status.message().to_owned(), error_text)
+    status.source().map_or_else(|| status.message().to_owned(), error_chain)
 }
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ fn identity(node_id: NodeId) -> NodeIdentity {
 }
 
 fn outbox() -> Arc<Outbox> {
-    let addresses = Arc::new(AddressBook::new());
+    let addresses = Arc::new(AddressBook::default());
     let support = SupportTable::new(1, ReplicaOptions::default(), MonotonicTime::default());
     Outbox::new(identity(ONE), 64 << 20, addresses, Arc::new(support), Handle::current())
 }
@@ -326,7 +326,7 @@ async fn the_reachability_checker_reports_which_nodes_fail_and_why() {
     let node = Node::start(two, "127.0.0.1:0").await;
     let unused = TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr();
     let unused = unused.expect("bound").to_string();
-    let book = Arc::new(AddressBook::new());
+    let book = Arc::new(AddressBook::default());
     let checker = Arc::new(ReachabilityChecker::default());
     let stop = CancellationToken::new();
     let greeting = Arc::clone(&checker).run(identity(ONE), Arc::clone(&book), stop.clone());

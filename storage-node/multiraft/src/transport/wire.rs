@@ -48,10 +48,6 @@ pub(crate) fn check_hello(
 }
 
 /// Estimate of the memory that a queued message occupies.
-pub(super) fn queued_bytes(outbound: &Outbound) -> usize {
-    payload_bytes(outbound.message.as_ref())
-}
-
 pub(super) fn payload_bytes(message: Option<&Message>) -> usize {
     /// The assumed size in memory of a message without its log entries, including the range's bounds and epoch.
     const OVERHEAD: usize = 256;
@@ -61,40 +57,21 @@ pub(super) fn payload_bytes(message: Option<&Message>) -> usize {
     OVERHEAD + entries
 }
 
-pub(super) fn encode(outbound: &Outbound, from_node: NodeId) -> wire::RaftMessage {
-    let mut message = encode_parts(
-        from_node,
-        outbound.range_id,
-        outbound.from_replica,
-        outbound.to_replica,
-        outbound.message.as_ref(),
-    );
-    message.epoch = Some(outbound.epoch.into());
-    message.start = outbound.span.start.clone().into();
-    message.end = outbound.span.end.clone().into();
-    message.support_epoch = outbound.support_epoch.map_or(0, |epoch| epoch.0.get());
-    message.removal_proof = outbound.removal_proof.as_deref().map(Into::into);
-    message
-}
-
-/// Encodes a message without epoch and bounds.
-pub(crate) fn encode_parts(
-    from_node: NodeId,
-    range_id: RangeId,
-    from_replica: ReplicaId,
-    to_replica: ReplicaId,
-    message: Option<&Message>,
-) -> wire::RaftMessage {
-    let message = message.map_or_else(Bytes::new, |message| {
+pub(crate) fn encode(outbound: &Outbound, from_node: NodeId) -> wire::RaftMessage {
+    let message = outbound.message.as_ref().map_or_else(Bytes::new, |message| {
         message.write_to_bytes().expect("writing to memory does not fail").into()
     });
     wire::RaftMessage {
-        range_id: range_id.get(),
-        from_replica_id: from_replica.get(),
-        to_replica_id: to_replica.get(),
+        range_id: outbound.range_id.get(),
+        from_replica_id: outbound.from_replica.get(),
+        to_replica_id: outbound.to_replica.get(),
         from_node_id: from_node.get(),
         message,
-        ..wire::RaftMessage::default()
+        epoch: Some(outbound.epoch.into()),
+        start: outbound.span.start.clone().into(),
+        end: outbound.span.end.clone().into(),
+        support_epoch: outbound.support_epoch.map_or(0, |epoch| epoch.0.get()),
+        removal_proof: outbound.removal_proof.as_deref().map(Into::into),
     }
 }
 

@@ -163,14 +163,22 @@ fn has_voted_or_answered(state: &LogState) -> bool {
 
 /// Resets the log to the applied index. Term and vote are kept.
 fn reset(log: &dyn RaftLog, applier: &Applier, stored: Option<LogState>) -> Result<LogState> {
-    let position = applier.applied;
+    let (change, state) = log_reset(applier.replica_id, stored, applier.applied);
+    log.write(LogWrite { changes: vec![change] }, true)?;
+    Ok(state)
+}
+
+/// The change that makes a log begin after `position`, and the log's state afterwards. Term and vote are kept.
+pub fn log_reset(
+    replica_id: ReplicaId,
+    stored: Option<LogState>,
+    position: LogPosition,
+) -> (LogChange, LogState) {
     let mut hard_state = stored.unwrap_or_default().hard_state;
     hard_state.term = hard_state.term.max(position.term);
     hard_state.commit = position.index;
-    let replica_id = applier.replica_id;
     let change = LogChange::ResetTo { replica_id, position, hard_state: hard_state.clone() };
-    log.write(LogWrite { changes: vec![change] }, true)?;
-    Ok(LogState { hard_state, truncated: position, last_index: position.index })
+    (change, LogState { hard_state, truncated: position, last_index: position.index })
 }
 
 /// Raises the stored commit index to the applied index, because the commit index is not always synced and may be older.

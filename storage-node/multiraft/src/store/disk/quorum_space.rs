@@ -17,20 +17,7 @@ impl QuorumSpace {
     /// Decides from the disk states of its voters whether `range` can accept new data. `own` is the leader's node.
     pub fn of(range: &RangeDescriptor, own: NodeId, disk: impl Fn(NodeId) -> DiskState) -> Self {
         // In a joint configuration both voter sets must accept every write.
-        let sets = [ReplicaRole::IncomingVoter, ReplicaRole::DemotingVoter];
-        let is_full = |changing: ReplicaRole| {
-            let voters = range
-                .replicas
-                .iter()
-                .filter(|it| it.role == ReplicaRole::Voter || it.role == changing);
-            let (mut full, mut all) = (0, 0);
-            for voter in voters {
-                all += 1;
-                full += usize::from(disk(voter.node_id) >= DiskState::Full);
-            }
-            full > all / 2
-        };
-        if sets.into_iter().any(is_full) {
+        if majorities(range, |node_id| disk(node_id) >= DiskState::Full).contains(&true) {
             Self::QuorumFull
         } else if disk(own) == DiskState::Critical {
             Self::LeaderFull
@@ -47,15 +34,15 @@ pub fn is_quorum_without(
     own: NodeId,
     can_write: impl Fn(NodeId) -> bool,
 ) -> bool {
-    [ReplicaRole::IncomingVoter, ReplicaRole::DemotingVoter].into_iter().all(|changing| {
+    majorities(range, |node_id| node_id != own && can_write(node_id)) == [true; 2]
+}
+
+/// For each of the two voter sets of a joint configuration, whether `holds` is true for a majority.
+fn majorities(range: &RangeDescriptor, holds: impl Fn(NodeId) -> bool) -> [bool; 2] {
+    [ReplicaRole::IncomingVoter, ReplicaRole::DemotingVoter].map(|changing| {
         let voters =
             range.replicas.iter().filter(|it| it.role == ReplicaRole::Voter || it.role == changing);
-        let (mut able, mut all) = (0, 0);
-        for voter in voters {
-            all += 1;
-            able += usize::from(voter.node_id != own && can_write(voter.node_id));
-        }
-        able > all / 2
+        voters.clone().filter(|it| holds(it.node_id)).count() > voters.count() / 2
     })
 }
 

@@ -47,44 +47,27 @@ pub fn create(engine: &dyn Engine, applier: &Applier) -> Result<()> {
 pub fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Option<Applier>> {
     let state = RangeState::load(snapshot, range_id)?;
     let applied = AppliedState::load(snapshot, range_id)?;
-    match (state, applied) {
-        (Some(state), Some(applied)) => {
-            let frozen = FreezeState::load(snapshot, range_id)?;
-            let level = level(snapshot, range_id)?;
-            Ok(Some(Applier { level, ..applier(state, applied, frozen) }))
-        }
-        (None, None) => Ok(None),
-        _ => Err(StoreError::IncompleteState(range_id)),
-    }
-}
-
-/// The feature level that is required to read the data of a range on this node.
-pub fn level(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<FeatureLevel> {
-    Ok(LevelState::load(snapshot, range_id)?.unwrap_or_default().level)
+    let (state, applied) = match (state, applied) {
+        (Some(state), Some(applied)) => (state, applied),
+        (None, None) => return Ok(None),
+        _ => return Err(StoreError::IncompleteState(range_id)),
+    };
+    let frozen = FreezeState::load(snapshot, range_id)?.map(|it| Freeze {
+        merge_id: MergeId { left_range_id: it.left_range_id, left_version: it.left_version },
+        position: LogPosition { index: it.index, term: it.term },
+    });
+    Ok(Some(Applier {
+        frozen,
+        level: LevelState::load(snapshot, range_id)?.unwrap_or_default().level,
+        applied: LogPosition { index: applied.index, term: applied.term },
+        largest_commit: applied.max_version,
+        ..empty(state.replica_id, state.descriptor)
+    }))
 }
 
 pub fn put_level(batch: &mut WriteBatch, level: FeatureLevel, range_id: RangeId) {
     if level > FeatureLevel::FIRST {
         LevelState { level }.put(batch, range_id);
-    }
-}
-
-fn applier(state: RangeState, applied: AppliedState, frozen: Option<FreezeState>) -> Applier {
-    let frozen = frozen.map(|frozen| Freeze {
-        merge_id: MergeId {
-            left_range_id: frozen.left_range_id,
-            left_version: frozen.left_version,
-        },
-        position: LogPosition { index: frozen.index, term: frozen.term },
-    });
-    Applier {
-        frozen,
-        level: FeatureLevel::FIRST,
-        freed_bytes: 0,
-        replica_id: state.replica_id,
-        descriptor: Arc::new(state.descriptor),
-        applied: LogPosition { index: applied.index, term: applied.term },
-        largest_commit: applied.max_version,
     }
 }
 

@@ -34,6 +34,7 @@ use super::RaftThread;
 use super::replica_driver::ReplicaDriver;
 use super::snapshots::EngineSource;
 use crate::store::apply_task::ApplyTask;
+use crate::store::disk::load::log_reset;
 use crate::store::disk::range_state;
 use crate::store::placeholders::Placeholder;
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
@@ -46,9 +47,7 @@ use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite};
 use rangedb_replica::apply::Applier;
 use rangedb_replica::log_storage::LogStorage;
 use rangedb_replica::{INITIAL_POSITION, InvalidMessage, Replica, membership};
-use rangedb_types::{
-    Epoch, FeatureLevel, MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span, Timestamp,
-};
+use rangedb_types::{Epoch, MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span};
 use std::sync::Arc;
 
 /// Maximum number of uninitialised replicas on one Raft thread; no more are created beyond it.
@@ -85,15 +84,8 @@ impl RaftThread {
             .ok_or(StoreError::NotMember(range_id))?
             .replica_id;
         self.check_may_exist(range_id, replica_id, &descriptor.span, Overlap::None)?;
-        let applier = Applier {
-            replica_id,
-            descriptor: Arc::new(descriptor),
-            applied: INITIAL_POSITION,
-            largest_commit: Timestamp::ZERO,
-            frozen: None,
-            level: FeatureLevel::default(),
-            freed_bytes: 0,
-        };
+        let applier =
+            Applier { applied: INITIAL_POSITION, ..range_state::empty(replica_id, descriptor) };
         range_state::create(self.shared.engine.as_ref(), &applier)?;
         let state = self.reset_log(replica_id, INITIAL_POSITION)?;
         self.adopt(applier, state, now)?;
@@ -141,7 +133,7 @@ impl RaftThread {
         self.check_ready.insert(range_id);
         if !applier.descriptor.replicas.is_empty() {
             self.shared.registry.write().insert(Arc::clone(&handle));
-            handle.mark_registered();
+            handle.mark_changed();
             self.register_applier(applier, handle, None);
             self.shared.changed.notify_waiters();
             if is_removed {
@@ -378,19 +370,6 @@ impl RaftThread {
             self.begin_removal(range_id);
         }
     }
-}
-
-/// The change that makes a log begin after `position`, and the log's state afterwards. Term and vote are kept.
-pub(super) fn log_reset(
-    replica_id: ReplicaId,
-    stored: Option<LogState>,
-    position: LogPosition,
-) -> (LogChange, LogState) {
-    let mut hard_state = stored.unwrap_or_default().hard_state;
-    hard_state.term = hard_state.term.max(position.term);
-    hard_state.commit = position.index;
-    let change = LogChange::ResetTo { replica_id, position, hard_state: hard_state.clone() };
-    (change, LogState { hard_state, truncated: position, last_index: position.index })
 }
 
 fn new_handle(

@@ -3,6 +3,7 @@
 
 use crate::snapshot::{DeliveryDone, SendJob, StagedSnapshot, set_closed_timestamp};
 use crate::store::IdMap;
+use crate::store::handle::RaftStatus;
 use crate::store::placeholders::Placeholder;
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::replicas::handle::{Leadership, ReplicaHandle};
@@ -10,11 +11,8 @@ use crate::store::shared::Shared;
 use crate::transport::{Attachment, Outbound};
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::internal::v1::RangeNotice;
-use rangedb_replica::lease::Lease;
 use rangedb_replica::{Effects, Input, Notice, Persisted, ProposeError, ReadError, Replica};
-use rangedb_types::{
-    MonotonicTime, NodeId, Replica as Member, ReplicaId, Span, Timestamp, invariant,
-};
+use rangedb_types::{MonotonicTime, NodeId, ReplicaId, Span, Timestamp, invariant};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,18 +38,6 @@ struct PendingSnapshot {
     done: DeliveryDone,
     /// The snapshot's message was passed to raft-rs: the next `ready` shows whether Raft accepts the snapshot.
     stepped: bool,
-}
-
-/// The part of the Raft state that the handle publishes.
-#[derive(Debug, Default, PartialEq)]
-struct RaftStatus {
-    leader: Option<Member>,
-    is_leader: bool,
-    term: u64,
-    last_index: u64,
-    leadership: Option<Leadership>,
-    lease: Lease,
-    min_match_index: u64,
 }
 
 /// The core of one replica and the state around it.
@@ -295,17 +281,11 @@ impl ReplicaDriver {
             );
         }
         self.handle.publish(|published| {
-            published.leader = now.leader;
-            published.is_leader = now.is_leader;
-            published.term = now.term;
-            published.last_index = now.last_index;
-            published.leadership = now.leadership;
-            published.lease = now.lease.clone();
+            published.raft = now.clone();
             if !now.is_leader {
                 (published.caught_up, published.down) = (Vec::new(), Vec::new());
                 published.follower_lag = 0;
             }
-            published.min_match_index = now.min_match_index;
         });
         if before.leadership != now.leadership && now.leadership.is_some() {
             // Only leaders notify change feeds, so subscribers may have missed what this replica applied as a follower.

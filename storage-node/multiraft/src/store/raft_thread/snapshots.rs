@@ -143,7 +143,7 @@ impl RaftThread {
         self.shared.damaged.remove(range_id);
         handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);
         self.shared.registry.write().insert(Arc::clone(&handle));
-        handle.mark_registered();
+        handle.mark_changed();
         let closed = ClosedTimestamp { timestamp, index: applier.applied.index };
         self.shared.recovery_points.add(range_id, closed);
         self.shared.closed_lists.count_change();

@@ -1,7 +1,7 @@
 //! Adds the new ranges of a split to their Raft thread. See docs/internals/ranges.md.
 
 use super::RaftThread;
-use super::lifecycle::log_reset;
+use crate::store::disk::load::log_reset;
 use crate::store::disk::range_state;
 use crate::store::raft_task::SplitReplica;
 use crate::store::{Result, StoreError};

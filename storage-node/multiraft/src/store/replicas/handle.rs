@@ -17,7 +17,6 @@ use rangedb_raft_log::RaftLog;
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
-use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_replica::proposals::{CommitReply, Sequence, WriteProposal};
 use rangedb_replica::support::SupportRound;
 use rangedb_replica::{Input, ProposeError, ReadError, WrittenKeys};
@@ -63,18 +62,24 @@ pub struct ReplicaStatus {
     pub min_match_index: u64,
 }
 
-/// The state that the Raft thread publishes. The apply thread writes the descriptor too.
-pub(crate) struct PublishedState {
-    pub descriptor: Arc<RangeDescriptor>,
+/// The part of the Raft state that the handle publishes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct RaftStatus {
     pub leader: Option<Replica>,
     pub is_leader: bool,
     pub term: u64,
     pub last_index: u64,
     pub leadership: Option<Leadership>,
     pub lease: Lease,
+    pub min_match_index: u64,
+}
+
+/// The state that the Raft thread publishes. The apply thread writes the descriptor too.
+pub(crate) struct PublishedState {
+    pub descriptor: Arc<RangeDescriptor>,
+    pub raft: RaftStatus,
     pub caught_up: Vec<ReplicaId>,
     pub down: Vec<ReplicaId>,
-    pub min_match_index: u64,
     pub follower_lag: u64,
 }
 
@@ -132,15 +137,9 @@ impl ReplicaHandle {
             read_rounds,
             published: RwLock::new(PublishedState {
                 descriptor,
-                leader: None,
-                is_leader: false,
-                term: 0,
-                last_index: 0,
-                leadership: None,
-                lease: Lease::default(),
+                raft: RaftStatus::default(),
                 caught_up: Vec::new(),
                 down: Vec::new(),
-                min_match_index: 0,
                 follower_lag: 0,
             }),
             applied_index: AtomicU64::new(0),
@@ -196,7 +195,7 @@ impl ReplicaHandle {
 
     /// The leader as this replica knows it.
     pub fn leader(&self) -> Option<Replica> {
-        self.published.read().leader
+        self.published.read().raft.leader
     }
 
     /// `Some` only while this replica leads, has applied the first entry of its term, and is not frozen for a merge.
@@ -209,14 +208,14 @@ impl ReplicaHandle {
         }
         let published = self.published.read();
         let version = published.descriptor.epoch.version;
-        published.leadership.filter(|leadership| leadership.epoch.version == version)
+        published.raft.leadership.filter(|leadership| leadership.epoch.version == version)
     }
 
     /// True while no other replica can have been elected since `term` began, unless this machine's clock has stopped.
     /// Check it again after taking the engine snapshot.
     pub fn lease_holds(&self, term: u64) -> bool {
         let published = self.published.read();
-        published.lease.is_valid(term, self.clock.now())
+        published.raft.lease.is_valid(term, self.clock.now())
     }
 
     /// Requests the round that confirms the lease of `term` as of now, without a clock. `None` if the lease needs
@@ -226,7 +225,7 @@ impl ReplicaHandle {
             return None;
         }
         let published = self.published.read();
-        if published.lease.lasts_with(term, |_| false) {
+        if published.raft.lease.lasts_with(term, |_| false) {
             return None;
         }
         let others = published.descriptor.replicas.iter();
@@ -238,10 +237,11 @@ impl ReplicaHandle {
     /// Waits until a majority of the range was bound to `term` in `round`. False once the lease is gone or has a fixed
     /// end, which only a clock could check. The caller must then compare the leadership with its own.
     pub async fn await_round(&self, term: u64, round: SupportRound) -> bool {
-        let is_confirmed = || self.published.read().lease.lasts_with(term, |it| it.covers(round));
+        let is_confirmed =
+            || self.published.read().raft.lease.lasts_with(term, |it| it.covers(round));
         while !is_confirmed() {
             let (changed, now) = (self.read_rounds.changed(round), self.clock.now());
-            if !self.published.read().lease.lasts_with(term, |it| it.is_valid(now)) {
+            if !self.published.read().raft.lease.lasts_with(term, |it| it.is_valid(now)) {
                 return false;
             }
             // The acknowledgement may have arrived before `changed` was called.
@@ -254,7 +254,7 @@ impl ReplicaHandle {
 
     /// The lease that the Raft thread has last published, which may have expired.
     pub fn lease(&self) -> Lease {
-        self.published.read().lease.clone()
+        self.published.read().raft.lease.clone()
     }
 
     /// Wakes a quiescent replica. Call when a request finds that the replica does not lead, so that after a node's
@@ -268,16 +268,28 @@ impl ReplicaHandle {
     /// applied. Then an engine snapshot is linearizable for requests that arrived before this call.
     /// The call may be repeated after an error.
     pub async fn read_index(&self) -> Result<(), ReadError> {
+        self.call(Input::Read, ReadError::NotReady, ReadError::Stopping).await
+    }
+
+    /// Passes an input to the Raft thread. False if its inbox is full.
+    pub(crate) fn try_send(&self, input: Input) -> bool {
+        self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input })
+    }
+
+    /// Passes an input to the Raft thread and waits for the reply. Fails with `unsent` if the inbox is full, and with
+    /// `unanswered` if the reply is dropped.
+    async fn call<E: Send + 'static>(
+        &self,
+        input: impl FnOnce(Box<dyn FnOnce(Result<(), E>) + Send>) -> Input,
+        unsent: E,
+        unanswered: E,
+    ) -> Result<(), E> {
         let (reply, answer) = oneshot::channel();
-        let reply = Box::new(move |result| {
-            // The caller may have timed out; the send error is ignored.
-            let _ = reply.send(result);
-        });
-        let input = Input::Read(reply);
-        if !self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input }) {
-            return Err(ReadError::NotReady);
+        // The caller may have timed out; the send error is ignored.
+        if !self.try_send(input(Box::new(move |result| drop(reply.send(result))))) {
+            return Err(unsent);
         }
-        answer.await.unwrap_or(Err(ReadError::Stopping))
+        answer.await.unwrap_or(Err(unanswered))
     }
 
     /// Replicates a write. The future resolves when the write is applied on this replica, and is therefore durable on a
@@ -427,16 +439,8 @@ impl ReplicaHandle {
 
     /// Proposes that every replica computes the checksum of its contents at the same log index.
     pub async fn consistency_check(&self, check_id: u64) -> Result<(), ProposeError> {
-        let (reply, answer) = oneshot::channel();
-        let reply = Box::new(move |result| {
-            // The caller may have timed out; the send error is ignored.
-            let _ = reply.send(result);
-        });
-        let input = Input::ConsistencyCheck { check_id, reply };
-        if !self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input }) {
-            return Err(ProposeError::Overloaded);
-        }
-        answer.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
+        let input = |reply| Input::ConsistencyCheck { check_id, reply };
+        self.call(input, ProposeError::Overloaded, ProposeError::OutcomeUnknown).await
     }
 
     /// The checksum that this replica computed for a check; `None` if it is not available within `limit`.
@@ -455,33 +459,14 @@ impl ReplicaHandle {
         index > 0 && applied >= index && self.checks.index_of(check_id).is_none()
     }
 
-    /// Requests a change of replicas and does not wait: a stale request is dropped. False if the inbox is full.
-    pub(crate) fn change_replicas(
-        &self,
-        epoch: Epoch,
-        changes: Vec<(ReplicaChangeKind, Replica)>,
-        leave_joint: bool,
-    ) -> bool {
-        let input = Input::ChangeReplicas { epoch, changes, leave_joint };
-        self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input })
-    }
-
     /// Proposes a change of bounds; resolves when it is applied on this replica.
     pub(crate) async fn change_bounds(
         &self,
         epoch: Epoch,
         change: BoundaryChange,
     ) -> Result<(), ProposeError> {
-        let (reply, answer) = oneshot::channel();
-        let reply = Box::new(move |result| {
-            // The caller may have timed out; the send error is ignored.
-            let _ = reply.send(result);
-        });
-        let input = Input::ChangeBoundary { epoch, change, reply };
-        if !self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input }) {
-            return Err(ProposeError::Overloaded);
-        }
-        answer.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
+        let input = |reply| Input::ChangeBoundary { epoch, change, reply };
+        self.call(input, ProposeError::Overloaded, ProposeError::OutcomeUnknown).await
     }
 
     /// Set while the range is frozen, waiting to be merged into its left neighbour.
@@ -506,21 +491,12 @@ impl ReplicaHandle {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.published.read().is_leader
+        self.published.read().raft.is_leader
     }
 
-    pub(crate) fn transfer_leader(&self, to: ReplicaId) -> bool {
-        let input = Input::TransferLeader { to };
-        self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input })
-    }
-
+    /// Also call it once the replica is in the registry. Background work that saw an earlier mark could not look the
+    /// replica up yet, and has skipped it.
     pub(crate) fn mark_changed(&self) {
-        self.change_marker.mark();
-    }
-
-    /// Marks the replica as changed once it is in the registry. Background work that saw an earlier mark could not look
-    /// the replica up yet, and has skipped it.
-    pub(crate) fn mark_registered(&self) {
         self.change_marker.mark();
     }
 
@@ -529,18 +505,18 @@ impl ReplicaHandle {
         ReplicaStatus {
             descriptor: Arc::clone(&published.descriptor),
             replica_id: self.replica_id,
-            leader: published.leader,
-            is_leader: published.is_leader,
-            term: published.term,
+            leader: published.raft.leader,
+            is_leader: published.raft.is_leader,
+            term: published.raft.term,
             applied_index: self.applied_index(),
-            last_index: published.last_index,
+            last_index: published.raft.last_index,
             caught_up: published.caught_up.clone(),
             down: published.down.clone(),
             size_bytes: self.size_bytes(),
             is_recently_written: self.clock.now().0.as_secs()
                 < self.written_until.load(Ordering::Relaxed),
             frozen: self.frozen(),
-            min_match_index: published.min_match_index,
+            min_match_index: published.raft.min_match_index,
         }
     }
 

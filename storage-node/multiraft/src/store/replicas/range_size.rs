@@ -37,18 +37,12 @@ impl RangeSize {
     }
 
     pub(super) fn add(&self, bytes: u64) {
-        self.change(|size| size.saturating_add(bytes));
+        self.bytes.update(Ordering::Relaxed, Ordering::Relaxed, |size| size.saturating_add(bytes));
     }
 
     /// Subtracts bytes that garbage collection removed.
     pub(super) fn remove(&self, bytes: u64) {
-        self.change(|size| size.saturating_sub(bytes));
-    }
-
-    fn change(&self, change: impl Fn(u64) -> u64) {
-        let changed = |size| Some(change(size));
-        // The closure always returns `Some`, so the update cannot fail.
-        let _old = self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, changed);
+        self.bytes.update(Ordering::Relaxed, Ordering::Relaxed, |size| size.saturating_sub(bytes));
     }
 }
 
