@@ -2,11 +2,11 @@
 //!
 //! Each module uses only those below it:
 //!
-//! * [`process`]: start, readiness and stop; `process/background.rs` starts the background tasks;
+//! * `process`: start, readiness and stop; `process/background.rs` starts the background tasks;
 //! * [`api`]: the gRPC services;
 //! * [`control`]: reports to placement, and its commands;
-//! * [`health`]: background checks of the node;
-//! * [`space`]: measuring and freeing disk space;
+//! * `health`: background checks of the node;
+//! * `space`: measuring and freeing disk space;
 //! * [`execution`]: reads, writes and steps of transactions.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
@@ -14,12 +14,12 @@
 pub mod api;
 pub mod control;
 pub mod execution;
-pub mod health;
-pub mod memory;
-pub mod process;
+mod health;
+mod memory;
+mod process;
 mod program;
 pub mod settings;
-pub mod space;
+mod space;
 mod sync_mode;
 #[cfg(test)]
 mod testing;

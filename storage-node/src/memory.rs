@@ -3,6 +3,7 @@
 //! All shares are derived from `memory_limit`. Invariant: the shares leave a fifth of the limit for memory that is not
 //! counted (copies in flight, compactions, the allocator).
 
+use crate::Settings;
 use rangedb_engine::EngineKind;
 use rangedb_service::Bytes;
 use rangedb_service::memory::{MemoryLimit, TooSmall};
@@ -19,24 +20,6 @@ const SHARES_PERCENT_MAX: u64 = 80;
 const PEERS: u64 = 2;
 
 const MIB: u64 = 1 << 20;
-
-/// The settings from which the shares are derived. A share that is `None` follows from the limit.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct MemorySettings {
-    /// Resident memory of the node; `None`: a part of the machine's memory.
-    pub limit: Option<Bytes>,
-    /// Resident memory of the whole process; `None`: that of the node.
-    pub process_limit: Option<Bytes>,
-    pub engine: EngineKind,
-    /// Replaces `block_cache` for the memory engine.
-    pub memory_data: Option<Bytes>,
-    pub block_cache: Option<Bytes>,
-    pub write_buffer: Option<Bytes>,
-    pub write_buffer_total: Option<Bytes>,
-    pub log_cache: Option<Bytes>,
-    /// Raft messages that wait for one node.
-    pub outbox: Option<Bytes>,
-}
 
 /// The share of each part, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,9 +60,9 @@ pub enum MemoryPlanError {
 impl MemoryPlan {
     /// Derives the shares. Explicit settings take precedence. Fails if the limit is too small, by itself or for the
     /// explicit settings.
-    pub fn new(settings: &MemorySettings) -> Result<Self, MemoryPlanError> {
-        let limit = MemoryLimit::resolve(settings.limit, PARTS)?;
-        let process_limit = match settings.process_limit {
+    pub fn new(settings: &Settings, engine: EngineKind) -> Result<Self, MemoryPlanError> {
+        let limit = MemoryLimit::resolve(settings.memory_limit, PARTS)?;
+        let process_limit = match settings.process_memory_limit {
             None => limit,
             given => MemoryLimit::resolve(given, PARTS)?,
         };
@@ -87,7 +70,7 @@ impl MemoryPlan {
         let total = (limit.percent(14)).clamp(8 * MIB, 256 * MIB);
         let write_buffer = set(settings.write_buffer, (total / 4).clamp(2 * MIB, 32 * MIB));
         let message = MESSAGE_BYTES_MAX as u64;
-        let block_cache = match settings.engine {
+        let block_cache = match engine {
             EngineKind::Memory => set(settings.memory_data, limit.percent(50)),
             _ => set(settings.block_cache, limit.percent(25)),
         };
@@ -97,14 +80,14 @@ impl MemoryPlan {
             block_cache,
             write_buffer,
             write_buffer_total: set(settings.write_buffer_total, total.max(write_buffer)),
-            log_cache: set(settings.log_cache, limit.percent(6).min(256 * MIB)),
+            log_cache: set(settings.raft_log.cache_bytes, limit.percent(6).min(256 * MIB)),
             apply_queue: limit.percent(4).min(64 * MIB),
             inbox: limit.percent(4).clamp(4 * MIB, 64 * MIB),
-            outbox: set(settings.outbox, limit.percent(2).min(64 * MIB)),
+            outbox: set(settings.transport.queue_bytes, limit.percent(2).min(64 * MIB)),
             requests: limit.percent(8).clamp(4 * MIB, 256 * MIB),
             answers: limit.percent(5).clamp(message.min(limit.percent(12)), 512 * MIB),
         };
-        let taken = plan.total(settings.engine);
+        let taken = plan.total(engine);
         if taken > limit.percent(SHARES_PERCENT_MAX) {
             let (taken, limit) = (Bytes(taken), Bytes(limit.bytes()));
             return Err(MemoryPlanError::Crowded { taken, limit });
@@ -140,21 +123,23 @@ impl MemoryPlan {
 mod tests {
     use super::*;
 
-    fn plan(limit_mib: u64, settings: MemorySettings) -> Result<MemoryPlan, MemoryPlanError> {
-        let limit = Some(Bytes(limit_mib * MIB));
-        MemoryPlan::new(&MemorySettings { limit, ..settings })
+    fn plan(limit_mib: u64, settings: Settings) -> Result<MemoryPlan, MemoryPlanError> {
+        let (memory_limit, engine) =
+            (Some(Bytes(limit_mib * MIB)), settings.engine.parse().unwrap());
+        MemoryPlan::new(&Settings { memory_limit, ..settings }, engine)
     }
 
     #[test]
     fn the_shares_of_every_limit_stay_below_the_maximum() {
         for limit in [128, 256, 512, 1 << 10, 8 << 10, 1 << 20] {
             for engine in EngineKind::ALL {
-                let plan = plan(limit, MemorySettings { engine, ..Default::default() }).unwrap();
+                let settings = Settings { engine: engine.to_string(), ..Default::default() };
+                let plan = plan(limit, settings).unwrap();
                 assert!(plan.total(engine) <= plan.limit.percent(80), "{limit} MiB: {plan:?}");
                 assert!(plan.write_buffer <= plan.write_buffer_total, "{plan:?}");
             }
         }
-        let large = plan(16 << 10, MemorySettings::default()).unwrap();
+        let large = plan(16 << 10, Settings::default()).unwrap();
         assert_eq!((large.write_buffer, large.write_buffer_total), (32 * MIB, 256 * MIB));
         assert!(large.block_cache > 4000 * MIB, "the block cache gets a quarter");
     }
@@ -162,10 +147,10 @@ mod tests {
     #[test]
     fn explicit_settings_take_precedence_and_too_much_is_refused() {
         let block_cache = Some(Bytes(100 * MIB));
-        let settings = MemorySettings { block_cache, ..MemorySettings::default() };
-        assert_eq!(plan(1 << 10, settings).unwrap().block_cache, 100 * MIB);
+        let settings = Settings { block_cache, ..Settings::default() };
+        assert_eq!(plan(1 << 10, settings.clone()).unwrap().block_cache, 100 * MIB);
         let refused = plan(128, settings).unwrap_err().to_string();
         assert!(refused.contains("memory_limit of 128MiB") && !refused.contains('\n'), "{refused}");
-        assert!(plan(100, MemorySettings::default()).unwrap_err().to_string().contains("at least"));
+        assert!(plan(100, Settings::default()).unwrap_err().to_string().contains("at least"));
     }
 }

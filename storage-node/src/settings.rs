@@ -1,6 +1,6 @@
 //! The settings of a storage node.
 
-use crate::memory::{MemoryPlan, MemoryPlanError, MemorySettings};
+use crate::memory::{MemoryPlan, MemoryPlanError};
 use crate::sync_mode::SyncMode;
 use rangedb_engine::{EngineError, EngineKind, EngineSettings};
 use rangedb_multiraft::snapshot::{SnapshotSettings, SnapshotSettingsError};
@@ -294,17 +294,7 @@ impl Settings {
 
     /// The memory shares of the parts.
     pub(crate) fn memory(&self) -> Result<MemoryPlan, InvalidSettings> {
-        Ok(MemoryPlan::new(&MemorySettings {
-            limit: self.memory_limit,
-            process_limit: self.process_memory_limit,
-            engine: self.engine_kind()?,
-            memory_data: self.memory_data,
-            block_cache: self.block_cache,
-            write_buffer: self.write_buffer,
-            write_buffer_total: self.write_buffer_total,
-            log_cache: self.raft_log.cache_bytes,
-            outbox: self.transport.queue_bytes,
-        })?)
+        Ok(MemoryPlan::new(self, self.engine_kind()?)?)
     }
 
     pub(crate) fn engine_settings(&self, memory: &MemoryPlan) -> EngineSettings {

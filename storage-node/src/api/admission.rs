@@ -127,13 +127,13 @@ fn adds_data(request: &DataRequest) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::MemorySettings;
+    use crate::Settings;
     use rangedb_proto::internal::v1::{NodeDelete, NodePut};
     use rangedb_service::Bytes;
 
     fn admission(limit_bytes: u64) -> Admission {
-        let limit = Some(Bytes(limit_bytes));
-        let plan = MemoryPlan::new(&MemorySettings { limit, ..MemorySettings::default() });
+        let memory_limit = Some(Bytes(limit_bytes));
+        let plan = Settings { memory_limit, ..Settings::default() }.memory();
         Admission::new(&plan.expect("large enough"))
     }
 

@@ -3,7 +3,7 @@
 use crate::execution::state::ExecutionStates;
 use rangedb_multiraft::store::Store;
 use rangedb_proto::destination::Destination;
-use rangedb_proto::internal::v1::inspection_server::{Inspection, InspectionServer};
+use rangedb_proto::internal::v1::inspection_server::Inspection;
 use rangedb_proto::internal::v1::{InspectRequest, NodeContendedKeys};
 use rangedb_proto::v1::{ContendedKey, InspectProcessResponse, ListContendedKeysRequest};
 use rangedb_service::inspection::Inspector;
@@ -11,19 +11,10 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 pub(crate) struct InspectionService {
-    inspector: Arc<Inspector>,
-    states: Arc<ExecutionStates>,
-    store: Store,
-    destination: Destination,
-}
-
-pub(crate) fn server(
-    inspector: Arc<Inspector>,
-    states: Arc<ExecutionStates>,
-    store: Store,
-    destination: Destination,
-) -> InspectionServer<InspectionService> {
-    InspectionServer::new(InspectionService { inspector, states, store, destination })
+    pub inspector: Arc<Inspector>,
+    pub states: Arc<ExecutionStates>,
+    pub store: Store,
+    pub destination: Destination,
 }
 
 impl Inspection for InspectionService {

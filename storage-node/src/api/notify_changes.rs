@@ -3,12 +3,11 @@
 //! Invariant: after a change of a span there is a message about it, unless the stream ends.
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use rangedb_multiraft::store::{ChangeFeed, Store};
 use rangedb_proto::internal::v1::{ChangedSpan, ChangedSpans, NotifiedSpan, NotifyChangesRequest};
 use rangedb_types::{RangeId, Span, Timestamp, is_before_end};
 use std::collections::{BTreeMap, HashMap};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -61,8 +60,8 @@ impl NotifiedSpans {
 }
 
 /// The state of one stream.
-struct Notifications<S> {
-    requests: Pin<Box<S>>,
+struct Notifications {
+    requests: Streaming<NotifyChangesRequest>,
     feed: Arc<ChangeFeed>,
     spans: NotifiedSpans,
     store: Store,
@@ -77,23 +76,17 @@ pub(super) fn serve(
     stop: CancellationToken,
 ) -> BoxStream<'static, Result<ChangedSpans, Status>> {
     let feed = store.subscribe_changes();
-    let spans = NotifiedSpans::default();
-    let (requests, sent_at) = (Box::pin(requests), Instant::now());
+    let (spans, sent_at) = (NotifiedSpans::default(), Instant::now());
     let notifications = Notifications { requests, feed, spans, store, stop, sent_at };
     // The gateway waits for the first message: from then on it hears of every change.
     let first = stream::once(async { Ok(ChangedSpans::default()) });
-    let rest = stream::unfold(Some(notifications), |open| async {
-        let mut notifications = open?;
-        match notifications.next().await {
-            Ok(Some(message)) => Some((Ok(message), Some(notifications))),
-            Ok(None) => None,
-            Err(status) => Some((Err(status), None)),
-        }
+    let rest = stream::try_unfold(notifications, |mut notifications| async move {
+        Ok(notifications.next().await?.map(|message| (message, notifications)))
     });
     first.chain(rest).boxed()
 }
 
-impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
+impl Notifications {
     /// The next message; `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<ChangedSpans>, Status> {
         loop {

@@ -1,5 +1,6 @@
 //! The replicas of this node, as request execution sees them.
 
+use delegate::delegate;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
@@ -90,54 +91,33 @@ impl LocalReplicas for Store {
         Store::replica(self, range_id).map(|replica| replica as Arc<dyn LocalReplica>)
     }
 
-    fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor> {
-        Store::overlapping(self, span)
-    }
-
-    fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace {
-        Store::quorum_space(self, range)
-    }
-
-    fn longest_round_trip(&self) -> Duration {
-        Store::longest_round_trip(self)
+    delegate! {
+        to self {
+            fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor>;
+            fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace;
+            fn longest_round_trip(&self) -> Duration;
+        }
     }
 }
 
 impl LocalReplica for ReplicaHandle {
-    fn range_id(&self) -> RangeId {
-        ReplicaHandle::range_id(self)
-    }
-
-    fn replica_id(&self) -> ReplicaId {
-        ReplicaHandle::replica_id(self)
-    }
-
-    fn descriptor(&self) -> Arc<RangeDescriptor> {
-        ReplicaHandle::descriptor(self)
-    }
-
-    fn leader(&self) -> Option<Replica> {
-        ReplicaHandle::leader(self)
-    }
-
-    fn is_stalled(&self) -> bool {
-        ReplicaHandle::is_stalled(self)
-    }
-
-    fn leadership(&self) -> Option<Leadership> {
-        ReplicaHandle::leadership(self)
-    }
-
-    fn wake(&self) {
-        ReplicaHandle::wake(self);
-    }
-
-    fn lease_holds(&self, term: u64) -> bool {
-        ReplicaHandle::lease_holds(self, term)
-    }
-
-    fn request_round(&self, term: u64) -> Option<SupportRound> {
-        ReplicaHandle::request_round(self, term)
+    delegate! {
+        to self {
+            fn range_id(&self) -> RangeId;
+            fn replica_id(&self) -> ReplicaId;
+            fn descriptor(&self) -> Arc<RangeDescriptor>;
+            fn leader(&self) -> Option<Replica>;
+            fn is_stalled(&self) -> bool;
+            fn leadership(&self) -> Option<Leadership>;
+            fn wake(&self);
+            fn lease_holds(&self, term: u64) -> bool;
+            fn request_round(&self, term: u64) -> Option<SupportRound>;
+            fn largest_commit(&self) -> Timestamp;
+            fn applied_index(&self) -> u64;
+            fn metadata_generation(&self) -> u64;
+            fn index_cursor(&self) -> IndexCursor;
+            fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys>;
+        }
     }
 
     fn await_round(&self, term: u64, round: SupportRound) -> BoxFuture<'_, bool> {
@@ -171,28 +151,8 @@ impl LocalReplica for ReplicaHandle {
         answer.inspect(|_| drop(span)).boxed()
     }
 
-    fn largest_commit(&self) -> Timestamp {
-        ReplicaHandle::largest_commit(self)
-    }
-
-    fn applied_index(&self) -> u64 {
-        ReplicaHandle::applied_index(self)
-    }
-
     fn closed_timestamp(&self, applied_index: u64) -> Timestamp {
         self.closed_timestamps().at(applied_index)
-    }
-
-    fn metadata_generation(&self) -> u64 {
-        ReplicaHandle::metadata_generation(self)
-    }
-
-    fn index_cursor(&self) -> IndexCursor {
-        ReplicaHandle::index_cursor(self)
-    }
-
-    fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {
-        ReplicaHandle::written_keys(self, after, last, above)
     }
 }
 

@@ -14,7 +14,7 @@ use crate::execution::deadlock::{DetectorClient, WaitForEdges, WaitForReporter};
 use crate::execution::indexes::IndexUpkeep;
 use crate::execution::keyspaces::KnownRules;
 use crate::execution::txn::TransactionExecutor;
-use crate::health::damage::DamageTasks;
+use crate::health::damage::{DamageReport, DamageTasks};
 use crate::health::metrics::{self, MetricSampler};
 use crate::health::placement_contact::{self, PlacementContact};
 use crate::health::watchdog::{self, Stall, Watchdog};
@@ -22,6 +22,7 @@ use crate::space::caches::KeyspaceManager;
 use crate::space::disk_monitor::{self, DiskMonitor};
 use crate::space::expiry::ExpirySweeper;
 use crate::space::gc::GarbageCollector;
+use crate::space::remover::KeyRemover;
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::removals;
 use rangedb_multiraft::store::Neighbours;
@@ -39,7 +40,7 @@ const NEIGHBOURS_INTERVAL: Duration = Duration::from_secs(10);
 /// What the health checks find, for readiness and for the heartbeat.
 pub(super) struct HealthReports {
     pub stalled: watch::Receiver<Option<Stall>>,
-    pub damage: watch::Receiver<Vec<String>>,
+    pub damage: watch::Receiver<DamageReport>,
 }
 
 impl SharedParts {
@@ -102,25 +103,16 @@ impl SharedParts {
         background.run(Arc::clone(&disk).run());
         engine_writers
             .every(disk_monitor::RELEASE_INTERVAL, move || Arc::clone(&disk).release_memory());
-        let sweeper = ExpirySweeper {
-            store: store.clone(),
+        let remover = KeyRemover {
             engine: self.engine(),
             replicas: self.replicas(),
             states: Arc::clone(states),
             executor: Arc::clone(executor),
             timestamps: self.oracle(),
         };
-        engine_writers.run(sweeper.run());
-        let keyspaces = KeyspaceManager {
-            store: store.clone(),
-            engine: self.engine(),
-            replicas: self.replicas(),
-            states: Arc::clone(states),
-            executor: Arc::clone(executor),
-            timestamps: self.oracle(),
-            known_rules: KnownRules::load(self.opened.data_dir.files(), &states.keyspaces),
-        };
-        background.run(keyspaces.run());
+        engine_writers.run(ExpirySweeper { store: store.clone(), remover: remover.clone() }.run());
+        let known_rules = KnownRules::load(opened.data_dir.files(), &states.keyspaces);
+        background.run(KeyspaceManager { store: store.clone(), remover, known_rules }.run());
         let collector = GarbageCollector {
             store: store.clone(),
             engine: self.engine(),

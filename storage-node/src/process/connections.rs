@@ -27,8 +27,8 @@ pub(super) fn open(context: &Context, opened: &Opened) -> Result<PeerConnections
         cluster_id: opened.data_dir.cluster_id().expect("set before the node's id"),
         node_id: opened.data_dir.node_id().expect("the caller waits for the id"),
     };
-    let addresses = AddressBook::with_security(context.security.clone());
-    let addresses = Arc::new(addresses.with_stream_metadata(context.folder_check.metadata()));
+    let addresses =
+        Arc::new(AddressBook::new(context.security.clone(), context.folder_check.metadata()));
     let runtime = Handle::current();
     let (memory, clock) = (context.settings.memory()?, Arc::new(SystemClock::new()));
     let replicas = context.settings.store_settings(&memory).replica;

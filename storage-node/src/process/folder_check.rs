@@ -61,12 +61,12 @@ pub(super) fn start(
     let (book, background) = (Arc::clone(book), background.clone());
     let (stored, folder) = (opened.addresses.nodes.clone(), opened.data_dir.path().to_owned());
     async move {
-        if heartbeat.cancel().run_until_cancelled(folder_check.admitted()).await.is_none() {
+        if heartbeat.cancel.run_until_cancelled(folder_check.admitted()).await.is_none() {
             return Ok(());
         }
         book.set(stored);
         background.spawn(|stop| {
-            known_addresses::persist_changes(&book, placement.members(), folder, stop)
+            known_addresses::persist_changes(book.subscribe(), placement.members(), folder, stop)
         });
         heartbeat.run().await
     }

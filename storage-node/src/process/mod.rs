@@ -84,7 +84,6 @@ pub struct Server {
     grpc_address: SocketAddr,
     http_address: SocketAddr,
     health: Health,
-    cluster_settings: watch::Receiver<ClusterSettings>,
     levels: FeatureGate,
     failure: watch::Receiver<Option<String>>,
     restart: CancellationToken,
@@ -132,9 +131,7 @@ pub async fn start_within(
     settings: Settings,
     process: SharedProcess,
 ) -> Result<Server, StartError> {
-    let open_log: OpenLog = Box::new(EngineLog::open_shared);
-    let supported = process.release.unwrap_or(SupportedLevels::THIS_RELEASE);
-    start_boxed(settings, supported, open_log, process).await
+    start_boxed(settings, Box::new(EngineLog::open_shared), process).await
 }
 
 /// As [`start`], with a Raft log that the caller opens.
@@ -148,22 +145,21 @@ pub async fn start_at(
     supported: SupportedLevels,
     open_log: OpenLog,
 ) -> Result<Server, StartError> {
-    start_boxed(settings, supported, open_log, SharedProcess::default()).await
+    let process = SharedProcess { release: Some(supported), ..SharedProcess::default() };
+    start_boxed(settings, open_log, process).await
 }
 
 /// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
 fn start_boxed(
     settings: Settings,
-    supported: SupportedLevels,
     open_log: OpenLog,
     process: SharedProcess,
 ) -> BoxFuture<'static, Result<Server, StartError>> {
-    Box::pin(start_node(settings, supported, open_log, process))
+    Box::pin(start_node(settings, open_log, process))
 }
 
 async fn start_node(
     settings: Settings,
-    supported: SupportedLevels,
     open_log: OpenLog,
     process: SharedProcess,
 ) -> Result<Server, StartError> {
@@ -174,6 +170,7 @@ async fn start_node(
     let Ports { grpc, grpc_address, http, http_address, security } =
         process.ports.map_or_else(bind, Ok)?;
     let (locality, address) = (settings.locality()?, settings.advertised(grpc_address)?);
+    let supported = process.release.unwrap_or(SupportedLevels::THIS_RELEASE);
     let opened = open(&settings, supported, open_log).await?;
     let folder_check =
         folder_check::open(&opened, &settings, &security, &address, grpc_address).await?;
@@ -186,7 +183,6 @@ async fn start_node(
     placement.set_fallback_members(&opened.addresses.placement);
     placement.raise_placement_generation(generation::load(opened.data_dir.path()));
 
-    let (cluster_settings, settings_receiver) = watch::channel(ClusterSettings::default());
     let (failed, failure) = watch::channel(None);
     let context = Context {
         placement,
@@ -198,7 +194,7 @@ async fn start_node(
         security: security.clone(),
         info,
         folder_check,
-        cluster_settings,
+        cluster_settings: watch::Sender::default(),
     };
     let (health, stop) = (context.health.clone(), context.stop.clone());
     let (levels, restart) = (opened.data_dir.levels().clone(), context.restart.clone());
@@ -219,7 +215,6 @@ async fn start_node(
         grpc_address,
         http_address,
         health,
-        cluster_settings: settings_receiver,
         levels,
         failure,
         restart,
@@ -289,7 +284,13 @@ async fn run_until_stopped(
 
 impl Running for Server {
     async fn failure(&self) -> String {
-        self.failed().await
+        let mut failure = self.failure.clone();
+        let reason = failure.wait_for(Option::is_some).await.map(|reason| reason.clone());
+        match reason {
+            Ok(reason) => reason.unwrap_or_default(),
+            // The node has ended without a failure.
+            Err(_) => std::future::pending().await,
+        }
     }
 
     /// The next start handles the damage that the node has found (`docs/internals/damage.md`).
@@ -332,25 +333,9 @@ impl Server {
         self.health.clone()
     }
 
-    /// The cluster's runtime settings, and every change.
-    pub fn cluster_settings(&self) -> watch::Receiver<ClusterSettings> {
-        self.cluster_settings.clone()
-    }
-
     /// The cluster's feature levels, as far as this node knows them.
     pub fn levels(&self) -> FeatureGate {
         self.levels.clone()
-    }
-
-    /// Resolves with the reason if the process must end because of a failure.
-    pub async fn failed(&self) -> String {
-        let mut failure = self.failure.clone();
-        let reason = failure.wait_for(Option::is_some).await.map(|reason| reason.clone());
-        match reason {
-            Ok(reason) => reason.unwrap_or_default(),
-            // The node has ended without a failure.
-            Err(_) => std::future::pending().await,
-        }
     }
 
     /// Stops the node: transfers its leaderships, finishes the requests in flight, and closes the store.

@@ -5,10 +5,11 @@ use super::connections::{self, PeerConnections};
 use super::open::{Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
 use super::{Context, StartError, folder_check, unsynced};
-use crate::api::{self, Admission, NodeService, RequestDispatcher, inspection};
+use crate::api::inspection::InspectionService;
+use crate::api::{self, Admission, NodeService, RequestDispatcher};
 use crate::control::heartbeat;
 use crate::control::heartbeat::{
-    CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, ReplicaManager, SessionError,
+    CommandHandler, Heartbeat, ManagedReplicas, Meter, ReplicaManager, SessionError,
 };
 use crate::control::recovery::RecoveryExecutor;
 use crate::control::split::Splitter;
@@ -17,6 +18,8 @@ use crate::execution::read::{ReadPool, Reader};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::TransactionExecutor;
 use crate::execution::{LocalReplicas, TimestampSource, read, write_path};
+use crate::health::damage::DamageReport;
+use crate::health::watchdog::Stall;
 use crate::space::gc::{Abandoned, Reclaimer};
 use rangedb_engine::Engine;
 use rangedb_host::{Tasks, blocking, boxed};
@@ -26,6 +29,7 @@ use rangedb_multiraft::snapshot::{self, SnapshotInbox};
 use rangedb_multiraft::store::{Store, StoreOptions};
 use rangedb_multiraft::transport::NodeIdentity;
 use rangedb_placement_client::TimestampClient;
+use rangedb_proto::internal::v1::inspection_server::InspectionServer;
 use rangedb_proto::internal::v1::node_server::NodeServer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponses};
 use rangedb_service::grpc::{self, ProcessKind};
@@ -127,8 +131,8 @@ pub(super) async fn start_parts(
         Some(tokio::spawn(boxed(port.serve(ProcessKind::StorageNode, services, security, stop))));
 
     let (registered, is_registered) = watch::channel(false);
-    let heartbeat = parts.heartbeat(context, manager, registered, heartbeat_stop.clone());
-    let heartbeat = heartbeat.with_stall(stalled.clone());
+    let stop = heartbeat_stop.clone();
+    let heartbeat = parts.heartbeat(context, manager, registered, stalled.clone(), stop);
     let SharedParts { opened, connections, background, .. } = &parts;
     let heartbeat = folder_check::start(context, opened, connections, heartbeat, background);
     let heartbeat = Some(tokio::spawn(boxed(heartbeat)));
@@ -195,9 +199,9 @@ impl SharedParts {
     fn replica_manager(
         &self,
         merger: Merger,
-        damage: watch::Receiver<Vec<String>>,
+        damage: watch::Receiver<DamageReport>,
     ) -> ReplicaManager {
-        let Self { opened, store, states, background, .. } = self;
+        let Self { store, states, background, .. } = self;
         ReplicaManager {
             store: store.clone(),
             changes: store.replica_changes(),
@@ -208,7 +212,12 @@ impl SharedParts {
                 Arc::clone(states),
                 background.tracker.clone(),
             ),
-            recovery: RecoveryExecutor::new(store, &opened.engine, states, &self.timestamps),
+            recovery: RecoveryExecutor {
+                store: store.clone(),
+                engine: self.engine(),
+                states: Arc::clone(states),
+                timestamps: Arc::clone(&self.timestamps),
+            },
             merger,
             damage,
         }
@@ -233,10 +242,10 @@ impl SharedParts {
         let node = InterceptedService::new(node, admission(identity));
         let (staged, settings) =
             (opened.data_dir.join(SNAPSHOT_DIR), context.settings.snapshots.clone());
-        let inbox = SnapshotInbox::new(identity, staged, settings, Arc::new(store.clone()))
-            .supporting(opened.data_dir.levels().supported())
-            .with_keyring(opened.data_dir.keyring())
-            .with_disk(Arc::clone(store.own_disk()));
+        let mut inbox = SnapshotInbox::new(identity, staged, settings, Arc::new(store.clone()));
+        inbox.supported = opened.data_dir.levels().supported();
+        inbox.keyring = opened.data_dir.keyring().cloned();
+        inbox.disk = Arc::clone(store.own_disk());
         let check = Arc::clone(&context.folder_check);
         let raft = raft_transport_service(
             identity,
@@ -247,12 +256,15 @@ impl SharedParts {
             stop.clone(),
         );
         let (address, keys) = (context.info.address.clone(), opened.data_dir.keys().cloned());
-        let inspector =
-            Inspector::with_keys(address, &context.settings, context.health.clone(), keys);
-        let states = Arc::clone(&self.states);
+        let inspector = Inspector::new(address, &context.settings, context.health.clone(), keys);
+        let (states, destination) = (Arc::clone(&self.states), identity.destination());
         let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
-        let inspection =
-            inspection::server(inspector, states, store.clone(), identity.destination());
+        let inspection = InspectionServer::new(InspectionService {
+            inspector,
+            states,
+            store: store.clone(),
+            destination,
+        });
         grpc::add_services(
             guarded,
             vec![context.folder_check.grpc_service().into(), inspection.into()],
@@ -264,7 +276,8 @@ impl SharedParts {
         context: &Context,
         manager: ReplicaManager,
         registered: watch::Sender<bool>,
-        stop: CancellationToken,
+        stall: watch::Receiver<Option<Stall>>,
+        cancel: CancellationToken,
     ) -> Heartbeat {
         let Self { opened, states, connections, .. } = self;
         let (outbox, store) = (Arc::clone(&connections.outbox), self.store.clone());
@@ -288,11 +301,16 @@ impl SharedParts {
             folder,
             capacity,
         );
-        let peers = PeerStatus {
+        Heartbeat {
+            connector: context.connector(opened),
+            commands,
+            meter: Arc::new(meter),
             reachability: Arc::clone(&connections.reachability),
             snapshots: connections.snapshots.attempts(),
-        };
-        Heartbeat::new(context.connector(opened), commands, meter, peers, registered, stop)
+            registered,
+            stall,
+            cancel,
+        }
     }
 }
 

@@ -5,12 +5,11 @@
 //! Each replica has its own index (`rangedb_mvcc::expiry`). An entry is removed when its version is no longer the newest
 //! one of its key, whatever has replaced it.
 
-use crate::execution::state::ExecutionStates;
-use crate::execution::txn::{StepResult, TransactionExecutor, TransactionStep};
-use crate::execution::{LocalReplicas, RequestError, TimestampSource, resolve_target};
+use super::remover::{KEYS_PER_PROPOSAL, KeyRemover, PROPOSALS_MAX, TIMEOUT};
+use crate::execution::RequestError;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use rangedb_engine::{Durability, Engine, WriteBatch};
+use rangedb_engine::{Durability, WriteBatch};
 use rangedb_host::{blocking, catch_panic, poll_interval};
 use rangedb_multiraft::store::Store;
 use rangedb_mvcc::MvccError;
@@ -29,12 +28,8 @@ const REVISIT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const REVISIT_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Such a search passes all entries that were removed and not compacted. The pause after it is this many times as long.
 const REVISIT_PAUSE_FACTOR: u32 = 50;
-/// Entries that are handled together, and the keys of one proposal.
+/// Entries that are handled together.
 const PAGE: usize = 4096;
-const KEYS_PER_PROPOSAL: usize = 256;
-/// Proposals that are made at the same time.
-const PROPOSALS_MAX: usize = 8;
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// How far the oracle may be ahead of the newest timestamp that this process has seen.
 const LOOKAHEAD_MS: u64 = 2_000;
 /// The entry of a key without a local range is kept for this long: a snapshot may be bringing the range back.
@@ -48,11 +43,7 @@ rangedb_types::metrics! {
 /// Removes the expired keys of one node.
 pub struct ExpirySweeper {
     pub store: Store,
-    pub engine: Arc<dyn Engine>,
-    pub replicas: Arc<dyn LocalReplicas>,
-    pub states: Arc<ExecutionStates>,
-    pub executor: Arc<TransactionExecutor>,
-    pub timestamps: Arc<dyn TimestampSource>,
+    pub remover: KeyRemover,
 }
 
 /// Expired versions of one range; `None`: this node has no replica of it.
@@ -83,12 +74,12 @@ impl ExpirySweeper {
 
     /// Visits all entries behind `visited` whose time has come.
     async fn sweep(&self, visited: &mut Option<ExpiredVersion>) -> Result<(), RequestError> {
-        let seen_ms = self.timestamps.latest_seen().physical_ms();
+        let seen_ms = self.remover.timestamps.latest_seen().physical_ms();
         let soon = Timestamp::new(seen_ms + LOOKAHEAD_MS, 0);
         if self.find(visited.clone(), soon, 1).await?.is_empty() {
             return Ok(());
         }
-        let now = self.timestamps.get(Instant::now() + TIMEOUT).await?;
+        let now = self.remover.timestamps.get(Instant::now() + TIMEOUT).await?;
         loop {
             let page = self.find(visited.clone(), now, PAGE).await?;
             let Some(last) = page.last().cloned() else { return Ok(()) };
@@ -109,7 +100,7 @@ impl ExpirySweeper {
         until: Timestamp,
         limit: usize,
     ) -> Result<Vec<ExpiredVersion>, RequestError> {
-        let engine = Arc::clone(&self.engine);
+        let engine = Arc::clone(&self.remover.engine);
         let find = move || expired(&*engine.snapshot(), after.as_ref(), until, limit);
         Ok(blocking(find).await?)
     }
@@ -136,13 +127,17 @@ impl ExpirySweeper {
 
     /// Removes the keys if this node leads their range, and then the obsolete entries.
     async fn remove(&self, (range, versions): RangeVersions, now: Timestamp) {
-        if let Some(range) = &range
-            && let Err(error) = self.propose(range, &versions).await
-        {
-            // Another leader removes them, or a later visit does.
-            tracing::trace!(range_id = %range.range_id, %error, "expired keys were left");
+        if let Some(range) = &range {
+            let value = |it: &ExpiredVersion| (Bytes::copy_from_slice(&it.key), it.version);
+            match self.remover.remove(range, versions.iter().map(value).collect()).await {
+                Ok(count) => REMOVED.inc_by(count),
+                // Another leader removes them, or a later visit does.
+                Err(error) => {
+                    tracing::trace!(range_id = %range.range_id, %error, "expired keys were left")
+                }
+            }
         }
-        let (engine, is_orphan) = (Arc::clone(&self.engine), range.is_none());
+        let (engine, is_orphan) = (Arc::clone(&self.remover.engine), range.is_none());
         let clean_up = move || -> Result<(), MvccError> {
             let snapshot = engine.snapshot();
             if let Some(range) = &range
@@ -171,23 +166,6 @@ impl ExpirySweeper {
         if let Ok(Err(error)) = blocking(clean_up).catch_panic().await {
             tracing::debug!(%error, "could not clean up the index of expiring keys");
         }
-    }
-
-    async fn propose(
-        &self,
-        range: &RangeDescriptor,
-        versions: &[ExpiredVersion],
-    ) -> Result<(), RequestError> {
-        let span = || range.span.clone();
-        let target =
-            resolve_target(&self.replicas, &self.states, range.range_id, range.epoch, span)?;
-        let value = |it: &ExpiredVersion| (Bytes::copy_from_slice(&it.key), it.version);
-        let step = TransactionStep::RemoveValues { values: versions.iter().map(value).collect() };
-        let removed = self.executor.execute(target, step, Instant::now() + TIMEOUT).await?;
-        if let StepResult::Removed(count) = removed {
-            REMOVED.inc_by(count as u64);
-        }
-        Ok(())
     }
 }
 

@@ -4,3 +4,4 @@ pub mod caches;
 pub mod disk_monitor;
 pub mod expiry;
 pub mod gc;
+pub mod remover;

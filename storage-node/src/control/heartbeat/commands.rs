@@ -6,7 +6,9 @@ use crate::control::recovery::RecoveryExecutor;
 use crate::control::split::{SplitAt, SplitCommand, Splitter};
 use crate::execution::keyspaces::{Eviction, KeyspaceRule, KeyspaceTable};
 use crate::execution::state::{ExecutionStates, JobTarget, WriteGuard, WriteGuards};
+use crate::health::damage::DamageReport;
 use crate::settings::ClusterSettings;
+use delegate::delegate;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_index::{Index, IndexDefinition, Indexes};
@@ -50,8 +52,7 @@ pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
     /// Replicas that have stopped applying their logs.
     fn halted(&self) -> Vec<HaltedReplica>;
     fn set_lease_reads(&self, _is_on: bool) {}
-    /// What is or recently was damaged, as sentences.
-    fn damage(&self) -> Vec<String> {
+    fn damage(&self) -> DamageReport {
         Vec::new()
     }
 }
@@ -64,16 +65,16 @@ pub struct ReplicaManager {
     pub splitter: Splitter,
     pub recovery: RecoveryExecutor,
     pub merger: Merger,
-    pub damage: watch::Receiver<Vec<String>>,
+    pub damage: watch::Receiver<DamageReport>,
 }
 
 impl ReplicaStatuses for ReplicaManager {
-    fn replicas_count(&self) -> usize {
-        self.store.replicas_count()
-    }
-
-    fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId> {
-        self.store.range_ids_from(first, count_max)
+    delegate! {
+        to self.store {
+            fn replicas_count(&self) -> usize;
+            fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId>;
+            fn rejoining_count(&self) -> u64;
+        }
     }
 
     fn take_changed_ranges(&self) -> Vec<RangeId> {
@@ -99,15 +100,17 @@ impl ReplicaStatuses for ReplicaManager {
     fn store_work(&self) -> StoreWork {
         self.store.work()
     }
-
-    fn rejoining_count(&self) -> u64 {
-        self.store.rejoining_count()
-    }
 }
 
 impl ManagedReplicas for ReplicaManager {
-    fn changed(&self) -> Arc<Notify> {
-        self.store.changed()
+    delegate! {
+        to self.store {
+            fn changed(&self) -> Arc<Notify>;
+            fn set_lease_reads(&self, is_on: bool);
+            fn halted(&self) -> Vec<HaltedReplica>;
+            fn change_replicas(&self, range_id: RangeId, epoch: Epoch, changes: Vec<(ReplicaChangeKind, Replica)>, leave_joint: bool);
+            fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId);
+        }
     }
 
     fn bootstrap(&self, range: RangeDescriptor) -> BoxFuture<'_, Result<(), StoreError>> {
@@ -126,10 +129,6 @@ impl ManagedReplicas for ReplicaManager {
         self.merger.begin(command);
     }
 
-    fn set_lease_reads(&self, is_on: bool) {
-        self.store.set_lease_reads(is_on);
-    }
-
     fn abort_merge(&self, left: RangeId, version: u64) {
         self.merger.abort(left, version);
     }
@@ -140,26 +139,8 @@ impl ManagedReplicas for ReplicaManager {
         }
     }
 
-    fn halted(&self) -> Vec<HaltedReplica> {
-        self.store.halted()
-    }
-
-    fn damage(&self) -> Vec<String> {
+    fn damage(&self) -> DamageReport {
         self.damage.borrow().clone()
-    }
-
-    fn change_replicas(
-        &self,
-        range_id: RangeId,
-        epoch: Epoch,
-        changes: Vec<(ReplicaChangeKind, Replica)>,
-        leave_joint: bool,
-    ) {
-        self.store.change_replicas(range_id, epoch, changes, leave_joint);
-    }
-
-    fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId) {
-        self.store.transfer_leader(range_id, epoch, to);
     }
 }
 

@@ -31,12 +31,12 @@ use rangedb_types::Random as _;
 use rangedb_types::slow_disk::MEASURE_INTERVAL;
 use report::HeartbeatBuilder;
 use session::PlacementSession;
+use session::SessionError::Unreachable;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 
 /// Placement suspects a node after a few missing heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,55 +47,22 @@ const SEND_LIMIT: Duration = Duration::from_secs(3);
 /// Maximum pause before the next attempt to open the stream.
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(300);
 
-/// What the node has observed about its peers.
-#[derive(Default)]
-pub struct PeerStatus {
-    pub reachability: Arc<ReachabilityChecker>,
-    pub snapshots: Arc<SendAttempts>,
-}
-
 /// Sends heartbeats to placement and executes its commands.
 pub struct Heartbeat {
-    connector: PlacementConnector,
-    commands: CommandHandler,
-    meter: Arc<Meter>,
-    peers: PeerStatus,
+    pub connector: PlacementConnector,
+    pub commands: CommandHandler,
+    pub meter: Arc<Meter>,
+    pub reachability: Arc<ReachabilityChecker>,
+    pub snapshots: Arc<SendAttempts>,
     /// True while the node is registered with the leader of placement.
-    registered: watch::Sender<bool>,
-    stall: watch::Receiver<Option<Stall>>,
-    cancel: CancellationToken,
-}
-
-/// Why a session ended.
-enum SessionEnd {
-    Cancelled,
-    Broken(String),
-    Refused(SessionError),
+    pub registered: watch::Sender<bool>,
+    /// A stall is reported as a slow disk, so that placement gives the node no leaderships.
+    pub stall: watch::Receiver<Option<Stall>>,
+    /// Ends [`Self::run`].
+    pub cancel: CancellationToken,
 }
 
 impl Heartbeat {
-    pub fn new(
-        connector: PlacementConnector,
-        commands: CommandHandler,
-        meter: Meter,
-        peers: PeerStatus,
-        registered: watch::Sender<bool>,
-        cancel: CancellationToken,
-    ) -> Self {
-        let (_, stall) = watch::channel(None);
-        Self { connector, commands, meter: Arc::new(meter), peers, registered, stall, cancel }
-    }
-
-    /// Reports a stall as a slow disk, so that placement gives the node no leaderships.
-    pub fn with_stall(self, stall: watch::Receiver<Option<Stall>>) -> Self {
-        Self { stall, ..self }
-    }
-
-    /// The token that ends [`Self::run`].
-    pub const fn cancel(&self) -> &CancellationToken {
-        &self.cancel
-    }
-
     /// Runs until placement refuses this node permanently, or until it is cancelled. A command that has begun is completed.
     pub async fn run(self) -> Result<(), SessionError> {
         let mut measurements = Measurements::default();
@@ -106,32 +73,31 @@ impl Heartbeat {
             let end = match opened {
                 Ok(session) => {
                     metrics::SESSIONS.inc();
-                    tracing::info!(placement = session.address(), "registered with placement");
+                    tracing::info!(placement = session.leader.address, "registered with placement");
                     self.registered.send_replace(true);
                     self.run_session(session, &mut measurements).await
                 }
-                Err(error) if error.is_final() => SessionEnd::Refused(error),
-                Err(error) => SessionEnd::Broken(error.to_string()),
+                Err(error) => Err(error),
             };
             self.commands.keyspaces.drop_allowances();
             let was_registered = self.registered.send_replace(false);
             match end {
-                SessionEnd::Cancelled => return Ok(()),
-                SessionEnd::Refused(error) => return Err(error),
-                SessionEnd::Broken(why) if was_registered => {
+                Err(Unreachable(why)) if was_registered => {
                     tracing::info!(why, "lost the connection to placement")
                 }
-                SessionEnd::Broken(why) => tracing::debug!(why, "could not reach placement"),
+                Err(Unreachable(why)) => tracing::debug!(why, "could not reach placement"),
+                end => return end,
             }
             self.cancel.run_until_cancelled(pause_before_retry()).await;
         }
     }
 
+    /// Succeeds only when it is cancelled.
     async fn run_session(
         &self,
         mut session: PlacementSession,
         measurements: &mut Measurements,
-    ) -> SessionEnd {
+    ) -> Result<(), SessionError> {
         let mut builder = HeartbeatBuilder::default();
         let [mut heartbeats, mut measure_ticks] = [HEARTBEAT_INTERVAL, MEASURE_INTERVAL].map(ticks);
         let mut measuring: Fuse<BoxFuture<'_, Result<Measurements, Panicked>>> = Fuse::terminated();
@@ -146,18 +112,16 @@ impl Heartbeat {
         loop {
             let is_due = tokio::select! {
                 biased;
-                () = self.cancel.cancelled() => return SessionEnd::Cancelled,
+                () = self.cancel.cancelled() => return Ok(()),
                 command = session.commands.message() => match command {
                     Ok(Some(command)) => {
-                        if let Err(end) = self.handle_command(&session, command).await {
-                            return end;
-                        }
+                        self.handle_command(&session, command).await?;
                         false
                     }
-                    Ok(None) => return SessionEnd::Broken("placement ended the stream".to_owned()),
-                    Err(status) => return self.session_failed(&session, &status),
+                    Ok(None) => return Err(Unreachable("placement ended the stream".to_owned())),
+                    Err(status) => return Err(self.connector.failed(&session.leader, &status)),
                 },
-                () = &mut replaced => return SessionEnd::Broken("another member leads".to_owned()),
+                () = &mut replaced => return Err(Unreachable("another member leads".to_owned())),
                 result = &mut measuring => {
                     match result {
                         Ok(result) => {
@@ -190,9 +154,7 @@ impl Heartbeat {
             };
             if is_due {
                 last_heartbeat = Instant::now();
-                if let Err(end) = self.send_heartbeat(&session, &mut builder, measurements).await {
-                    return end;
-                }
+                self.send_heartbeat(&session, &mut builder, measurements).await?;
                 has_changed = builder.has_more();
             }
         }
@@ -203,18 +165,14 @@ impl Heartbeat {
         &self,
         session: &PlacementSession,
         command: NodeCommand,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), SessionError> {
         if let Some(Command::Nodes(nodes)) = &command.command {
             self.connector.client.set_members(&nodes.placement);
         }
         let report = match command.command {
             Some(Command::Levels(levels)) => {
                 metrics::COMMANDS.with_label_values(&["levels"]).inc();
-                let persisted = self.connector.persist_levels(levels.into()).await;
-                Some(persisted.map_err(|error| match error {
-                    error if error.is_final() => SessionEnd::Refused(error),
-                    error => SessionEnd::Broken(error.to_string()),
-                })?)
+                Some(self.connector.persist_levels(levels.into()).await?)
             }
             _ => self.commands.execute(command).await,
         };
@@ -224,12 +182,12 @@ impl Heartbeat {
         }
     }
 
-    async fn send(&self, session: &PlacementSession, report: Report) -> Result<(), SessionEnd> {
+    async fn send(&self, session: &PlacementSession, report: Report) -> Result<(), SessionError> {
         let report = self.connector.report(report);
         match timeout(SEND_LIMIT, session.reports.send(report)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(SessionEnd::Broken("the stream is closed".to_owned())),
-            Err(_) => Err(SessionEnd::Broken("placement does not read the reports".to_owned())),
+            Ok(Err(_)) => Err(Unreachable("the stream is closed".to_owned())),
+            Err(_) => Err(Unreachable("placement does not read the reports".to_owned())),
         }
     }
 
@@ -238,16 +196,18 @@ impl Heartbeat {
         session: &PlacementSession,
         builder: &mut HeartbeatBuilder,
         measurements: &Measurements,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), SessionError> {
         let halted = self.commands.replicas.halted();
+        let damage = self.commands.replicas.damage();
         let storage = self.connector.data_dir.storage();
         let mut heartbeat = wire::Heartbeat {
             engine: storage.engine,
             encrypted: storage.is_encrypted,
             halted: halted.into_iter().map(report::halted).collect(),
-            damage: self.commands.replicas.damage(),
-            peers: self.peers.reachability.last_results(),
-            snapshots: self.peers.snapshots.report(),
+            damage_states: damage.iter().map(|(state, _)| (*state).into()).collect(),
+            damage: damage.into_iter().map(|(_, text)| text).collect(),
+            peers: self.reachability.last_results(),
+            snapshots: self.snapshots.report(),
             // Read first: the reports must not be older than the round.
             keyspaces_round: self.commands.keyspaces.measured_round(),
             keyspaces: report::keyspaces(&self.commands.keyspaces),
@@ -260,16 +220,6 @@ impl Heartbeat {
         heartbeat.disk_sync_micros = heartbeat.disk_sync_micros.max(stalled);
         metrics::HEARTBEATS.inc();
         self.send(session, Report::Heartbeat(heartbeat)).await
-    }
-
-    fn session_failed(&self, session: &PlacementSession, status: &Status) -> SessionEnd {
-        self.connector.session_failed(session, status);
-        let error = SessionError::of_status(status);
-        if error.is_final() {
-            SessionEnd::Refused(error)
-        } else {
-            SessionEnd::Broken(error.to_string())
-        }
     }
 }
 

@@ -17,7 +17,7 @@ use rangedb_types::{ClusterId, ClusterLevels, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status, Streaming};
@@ -102,34 +102,17 @@ pub struct PlacementSession {
     pub(super) leader: Leader,
 }
 
-impl PlacementSession {
-    pub(super) fn address(&self) -> &str {
-        &self.leader.address
-    }
-}
-
 impl PlacementConnector {
     /// Opens a stream and registers. The identity is on disk when this returns.
     pub(super) async fn open(&self) -> Result<PlacementSession, SessionError> {
         let deadline = Instant::now() + OPEN_LIMIT;
         let leader =
             self.client.leader(deadline).await.map_err(|error| self.no_leader_error(&error))?;
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let opened = timeout(remaining, self.register(&leader)).await;
-        let (reports, commands) = match opened {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(OpenError::Status(status))) => {
-                self.client.invalidate(&leader, Some(&status));
-                return Err(SessionError::of_status(&status));
-            }
-            Ok(Err(OpenError::Session(error))) => return Err(error),
-            Err(_) => {
-                self.client.invalidate(&leader, None);
-                let why = format!("{} did not answer the registration", leader.address);
-                return Err(SessionError::Unreachable(why));
-            }
-        };
-        Ok(PlacementSession { reports, commands, leader })
+        timeout_at(deadline, self.register(&leader)).await.unwrap_or_else(|_| {
+            self.client.invalidate(&leader, None);
+            let why = format!("{} did not answer the registration", leader.address);
+            Err(SessionError::Unreachable(why))
+        })
     }
 
     /// If all addresses belong to other clusters when the node starts, its data folder or its list of addresses is
@@ -144,15 +127,13 @@ impl PlacementConnector {
         }
     }
 
-    /// Records that the stream has failed.
-    pub(super) fn session_failed(&self, session: &PlacementSession, status: &Status) {
-        self.client.invalidate(&session.leader, Some(status));
+    /// Records that the stream has failed. The metadata of the status may name the next leader.
+    pub(super) fn failed(&self, leader: &Leader, status: &Status) -> SessionError {
+        self.client.invalidate(leader, Some(status));
+        SessionError::of_status(status)
     }
 
-    async fn register(
-        &self,
-        leader: &Leader,
-    ) -> Result<(mpsc::Sender<NodeReport>, Streaming<NodeCommand>), OpenError> {
+    async fn register(&self, leader: &Leader) -> Result<PlacementSession, SessionError> {
         let (reports, outgoing) = mpsc::channel(REPORTS_QUEUED_MAX);
         let register = Report::Register(self.registration());
         let queued = reports.try_send(self.report(register));
@@ -160,16 +141,17 @@ impl PlacementConnector {
         let mut client = placement_client(leader.channel.clone());
         let mut request = Request::new(ReceiverStream::new(outgoing));
         *request.metadata_mut() = self.info.metadata.clone();
-        let mut commands = client.node_session(request).await?.into_inner();
-        let first = commands.message().await?.and_then(|command| command.command);
+        let failed = |status| self.failed(leader, &status);
+        let mut commands = client.node_session(request).await.map_err(failed)?.into_inner();
+        let first = commands.message().await.map_err(failed)?.and_then(|command| command.command);
         let Some(Command::Registered(registered)) = first else {
-            return Err(Status::unavailable("the stream ended before the registration").into());
+            return Err(failed(Status::unavailable("the stream ended before the registration")));
         };
         self.persist_identity(&registered).await?;
         let stored =
             generation::store(self.data_dir.path(), self.client.placement_generation()).await;
         stored.map_err(|error| SessionError::Unreachable(error.to_string()))?;
-        Ok((reports, commands))
+        Ok(PlacementSession { reports, commands, leader: leader.clone() })
     }
 
     fn registration(&self) -> RegisterNode {
@@ -222,27 +204,6 @@ impl PlacementConnector {
             data_dir.set_node_id(node_id)
         })
         .catch_panic();
-        match persisted.await {
-            Ok(persisted) => Ok(persisted?),
-            Err(error) => Err(SessionError::Unreachable(error.to_string())),
-        }
-    }
-}
-
-/// The status is kept, because its metadata names the next leader.
-enum OpenError {
-    Status(Status),
-    Session(SessionError),
-}
-
-impl From<Status> for OpenError {
-    fn from(status: Status) -> Self {
-        Self::Status(status)
-    }
-}
-
-impl From<SessionError> for OpenError {
-    fn from(error: SessionError) -> Self {
-        Self::Session(error)
+        Ok(persisted.await.map_err(|error| SessionError::Unreachable(error.to_string()))??)
     }
 }

@@ -20,7 +20,7 @@ use std::collections::HashMap;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 const CLUSTER: &str = "000000000000000000000000000000aa";
 const LIMIT: Duration = Duration::from_secs(10);
@@ -267,7 +267,7 @@ impl Fixture {
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let server = tonic::transport::Server::builder().add_service(PlacementServer::new(fake));
         tokio::spawn(server.serve_with_incoming(incoming));
-        let data_dir = DataDir::open(dir.path().join("node"), "storage-node", 1).unwrap();
+        let data_dir = DataDir::open(dir.path().join("node"), "storage-node").unwrap();
         let data_dir = Arc::new(data_dir);
         let engine = rangedb_engine::open(
             EngineKind::RocksDb,
@@ -282,13 +282,13 @@ impl Fixture {
         let cancel = CancellationToken::new();
         let client = PlacementClient::new(vec![address]);
         let members = client.members();
-        let heartbeat = Heartbeat::new(
-            PlacementConnector {
+        let heartbeat = Heartbeat {
+            connector: PlacementConnector {
                 client,
                 data_dir: Arc::clone(&data_dir),
                 info: NodeInfo { address: "127.0.0.1:1".to_owned(), ..NodeInfo::default() },
             },
-            CommandHandler {
+            commands: CommandHandler {
                 replicas: Arc::clone(&store) as Arc<dyn ManagedReplicas>,
                 settings: watch::Sender::default(),
                 keyspaces: Arc::clone(&keyspaces),
@@ -296,11 +296,19 @@ impl Fixture {
                 write_guards: Arc::default(),
                 addresses: Box::new(move |all| *sink.lock() = all),
             },
-            Meter::new(engine.unwrap(), Arc::new(NoLog), Arc::default(), dir.path().to_owned(), 0),
-            PeerStatus::default(),
-            registered_sender,
-            cancel.clone(),
-        );
+            meter: Arc::new(Meter::new(
+                engine.unwrap(),
+                Arc::new(NoLog),
+                Arc::default(),
+                dir.path().to_owned(),
+                0,
+            )),
+            reachability: Arc::default(),
+            snapshots: Arc::default(),
+            registered: registered_sender,
+            stall: watch::channel(None).1,
+            cancel: cancel.clone(),
+        };
         let running = tokio::spawn(heartbeat.run());
         Self {
             store,

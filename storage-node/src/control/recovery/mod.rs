@@ -34,27 +34,13 @@ const PAGE_INTENTS_MAX: usize = 1_000;
 /// Executes the rounds of a recovery.
 #[derive(Clone)]
 pub struct RecoveryExecutor {
-    store: Store,
-    engine: Arc<dyn Engine>,
-    states: Arc<ExecutionStates>,
-    timestamps: Arc<TimestampClient>,
+    pub store: Store,
+    pub engine: Arc<dyn Engine>,
+    pub states: Arc<ExecutionStates>,
+    pub timestamps: Arc<TimestampClient>,
 }
 
 impl RecoveryExecutor {
-    pub fn new(
-        store: &Store,
-        engine: &Arc<dyn Engine>,
-        states: &Arc<ExecutionStates>,
-        timestamps: &Arc<TimestampClient>,
-    ) -> Self {
-        Self {
-            store: store.clone(),
-            engine: Arc::clone(engine),
-            states: Arc::clone(states),
-            timestamps: Arc::clone(timestamps),
-        }
-    }
-
     /// Executes a round, and returns the replicas as they are afterwards.
     pub async fn execute(&self, round: wire::RecoveryRound) -> wire::NodeSurvey {
         let survey = self.try_execute(&round).await.unwrap_or_else(|error| wire::NodeSurvey {

@@ -19,6 +19,5 @@ mod proposal;
 
 pub(super) use group::{Group, GroupMember};
 pub(super) use latched::{Evaluated, Latched, TIMESTAMP_ATTEMPTS_MAX, Timestamped};
-#[cfg(test)]
-pub(super) use proposal::command;
+pub(crate) use proposal::command;
 pub(super) use proposal::{PROPOSAL_TIMED_OUT, Proposal};

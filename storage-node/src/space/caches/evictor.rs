@@ -5,9 +5,9 @@
 
 use super::live_sizes::MeasuredPart;
 use super::sampler::{Candidate, EvictionSampler, PARTS};
+use crate::execution::LocalReplicas;
 use crate::execution::keyspaces::{Eviction, Keyspace, metrics};
-use crate::execution::txn::{StepResult, TransactionExecutor, TransactionStep};
-use crate::execution::{ExecutionStates, LocalReplicas, resolve_target};
+use crate::space::remover::{KEYS_PER_PROPOSAL, KeyRemover, PROPOSALS_MAX};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use rangedb_engine::Engine;
@@ -23,20 +23,8 @@ use tokio::time::Instant;
 const ENTRIES_MIN: u64 = 256;
 const ENTRIES_MAX: u64 = 16 << 10;
 const RANGES_MAX: usize = 8;
-/// Keys of one proposal, and the proposals that are made at the same time.
-const KEYS_PER_PROPOSAL: usize = 256;
-const PROPOSALS_MAX: usize = 8;
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time the sizes are measured again before more keys are removed.
 const ROUND_MAX: Duration = Duration::from_millis(300);
-
-/// What evictions need of the node.
-pub(super) struct EvictionContext {
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) replicas: Arc<dyn LocalReplicas>,
-    pub(super) states: Arc<ExecutionStates>,
-    pub(super) executor: Arc<TransactionExecutor>,
-}
 
 /// The position in one range.
 #[derive(Clone, Debug, Default)]
@@ -84,7 +72,7 @@ impl Evictor {
     /// of the keys can be evicted.
     pub(super) async fn evict(
         &mut self,
-        context: &EvictionContext,
+        context: &KeyRemover,
         keyspace: &Arc<Keyspace>,
         parts: &[(RangeDescriptor, MeasuredPart)],
         mut excess_bytes: u64,
@@ -119,7 +107,7 @@ impl Evictor {
     /// Visits the next entries, in the ranges that were visited least.
     async fn visit(
         &mut self,
-        context: &EvictionContext,
+        context: &KeyRemover,
         keyspace: &Arc<Keyspace>,
         parts: &[(RangeDescriptor, MeasuredPart)],
         entries: u64,
@@ -218,7 +206,7 @@ fn rank(keyspace: &Keyspace, entry: &LiveEntry) -> Option<u64> {
 }
 
 /// Removes the chosen entries. Returns how many bytes were removed.
-async fn remove(context: &EvictionContext, visited: &[Visited], chosen: &[usize]) -> u64 {
+async fn remove(context: &KeyRemover, visited: &[Visited], chosen: &[usize]) -> u64 {
     let removals = stream::iter(removals(visited, chosen)).map(|it| propose(context, it));
     let mut removals = std::pin::pin!(removals.buffer_unordered(PROPOSALS_MAX));
     let mut removed_bytes = 0;
@@ -251,23 +239,15 @@ fn removals(visited: &[Visited], chosen: &[usize]) -> Vec<Removal> {
 }
 
 /// Returns how many bytes were removed.
-async fn propose(context: &EvictionContext, removal: Removal) -> u64 {
+async fn propose(context: &KeyRemover, removal: Removal) -> u64 {
     let Removal { range, values, bytes } = removal;
-    let EvictionContext { replicas, states, executor, .. } = context;
     let count = values.len() as u64;
-    let removed = async {
-        let span = || range.span.clone();
-        let target = resolve_target(replicas, states, range.range_id, range.epoch, span)?;
-        let step = TransactionStep::RemoveValues { values };
-        executor.execute(target, step, Instant::now() + TIMEOUT).await
-    };
-    match removed.await {
-        Ok(StepResult::Removed(removed)) => {
-            metrics::EVICTIONS.inc_by(removed as u64);
+    match context.remove(&range, values).await {
+        Ok(removed) => {
+            metrics::EVICTIONS.inc_by(removed);
             // Some keys may have been written or locked meanwhile.
-            bytes * removed as u64 / count
+            bytes * removed / count
         }
-        Ok(_) => 0,
         Err(error) => {
             // Another leader removes keys of this range now, or the next round does.
             tracing::trace!(range_id = %range.range_id, %error, "keys were not evicted");
@@ -326,11 +306,12 @@ mod tests {
         let (prefix, span) = (keyspace.rule.prefix.clone(), keyspace.span.clone());
         let part = MeasuredPart { prefix, span, size, intent_bytes: 0, disk_bytes: None };
         let parts = [((*node.replica.descriptor()).clone(), part)];
-        let context = EvictionContext {
+        let context = KeyRemover {
             engine: Arc::clone(&node.engine),
             replicas: Arc::clone(&node.replicas),
             states: Arc::clone(&node.states),
             executor: Arc::clone(&node.executor),
+            timestamps: node.oracle.clone(),
         };
         let excess_bytes = EXCESS * size.bytes / KEYS;
         assert!(Evictor::default().evict(&context, &keyspace, &parts, excess_bytes).await);

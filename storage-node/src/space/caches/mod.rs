@@ -10,16 +10,14 @@ mod evictor;
 mod live_sizes;
 mod sampler;
 
+use super::remover::KeyRemover;
 use crate::execution::keyspaces::{
     Eviction, Keyspace, KeyspaceUsage, KnownRules, RangeSizes, SLOTS_TOTAL_MAX, metrics,
 };
-use crate::execution::txn::TransactionExecutor;
-use crate::execution::{ExecutionStates, LocalReplicas, TimestampSource};
-use evictor::{EvictionContext, Evictor};
+use evictor::Evictor;
 use futures::future::join_all;
 use live_sizes::{LiveSizes, MeasuredPart};
 use parking_lot::Mutex;
-use rangedb_engine::Engine;
 use rangedb_host::{blocking, poll_interval};
 use rangedb_multiraft::store::Store;
 use rangedb_proto::coverage::coverage;
@@ -36,11 +34,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Keeps key spaces below their limits.
 pub struct KeyspaceManager {
     pub store: Store,
-    pub engine: Arc<dyn Engine>,
-    pub replicas: Arc<dyn LocalReplicas>,
-    pub states: Arc<ExecutionStates>,
-    pub executor: Arc<TransactionExecutor>,
-    pub timestamps: Arc<dyn TimestampSource>,
+    pub remover: KeyRemover,
     pub known_rules: KnownRules,
 }
 
@@ -73,17 +67,11 @@ impl KeyspaceManager {
     pub async fn run(mut self) {
         metrics::register();
         let mut ticks = poll_interval(INTERVAL);
-        let sizes = LiveSizes::new(self.store.clone(), Arc::clone(&self.engine));
+        let sizes = LiveSizes::new(self.store.clone(), Arc::clone(&self.remover.engine));
         let sizes = Arc::new(Mutex::new(sizes));
         let mut progress: HashMap<Vec<u8>, KeyspaceProgress> = HashMap::new();
         let mut time = OracleTime::default();
-        let context = EvictionContext {
-            engine: Arc::clone(&self.engine),
-            replicas: Arc::clone(&self.replicas),
-            states: Arc::clone(&self.states),
-            executor: Arc::clone(&self.executor),
-        };
-        let table = Arc::clone(&self.states.keyspaces);
+        let table = Arc::clone(&self.remover.states.keyspaces);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
@@ -93,7 +81,7 @@ impl KeyspaceManager {
             self.known_rules.store_changes(&table).await;
             let mut limited = table.all();
             limited.retain(|keyspace| keyspace.rule.bytes_max > 0);
-            let now = time.now(self.timestamps.latest_seen(), Instant::now());
+            let now = time.now(self.remover.timestamps.latest_seen(), Instant::now());
             limited.iter().for_each(|keyspace| keyspace.recency.set_time(now));
             let Some(parts) = measure(&limited, &sizes).await else { continue };
             if table.set_measured_round(round) || limited.iter().any(|it| it.has_waiting_writes()) {
@@ -102,7 +90,7 @@ impl KeyspaceManager {
             }
             let evictions = limited.iter().zip(&parts).map(|(keyspace, parts)| {
                 let known = progress.remove(&keyspace.rule.prefix).unwrap_or_default();
-                evict_excess(&context, keyspace, parts, known)
+                evict_excess(&self.remover, keyspace, parts, known)
             });
             // At the same time: one that is hard to evict from must not delay the others.
             let evictions: Vec<_> = evictions.collect();
@@ -163,7 +151,7 @@ async fn measure(
 
 /// Evicts what exceeds the allowance of this node. Returns the prefix, and the progress for the next call.
 async fn evict_excess(
-    context: &EvictionContext,
+    context: &KeyRemover,
     keyspace: &Arc<Keyspace>,
     parts: &CurrentParts,
     mut progress: KeyspaceProgress,

@@ -21,7 +21,6 @@ mod retention;
 mod schedule;
 
 pub use abandoned::{Abandoned, AbandonedBatch};
-pub use pass::Removed;
 pub use reclaim::Reclaimer;
 
 use crate::execution::TimestampSource;

@@ -4,7 +4,8 @@ use super::{Abandoned, metrics};
 use crate::execution::latch::{Latch, Latches, Mode, Scope};
 use crate::execution::state::ExecutionState;
 use crate::execution::txn::mark_latch;
-use rangedb_engine::{Engine, Family};
+use crate::execution::write_path;
+use rangedb_engine::{Engine, Family, Snapshot};
 use rangedb_host::{Panicked, blocking, detached};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
 use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
@@ -12,7 +13,7 @@ use rangedb_mvcc::key::{decode_key, split_version};
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::state::{GcCounts, GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{ActionError, scan_intents};
-use rangedb_mvcc::{Mutation, MvccError};
+use rangedb_mvcc::{Mutation, MvccError, TombstoneSet};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{Span, Timestamp, invariant};
 use std::sync::Arc;
@@ -183,41 +184,50 @@ impl Pass<'_> {
     /// to report.
     pub(super) async fn find_expired_intents(&self) -> Result<bool, PassError> {
         let whole = self.handle.descriptor().span.clone();
-        let (engine, ended_until, now) = (Arc::clone(self.engine), self.ended_until, self.now);
+        let (ended_until, now) = (self.ended_until, self.now);
         // A prewritten intent does not wait for the safe point: it limits the version up to which a recovery is complete.
         let is_over = move |lock: &LockRecord| {
             lock.start_ts <= ended_until || (!lock.pessimistic && lock.expires_at() < now)
         };
-        let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
-        let scan = blocking(move || {
-            let snapshot = engine.snapshot();
-            let tombstones = cursor.at(&*snapshot, range_id, &whole)?.tombstones;
-            drop(cursor);
-            let mut expired = scan_intents(&*snapshot, &whole, INTENTS_MAX, is_over)?.intents;
+        let scan = self.read(whole.clone(), move |snapshot, tombstones| {
+            let mut expired = scan_intents(snapshot, &whole, INTENTS_MAX, is_over)?.intents;
             let deletions = tombstones.intents().iter().filter(|lock| is_over(lock));
             expired.extend(
                 deletions
                     .filter_map(|lock| Some((lock.span.as_ref()?.start.clone(), lock.clone()))),
             );
             let has_intents = !tombstones.intents().is_empty()
-                || !scan_intents(&*snapshot, &whole, 1, |_| true)?.intents.is_empty();
+                || !scan_intents(snapshot, &whole, 1, |_| true)?.intents.is_empty();
             Ok::<_, ActionError>((expired, has_intents))
         });
-        let (expired, has_intents) = scan.await?;
+        let (expired, has_intents) = scan.await??;
         self.abandoned.add(expired, Vec::new());
         Ok(has_intents)
     }
 
-    async fn find_garbage(&self, whole: Span, span: Span) -> Result<GarbagePage, PassError> {
-        let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
+    /// Runs `read` on a thread that may block, with a new snapshot and the tombstones that the `whole` range has in it.
+    async fn read<T: Send + 'static>(
+        &self,
+        whole: Span,
+        read: impl FnOnce(&dyn Snapshot, &TombstoneSet) -> T + Send + 'static,
+    ) -> Result<T, MvccError> {
+        let engine = Arc::clone(self.engine);
         let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
-        let scan = blocking(move || {
+        let reading = blocking(move || {
             let snapshot = engine.snapshot();
             let tombstones = cursor.at(&*snapshot, range_id, &whole)?.tombstones;
             drop(cursor);
-            find_garbage(&*snapshot, &tombstones, &span, safe_point, LIMITS)
+            Ok(read(&*snapshot, &tombstones))
         });
-        let page = scan.await?;
+        reading.await
+    }
+
+    async fn find_garbage(&self, whole: Span, span: Span) -> Result<GarbagePage, PassError> {
+        let safe_point = self.safe_point;
+        let scan = self.read(whole, move |snapshot, tombstones| {
+            find_garbage(snapshot, tombstones, &span, safe_point, LIMITS)
+        });
+        let page = scan.await??;
         metrics::RECORDS_READ.inc_by(page.visited as u64);
         Ok(page)
     }
@@ -227,16 +237,9 @@ impl Pass<'_> {
         &self,
         whole: Span,
     ) -> Result<(Vec<Mutation>, bool), PassError> {
-        let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
-        let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
-        let scan = blocking(move || {
-            let indexes = cursor.at(&*engine.snapshot(), range_id, &whole);
-            indexes.map(|it| {
-                (
-                    obsolete_tombstones(&it.tombstones, safe_point),
-                    it.tombstones.any_after(safe_point),
-                )
-            })
+        let safe_point = self.safe_point;
+        let scan = self.read(whole, move |_, tombstones| {
+            (obsolete_tombstones(tombstones, safe_point), tombstones.any_after(safe_point))
         });
         Ok(scan.await?)
     }
@@ -342,17 +345,7 @@ async fn exclude_marks(
 }
 
 fn command(mutations: Vec<Mutation>, freed_bytes: u64) -> wire::WriteCommand {
-    let mutations = mutations.into_iter().map(|mutation| wire::Mutation {
-        family: mutation.family.number(),
-        key: mutation.key,
-        value: mutation.value,
-    });
-    wire::WriteCommand {
-        mutations: mutations.collect(),
-        commit_version: 0,
-        freed_bytes,
-        is_background: false,
-    }
+    wire::WriteCommand { freed_bytes, ..write_path::command(mutations, Timestamp::ZERO) }
 }
 
 #[cfg(test)]
