@@ -21,7 +21,8 @@ const EXACT_MAX: u64 = 1 << 53;
 const TELEPHONE_DIGITS_MIN: usize = 7;
 
 /// The type of a column.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ColumnType {
     #[value(alias = "string")]
     Text,
@@ -37,16 +38,6 @@ pub enum ColumnType {
 }
 
 impl ColumnType {
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Text => "text",
-            Self::Number => "number",
-            Self::DecimalComma => "decimal-comma",
-            Self::Boolean => "boolean",
-            Self::Null => "null",
-        }
-    }
-
     /// Appends the cell as JSON.
     pub(super) fn push_json(self, cell: &str, json: &mut Vec<u8>) -> Result<(), BadRecord> {
         let text = cell.trim();

@@ -98,7 +98,7 @@ impl Inference {
             {
                 let unit = evidence.unit().filter(|_| chosen != ColumnType::Text);
                 let unit = unit.map(|unit| format!(" in {unit}")).unwrap_or_default();
-                choices.push(format!("{name}={}{unit}", chosen.name()));
+                choices.push(format!("{name}={chosen}{unit}"));
             }
         }
         if !choices.is_empty() {

@@ -116,7 +116,7 @@ impl Object {
     }
 
     /// The object as a write of a batch, which is what REST accepts but for the letter case and the form of numbers.
-    pub fn to_write(&self) -> Result<rangedb_json::Write, BadRecord> {
+    pub fn to_write(&self) -> Result<rangedb_json::TransactionWrite, BadRecord> {
         self.check_fields(&["op"])?;
         let mut members = Vec::new();
         members.extend(self.raw("op")?.map(|op| ("op", op.to_ascii_lowercase())));

@@ -1,10 +1,9 @@
 //! Splits the lines of a table into cells.
 //!
-//! The crate `csv` accepts any input: a quote that is not closed takes the rest of the file as one cell. So each row is
-//! delimited and checked here first.
+//! The crate `csv` accepts any input: a quote that is not closed takes the rest of the file as one cell. So the cells
+//! are read here.
 
 use super::{BadRecord, COLUMNS_MAX, Lines, RECORD_BYTES_MAX, ReadError};
-use std::collections::VecDeque;
 
 /// How the cells of a row are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,9 +59,6 @@ impl Row {
     }
 }
 
-/// A row without its end and its padding, and its cells without their text; or only cells, with their text.
-type Delimited = (Vec<u8>, Vec<Cell>);
-
 /// The position in a cell.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -78,9 +74,6 @@ enum State {
 pub struct Rows {
     lines: Lines,
     dialect: Dialect,
-    /// Gets one checked row at a time.
-    parser: csv::Reader<VecDeque<u8>>,
-    record: csv::ByteRecord,
     /// The number of the last line that was read.
     last_line: u64,
     /// The rows so far that were skipped because all their cells are blank.
@@ -91,53 +84,20 @@ pub struct Rows {
 
 impl Rows {
     pub fn new(lines: Lines, dialect: Dialect) -> Self {
-        let parser = csv::ReaderBuilder::new()
-            .has_headers(false)
-            .flexible(true)
-            .delimiter(dialect.separator)
-            .quoting(dialect.quoting)
-            .terminator(csv::Terminator::Any(b'\n'))
-            // After an empty line the parser does not take the start of a cell for a byte order mark.
-            .from_reader(VecDeque::from(*b"\n"));
-        Self {
-            lines,
-            dialect,
-            parser,
-            record: csv::ByteRecord::new(),
-            last_line: 0,
-            blank_rows: 0,
-            has_line_end: true,
-        }
+        Self { lines, dialect, last_line: 0, blank_rows: 0, has_line_end: true }
     }
 
     /// Returns the next row that is not blank. After an error, reading continues with the next line.
     pub fn next_row(&mut self) -> Result<Option<Row>, ReadError> {
         loop {
             let line = self.lines.line();
-            let Some((checked, mut cells)) = self.delimit(line)? else { return Ok(None) };
-            if !checked.is_empty() {
-                self.fill(&checked, &mut cells).map_err(|why| ReadError::bad(line, why))?;
-            }
+            let Some(cells) = self.read_cells(line)? else { return Ok(None) };
             let row = Row { line, next_line: self.last_line + 1, cells };
             if row.width() > 0 {
                 return Ok(Some(row));
             }
             self.blank_rows += 1;
         }
-    }
-
-    /// Gives the cells of a checked row their text.
-    fn fill(&mut self, checked: &[u8], cells: &mut [Cell]) -> csv::Result<()> {
-        self.parser.get_mut().extend(checked);
-        self.parser.get_mut().push_back(b'\n');
-        self.parser.read_byte_record(&mut self.record)?;
-        for (cell, mut text) in cells.iter_mut().zip(&self.record) {
-            while let (true, [rest @ .., b' ']) = (self.dialect.trim && !cell.is_quoted, text) {
-                text = rest;
-            }
-            cell.text = text.to_vec();
-        }
-        Ok(())
     }
 
     /// The cells of a line in which only separators have a meaning, as in most lines.
@@ -152,8 +112,8 @@ impl Rows {
     }
 
     /// Reads the lines of one row.
-    fn delimit(&mut self, line: u64) -> Result<Option<Delimited>, ReadError> {
-        let (mut checked, mut cells) = (Vec::new(), vec![Cell::default()]);
+    fn read_cells(&mut self, line: u64) -> Result<Option<Vec<Cell>>, ReadError> {
+        let (mut cells, mut row_bytes) = (vec![Cell::default()], 0);
         let (mut state, mut text) = (State::Start, Vec::new());
         loop {
             self.last_line = self.lines.line();
@@ -167,18 +127,22 @@ impl Rows {
                 // Files that were joined have a mark at the start of each part.
                 body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
                 if let Some(cells) = self.plain_cells(body) {
-                    return Ok(Some((Vec::new(), cells)));
+                    return Ok(Some(cells));
                 }
             }
             for &byte in body {
-                let step = self.step(state, byte, &mut checked, &mut cells);
-                state = step.map_err(|why| ReadError::bad(line, why))?;
+                state =
+                    self.step(state, byte, &mut cells).map_err(|why| ReadError::bad(line, why))?;
             }
             if state != State::Quoted {
-                return Ok(Some((checked, cells)));
+                for cell in cells.iter_mut().filter(|cell| self.dialect.trim && !cell.is_quoted) {
+                    while cell.text.pop_if(|byte| *byte == b' ').is_some() {}
+                }
+                return Ok(Some(cells));
             }
-            checked.extend_from_slice(end);
-            if checked.len() > RECORD_BYTES_MAX {
+            cells.last_mut().expect("a row has a cell").text.extend_from_slice(end);
+            row_bytes += text.len();
+            if row_bytes > RECORD_BYTES_MAX {
                 break;
             }
             text.clear();
@@ -192,17 +156,14 @@ impl Rows {
         Ok(None)
     }
 
-    fn step(
-        &self,
-        state: State,
-        byte: u8,
-        checked: &mut Vec<u8>,
-        cells: &mut Vec<Cell>,
-    ) -> Result<State, BadRecord> {
+    fn step(&self, state: State, byte: u8, cells: &mut Vec<Cell>) -> Result<State, BadRecord> {
         let last = cells.len() - 1;
-        let next = match (state, byte) {
+        Ok(match (state, byte) {
             (State::Quoted, b'"') => State::Quote,
-            (State::Quoted, _) | (State::Quote, b'"') => State::Quoted,
+            (State::Quoted, _) | (State::Quote, b'"') => {
+                cells[last].text.push(byte);
+                State::Quoted
+            }
             _ if byte == self.dialect.separator => {
                 if cells.len() == COLUMNS_MAX {
                     return Err(BadRecord::TooWide { whole: "row", parts: "cells" });
@@ -212,21 +173,22 @@ impl Rows {
             }
             (State::Start, b' ') if self.dialect.trim => {
                 cells[last].was_padded = true;
-                return Ok(State::Start);
+                State::Start
             }
             (State::Start, b'"') if self.dialect.quoting => {
                 cells[last].is_quoted = true;
                 State::Quoted
             }
-            (State::Start | State::Unquoted, _) => State::Unquoted,
-            (State::Quote | State::Closed, b' ') => return Ok(State::Closed),
+            (State::Start | State::Unquoted, _) => {
+                cells[last].text.push(byte);
+                State::Unquoted
+            }
+            (State::Quote | State::Closed, b' ') => State::Closed,
             (State::Quote | State::Closed, _) => {
                 return Err(BadRecord::invalid(
                     "text follows the closing quote of a cell; write a quote inside a cell twice, or use --quoting no",
                 ));
             }
-        };
-        checked.push(byte);
-        Ok(next)
+        })
     }
 }

@@ -10,7 +10,7 @@ use super::sheet::MARKS;
 use super::{Format, Record, deb822, excerpt, printable};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use rangedb_json::RecordJson;
+use rangedb_json::EntryJson;
 use rangedb_json::milliseconds;
 use rangedb_types::text::printable_json;
 use std::io::{self, Write};
@@ -32,14 +32,8 @@ pub enum WriteError {
     Io(#[from] io::Error),
 }
 
-/// Where the text goes. The writer of CSV owns its output.
-enum Sink<W: Write> {
-    Plain(W),
-    Csv(Box<csv::Writer<W>>),
-}
-
 pub struct Writer<W: Write> {
-    sink: Sink<W>,
+    output: W,
     format: Format,
     records: u64,
     escapes_formulas: bool,
@@ -54,11 +48,7 @@ impl<W: Write> Writer<W> {
             Format::Csv => writeln!(output, "key,value,{},{MARKS}", TTL_NAMES[0])?,
             Format::Json | Format::Tsv | Format::Deb822 => {}
         }
-        let sink = match format {
-            Format::Csv => Sink::Csv(Box::new(csv::Writer::from_writer(output))),
-            _ => Sink::Plain(output),
-        };
-        Ok(Self { sink, format, records: 0, escapes_formulas: true })
+        Ok(Self { output, format, records: 0, escapes_formulas: true })
     }
 
     /// Makes the lines of TSV those that `range` prints. Otherwise formulas begin with an escape like `\x3d`.
@@ -68,25 +58,13 @@ impl<W: Write> Writer<W> {
 
     /// Writes a record.
     pub fn write(&mut self, record: &Record) -> Result<(), WriteError> {
-        match &mut self.sink {
-            Sink::Csv(csv) => csv.write_record(csv_row(record)).map_err(|error| {
-                let kind = match error.kind() {
-                    csv::ErrorKind::Io(error) => error.kind(),
-                    _ => io::ErrorKind::Other,
-                };
-                io::Error::new(kind, error)
-            })?,
-            Sink::Plain(output) => {
-                let text = text_of(record, self.format, self.records == 0);
-                let unfit = |why| WriteError::Unfit { key: excerpt(&record.key), why };
-                let mut text = text.map_err(unfit)?;
-                if self.format == Format::Tsv && self.escapes_formulas {
-                    let line = std::str::from_utf8(&text).expect("TSV escapes what is not UTF-8");
-                    text = with_escaped_formulas(line).into_bytes();
-                }
-                output.write_all(&text)?;
-            }
+        let text = text_of(record, self.format, self.records == 0);
+        let mut text = text.map_err(|why| WriteError::Unfit { key: excerpt(&record.key), why })?;
+        if self.format == Format::Tsv && self.escapes_formulas {
+            let line = std::str::from_utf8(&text).expect("TSV escapes what is not UTF-8");
+            text = with_escaped_formulas(line).into_bytes();
         }
+        self.output.write_all(&text)?;
         self.records += 1;
         Ok(())
     }
@@ -106,19 +84,15 @@ impl<W: Write> Writer<W> {
         self.end_with(INCOMPLETE)
     }
 
-    fn end_with(self, end: &[u8]) -> io::Result<W> {
-        let mut output = match self.sink {
-            Sink::Plain(output) => output,
-            Sink::Csv(csv) => csv.into_inner().map_err(csv::IntoInnerError::into_error)?,
-        };
-        output.write_all(end)?;
-        Ok(output)
+    fn end_with(mut self, end: &[u8]) -> io::Result<W> {
+        self.output.write_all(end)?;
+        Ok(self.output)
     }
 }
 
-/// A record in any format but CSV, with what separates it from the others.
+/// A record, with what separates it from the others.
 fn text_of(record: &Record, format: Format, is_first: bool) -> Result<Vec<u8>, &'static str> {
-    if record.ttl.is_some() && !matches!(format, Format::Json | Format::JsonArray) {
+    if record.ttl.is_some() && !matches!(format, Format::Json | Format::JsonArray | Format::Csv) {
         return Err(
             "it expires, and the format has no time to live; use JSON or CSV, or --drop-ttl",
         );
@@ -126,12 +100,18 @@ fn text_of(record: &Record, format: Format, is_first: bool) -> Result<Vec<u8>, &
     let base64 = |bytes: &[u8]| json_string(&BASE64.encode(bytes));
     let mut text = Vec::with_capacity(record.key.len() + record.value.len() + JSON_FRAME_BYTES);
     match format {
-        Format::Json | Format::Tsv | Format::Deb822 => {}
+        Format::Json | Format::Tsv | Format::Csv | Format::Deb822 => {}
         _ if is_first => text.push(b'\n'),
         _ => text.extend(b",\n"),
     }
     match format {
         Format::Tsv => push_tsv_line(&mut text, record, is_first),
+        Format::Csv => {
+            let mut csv =
+                csv::WriterBuilder::new().buffer_capacity(text.capacity()).from_writer(text);
+            csv.write_record(csv_row(record)).expect("memory takes every write");
+            return Ok(csv.into_inner().expect("memory takes every write"));
+        }
         Format::Deb822 => return paragraph(record),
         Format::Etcd => {
             let members = [("key", base64(&record.key)), ("value", base64(&record.value))];
@@ -144,8 +124,8 @@ fn text_of(record: &Record, format: Format, is_first: bool) -> Result<Vec<u8>, &
             let members = [("key", json_string(key)), ("flags", flags), ("value", value)];
             text.extend(json_object(members.into_iter()));
         }
-        Format::Json | Format::JsonArray | Format::Csv => {
-            let json = RecordJson::new(&record.key, &record.value, record.ttl);
+        Format::Json | Format::JsonArray => {
+            let json = EntryJson::exported(&record.key, &record.value, record.ttl);
             serde_json::to_writer(&mut text, &json).expect("every record has a form in JSON");
             text.extend((format == Format::Json).then_some(b'\n'));
         }

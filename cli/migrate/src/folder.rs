@@ -18,19 +18,11 @@ const COMPONENT_DIRS: [&str; 4] =
     ["placement", "placement-recovered", "placement-removed", "storage-node"];
 
 /// The process that a data folder belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Kind {
     StorageNode,
     Placement,
-}
-
-impl Kind {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::StorageNode => "storage-node",
-            Self::Placement => "placement",
-        }
-    }
 }
 
 /// The locked data folder of a storage node or of a placement member.
@@ -48,9 +40,8 @@ impl DataFolder {
         let read = || Ok(serde_json::from_slice(&std::fs::read(&file)?)?);
         let identity: Map<String, Value> = read().map_err(failed(&file))?;
         let name = identity.get("kind").and_then(Value::as_str).unwrap_or_default();
-        let name = name.trim_end_matches(HALF_MIGRATED);
-        let kind = [Kind::StorageNode, Kind::Placement].into_iter().find(|it| it.name() == name);
-        let kind = kind.ok_or_else(|| MigrateError::NotADataFolder { path: path.to_owned() })?;
+        let kind = name.trim_end_matches(HALF_MIGRATED).parse();
+        let kind = kind.map_err(|_| MigrateError::NotADataFolder { path: path.to_owned() })?;
         Ok(Self { path: path.to_owned(), kind, identity, _lock: lock })
     }
 
@@ -72,19 +63,19 @@ impl DataFolder {
     /// True for the identity of the release before feature levels, and for that of an unfinished conversion.
     #[cfg(feature = "rocksdb")]
     pub(crate) fn has_unconverted_identity(&self) -> bool {
-        !self.identity.contains_key("levels") || self.identity["kind"] != self.kind.name()
+        !self.identity.contains_key("levels") || self.identity["kind"] != self.kind.to_string()
     }
 
     /// Makes every release refuse the folder, until it is raised.
     #[cfg(feature = "rocksdb")]
     pub(crate) fn mark(&self) -> Result<(), MigrateError> {
-        self.write_identity([("kind", format!("{}{HALF_MIGRATED}", self.kind.name()).into())])
+        self.write_identity([("kind", format!("{}{HALF_MIGRATED}", self.kind).into())])
     }
 
     pub(crate) fn raise(&self) -> Result<(), MigrateError> {
         let stored = self.identity.get("levels").and_then(|it| ClusterLevels::deserialize(it).ok());
         let levels = stored.unwrap_or_default().at_least(ClusterLevels::FLOOR);
-        self.write_identity([("kind", self.kind.name().into()), ("levels", json!(levels))])
+        self.write_identity([("kind", self.kind.to_string().into()), ("levels", json!(levels))])
     }
 
     fn write_identity(
