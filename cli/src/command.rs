@@ -30,25 +30,31 @@ pub enum Command {
     /// Print the changes of keys as they are committed
     Watch(watch::WatchArguments),
     /// Write or delete several keys atomically
-    Batch(batch::BatchArguments),
+    #[command(subcommand)]
+    Batch(batch::BatchCommand),
     /// Run a transaction step by step
-    Txn(txn::TxnArguments),
+    #[command(subcommand)]
+    Txn(txn::TxnCommand),
     /// Import the records of a file, or verify that they are stored
     Import(import::ImportArguments),
     /// Write the keys of one version to a file
     Export(export::ExportArguments),
     /// Measure throughput and latency
-    Bench(bench::BenchArguments),
+    #[command(subcommand)]
+    Bench(bench::BenchCommand),
     /// Inspect and administer the cluster
-    Admin(admin::AdminArguments),
+    #[command(subcommand)]
+    Admin(admin::Subject),
     /// Log in with a password, for 12 hours
     Login(login::LoginArguments),
     /// Forget the last login
     Logout(login::LogoutArguments),
     /// Administer users, roles and API keys
-    Auth(auth::AuthArguments),
+    #[command(subcommand)]
+    Auth(auth::Command),
     /// Create certificates for TLS
-    Cert(cert::CertArguments),
+    #[command(subcommand)]
+    Cert(cert::Command),
     /// Check whether a server is ready, for example in a container
     Health(health::HealthArguments),
     /// Raise a stopped data folder of an older release to feature level 5

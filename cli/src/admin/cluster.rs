@@ -4,7 +4,7 @@ use super::nodes::NodeJson;
 use super::placement::MemberJson;
 use super::{Admin, read};
 use crate::support::exit::Failure;
-use crate::support::output;
+use crate::support::output::{self, section};
 use rangedb_proto::v1::{ClusterStatusRequest, ClusterStatusResponse};
 use serde::Serialize;
 
@@ -82,8 +82,7 @@ impl StatusJson {
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let Command::Status = command;
-    let request = admin.request(ClusterStatusRequest {});
-    let status = read(admin.client.cluster_status(request).await)?;
+    let status = read(admin.client.cluster_status(ClusterStatusRequest {}).await)?;
     output::print(admin.output, &StatusJson::new(&status), |json| text(json, &status))
 }
 
@@ -106,15 +105,9 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
             format!("tiers      {all} with a replica in the other tier ({blocked} blocked)"),
         );
     }
-    if !json.leader_region_notes.is_empty() {
-        parts.push(format!("\nLEADER REGION\n{}", json.leader_region_notes.join("\n")));
-    }
-    if !status.backup_warnings.is_empty() {
-        parts.push(format!("\nBACKUPS\n{}", status.backup_warnings.join("\n")));
-    }
-    if !status.replication_warnings.is_empty() {
-        parts.push(format!("\nREPLICATION\n{}", status.replication_warnings.join("\n")));
-    }
+    parts.extend(section("LEADER REGION", &json.leader_region_notes));
+    parts.extend(section("BACKUPS", &status.backup_warnings));
+    parts.extend(section("REPLICATION", &status.replication_warnings));
     if !json.operators.is_empty() {
         let rows = json.operators.iter().map(|operator| {
             vec![
@@ -125,19 +118,11 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
         });
         parts.push(format!("\n{}", output::table(&["RANGE", "OPERATOR", "REASON"], rows)));
     }
-    if !json.slow_disks.is_empty() {
-        parts.push(format!("\nSLOW DISKS\n{}", json.slow_disks.join("\n")));
-    }
-    if !json.damage.is_empty() {
-        parts.push(format!("\nDAMAGE\n{}", json.damage.join("\n")));
-    }
-    if !json.power_failures.is_empty() {
-        parts.push(format!("\nPOWER FAILURES\n{}", json.power_failures.join("\n")));
-    }
-    if !json.pending.is_empty() {
-        parts.push("\nBLOCKED CHANGES".to_owned());
-        parts.extend(json.pending.iter().map(|work| work.reason.clone()));
-    }
+    parts.extend(section("SLOW DISKS", &json.slow_disks));
+    parts.extend(section("DAMAGE", &json.damage));
+    parts.extend(section("POWER FAILURES", &json.power_failures));
+    let reasons: Vec<_> = json.pending.iter().map(|work| work.reason.clone()).collect();
+    parts.extend(section("BLOCKED CHANGES", &reasons));
     parts.join("\n")
 }
 
@@ -168,6 +153,8 @@ mod tests {
             }],
             pending: vec![PendingWork { reason: "too few nodes".into() }],
             damage: vec!["d".into()],
+            damage_states: Vec::new(),
+            waits_after_power_failure: None,
             power_failures: vec!["p".into()],
             misplaced_ranges: 2,
             misplaced_ranges_blocked: 1,

@@ -69,13 +69,10 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         Command::Watch { prefix } => {
             return super::meta::watch(format!("{KEYS}{}", name_of(&prefix)), 0, admin).await;
         }
-        Command::Get { name } => {
-            let request = admin.request(GetConfigRequest { name });
-            read(admin.client.get_config(request).await)?
-        }
+        Command::Get { name } => read(admin.client.get_config(GetConfigRequest { name }).await)?,
         Command::Set { name, value, if_version } => {
             let expected_version = if_version.unwrap_or_default();
-            let request = admin.request(SetConfigRequest { name, value, expected_version });
+            let request = SetConfigRequest { name, value, expected_version };
             written(admin.client.set_config(request).await)?
         }
     };
@@ -86,8 +83,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 }
 
 async fn list(prefix: &str, mut admin: Admin) -> Result<(), Failure> {
-    let request = admin.request(ListConfigRequest {});
-    let response = read(admin.client.list_config(request).await)?;
+    let response = read(admin.client.list_config(ListConfigRequest {}).await)?;
     let wanted = response.settings.iter().filter(|setting| setting.name.starts_with(prefix));
     let settings: Vec<_> = wanted.map(SettingJson::new).collect();
     let row = |setting: &SettingJson| {

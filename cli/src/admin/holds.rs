@@ -4,7 +4,7 @@ use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::moment::{Moment, version_of};
 use crate::support::options::timeout;
-use crate::support::output;
+use crate::support::output::{self, milliseconds};
 use rangedb_proto::v1::{HoldVersionRequest, ListHoldsRequest, ReleaseVersionRequest, VersionHold};
 use serde::Serialize;
 use std::time::Duration;
@@ -68,40 +68,33 @@ impl HoldJson {
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let request = match command {
         Command::List => {
-            let request = admin.request(ListHoldsRequest {});
-            let holds = read(admin.client.list_holds(request).await)?.holds;
-            return print(&admin, &holds);
+            let holds = read(admin.client.list_holds(ListHoldsRequest {}).await)?.holds;
+            let holds: Vec<_> = holds.iter().map(HoldJson::new).collect();
+            return output::print(admin.output, &holds, |holds| table(holds));
         }
         Command::Release { hold } => {
-            let request = admin.request(ReleaseVersionRequest { hold_id: hold });
-            written(admin.client.release_version(request).await)?;
+            written(admin.client.release_version(ReleaseVersionRequest { hold_id: hold }).await)?;
             return Ok(());
         }
         Command::Create { at, ttl, purpose } => {
             let version = version_of(at, &admin.database).await?.unwrap_or_default();
-            hold(0, version.0, ttl, purpose)
+            HoldVersionRequest {
+                hold_id: 0,
+                version: version.0,
+                ttl_ms: milliseconds(ttl),
+                purpose,
+            }
         }
-        Command::Renew { hold: id, ttl } => hold(id, 0, ttl, String::new()),
+        Command::Renew { hold: hold_id, ttl } => {
+            HoldVersionRequest { hold_id, ttl_ms: milliseconds(ttl), ..Default::default() }
+        }
     };
-    let request = admin.request(request);
-    let held = written(admin.client.hold_version(request).await)?;
-    output::print(admin.output, &HoldJson::new(&held), |hold| {
-        output::table(&HEAD, std::iter::once(hold.row()))
-    })
+    let held = HoldJson::new(&written(admin.client.hold_version(request).await)?);
+    output::print(admin.output, &held, |hold| table(std::slice::from_ref(hold)))
 }
 
-const HEAD: [&str; 4] = ["HOLD", "VERSION", "EXPIRES", "PURPOSE"];
-
-fn hold(hold_id: u64, version: u64, ttl: Duration, purpose: String) -> HoldVersionRequest {
-    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    HoldVersionRequest { hold_id, version, ttl_ms, purpose }
-}
-
-fn print(admin: &Admin, holds: &[VersionHold]) -> Result<(), Failure> {
-    let holds: Vec<_> = holds.iter().map(HoldJson::new).collect();
-    output::print(admin.output, &holds, |holds| {
-        output::table(&HEAD, holds.iter().map(HoldJson::row))
-    })
+fn table(holds: &[HoldJson]) -> String {
+    output::table(&["HOLD", "VERSION", "EXPIRES", "PURPOSE"], holds.iter().map(HoldJson::row))
 }
 
 #[cfg(test)]

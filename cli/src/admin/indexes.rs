@@ -1,11 +1,10 @@
 //! `admin indexes`: creating, listing and dropping secondary indexes, and waiting for their builds.
 
-use super::shared::wait;
+use super::shared::wait::{self, Wait};
 use super::{Admin, read, written};
 use crate::support::confirm::Confirmation;
-use crate::support::exit::{Exit, Failure};
-use crate::support::output::{escape, text_or_base64};
-use crate::support::progress::Progress;
+use crate::support::exit::Failure;
+use crate::support::output::BytesJson;
 use crate::support::{confirm, output};
 use indicatif::HumanCount;
 use rangedb_proto::v1::{CreateIndexRequest, DropIndexRequest, IndexStatus, ListIndexesRequest};
@@ -13,7 +12,6 @@ use serde::Serialize;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// Default maximum wait for the next replica to end its build.
 const BUILD_LIMIT: Duration = Duration::from_secs(3_600);
@@ -51,10 +49,8 @@ pub enum Command {
 #[derive(Debug, Serialize)]
 struct IndexJson {
     name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
+    #[serde(flatten)]
+    prefix: BytesJson,
     fields: Vec<String>,
     /// `building` or `ready`.
     state: &'static str,
@@ -69,18 +65,25 @@ struct IndexJson {
 impl IndexJson {
     fn new(status: &IndexStatus) -> Self {
         let index = status.index.clone().unwrap_or_default();
-        let (prefix, prefix_base64) = text_or_base64(&index.prefix);
         Self {
             name: index.name,
-            prefix,
-            prefix_base64,
+            prefix: BytesJson("prefix", index.prefix),
             fields: index.fields,
-            state: state(status),
+            state: if status.ready { "ready" } else { "building" },
             replicas: status.replicas,
             ready_replicas: status.ready_replicas,
             down_replicas: status.down_replicas,
             entries: status.entries,
             problems: status.problems.clone(),
+        }
+    }
+
+    /// How many replicas are ready.
+    fn readiness(&self) -> String {
+        let ready = format!("{}/{}", self.ready_replicas, self.replicas);
+        match self.down_replicas {
+            0 => ready,
+            down => format!("{ready} ({down} down)"),
         }
     }
 }
@@ -90,28 +93,26 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         Command::Create { unique: true, .. } => Err(Failure::usage(NOT_UNIQUE)),
         Command::Create { name, prefix, fields, wait, unique: false } => {
             let prefix = prefix.into_vec().into();
-            let request = admin.request(CreateIndexRequest { name: name.clone(), prefix, fields });
+            let request = CreateIndexRequest { name: name.clone(), prefix, fields };
             let mut status = written(admin.client.create_index(request).await)?;
             if wait && !status.ready {
                 status = wait_until_ready(&mut admin, &name).await?;
             }
-            output::print(admin.output, &IndexJson::new(&status), |_| {
-                table(std::slice::from_ref(&status))
+            output::print(admin.output, &IndexJson::new(&status), |it| {
+                table(std::slice::from_ref(it))
             })
         }
         Command::List => {
-            let request = admin.request(ListIndexesRequest {});
-            let indexes = read(admin.client.list_indexes(request).await)?.indexes;
+            let indexes = read(admin.client.list_indexes(ListIndexesRequest {}).await)?.indexes;
             let json: Vec<_> = indexes.iter().map(IndexJson::new).collect();
-            output::print(admin.output, &json, |_| table(&indexes))
+            output::print(admin.output, &json, |all| table(all))
         }
         Command::Drop { name, confirmation } => {
             if confirmation.is_needed() && find(&mut admin, &name).await?.is_some() {
                 let question = format!("Drop the index `{name}`? Queries that use it will scan.");
                 confirm::ask(&admin.options, &question).await?;
             }
-            let request = admin.request(DropIndexRequest { name });
-            written(admin.client.drop_index(request).await).map(drop)
+            written(admin.client.drop_index(DropIndexRequest { name }).await).map(drop)
         }
     }
 }
@@ -123,64 +124,36 @@ async fn find(admin: &mut Admin, name: &str) -> Result<Option<IndexStatus>, Fail
 }
 
 async fn wait_until_ready(admin: &mut Admin, name: &str) -> Result<IndexStatus, Failure> {
-    let mut limit = admin.wait_limit(BUILD_LIMIT);
-    let mut progress = Progress::spinner(&format!("building the index {name}"));
-    let expiry = loop {
-        if let Some(expiry) = limit.expiry() {
-            break expiry;
+    let mut wait = Wait::new(admin, BUILD_LIMIT, &format!("building the index {name}"));
+    let poll = async |wait: &mut Wait| match find(admin, name).await? {
+        Some(status) if status.ready => Ok(Some(status)),
+        Some(status) => {
+            let built =
+                format!("{name}: {} replicas are ready", IndexJson::new(&status).readiness());
+            wait.report(&built, [vec![built.clone()], status.problems].concat().join("; "));
+            Ok(None)
         }
-        sleep(wait::PAUSE).await;
-        match find(admin, name).await {
-            Ok(Some(status)) if status.ready => return Ok(status),
-            Ok(Some(status)) => {
-                let built = format!("{name}: {} replicas are ready", replicas(&status));
-                limit.observe(&built);
-                progress.report([vec![built], status.problems].concat().join("; "));
-            }
-            Ok(None) => return Err(Failure::not_met(format!("the index `{name}` was dropped"))),
-            // Placement may be electing a leader.
-            Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
-            Err(failure) => return Err(failure),
-        }
+        None => Err(Failure::not_met(format!("the index `{name}` was dropped"))),
     };
-    Err(Failure::new(
-        Exit::Unavailable,
-        format!(
-            "the index `{name}` is still being built {expiry}; wait longer with --timeout, or check it with `admin indexes list`"
-        ),
-    ))
+    let unfinished = format!("the index `{name}` is still being built");
+    wait.until(&unfinished, "admin indexes list", poll).await
 }
 
-const fn state(status: &IndexStatus) -> &'static str {
-    if status.ready { "ready" } else { "building" }
-}
-
-/// How many replicas are ready.
-fn replicas(status: &IndexStatus) -> String {
-    let ready = format!("{}/{}", status.ready_replicas, status.replicas);
-    match status.down_replicas {
-        0 => ready,
-        down => format!("{ready} ({down} down)"),
-    }
-}
-
-fn table(indexes: &[IndexStatus]) -> String {
-    let row = |status: &IndexStatus| {
-        let index = status.index.clone().unwrap_or_default();
+fn table(indexes: &[IndexJson]) -> String {
+    let row = |index: &IndexJson| {
         vec![
-            index.name,
-            escape(&index.prefix),
+            index.name.clone(),
+            index.prefix.to_string(),
             index.fields.join(", "),
-            state(status).to_owned(),
-            replicas(status),
-            HumanCount(status.entries).to_string(),
+            index.state.to_owned(),
+            index.readiness(),
+            HumanCount(index.entries).to_string(),
         ]
     };
     let head = ["NAME", "PREFIX", "FIELDS", "STATE", "REPLICAS", "ENTRIES"];
     let mut lines = vec![output::table(&head, indexes.iter().map(row))];
-    for status in indexes {
-        let name = status.index.as_ref().map_or("", |index| index.name.as_str());
-        lines.extend(status.problems.iter().map(|problem| format!("{name}: {problem}")));
+    for IndexJson { name, problems, .. } in indexes {
+        lines.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
     }
     lines.join("\n")
 }
@@ -194,7 +167,7 @@ mod tests {
     fn a_table_shows_the_progress_and_why_a_build_waits() {
         let fields = vec!["customer.id".to_owned(), "total".to_owned()];
         let index = Index { name: "i".to_owned(), prefix: "orders/".into(), fields, id: 7 };
-        let table = table(&[IndexStatus {
+        let table = table(&[IndexJson::new(&IndexStatus {
             index: Some(index),
             ready: false,
             replicas: 6,
@@ -202,7 +175,7 @@ mod tests {
             down_replicas: 2,
             entries: 1_500,
             problems: vec!["node 2: its disk is full".to_owned()],
-        }]);
+        })]);
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(
             table.lines().skip(1).map(words).collect::<Vec<_>>(),

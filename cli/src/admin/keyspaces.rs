@@ -4,7 +4,7 @@ use super::{Admin, read, written};
 use crate::support::confirm::Confirmation;
 use crate::support::exit::Failure;
 use crate::support::options::ttl;
-use crate::support::output::{escape, milliseconds, text_or_base64};
+use crate::support::output::{BytesJson, milliseconds};
 use crate::support::{confirm, output};
 use rangedb_client::RangeQuery;
 use rangedb_proto::v1::{
@@ -82,10 +82,8 @@ impl From<Evict> for Eviction {
 
 #[derive(Debug, Serialize)]
 struct KeyspaceJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
+    #[serde(flatten)]
+    prefix: BytesJson,
     /// 0 without a limit.
     bytes_max: u64,
     /// Only key spaces with a limit are measured.
@@ -102,11 +100,9 @@ struct KeyspaceJson {
 impl KeyspaceJson {
     fn new(status: &KeyspaceStatus) -> Self {
         let keyspace = status.keyspace.clone().unwrap_or_default();
-        let (prefix, prefix_base64) = text_or_base64(&keyspace.prefix);
         let measured = |bytes| (keyspace.bytes_max > 0).then_some(bytes);
         Self {
-            prefix,
-            prefix_base64,
+            prefix: BytesJson("prefix", keyspace.prefix.clone()),
             bytes_max: keyspace.bytes_max,
             live_bytes: measured(status.live_bytes),
             disk_bytes: measured(status.disk_bytes),
@@ -122,28 +118,24 @@ impl KeyspaceJson {
 }
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
-    let keyspaces = match command {
-        Command::List => list(&mut admin).await?,
+    match command {
+        Command::List => {
+            let json: Vec<_> = list(&mut admin).await?.iter().map(KeyspaceJson::new).collect();
+            output::print(admin.output, &json, |all| table(all))
+        }
         Command::Remove { prefix } => {
-            let prefix = prefix.into_vec().into();
-            let request = admin.request(RemoveKeyspaceRequest { prefix });
-            written(admin.client.remove_keyspace(request).await)?;
-            return Ok(());
+            let request = RemoveKeyspaceRequest { prefix: prefix.into_vec().into() };
+            written(admin.client.remove_keyspace(request).await).map(drop)
         }
         Command::Set(arguments) => {
-            let stored = set(arguments, &mut admin).await?;
-            return output::print(admin.output, &KeyspaceJson::new(&stored), |_| {
-                table(std::slice::from_ref(&stored))
-            });
+            let stored = KeyspaceJson::new(&set(arguments, &mut admin).await?);
+            output::print(admin.output, &stored, |it| table(std::slice::from_ref(it)))
         }
-    };
-    let json: Vec<_> = keyspaces.iter().map(KeyspaceJson::new).collect();
-    output::print(admin.output, &json, |_| table(&keyspaces))
+    }
 }
 
 async fn list(admin: &mut Admin) -> Result<Vec<KeyspaceStatus>, Failure> {
-    let request = admin.request(ListKeyspacesRequest {});
-    Ok(read(admin.client.list_keyspaces(request).await)?.keyspaces)
+    Ok(read(admin.client.list_keyspaces(ListKeyspacesRequest {}).await)?.keyspaces)
 }
 
 async fn set(arguments: SetArguments, admin: &mut Admin) -> Result<KeyspaceStatus, Failure> {
@@ -161,12 +153,12 @@ async fn set(arguments: SetArguments, admin: &mut Admin) -> Result<KeyspaceStatu
         if confirmation.is_needed() && evicts_more(&old, &new) {
             confirm_eviction(&new, admin).await?;
         }
-        let request = admin.request(SetKeyspaceRequest { keyspace: Some(new), replace: true });
+        let request = SetKeyspaceRequest { keyspace: Some(new), replace: true };
         stored = written(admin.client.set_keyspace(request).await)?;
     }
     let Some(tier) = tier else { return Ok(stored) };
     let tier = if tier == "auto" { String::new() } else { tier };
-    let request = admin.request(SetKeyspaceTierRequest { prefix, tier });
+    let request = SetKeyspaceTierRequest { prefix, tier };
     let note = if stored.keyspace.is_some() { "; the other rules were set" } else { "" };
     written(admin.client.set_keyspace_tier(request).await)
         .map_err(|failure| Failure::new(failure.exit, failure.message + note))
@@ -193,23 +185,21 @@ async fn confirm_eviction(new: &Keyspace, admin: &Admin) -> Result<(), Failure> 
     .await
 }
 
-fn table(keyspaces: &[KeyspaceStatus]) -> String {
+fn table(keyspaces: &[KeyspaceJson]) -> String {
     let size = |bytes: Option<u64>| match bytes {
         Some(bytes) => indicatif::BinaryBytes(bytes).to_string(),
         None => "-".to_owned(),
     };
-    let row = |status: &KeyspaceStatus| {
-        let prefix = status.keyspace.as_ref().map(|keyspace| escape(&keyspace.prefix));
-        let shown = KeyspaceJson::new(status);
+    let row = |shown: &KeyspaceJson| {
         let ttl = Duration::from_millis(shown.ttl_default_ms);
         vec![
-            prefix.unwrap_or_default(),
+            shown.prefix.to_string(),
             size(Some(shown.bytes_max).filter(|bytes| *bytes > 0)),
             size(shown.live_bytes),
             size(shown.disk_bytes),
             shown.eviction.to_owned(),
             if ttl.is_zero() { "-".to_owned() } else { Period(ttl).to_string() },
-            if shown.tier.is_empty() { "auto".to_owned() } else { shown.tier },
+            if shown.tier.is_empty() { "auto".to_owned() } else { shown.tier.clone() },
         ]
     };
     let head = ["PREFIX", "LIMIT", "LIVE", "DISK", "EVICTION", "DEFAULT TTL", "TIER"];
@@ -243,8 +233,8 @@ mod tests {
     #[test]
     fn a_table_shows_how_full_key_spaces_with_a_limit_are() {
         let table = table(&[
-            status(b"cache/", 1 << 30, Eviction::Ttl),
-            status(b"sessions/", 0, Eviction::None),
+            KeyspaceJson::new(&status(b"cache/", 1 << 30, Eviction::Ttl)),
+            KeyspaceJson::new(&status(b"sessions/", 0, Eviction::None)),
         ]);
         let lines: Vec<Vec<_>> =
             table.lines().map(|line| line.split_whitespace().collect()).collect();

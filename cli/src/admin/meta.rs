@@ -2,7 +2,7 @@
 
 use super::{Admin, read};
 use crate::support::exit::{Effect, Failure};
-use crate::support::output::{self, Output, OutputFormat, escape, text_or_base64};
+use crate::support::output::{self, BytesJson, Output, OutputFormat, escape};
 use rangedb_proto::v1::{GetMetaRequest, ListMetaRequest, MetaEntry, MetaEvent, WatchMetaRequest};
 use serde::Serialize;
 
@@ -28,17 +28,15 @@ pub enum Command {
 #[derive(Debug, Serialize)]
 struct MetaJson {
     key: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    #[serde(flatten)]
+    value: Option<BytesJson>,
     revision: u64,
 }
 
 impl MetaJson {
     fn new(entry: &MetaEntry) -> Self {
-        let (value, value_base64) = text_or_base64(&entry.value);
-        Self { key: entry.key.clone(), value, value_base64, revision: entry.revision }
+        let value = Some(BytesJson("value", entry.value.clone()));
+        Self { key: entry.key.clone(), value, revision: entry.revision }
     }
 }
 
@@ -52,9 +50,7 @@ struct EventJson {
 impl EventJson {
     fn new(event: &MetaEvent) -> Self {
         let mut entry = MetaJson::new(&event.entry.clone().unwrap_or_default());
-        if event.deleted {
-            (entry.value, entry.value_base64) = (None, None);
-        }
+        entry.value.take_if(|_| event.deleted);
         Self { event: if event.deleted { "delete" } else { "put" }, entry }
     }
 }
@@ -63,8 +59,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     match command {
         Command::List { prefix } => list(prefix, admin).await,
         Command::Get { key } => {
-            let request = admin.request(GetMetaRequest { key });
-            let entry = read(admin.client.get_meta(request).await)?;
+            let entry = read(admin.client.get_meta(GetMetaRequest { key }).await)?;
             output::print(admin.output, &MetaJson::new(&entry), |_| escape(&entry.value))
         }
         Command::Watch { prefix, from_revision } => watch(prefix, from_revision, admin).await,
@@ -75,7 +70,7 @@ async fn list(prefix: String, mut admin: Admin) -> Result<(), Failure> {
     let mut entries = Vec::new();
     let mut after = String::new();
     loop {
-        let request = admin.request(ListMetaRequest { prefix: prefix.clone(), after, limit: 0 });
+        let request = ListMetaRequest { prefix: prefix.clone(), after, limit: 0 };
         let page = read(admin.client.list_meta(request).await)?;
         if !page.note.is_empty() {
             eprintln!("rangedb-cli: {}", page.note);
@@ -97,34 +92,27 @@ async fn list(prefix: String, mut admin: Admin) -> Result<(), Failure> {
 }
 
 /// Prints the changes of all keys with a prefix until interrupted.
-pub async fn watch(prefix: String, from_revision: u64, mut admin: Admin) -> Result<(), Failure> {
+pub async fn watch(prefix: String, from_revision: u64, admin: Admin) -> Result<(), Failure> {
     // Without a deadline, because the watch ends only when it is interrupted.
     let request = WatchMetaRequest { prefix, from_revision };
-    let mut events = read(admin.client.watch_meta(request).await)?;
+    let mut events = read(admin.database.admin().watch_meta(request).await)?;
     let failed = |status| Failure::of_status(&status, Effect::Read);
     let mut output = Output::default();
     while let Some(event) = events.message().await.map_err(failed)? {
         let json = EventJson::new(&event);
         match admin.output {
             OutputFormat::Json => output.json(&json)?,
-            OutputFormat::Table => output.line(text(&json, &event).as_bytes())?,
+            OutputFormat::Table => output.line(text(&json).as_bytes())?,
         }
         output.flush()?;
     }
     Err(Failure::new(crate::support::exit::Exit::Unavailable, "the gateway ended the watch"))
 }
 
-fn text(json: &EventJson, event: &MetaEvent) -> String {
-    let value = event.entry.as_ref().filter(|_| !event.deleted).map(|entry| escape(&entry.value));
-    let value = value.unwrap_or_default();
-    format!(
-        "{}\t{}\t{}\t{value}",
-        json.entry.revision,
-        json.event,
-        rangedb_types::text::printable(&json.entry.key)
-    )
-    .trim_end()
-    .to_owned()
+fn text(EventJson { event, entry }: &EventJson) -> String {
+    let key = rangedb_types::text::printable(&entry.key);
+    let value = entry.value.as_ref().map(ToString::to_string).unwrap_or_default();
+    format!("{}\t{event}\t{key}\t{value}", entry.revision).trim_end().to_owned()
 }
 
 #[cfg(test)]
@@ -145,6 +133,6 @@ mod tests {
             serde_json::to_string(&EventJson::new(&delete)).unwrap(),
             r#"{"event":"delete","key":"_/a","revision":9}"#
         );
-        assert_eq!(text(&EventJson::new(&put), &put), "9\tput\t_/a\tv");
+        assert_eq!(text(&EventJson::new(&put)), "9\tput\t_/a\tv");
     }
 }

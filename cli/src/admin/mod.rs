@@ -27,24 +27,18 @@ mod upgrade;
 
 pub use diagnosis::{Collector, Scope, require_gateway};
 
-use crate::support::connect::{self, read, written};
+use crate::support::connect::{self, TimedChannel, read, written};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::OutputFormat;
-use rangedb_client::{Client, FailoverChannel};
+use rangedb_client::Client;
 use rangedb_proto::v1::admin_client::AdminClient;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Request;
 
-#[derive(Debug, clap::Args)]
-pub struct AdminArguments {
-    #[command(subcommand)]
-    subject: Subject,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Subject {
+pub enum Subject {
     /// Overview of the cluster
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -105,35 +99,30 @@ enum Subject {
 }
 
 /// Runs an administration command.
-pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Failure> {
-    if let Subject::Recover(recover::Command::Server(arguments)) = &arguments.subject {
-        return recover::server::run(arguments, options).await;
-    }
-    if let Subject::Recover(recover::Command::AcceptOutdated(arguments)) = &arguments.subject {
-        return recover::outdated::run(arguments, options).await;
-    }
-    let surveys = matches!(
-        arguments.subject,
+pub async fn run(subject: Subject, options: &Options) -> Result<(), Failure> {
+    let chooses_gateways = matches!(
+        subject,
         Subject::Doctor
             | Subject::Debug(_)
             | Subject::Keys(_)
+            | Subject::Recover(_)
             | Subject::Upgrade(upgrade::Command::Check(_))
     );
-    // A survey asks all gateways anyway.
-    let options =
-        &if surveys { options.clone() } else { connect::prefer_connected_gateway(options).await };
+    // A survey asks all gateways anyway, and a recovery may need none.
+    let options = &if chooses_gateways {
+        options.clone()
+    } else {
+        connect::prefer_connected_gateway(options).await
+    };
     // Some commands connect by themselves, because they must work while gateways are down or frozen.
     let admin = || Admin::new(options);
-    match arguments.subject {
+    match subject {
         Subject::Doctor => diagnosis::doctor::run(options).await,
         Subject::Servers(command) => servers::run(command, options).await,
         Subject::Keys(keys::Command::Status) => keys::status(options).await,
         Subject::Debug(command) => diagnosis::bundle::run(&command, options).await,
         Subject::Upgrade(upgrade::Command::Check(check)) => upgrade::check(&check, options).await,
-        Subject::Recover(command) => match command.run_without_gateway(options.output) {
-            Some(result) => result,
-            None => recover::run(command, admin()?).await,
-        },
+        Subject::Recover(command) => recover::run(command, options).await,
         Subject::Cluster(command) => cluster::run(command, admin()?).await,
         Subject::Nodes(command) => nodes::run(command, admin()?).await,
         Subject::Ranges(command) => ranges::run(command, admin()?).await,
@@ -154,12 +143,11 @@ pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Fai
 
 /// An open connection and the options for its calls.
 struct Admin {
-    client: AdminClient<FailoverChannel>,
+    client: AdminClient<TimedChannel>,
     /// The same connection, for keys.
     database: Client,
     /// `--timeout` also limits `--wait`.
     options: Options,
-    timeout: Duration,
     output: OutputFormat,
 }
 
@@ -167,22 +155,16 @@ impl Admin {
     fn new(options: &Options) -> Result<Self, Failure> {
         let database = connect::lazy(options)?;
         Ok(Self {
-            client: AdminClient::new(database.channel())
-                .max_decoding_message_size(connect::RESPONSE_BYTES_MAX),
+            client: connect::admin(&database),
             database,
             options: options.clone(),
-            timeout: options.timeout(),
             output: options.output,
         })
     }
 
-    fn request<T>(&self, message: T) -> Request<T> {
-        connect::request(message, self.timeout)
-    }
-
-    /// The limit of a wait that starts now, for work that grows with the data.
-    fn wait_limit(&self, stall_max: Duration) -> shared::wait_limit::WaitLimit {
-        shared::wait_limit::WaitLimit::new(self.options.timeout, stall_max)
+    /// For a call that takes longer than most.
+    fn slow_request<T>(&self, message: T, timeout_min: Duration) -> Request<T> {
+        connect::request(message, self.options.timeout().max(timeout_min))
     }
 
     /// The deadline for waiting that starts now.

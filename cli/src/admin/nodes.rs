@@ -6,7 +6,7 @@ use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::output;
 use rangedb_proto::v1::{
-    DrainNodeRequest, ListNodesRequest, NodePlan, NodeStatus, RemoveNodeRequest, UndrainNodeRequest,
+    DrainNodeRequest, ListNodesRequest, NodeStatus, RemoveNodeRequest, UndrainNodeRequest,
 };
 use serde::Serialize;
 
@@ -15,26 +15,19 @@ pub enum Command {
     /// List all storage nodes with their state and load
     List,
     /// Move all replicas off a node, so that it can be removed
-    Drain {
-        #[arg(value_name = "ID")]
-        node_id: u64,
-        #[command(flatten)]
-        execution: ExecutionArgs,
-    },
+    Drain(Arguments),
     /// Cancel a drain
-    Undrain {
-        #[arg(value_name = "ID")]
-        node_id: u64,
-        #[command(flatten)]
-        execution: ExecutionArgs,
-    },
+    Undrain(Arguments),
     /// Remove a node that is drained, or down and without replicas; for a server see `admin servers remove`
-    Remove {
-        #[arg(value_name = "ID")]
-        node_id: u64,
-        #[command(flatten)]
-        execution: ExecutionArgs,
-    },
+    Remove(Arguments),
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    #[arg(value_name = "ID")]
+    node_id: u64,
+    #[command(flatten)]
+    execution: ExecutionArgs,
 }
 
 #[derive(Debug, Serialize)]
@@ -92,45 +85,33 @@ impl NodeJson {
 }
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
-    match command {
-        Command::List => list(admin).await,
-        Command::Drain { node_id, execution } => drain(node_id, execution, admin).await,
-        Command::Undrain { node_id, execution } => {
-            let request = admin.request(UndrainNodeRequest { node_id, dry_run: execution.dry_run });
-            let plan = written(admin.client.undrain_node(request).await)?;
-            print_plan(&plan, execution, &admin)
+    let (plan, state) = match command {
+        Command::List => {
+            let listed = read(admin.client.list_nodes(ListNodesRequest {}).await)?;
+            let nodes: Vec<_> = listed.nodes.iter().map(NodeJson::new).collect();
+            return output::print(admin.output, &nodes, |nodes| text(nodes));
         }
-        Command::Remove { node_id, execution } => {
-            let request = admin.request(RemoveNodeRequest { node_id, dry_run: execution.dry_run });
-            let plan = written(admin.client.remove_node(request).await)?;
-            print_plan(&plan, execution, &admin)
+        Command::Drain(Arguments { node_id, execution }) => {
+            let request = DrainNodeRequest { node_id, dry_run: execution.dry_run };
+            let mut plan = written(admin.client.drain_node(request).await)?;
+            if execution.wait {
+                wait::for_drain(&mut admin, node_id).await?;
+                plan.replicas_left = 0;
+            }
+            // An earlier drain of the same node may still be running.
+            let is_done = plan.steps.is_empty() && plan.replicas_left == 0;
+            (plan, execution.state(is_done))
         }
-    }
-}
-
-async fn list(mut admin: Admin) -> Result<(), Failure> {
-    let request = admin.request(ListNodesRequest {});
-    let response = read(admin.client.list_nodes(request).await)?;
-    let nodes: Vec<_> = response.nodes.iter().map(NodeJson::new).collect();
-    output::print(admin.output, &nodes, |nodes| text(nodes))
-}
-
-async fn drain(node_id: u64, execution: ExecutionArgs, mut admin: Admin) -> Result<(), Failure> {
-    let request = admin.request(DrainNodeRequest { node_id, dry_run: execution.dry_run });
-    let plan = written(admin.client.drain_node(request).await)?;
-    let mut left = plan.replicas_left;
-    if execution.wait {
-        wait::for_drain(&mut admin, node_id).await?;
-        left = 0;
-    }
-    // An earlier drain of the same node may still be running.
-    let done = plan.steps.is_empty() && left == 0;
-    print_node(admin.output, &plan, execution.state(done), left)
-}
-
-/// Prints the plan of a command that completes immediately.
-fn print_plan(plan: &NodePlan, execution: ExecutionArgs, admin: &Admin) -> Result<(), Failure> {
-    print_node(admin.output, plan, execution.state(true), plan.replicas_left)
+        Command::Undrain(Arguments { node_id, execution }) => {
+            let request = UndrainNodeRequest { node_id, dry_run: execution.dry_run };
+            (written(admin.client.undrain_node(request).await)?, execution.state(true))
+        }
+        Command::Remove(Arguments { node_id, execution }) => {
+            let request = RemoveNodeRequest { node_id, dry_run: execution.dry_run };
+            (written(admin.client.remove_node(request).await)?, execution.state(true))
+        }
+    };
+    print_node(admin.output, plan, state)
 }
 
 pub fn text(nodes: &[NodeJson]) -> String {

@@ -81,14 +81,11 @@ impl MemberJson {
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let response = match command {
-        Command::List => {
-            let request = admin.request(ListPlacementRequest {});
-            read(admin.client.list_placement(request).await)?
-        }
+        Command::List => read(admin.client.list_placement(ListPlacementRequest {}).await)?,
         Command::Add { id, address } => add(id, &address, &mut admin).await?,
         Command::Grow { members, execution } => return grow(members, execution, admin).await,
         Command::Remove { id } => {
-            let request = admin.request(RemovePlacementRequest { id });
+            let request = RemovePlacementRequest { id };
             written(
                 progress::during("removing the member", admin.client.remove_placement(request))
                     .await,
@@ -103,7 +100,7 @@ async fn add(id: u64, address: &str, admin: &mut Admin) -> Result<ListPlacementR
     let deadline = admin.wait_until(START_LIMIT);
     let mut progress = progress::Progress::spinner("adding the member");
     loop {
-        let request = admin.request(AddPlacementRequest { id, address: address.to_owned() });
+        let request = AddPlacementRequest { id, address: address.to_owned() };
         match admin.client.add_placement(request).await {
             Err(status) if is_silent(&status) && Instant::now() < deadline => {
                 progress.report(format!("waiting for member {id} to start at {address}"));
@@ -120,7 +117,7 @@ fn is_silent(refusal: &Status) -> bool {
 }
 
 async fn grow(members: u32, execution: ExecutionArgs, mut admin: Admin) -> Result<(), Failure> {
-    let request = admin.request(GrowPlacementRequest { members, dry_run: execution.dry_run });
+    let request = GrowPlacementRequest { members, dry_run: execution.dry_run };
     let plan = written(admin.client.grow_placement(request).await)?;
     if execution.wait {
         let waiting_for =

@@ -141,18 +141,13 @@ impl UpgradeJson {
             format!("feature level {active_level}: {state}"),
             format!("\n{}", output::table(&head, self.processes.iter().map(ProcessJson::row))),
         ];
-        if !self.blockers.is_empty() {
-            lines.push("\nBLOCKERS".to_owned());
-            lines.extend(self.blockers.iter().cloned());
-        }
+        lines.extend(output::section("BLOCKERS", &self.blockers));
         let halted = self.processes.iter().flat_map(|process| &process.halted);
         let others: Vec<_> = halted
             .filter(|why| !self.blockers.iter().any(|blocker| blocker.contains(*why)))
+            .cloned()
             .collect();
-        if !others.is_empty() {
-            lines.push("\nHALTED REPLICAS".to_owned());
-            lines.extend(others.into_iter().cloned());
-        }
+        lines.extend(output::section("HALTED REPLICAS", &others));
         lines.join("\n")
     }
 }
@@ -218,16 +213,14 @@ fn step_text(step: &RollingStep) -> String {
 }
 
 async fn get_status(admin: &mut Admin) -> Result<UpgradeStatus, Failure> {
-    let request = admin.request(GetUpgradeRequest {});
-    read(admin.client.get_upgrade(request).await)
+    read(admin.client.get_upgrade(GetUpgradeRequest {}).await)
 }
 
 /// Sets the target level and waits until it is active, which requires that all processes have persisted it.
 async fn finalise(admin: &mut Admin) -> Result<UpgradeStatus, Failure> {
     let deadline = admin.wait_until(FINALISE_LIMIT);
     let progress = Progress::spinner("finalising the upgrade");
-    let request = admin.request(FinaliseUpgradeRequest {});
-    let mut status = written(admin.client.finalise_upgrade(request).await)?;
+    let mut status = written(admin.client.finalise_upgrade(FinaliseUpgradeRequest {}).await)?;
     while status.active_level < status.target_level {
         if Instant::now() >= deadline {
             return Err(Failure::new(

@@ -4,25 +4,17 @@
 //! other failure ends the benchmark.
 
 use super::keys::{Distribution, Keys, Values};
-use super::measured::{Measured, Recorder};
+use super::load::each_key;
 use super::report::Results;
-use super::target::{Answer, BenchTarget};
+use super::target::BenchTarget;
 use super::value_size;
-use super::workload::{Caller, Done, Mixture, Operation, Workload};
+use super::workload::{Mixture, Operation, Workload};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
-use crate::support::progress::Progress;
 use crate::support::{connect, output};
-use rand::rngs::SmallRng;
-use rangedb_host::boxed;
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub struct CountedArguments {
@@ -53,7 +45,7 @@ struct CountedJson<'a> {
 pub async fn run(arguments: CountedArguments, options: &Options) -> Result<(), Failure> {
     let CountedArguments { keys, prefix, value_size, clients } = arguments;
     let workload = Arc::new(Workload {
-        mixture: Mixture::only("put", Operation::Put),
+        mixture: Mixture::only(Operation::Put),
         targets: vec![BenchTarget::of_client(connect::client(options).await?)],
         keys: Keys::new(&prefix, keys, Distribution::Uniform),
         values: Values::new(value_size),
@@ -63,8 +55,11 @@ pub async fn run(arguments: CountedArguments, options: &Options) -> Result<(), F
         timeout: options.timeout(),
         conflicts: AtomicU64::new(0),
     });
-    let put = each_key(&workload, Operation::Put, clients as usize).await?;
-    let get = each_key(&workload, Operation::Get, clients as usize).await?;
+    let failed = |what, why| Failure::other(format!("a {what} has failed: {why}"));
+    let put = each_key(&workload, Operation::Put, clients as usize, "writing keys").await;
+    let put = put.map_err(|error| failed("put", error.message))?;
+    let get = each_key(&workload, Operation::Get, clients as usize, "reading keys").await;
+    let get = get.map_err(|error| failed("get", error.message))?;
     let json = CountedJson { keys, prefix: &prefix, value_bytes: value_size, clients, put, get };
     output::print(options.output, &json, |json| {
         let [first, last] = [0, keys - 1].map(|number| output::escape(&workload.keys.name(number)));
@@ -74,49 +69,4 @@ pub async fn run(arguments: CountedArguments, options: &Options) -> Result<(), F
             "{keys} keys from {first} to {last}, {value_size} B values, {clients} clients\n{table}"
         )
     })
-}
-
-async fn each_key(
-    workload: &Arc<Workload>,
-    operation: Operation,
-    clients: usize,
-) -> Result<Results, Failure> {
-    let progress = Progress::spinner(if operation == Operation::Put {
-        "writing keys"
-    } else {
-        "reading keys"
-    });
-    let (recorder, began) = (Arc::new(Recorder::default()), Instant::now());
-    let mut tasks: JoinSet<Answer<()>> = JoinSet::new();
-    for number in 0..clients {
-        let (workload, recorder) = (Arc::clone(workload), Arc::clone(&recorder));
-        tasks.spawn(boxed(async move {
-            let mut caller = Caller::new(number, rand::make_rng::<SmallRng>());
-            for key in (number as u64..workload.keys.existing()).step_by(clients) {
-                let sent = Instant::now();
-                match operation {
-                    Operation::Put => workload.put(key, &mut caller).await?,
-                    _ => workload.get(key, number).await?,
-                };
-                recorder.part(number).record(operation, Ok(Done::default()), sent.elapsed());
-            }
-            Ok(())
-        }));
-    }
-    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
-    loop {
-        tokio::select! {
-            ended = tasks.join_next() => match ended {
-                Some(Ok(Ok(()))) => {}
-                Some(Ok(Err(error))) => {
-                    return Err(Failure::other(format!("a {} has failed: {}", operation.name(), error.message)));
-                }
-                Some(Err(error)) => return Err(Failure::other(format!("a client task failed: {error}"))),
-                None => return Ok(Results::new(&recorder.take(), began.elapsed())),
-            },
-            _ = ticks.tick() => {
-                progress.set_count(recorder.sum(Measured::operations) as usize, workload.keys.existing() as usize);
-            }
-        }
-    }
 }

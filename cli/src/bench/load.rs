@@ -4,10 +4,12 @@
 //! count if they end within the measured time, or fail after it.
 
 use super::measured::{Measured, Recorder};
-use super::target::Answer;
-use super::workload::{Caller, Workload};
+use super::report::Results;
+use super::target::{Answer, OperationError};
+use super::workload::{Caller, Done, Operation, Workload};
 use super::{LoadArguments, open_loop};
 use crate::support::exit::{Exit, Failure};
+use crate::support::progress::Progress;
 use indicatif::ProgressBar;
 use rand::rngs::SmallRng;
 use rangedb_host::boxed;
@@ -44,7 +46,13 @@ pub(super) async fn run(
     let progress = ProgressBar::new_spinner();
     if workload.mixture.reads() && !arguments.no_fill {
         let message = format!("writing {} keys", arguments.keys);
-        crate::support::progress::during(&message, write_keys(&workload)).await?;
+        each_key(&workload, Operation::Put, PREPARING_CLIENTS, &message).await.map_err(
+            |error| {
+                let message =
+                    format!("could not write the keys for the benchmark: {}", error.message);
+                Failure::new(Exit::Unavailable, message)
+            },
+        )?;
     }
     let start = Instant::now() + arguments.warmup;
     let end = start + arguments.seconds;
@@ -128,25 +136,39 @@ async fn one_client(number: usize, load: Arc<Load>) {
     }
 }
 
-async fn write_keys(workload: &Arc<Workload>) -> Result<(), Failure> {
-    let mut writers = JoinSet::new();
-    for number in 0..PREPARING_CLIENTS {
-        writers.spawn(boxed(write_share(number, Arc::clone(workload))));
+/// Gives every key its first value, or with another operation than a put, reads it. Ends at the first failure.
+pub async fn each_key(
+    workload: &Arc<Workload>,
+    operation: Operation,
+    clients: usize,
+    message: &str,
+) -> Answer<Results> {
+    let (progress, keys) = (Progress::spinner(message), workload.keys.existing());
+    let (recorder, began) = (Arc::new(Recorder::default()), Instant::now());
+    let mut tasks: JoinSet<Answer<()>> = JoinSet::new();
+    for number in 0..clients {
+        let (workload, recorder) = (Arc::clone(workload), Arc::clone(&recorder));
+        tasks.spawn(boxed(async move {
+            let mut caller = Caller::new(number, rand::make_rng::<SmallRng>());
+            for key in (number as u64..keys).step_by(clients) {
+                let sent = Instant::now();
+                match operation {
+                    Operation::Put => workload.fill(key, &mut caller).await?,
+                    _ => workload.get(key, number).await?,
+                };
+                recorder.part(number).record(operation, Ok(Done::default()), sent.elapsed());
+            }
+            Ok(())
+        }));
     }
-    while let Some(result) = writers.join_next().await {
-        let result = result.map(|written| written.map_err(|error| error.message));
-        result.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| {
-            let message = format!("could not write the keys for the benchmark: {why}");
-            Failure::new(Exit::Unavailable, message)
-        })?;
+    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
+    loop {
+        tokio::select! {
+            ended = tasks.join_next() => match ended {
+                Some(ended) => ended.map_err(|error| OperationError::failed(error.to_string()))??,
+                None => return Ok(Results::new(&recorder.take(), began.elapsed())),
+            },
+            _ = ticks.tick() => progress.set_count(recorder.sum(Measured::operations) as usize, keys as usize),
+        }
     }
-    Ok(())
-}
-
-async fn write_share(number: usize, workload: Arc<Workload>) -> Answer<()> {
-    let mut caller = Caller::new(number, rand::make_rng::<SmallRng>());
-    for key in (number as u64..workload.keys.existing()).step_by(PREPARING_CLIENTS) {
-        workload.fill(key, &mut caller).await?;
-    }
-    Ok(())
 }

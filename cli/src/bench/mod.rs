@@ -34,14 +34,8 @@ const DEFAULT_ETCD_ENDPOINT: &str = "127.0.0.1:2379";
 /// The default address of the echo server.
 const DEFAULT_ECHO_ENDPOINT: &str = "127.0.0.1:8089";
 
-#[derive(Debug, clap::Args)]
-pub struct BenchArguments {
-    #[command(subcommand)]
-    command: BenchCommand,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum BenchCommand {
+pub enum BenchCommand {
     /// Write random keys
     Put(LoadArguments),
     /// Read random keys, after writing all of them
@@ -113,7 +107,8 @@ enum BenchCommand {
 }
 
 /// The kind of calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 enum Api {
     /// One gRPC call per request, over --channels connections
     Unary,
@@ -121,16 +116,6 @@ enum Api {
     Stream,
     /// One Rust client that has all endpoints, with its retries; for puts, gets, batches, scans and transfers
     Client,
-}
-
-impl Api {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Unary => "unary",
-            Self::Stream => "stream",
-            Self::Client => "client",
-        }
-    }
 }
 
 /// The database to measure.
@@ -142,7 +127,7 @@ enum TargetSystem {
 }
 
 #[derive(Debug, clap::Args)]
-struct LoadArguments {
+pub struct LoadArguments {
     /// Number of concurrent clients
     #[arg(long, value_name = "N", default_value_t = 64,
           value_parser = clap::value_parser!(u32).range(1..=100_000))]
@@ -275,11 +260,10 @@ impl LoadArguments {
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    let refused = || "the value must be greater than 0 and at most 86400".to_owned();
     let with_unit = |_| text.parse::<Period>().map(|period| period.get().as_secs_f64());
     let seconds = text.parse::<f64>().or_else(with_unit).map_err(|error| error.to_string())?;
     if !(seconds > 0.0 && seconds <= 86_400.0) {
-        return Err(refused());
+        return Err("the value must be greater than 0 and at most 86400".to_owned());
     }
     Ok(Duration::from_secs_f64(seconds))
 }
@@ -293,33 +277,30 @@ fn value_size(text: &str) -> Result<usize, String> {
 }
 
 /// Runs a benchmark.
-pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Failure> {
-    let (mixture, arguments) = match arguments.command {
-        BenchCommand::Put(load) => (Mixture::only("put", Operation::Put), load),
-        BenchCommand::Get(load) => (Mixture::only("get", Operation::Get), load),
-        BenchCommand::Update(load) => (Mixture::only("update", Operation::Update), load),
+pub async fn run(command: BenchCommand, options: &Options) -> Result<(), Failure> {
+    let (mixture, arguments) = match command {
+        BenchCommand::Put(load) => (Mixture::only(Operation::Put), load),
+        BenchCommand::Get(load) => (Mixture::only(Operation::Get), load),
+        BenchCommand::Update(load) => (Mixture::only(Operation::Update), load),
         BenchCommand::Increment { by_transactions: false, load } => {
-            (Mixture::only("increment", Operation::Increment), load)
+            (Mixture::only(Operation::Increment), load)
         }
         BenchCommand::Increment { by_transactions: true, load } => {
-            (Mixture::only("increment-by-transactions", Operation::IncrementByTransaction), load)
+            let name = "increment-by-transactions";
+            (Mixture { name, ..Mixture::only(Operation::IncrementByTransaction) }, load)
         }
-        BenchCommand::Transfer { neighbours, load } => (
-            Mixture {
-                has_neighbours: neighbours,
-                ..Mixture::only("transfer", Operation::Transfer)
-            },
-            load,
-        ),
+        BenchCommand::Transfer { neighbours, load } => {
+            (Mixture { has_neighbours: neighbours, ..Mixture::only(Operation::Transfer) }, load)
+        }
         BenchCommand::Queue(load) => {
             let prefix = transactions::new_queue_prefix(&load.prefix);
-            (Mixture::only("queue", Operation::Queue), LoadArguments { prefix, ..load })
+            (Mixture::only(Operation::Queue), LoadArguments { prefix, ..load })
         }
-        BenchCommand::Batch(load) => (Mixture::only("batch", Operation::Batch), load),
-        BenchCommand::Scan(load) => (Mixture::only("scan", Operation::Scan), load),
-        BenchCommand::Watch(load) => (Mixture::only("watch", Operation::Watch), load),
+        BenchCommand::Batch(load) => (Mixture::only(Operation::Batch), load),
+        BenchCommand::Scan(load) => (Mixture::only(Operation::Scan), load),
+        BenchCommand::Watch(load) => (Mixture::only(Operation::Watch), load),
         BenchCommand::Ycsb { workload, load } => (Mixture::ycsb(workload), load),
-        BenchCommand::Echo(load) => (Mixture::only("echo", Operation::Echo), load),
+        BenchCommand::Echo(load) => (Mixture::only(Operation::Echo), load),
         BenchCommand::EchoServer { listen } => return target::echo::serve(listen).await,
         BenchCommand::Fsync(arguments) => return fsync::run(arguments, options).await,
     };

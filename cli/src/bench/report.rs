@@ -116,7 +116,7 @@ impl Results {
     pub fn new(measured: &Measured, time: Duration) -> Self {
         let (operations, seconds) = (measured.operations(), time.as_secs_f64());
         let by_operation = measured.latencies.iter().map(|(operation, latency)| OperationJson {
-            operation: operation.name(),
+            operation: operation.into(),
             operations: latency.len(),
             latency_us: LatencyJson::new(latency),
         });
@@ -173,7 +173,7 @@ impl Report {
                 TargetSystem::Rangedb => "rangedb",
                 TargetSystem::Etcd => "etcd",
             },
-            api: arguments.api.name(),
+            api: arguments.api.into(),
             clients: arguments.closed_loop_clients(),
             connections: arguments.connections(),
             keys: arguments.keys,
@@ -219,7 +219,7 @@ impl Report {
             lines.push(format!("conflicts            {}", self.conflicts));
             lines.push(format!("lost attempts each   {each:.2}"));
         }
-        if self.command == Operation::Queue.name() {
+        if self.command == <&str>::from(Operation::Queue) {
             lines.push(format!("at the start, 1/s    {}", self.start_ops_per_second));
             lines.push(format!("at the end, 1/s      {}", self.end_ops_per_second));
         }
@@ -231,20 +231,20 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::BenchCommand;
     use crate::bench::workload::Done;
-    use crate::bench::{BenchArguments, BenchCommand};
     use crate::command::{Command, parse_line};
     use crate::support::options::Options;
 
     #[test]
     fn the_json_fields_of_the_report_are_stable() {
         let line = ["bench", "get", "--seconds", "2", "--clients", "3", "--api", "stream"];
-        let Command::Bench(BenchArguments { command: BenchCommand::Get(arguments) }) =
+        let Command::Bench(BenchCommand::Get(arguments)) =
             parse_line(&line.map(Into::into), &Options::default()).unwrap().0
         else {
             panic!("it is a get");
         };
-        let gets = Mixture::only("get", Operation::Get);
+        let gets = Mixture::only(Operation::Get);
         let mut measured = Measured { errors: 1, ..Measured::default() };
         for value in 1..=1000 {
             measured.record(Operation::Get, Ok(Done::default()), Duration::from_micros(value));

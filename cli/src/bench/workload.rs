@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Operation {
     Get,
     Put,
@@ -22,6 +23,7 @@ pub enum Operation {
     Update,
     Increment,
     /// A transaction that reads a counter and writes the next number; repeated after a conflict.
+    #[strum(serialize = "increment")]
     IncrementByTransaction,
     /// A transaction that reads and writes two accounts; repeated after a conflict.
     Transfer,
@@ -30,30 +32,12 @@ pub enum Operation {
     Batch,
     Scan,
     /// A scan of a random number of keys, as in YCSB.
+    #[strum(serialize = "scan")]
     ShortScan,
     /// A put, and the wait for its change.
     Watch,
     Echo,
     Fsync,
-}
-
-impl Operation {
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Get => "get",
-            Self::Put => "put",
-            Self::Insert => "insert",
-            Self::Update => "update",
-            Self::Increment | Self::IncrementByTransaction => "increment",
-            Self::Transfer => "transfer",
-            Self::Queue => "queue",
-            Self::Batch => "batch",
-            Self::Scan | Self::ShortScan => "scan",
-            Self::Watch => "watch",
-            Self::Echo => "echo",
-            Self::Fsync => "fsync",
-        }
-    }
 }
 
 /// A named mixture of operations.
@@ -87,7 +71,8 @@ pub enum Ycsb {
 }
 
 impl Mixture {
-    pub const fn only(name: &'static str, main: Operation) -> Self {
+    pub fn only(main: Operation) -> Self {
+        let name = main.into();
         Self { name, main, other: None, distribution: Distribution::Uniform, has_neighbours: false }
     }
 
@@ -203,7 +188,7 @@ impl Workload {
         &self.targets[caller % self.targets.len()]
     }
 
-    pub async fn put(&self, number: u64, caller: &mut Caller) -> Answer<u64> {
+    async fn put(&self, number: u64, caller: &mut Caller) -> Answer<u64> {
         let (key, value) = (self.keys.name(number), self.values.next(&mut caller.random));
         check_version(self.target(caller.number).put(key, value).await?)
     }

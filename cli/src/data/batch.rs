@@ -8,7 +8,8 @@ use crate::support::{progress, user_file};
 use bytes::Bytes;
 use rangedb_cli_formats::{Lines, Object, Objects, excerpt};
 use rangedb_client::{Client, Conditional, Error, Operations, Version};
-use rangedb_json::WriteOp;
+use rangedb_proto::v1::TransactionWrite;
+use rangedb_proto::v1::transaction_write::WriteOp;
 use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -16,14 +17,8 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
-#[derive(Debug, clap::Args)]
-pub struct BatchArguments {
-    #[command(subcommand)]
-    command: BatchCommand,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum BatchCommand {
+pub enum BatchCommand {
     /// Write keys
     Put {
         #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
@@ -47,7 +42,6 @@ enum BatchCommand {
     /// expires_in_ms for keys that expire
     Apply {
         /// File to read; - means stdin
-        #[arg(value_name = "FILE")]
         file: PathBuf,
     },
 }
@@ -104,15 +98,15 @@ pub fn too_many() -> Failure {
     ))
 }
 
-impl BatchArguments {
+impl BatchCommand {
     pub async fn writes(self) -> Result<Vec<Write>, Failure> {
-        let writes = match self.command {
-            BatchCommand::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
-            BatchCommand::Delete { keys, encoding } => keys
+        let writes = match self {
+            Self::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
+            Self::Delete { keys, encoding } => keys
                 .into_iter()
                 .map(|key| Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None }))
                 .collect::<Result<_, Failure>>()?,
-            BatchCommand::Apply { file } => {
+            Self::Apply { file } => {
                 return user_file::try_blocking(move || parse(user_file::open(&file)?)).await;
             }
         };
@@ -121,8 +115,8 @@ impl BatchArguments {
     }
 }
 
-pub async fn run(arguments: BatchArguments, options: &Options) -> Result<(), Failure> {
-    apply(arguments.writes().await?, options).await
+pub async fn run(command: BatchCommand, options: &Options) -> Result<(), Failure> {
+    apply(command.writes().await?, options).await
 }
 
 /// Commits the writes, and prints their version.
@@ -196,13 +190,13 @@ fn parse(input: impl Read + Send + 'static) -> Result<Vec<Write>, Failure> {
 }
 
 fn write_of(object: &Object) -> Result<Write, String> {
-    let rangedb_json::Write { key, op } = object.to_write().map_err(|why| why.to_string())?;
-    match op {
-        WriteOp::Put { value, ttl } => Ok(Write { key, value: Some(value), ttl }),
-        WriteOp::Delete => Ok(Write { key, value: None, ttl: None }),
-        WriteOp::Check | WriteOp::Increment { .. } => {
-            Err("`op` is `put` or `delete`; only REST has `check` and `increment`".to_owned())
-        }
+    let TransactionWrite { key, write_op, ttl_ms } =
+        object.to_write().map_err(|why| why.to_string())?;
+    let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms));
+    match write_op {
+        Some(WriteOp::Put(value)) => Ok(Write { key, value: Some(value), ttl }),
+        Some(WriteOp::Delete(_)) => Ok(Write { key, value: None, ttl }),
+        _ => Err("`op` is `put` or `delete`; only REST has `check` and `increment`".to_owned()),
     }
 }
 

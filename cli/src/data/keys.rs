@@ -7,14 +7,12 @@ use crate::support::moment::{Moment, version_of};
 use crate::support::options::{Options, timeout, ttl};
 use crate::support::output::{CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
 use crate::support::progress::Progress;
-use crate::support::{confirm, connect, output, progress, user_file};
+use crate::support::{confirm, output, progress, user_file};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures::StreamExt as _;
-use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, RangeQuery, Version};
-use rangedb_proto::v1::ClusterStatusRequest;
-use rangedb_proto::v1::admin_client::AdminClient;
+use rangedb_client::{Condition, Consistency, Entry, Error, RangeQuery, Version};
 use rangedb_types::text::excerpt;
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
@@ -22,12 +20,9 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// Number of entries after which a range read flushes its output.
 const ENTRIES_PER_FLUSH: usize = 1024;
-/// Time after which a bulk write that is always refused for overload fails.
-const REFUSED_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
 pub struct PutArguments {
@@ -143,7 +138,7 @@ pub struct RangeArguments {
 
 /// The keys of a range read.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Span {
+pub struct Span {
     /// First key; it needs an END. For the keys that begin with a text, use --prefix [default: unbounded]
     #[arg(allow_negative_numbers = true, conflicts_with = "prefix")]
     start: Option<OsString>,
@@ -202,7 +197,7 @@ impl Freshness {
 
 /// The encoding of keys and values on the command line.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(crate) struct Encoding {
+pub struct Encoding {
     /// Keys and values in the arguments are base64
     #[arg(long)]
     base64: bool,
@@ -218,61 +213,6 @@ impl Encoding {
             .decode(bytes)
             .map(Bytes::from)
             .map_err(|error| Failure::usage(format!("an argument is not valid base64: {error}")))
-    }
-}
-
-/// A client with an open pipeline.
-pub struct Database {
-    client: Client,
-    pipeline: Pipeline,
-}
-
-impl Database {
-    /// Connects to the first gateway that responds.
-    pub async fn open(options: &Options) -> Result<Self, Failure> {
-        let client = client(options).await?;
-        Ok(Self { pipeline: client.pipeline(), client })
-    }
-
-    pub const fn client(&self) -> &Client {
-        &self.client
-    }
-
-    /// Writes a key through the pipeline. Waits while the cluster refuses writes because there are too many.
-    pub async fn put_pipelined(
-        &self,
-        key: Bytes,
-        value: Bytes,
-        ttl: Option<Duration>,
-    ) -> Result<(), Failure> {
-        let end = Instant::now() + REFUSED_MAX;
-        loop {
-            let (key, value) = (key.clone(), value.clone());
-            let written = match ttl {
-                Some(ttl) => self.pipeline.put_with_ttl(key, value, ttl).await,
-                None => self.pipeline.put(key, value).await,
-            };
-            match written {
-                Ok(_) => return Ok(()),
-                Err(Error::Overloaded { .. } | Error::QuotaExceeded { .. })
-                    if Instant::now() < end => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    /// The id of the cluster; `None` if it is not told, as to everybody but administrators.
-    pub async fn cluster_id(&self) -> Option<String> {
-        let request = connect::request(ClusterStatusRequest {}, self.client.options().timeout);
-        let mut admin = AdminClient::new(self.client.channel());
-        let id = admin.cluster_status(request).await.ok()?.into_inner().cluster_id;
-        (!id.is_empty()).then_some(id)
-    }
-
-    /// Reads several keys. Values are in the order of the keys.
-    pub async fn get_many(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>, Failure> {
-        let values = self.client.batch_get(keys).await?;
-        Ok(values.into_iter().map(|value| value.map(|value| value.value)).collect())
     }
 }
 

@@ -1,9 +1,10 @@
 //! `HELP`. Prints an overview, or the help of one command.
 
 use super::arranged::subcommand;
-use super::grammar::{Grammar, begins_query};
+use super::grammar::{Builtin, Grammar, begins_query};
 use super::words;
 use crate::support::exit::Failure;
+use clap::Subcommand as _;
 use rangedb_types::text::excerpt;
 
 const OVERVIEW: &str = r#"Keys
@@ -39,27 +40,8 @@ Ctrl-C ends the running command. A line that begins with # is a comment.
 
 The other commands of rangedb-cli work too, for example `admin cluster status`:"#;
 
-/// The commands that the overview explains.
-const EXPLAINED: [&str; 18] = [
-    "put",
-    "get",
-    "delete",
-    "incr",
-    "range",
-    "watch",
-    "batch",
-    "query",
-    "begin",
-    "commit",
-    "rollback",
-    "use",
-    "transactions",
-    "stats",
-    "benchmark",
-    "help",
-    "timing",
-    "quit",
-];
+/// The commands of the CLI that the overview explains.
+const EXPLAINED: [&str; 8] = ["put", "get", "delete", "incr", "range", "watch", "batch", "query"];
 
 const PUT: &str = r#"In the shell the value is the rest of the line, without the options at its end:
   PUT user:1 {"name":"John","age":30}
@@ -79,7 +61,9 @@ pub fn text(grammar: &Grammar, names: &[String]) -> Result<String, Failure> {
     if names.is_empty() {
         let all =
             grammar.root.get_subcommands().filter(|it| !it.is_hide_set()).map(|it| it.get_name());
-        let others: Vec<_> = all.filter(|name| !EXPLAINED.contains(name)).collect();
+        let others: Vec<_> = all
+            .filter(|name| !EXPLAINED.contains(name) && !Builtin::has_subcommand(name))
+            .collect();
         return Ok(format!("{OVERVIEW}\n  {}", others.join(", ")));
     }
     let names = names.join(" ");

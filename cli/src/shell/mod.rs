@@ -31,7 +31,6 @@ use std::path::PathBuf;
 #[derive(Debug, clap::Args)]
 pub struct ShellArguments {
     /// Run the lines of this file [default: those of stdin]
-    #[arg(value_name = "SCRIPT")]
     script: Option<PathBuf>,
     /// Continue a script after a valid command that has failed, unless later lines would miss their transaction
     #[arg(long)]

@@ -36,7 +36,6 @@ enum ShellKind {
 #[derive(Debug, clap::Args)]
 pub struct ManPagesArguments {
     /// Where to write them, for example ~/.local/share/man/man1
-    #[arg(value_name = "FOLDER")]
     folder: PathBuf,
 }
 

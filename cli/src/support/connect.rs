@@ -4,13 +4,16 @@ use crate::support::exit::{Effect, Failure};
 use crate::support::login_file;
 use crate::support::options::Options;
 use futures::future::select_ok;
-use rangedb_client::{Client, Credentials};
+use rangedb_client::{Client, Credentials, FailoverChannel};
 use rangedb_proto::v1::BeginRequest;
+use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
 use rangedb_service::grpc::{self, Endpoint, ProcessKind};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request, Response, Status};
 
 /// Maximum size of a response.
@@ -126,6 +129,31 @@ fn session_client(options: &Options) -> Option<Client> {
     Some(options.session.as_ref()?.client.as_ref()?.with_timeout(options.timeout()))
 }
 
+/// A connection for generated clients, on which every call has a deadline.
+pub type TimedChannel = InterceptedService<FailoverChannel, DefaultTimeout>;
+
+/// The timeout of the calls that [`request`] has not given one.
+#[derive(Clone)]
+pub struct DefaultTimeout(Duration);
+
+impl Interceptor for DefaultTimeout {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if !request.metadata().contains_key("grpc-timeout") {
+            request.set_timeout(self.0);
+        }
+        Ok(request)
+    }
+}
+
+/// The connection of a client, with its timeout.
+pub fn channel(client: &Client) -> TimedChannel {
+    InterceptedService::new(client.channel(), DefaultTimeout(client.options().timeout))
+}
+
+pub fn admin(client: &Client) -> AdminClient<TimedChannel> {
+    AdminClient::new(channel(client)).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
 /// Creates a request whose deadline is also sent to the server.
 pub fn request<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
@@ -157,7 +185,6 @@ mod tests {
     use super::*;
     use crate::support::exit::{ENDPOINTS_HINT, Exit};
     use rangedb_proto::v1::RemoveNodeRequest;
-    use rangedb_proto::v1::admin_client::AdminClient;
 
     fn options(endpoints: &[&str]) -> Options {
         Options {

@@ -60,19 +60,19 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit, message: message.into() }
+    pub fn new(exit: Exit, message: impl ToString) -> Self {
+        Self { exit, message: message.to_string() }
     }
 
-    pub fn usage(message: impl Into<String>) -> Self {
+    pub fn usage(message: impl ToString) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    pub fn not_met(message: impl Into<String>) -> Self {
+    pub fn not_met(message: impl ToString) -> Self {
         Self::new(Exit::NotMet, message)
     }
 
-    pub fn other(message: impl Into<String>) -> Self {
+    pub fn other(message: impl ToString) -> Self {
         Self::new(Exit::Other, message)
     }
 

@@ -4,6 +4,7 @@
 use crate::support::clock::unix_now;
 use crate::support::exit::{Exit, Failure};
 use crate::support::files::{self, Access};
+use crate::support::user_file::own_folder;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -68,10 +69,7 @@ impl LoginFile {
 
 /// `rangedb/login.json` in the configuration folder of the user, if there is one.
 fn path() -> Option<PathBuf> {
-    let variable = |name: &str| std::env::var_os(name).filter(|path| !path.is_empty());
-    let home = || Some(PathBuf::from(variable("HOME")?).join(".config"));
-    let folder = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home)?;
-    Some(folder.join("rangedb/login.json"))
+    Some(own_folder("XDG_CONFIG_HOME", ".config")?.join("login.json"))
 }
 
 /// The token of the last login at these gateways, if there is one.

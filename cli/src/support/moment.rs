@@ -36,7 +36,8 @@ impl Moment {
         if let Some(age) = age(text) {
             return Ok(Self::Ago(age));
         }
-        let since_epoch = calendar_time(text)?.ok_or_else(forms)?.duration_since(UNIX_EPOCH);
+        let time = calendar_time(text)?.ok_or_else(|| format!("write a version, {TIME_FORMS}"))?;
+        let since_epoch = time.duration_since(UNIX_EPOCH);
         let version = since_epoch.ok().and_then(versions_in).filter(|it| *it >= VERSION_MIN.0);
         let version = version.ok_or("no cluster has versions of that year")?;
         Ok(Self::Time(Version(version)))
@@ -105,6 +106,11 @@ pub fn time_of(version: Version) -> String {
     date(version.physical_ms() / 1_000)
 }
 
+/// Versions are strings in JSON; 0 stands for none.
+pub fn version_text(version: u64) -> Option<String> {
+    (version > 0).then(|| version.to_string())
+}
+
 /// Parses a time with its zone, or a time ago by the local clock.
 pub fn parse_time(text: &str) -> Result<SystemTime, String> {
     let time = match age(text) {
@@ -112,10 +118,6 @@ pub fn parse_time(text: &str) -> Result<SystemTime, String> {
         None => calendar_time(text)?,
     };
     time.filter(|time| *time >= UNIX_EPOCH).ok_or_else(|| format!("write {TIME_FORMS}"))
-}
-
-fn forms() -> String {
-    format!("write a version, {TIME_FORMS}")
 }
 
 /// The distance between two versions that are this far apart in time.

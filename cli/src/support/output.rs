@@ -4,9 +4,11 @@
 //! characters are escaped, except in a value that is piped on or asked for as it is.
 
 use crate::support::exit::Failure;
+use bytes::Bytes;
 use rangedb_cli_formats::escape_except;
 use rangedb_types::text::{printable, printable_json, printable_lines};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
+use std::fmt;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::os::fd::AsFd as _;
@@ -25,6 +27,26 @@ pub enum OutputFormat {
     Table,
     /// One JSON document, or one a line for streams.
     Json,
+}
+
+/// A name and its bytes, to be flattened into a report. JSON has the member `NAME`, or `NAME_base64` if they are not
+/// UTF-8. As text they are escaped.
+#[derive(Clone, Debug)]
+pub struct BytesJson(pub &'static str, pub Bytes);
+
+impl Serialize for BytesJson {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match text_or_base64(&self.1) {
+            (None, base64) => serializer.collect_map([(format!("{}_base64", self.0), base64)]),
+            (text, _) => serializer.collect_map([(self.0, text)]),
+        }
+    }
+}
+
+impl fmt::Display for BytesJson {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&escape(&self.1))
+    }
 }
 
 /// Buffered stdout. Call `flush` at the end.
@@ -102,6 +124,16 @@ pub fn print<T: Serialize>(
         OutputFormat::Table => output.line(printable_lines(&table(value)).as_bytes())?,
     }
     output.flush()
+}
+
+/// For a result that people get as a message on stderr.
+pub fn print_if_json(format: OutputFormat, value: &impl Serialize) -> Result<(), Failure> {
+    if format == OutputFormat::Json { print(format, value, |_| String::new()) } else { Ok(()) }
+}
+
+/// Lines below an empty line and a title. `None` without lines.
+pub fn section(title: &str, lines: &[String]) -> Option<String> {
+    (!lines.is_empty()).then(|| format!("\n{title}\n{}", lines.join("\n")))
 }
 
 /// A duration with three or four digits.

@@ -114,15 +114,18 @@ pub fn shown(path: &Path) -> String {
     printable(path.as_os_str().as_bytes())
 }
 
+pub fn unreadable(path: &Path, why: impl std::fmt::Display) -> Failure {
+    Failure::usage(format!("cannot read {}: {why}", shown(path)))
+}
+
 /// Opens a file, a pipe or stdin. It blocks until a named pipe has a writer.
 pub fn open(path: &Path) -> Result<Box<dyn Read + Send>, Failure> {
     if is_standard_stream(path) {
         return Ok(Box::new(StdinReader::new(io::stdin())));
     }
-    let refused = |why: &str| Failure::usage(format!("cannot read {}: {why}", shown(path)));
-    let file = File::open(path).map_err(|error| refused(&error.to_string()))?;
+    let file = File::open(path).map_err(|error| unreadable(path, error))?;
     if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
-        return Err(refused("it is a directory"));
+        return Err(unreadable(path, "it is a directory"));
     }
     if matches!(path.to_str(), Some("/dev/stdin" | "/dev/fd/0")) {
         return Ok(Box::new(StdinReader::new(file)));
@@ -165,8 +168,12 @@ pub fn is_descriptor(path: &Path) -> bool {
 
 /// The folder in which commands keep state between runs; `None` if the user has none.
 pub fn state_folder() -> Option<PathBuf> {
-    let all = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
-    Some(all?.join("rangedb"))
+    own_folder("XDG_STATE_HOME", ".local/state")
+}
+
+/// Our folder in the one that a variable names, or else in the one below the user's home.
+pub fn own_folder(name: &str, below_home: &str) -> Option<PathBuf> {
+    Some(variable(name).or_else(|| Some(variable("HOME")?.join(below_home)))?.join("rangedb"))
 }
 
 fn variable(name: &str) -> Option<PathBuf> {
@@ -177,5 +184,5 @@ fn variable(name: &str) -> Option<PathBuf> {
 pub async fn try_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    blocking(work).catch_panic().await.map_err(|error| Failure::other(error.to_string()))?
+    blocking(work).catch_panic().await.map_err(Failure::other)?
 }

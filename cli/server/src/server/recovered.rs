@@ -7,7 +7,7 @@ use super::folder::{FORMER_PLACEMENT_DIR, NODE_DIR, PLACEMENT_DIR, ServerFolder,
 use super::role::Membership;
 use crate::error::ServerError;
 use rangedb_service::atomic_file::replace_json;
-use rangedb_service::data_dir::{DataDir, FORMAT_VERSION, IDENTITY_FILE};
+use rangedb_service::data_dir::{DataDir, IDENTITY_FILE};
 use rangedb_storage_node::control::recovery::generation;
 use rangedb_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -95,7 +95,7 @@ impl StoppedServer {
         if !path.join(IDENTITY_FILE).exists() {
             return Err(ServerError::NotMet(format!("{} has no storage node", path.display())));
         }
-        let node = DataDir::open(path, "storage-node", FORMAT_VERSION)
+        let node = DataDir::open(path, "storage-node")
             .map_err(|error| ServerError::NotMet(error.to_string()))?;
         Ok((node.node_id(), node.storage().engine))
     }

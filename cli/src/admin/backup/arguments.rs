@@ -54,15 +54,11 @@ pub enum Command {
         confirmation: Confirmation,
     },
     /// End a job or the schedule, and open the keys that it has closed; or dismiss a failed backup
-    Cancel {
-        #[arg(value_name = "JOB")]
-        job: u64,
-    },
+    Cancel { job: u64 },
     /// Write placement's metadata from the newest backup into a file; needs no running cluster
     Metadata {
         #[command(flatten)]
         source: Source,
-        #[arg(value_name = "FILE")]
         file: PathBuf,
     },
 }
@@ -70,7 +66,6 @@ pub enum Command {
 #[derive(Debug, clap::Args)]
 pub struct Destination {
     /// A folder that all gateways see, or s3://BUCKET/PATH with the AWS_ variables of the gateways
-    #[arg(value_name = "URL")]
     url: String,
     /// File with the encryption key: 64 hexadecimal digits, as from `openssl rand -hex 32`
     #[arg(long, value_name = "FILE")]
@@ -249,9 +244,8 @@ fn url_of(text: &str) -> Result<String, String> {
 }
 
 fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
+    let text = text_file::read(path).map_err(|error| user_file::unreadable(path, error))?;
     let shown = path.display();
-    let text = text_file::read(path)
-        .map_err(|error| Failure::usage(format!("cannot read {shown}: {error}")))?;
     hex::decode(text.trim()).ok().filter(|key| 2 * key.len() == KEY_DIGITS).ok_or_else(|| {
         Failure::usage(format!(
             "{shown} must hold {KEY_DIGITS} hexadecimal digits; `openssl rand -hex 32` makes a key"

@@ -82,10 +82,11 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Schedule(arguments) => {
             let mut message = arguments.into_request()?;
             // A gateway of 0.4.0 has no default for the interval.
-            if message.full_interval_ms == 0 && !has_schedule(rpc, options).await? {
+            if message.full_interval_ms == 0 && !backups.has_schedule().await? {
                 message.full_interval_ms = FULL_INTERVAL_DEFAULT_MS;
             }
-            (during(STARTING, rpc.schedule_backups(request(options, message))).await, false)
+            let scheduling = backups.rpc.schedule_backups(request(options, message));
+            (during(STARTING, scheduling).await, false)
         }
         Command::Verify(source) => {
             let message = VerifyBackupsRequest { location: Some(source.location()?) };
@@ -115,15 +116,6 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Metadata { .. } => unreachable!("it needs no gateway, and has run above"),
     };
     backups.follow(written(started)?, waits).await
-}
-
-async fn has_schedule(
-    rpc: &mut BackupsClient<FailoverChannel>,
-    options: &Options,
-) -> Result<bool, Failure> {
-    let request = connect::request(GetBackupStatusRequest {}, options.timeout());
-    let jobs = read(rpc.get_backup_status(request).await)?.jobs;
-    Ok(jobs.iter().any(|job| job.kind == "schedule" && job.state() == State::Running))
 }
 
 pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(), Failure> {
@@ -183,6 +175,11 @@ impl<'a> Backups<'a> {
     async fn status(&mut self, timeout: Duration) -> Result<BackupStatus, Failure> {
         let request = connect::request(GetBackupStatusRequest {}, timeout);
         read(self.rpc.get_backup_status(request).await)
+    }
+
+    async fn has_schedule(&mut self) -> Result<bool, Failure> {
+        let jobs = self.status(self.options.timeout()).await?.jobs;
+        Ok(jobs.iter().any(|job| job.kind == "schedule" && job.state() == State::Running))
     }
 
     async fn print_status(&mut self) -> Result<(), Failure> {
@@ -276,6 +273,6 @@ async fn write_metadata(location: BackupLocation, file: &Path) -> Result<(), Fai
         let backup = Catalog::read(&archive).await?.usable().pop().ok_or_else(none)?;
         read_metadata(&archive, backup, MetadataFile::Complete).await
     };
-    let snapshot = newest.await.map_err(|error| Failure::not_met(error.to_string()))?;
+    let snapshot = newest.await.map_err(Failure::not_met)?;
     files::write(file, &snapshot, Access::Owner)
 }

@@ -1,19 +1,14 @@
 //! Jobs and backups as text and as JSON.
 
-use crate::support::clock::date;
+use crate::support::moment::{time_of, version_text};
 use crate::support::output::{self, escape};
 use indicatif::HumanBytes;
+use rangedb_client::Version;
 use rangedb_proto::v1::{BackupJob, BackupStatus, StoredBackup};
-use rangedb_types::Timestamp;
 use serde::Serialize;
 
-/// Versions are strings in JSON; 0 stands for none.
-fn version_text(version: u64) -> Option<String> {
-    (version > 0).then(|| version.to_string())
-}
-
 fn time(version: u64) -> Option<String> {
-    (version > 0).then(|| date(Timestamp(version).physical_ms() / 1_000))
+    (version > 0).then(|| time_of(Version(version)))
 }
 
 #[derive(Debug, Serialize)]

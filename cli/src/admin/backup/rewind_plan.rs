@@ -4,12 +4,11 @@
 use crate::support::confirm::keys;
 use crate::support::exit::Failure;
 use crate::support::moment::time_of;
-use crate::support::output::{escape, text_or_base64};
+use crate::support::output::BytesJson;
 use crate::support::progress::Progress;
 use crate::support::{connect, moment};
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Entry, RangeQuery, Version};
-use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::{Eviction, ListKeyspacesRequest};
 use rangedb_types::Span;
 use rangedb_types::key::next_key;
@@ -44,12 +43,8 @@ pub struct RewindPlan {
 struct DifferenceJson {
     /// delete | restore | change
     action: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    #[serde(skip)]
-    escaped_key: String,
+    #[serde(flatten)]
+    key: BytesJson,
 }
 
 impl RewindPlan {
@@ -111,8 +106,8 @@ impl RewindPlan {
         };
         *count += 1;
         if self.examples.len() < EXAMPLES_MAX {
-            let ((key, key_base64), escaped_key) = (text_or_base64(&entry.key), escape(&entry.key));
-            self.examples.push(DifferenceJson { action, key, key_base64, escaped_key });
+            let key = BytesJson("key", entry.key.to_vec().into());
+            self.examples.push(DifferenceJson { action, key });
         }
         true
     }
@@ -128,7 +123,7 @@ impl RewindPlan {
     }
 
     pub fn text(&self) -> String {
-        let line = |it: &DifferenceJson| format!("{:<8}{}", it.action, it.escaped_key);
+        let line = |it: &DifferenceJson| format!("{:<8}{}", it.action, it.key);
         let mut lines: Vec<String> = self.examples.iter().map(line).collect();
         let unnamed = self.differences() - self.examples.len() as u64;
         if unnamed > 0 {
@@ -151,8 +146,8 @@ fn is_same(present: &Entry, wanted: &Entry) -> bool {
 
 /// The key spaces that evict, in key order.
 async fn caches(client: &Client) -> Result<Vec<Span>, Failure> {
-    let request = connect::request(ListKeyspacesRequest {}, client.options().timeout);
-    let listed = connect::read(AdminClient::new(client.channel()).list_keyspaces(request).await)?;
+    let listed =
+        connect::read(connect::admin(client).list_keyspaces(ListKeyspacesRequest {}).await)?;
     let keyspaces = listed.keyspaces.into_iter().filter_map(|status| status.keyspace);
     let caches = keyspaces.filter(|keyspace| keyspace.eviction() != Eviction::None);
     Ok(caches.map(|cache| Span::of_prefix(&cache.prefix)).collect())

@@ -3,6 +3,7 @@
 use super::collector::{Collector, Scope, require_gateway};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
+use crate::support::output::BytesJson;
 use crate::support::{output, progress};
 use rangedb_diagnosis::{Diagnosis, Severity, Survey, diagnose};
 use rangedb_proto::v1::{ContendedKey, ListContendedKeysResponse};
@@ -31,12 +32,8 @@ struct ContentionJson {
 
 #[derive(Debug, Serialize)]
 struct ContendedKeyJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    #[serde(skip)]
-    escaped_key: String,
+    #[serde(flatten)]
+    key: BytesJson,
     conflicts: u64,
 }
 
@@ -72,12 +69,11 @@ impl DoctorJson {
 
 impl ContentionJson {
     fn new(listed: ListContendedKeysResponse) -> Self {
-        let key_json = |it: &ContendedKey| {
-            let (key, key_base64) = output::text_or_base64(&it.key);
-            let escaped_key = output::escape(&it.key);
-            ContendedKeyJson { key, key_base64, escaped_key, conflicts: it.conflicts }
+        let key_json = |ContendedKey { key, conflicts, .. }| ContendedKeyJson {
+            key: BytesJson("key", key),
+            conflicts,
         };
-        let keys = listed.keys.iter().map(key_json).collect();
+        let keys = listed.keys.into_iter().map(key_json).collect();
         Self { keys, missing_node_ids: listed.missing_node_ids }
     }
 
@@ -85,7 +81,7 @@ impl ContentionJson {
         if self.keys.is_empty() {
             return String::new();
         }
-        let line = |it: &ContendedKeyJson| format!("{:>8}  {}\n", it.conflicts, it.escaped_key);
+        let line = |it: &ContendedKeyJson| format!("{:>8}  {}\n", it.conflicts, it.key);
         let lines: String = self.keys.iter().map(line).collect();
         let without = |id: &u64| format!(", without node {id}");
         let without: String = self.missing_node_ids.iter().map(without).collect();

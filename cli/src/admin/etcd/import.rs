@@ -87,7 +87,7 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
     let Copied { target, keys, leases, source_requires_login } = match from_snapshot {
         Some(path) => snapshot::copy(path, admin.database.clone(), keys).await?,
         None => {
-            let source = Source::connect(&source, admin.timeout).await?;
+            let source = Source::connect(&source, admin.options.timeout()).await?;
             let etcd_cluster = source.header().await?.cluster_id;
             let target = ImportTarget::claim(admin.database.clone(), keys, etcd_cluster).await?;
             let progress = Progress::spinner("copying keys");
@@ -125,8 +125,7 @@ async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
     }
     let overlaps = |other: &[u8]| other.starts_with(prefix) || prefix.starts_with(other);
     let stores = super::list(admin).await?;
-    let request = admin.request(ListKeyspacesRequest {});
-    let keyspaces = read(admin.client.list_keyspaces(request).await)?.keyspaces;
+    let keyspaces = read(admin.client.list_keyspaces(ListKeyspacesRequest {}).await)?.keyspaces;
     let keyspaces = keyspaces.into_iter().filter_map(|status| status.keyspace);
     let mut limiting = keyspaces.filter(|it| it.bytes_max > 0 || it.ttl_default_ms > 0);
     let why = if let Some(store) = stores.iter().find(|store| overlaps(&store.prefix)) {

@@ -9,7 +9,7 @@ use super::{Admin, read, written};
 use crate::support::confirm::Confirmation;
 use crate::support::exit::Failure;
 use crate::support::options::timeout;
-use crate::support::output::{escape, text_or_base64};
+use crate::support::output::{BytesJson, escape, milliseconds};
 use crate::support::{confirm, output};
 use bytes::Bytes;
 use rangedb_client::RangeQuery;
@@ -64,18 +64,15 @@ pub struct StoreOptions {
 impl StoreOptions {
     fn to_request(self, prefix: Bytes) -> CreateEtcdStoreRequest {
         // At least 1, because 0 means the default.
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
-        let retention_ms = self.retention.map_or(0, millis);
+        let retention_ms = self.retention.map_or(0, |time| milliseconds(time).max(1));
         CreateEtcdStoreRequest { prefix, retention_ms, open: self.open, ..Default::default() }
     }
 }
 
 #[derive(Debug, Serialize)]
 struct StoreJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
+    #[serde(flatten)]
+    prefix: BytesJson,
     retention_ms: u64,
     size_bytes: u64,
     requires_login: bool,
@@ -87,11 +84,11 @@ struct StoreJson {
 
 impl StoreJson {
     fn new(store: &EtcdStore) -> Self {
-        let (prefix, prefix_base64) = text_or_base64(&store.prefix);
+        let prefix = BytesJson("prefix", store.prefix.clone());
         let urls = store.gateways.iter().map(|gateway| gateway.url.clone()).collect();
         let EtcdStore { retention_ms, size_bytes, requires_login, awaits_users: closed, .. } =
             *store;
-        Self { prefix, prefix_base64, retention_ms, size_bytes, requires_login, closed, urls }
+        Self { prefix, retention_ms, size_bytes, requires_login, closed, urls }
     }
 }
 
@@ -99,22 +96,20 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     match command {
         Command::Create { prefix, options } => {
             let store = create(&mut admin, options.to_request(prefix.into_vec().into())).await?;
-            output::print(admin.output, &StoreJson::new(&store), |_| {
-                table(std::slice::from_ref(&store))
+            output::print(admin.output, &StoreJson::new(&store), |it| {
+                table(std::slice::from_ref(it))
             })
         }
         Command::List => {
-            let stores = list(&mut admin).await?;
-            let json: Vec<_> = stores.iter().map(StoreJson::new).collect();
-            output::print(admin.output, &json, |_| table(&stores))
+            let json: Vec<_> = list(&mut admin).await?.iter().map(StoreJson::new).collect();
+            output::print(admin.output, &json, |all| table(all))
         }
         Command::Remove { prefix, confirmation } => {
             let prefix = Bytes::from(prefix.into_vec());
             if confirmation.is_needed() {
                 confirm_removal(&mut admin, &prefix).await?;
             }
-            admin.timeout = admin.timeout.max(STORE_TIMEOUT);
-            let request = admin.request(RemoveEtcdStoreRequest { prefix });
+            let request = admin.slow_request(RemoveEtcdStoreRequest { prefix }, STORE_TIMEOUT);
             written(admin.client.remove_etcd_store(request).await)?;
             Ok(())
         }
@@ -123,14 +118,12 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 }
 
 async fn list(admin: &mut Admin) -> Result<Vec<EtcdStore>, Failure> {
-    let request = admin.request(ListEtcdStoresRequest {});
-    Ok(read(admin.client.list_etcd_stores(request).await)?.stores)
+    Ok(read(admin.client.list_etcd_stores(ListEtcdStoresRequest {}).await)?.stores)
 }
 
 /// Warns if the store is closed.
 async fn create(admin: &mut Admin, request: CreateEtcdStoreRequest) -> Result<EtcdStore, Failure> {
-    admin.timeout = admin.timeout.max(STORE_TIMEOUT);
-    let request = admin.request(request);
+    let request = admin.slow_request(request, STORE_TIMEOUT);
     let store = written(admin.client.create_etcd_store(request).await)?;
     if store.awaits_users {
         eprintln!(
@@ -153,16 +146,16 @@ async fn confirm_removal(admin: &mut Admin, prefix: &Bytes) -> Result<(), Failur
     confirm::ask(&admin.options, &question).await
 }
 
-fn table(stores: &[EtcdStore]) -> String {
-    let row = |store: &EtcdStore| {
-        let urls: Vec<_> = store.gateways.iter().map(|it| escape(it.url.as_bytes())).collect();
-        let login = match (store.awaits_users, store.requires_login) {
+fn table(stores: &[StoreJson]) -> String {
+    let row = |store: &StoreJson| {
+        let urls: Vec<_> = store.urls.iter().map(|url| escape(url.as_bytes())).collect();
+        let login = match (store.closed, store.requires_login) {
             (true, _) => "closed",
             (false, true) => "required",
             (false, false) => "-",
         };
         vec![
-            escape(&store.prefix),
+            store.prefix.to_string(),
             Period(Duration::from_millis(store.retention_ms)).to_string(),
             indicatif::BinaryBytes(store.size_bytes).to_string(),
             if urls.is_empty() { "-".to_owned() } else { urls.join(",") },

@@ -93,11 +93,12 @@ impl Arguments {
 
 /// The text of a file that must have a PEM section with this label.
 fn pem(path: &Path, label: &str) -> Result<String, Failure> {
-    let refused =
-        |why: String| Failure::usage(format!("cannot read {}: {why}", user_file::shown(path)));
-    let text = text_file::read_pem(path).map_err(|error| refused(error.to_string()))?;
+    let text = text_file::read_pem(path).map_err(|error| user_file::unreadable(path, error))?;
     if !text.contains(&format!("{label}-----")) {
-        return Err(refused(format!("it has no {} in PEM", label.to_lowercase())));
+        return Err(user_file::unreadable(
+            path,
+            format!("it has no {} in PEM", label.to_lowercase()),
+        ));
     }
     Ok(text)
 }
@@ -174,16 +175,16 @@ impl Source {
     }
 
     /// Makes a call, and once more after a new login if the token has expired.
-    async fn call<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T, Status>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let mut answer = self.in_time(attempt(self.channel.clone())).await;
+    async fn call<T>(
+        &self,
+        attempt: impl AsyncFn() -> Result<Response<T>, Status>,
+    ) -> Result<T, Status> {
+        let mut answer = self.in_time(attempt()).await;
         if self.login.is_some()
             && answer.as_ref().is_err_and(|it| it.code() == Code::Unauthenticated)
         {
             self.log_in().await?;
-            answer = self.in_time(attempt(self.channel.clone())).await;
+            answer = self.in_time(attempt()).await;
         }
         answer.map(Response::into_inner)
     }
@@ -239,12 +240,8 @@ impl Source {
         &self,
         range: RangeRequest,
     ) -> Result<Option<RangeResponse>, Failure> {
-        let answer = self.call(|channel| {
-            let mut client = KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let request = self.request(range.clone());
-            async move { client.range(request).await }
-        });
-        match answer.await {
+        let rpc = KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        match self.call(async || rpc.clone().range(self.request(range.clone())).await).await {
             Err(status) if status.code() == Code::OutOfRange && range.revision > 0 => Ok(None),
             answer => answer.map(Some).map_err(|status| self.failure(&status)),
         }
@@ -262,35 +259,29 @@ impl Source {
         let (key, range_end) = (UNBOUNDED, UNBOUNDED);
         let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let opened = self.call(|channel| {
-            let mut client =
-                WatchClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let request = self.request(stream::iter([first.clone()]).chain(stream::pending()));
-            async move { client.watch(request).await }
-        });
+        let rpc =
+            WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let requests = || stream::iter([first.clone()]).chain(stream::pending());
+        let opened = self.call(async || rpc.clone().watch(self.request(requests())).await);
         let responses = opened.await.map_err(|status| self.failure(&status))?;
         Ok(Changes { source: self, responses })
     }
 
+    fn leases(&self) -> LeaseClient<Channel> {
+        LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
     pub(super) async fn lease_ids(&self) -> Result<Vec<i64>, Failure> {
-        let listed = self.call(|channel| {
-            let mut client =
-                LeaseClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let request = self.request(LeaseLeasesRequest {});
-            async move { client.lease_leases(request).await }
-        });
+        let request = || self.request(LeaseLeasesRequest {});
+        let listed = self.call(async || self.leases().lease_leases(request()).await);
         let listed = listed.await.map_err(|status| self.failure(&status))?;
         Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// A lease with its keys; `None` if it has ended.
     pub(super) async fn lease(&self, id: i64) -> Result<Option<LeaseTimeToLiveResponse>, Failure> {
-        let lease = self.call(|channel| {
-            let mut client =
-                LeaseClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-            let request = self.request(LeaseTimeToLiveRequest { id, keys: true });
-            async move { client.lease_time_to_live(request).await }
-        });
+        let request = || self.request(LeaseTimeToLiveRequest { id, keys: true });
+        let lease = self.call(async || self.leases().lease_time_to_live(request()).await);
         let lease = lease.await.map_err(|status| self.failure(&status))?;
         Ok(Some(lease).filter(|lease| lease.granted_ttl > 0))
     }

@@ -1,11 +1,11 @@
 //! `admin ranges split|merge|move|transfer-leader|scatter`. Starts range jobs and waits for them.
 
 use super::split_keys;
-use crate::admin::shared::plans::{ExecutionArgs, print_range, print_ranges};
-use crate::admin::shared::wait::{self, RANGE_LIMIT};
+use crate::admin::shared::plans::{ExecutionArgs, RangePlanJson};
+use crate::admin::shared::wait::{self, RANGE_LIMIT, Wait};
 use crate::admin::{Admin, written};
 use crate::support::exit::{Exit, Failure};
-use crate::support::progress::Progress;
+use crate::support::output;
 use bytes::Bytes;
 use rangedb_proto::v1::split_range_request::At;
 use rangedb_proto::v1::{
@@ -86,7 +86,7 @@ pub enum SplitMethod {
 }
 
 /// Runs a range job.
-pub async fn run(command: JobCommand, admin: Admin) -> Result<(), Failure> {
+pub async fn run(command: JobCommand, mut admin: Admin) -> Result<(), Failure> {
     match command {
         JobCommand::Split { range_id, mut at, from_file, by, execution } => {
             range_id.map_or(Ok(()), check_range_id)?;
@@ -98,75 +98,39 @@ pub async fn run(command: JobCommand, admin: Admin) -> Result<(), Failure> {
                 (None, SplitMethod::Size) => At::By(SplitBy::Size.into()),
                 (None, SplitMethod::Load) => At::By(SplitBy::Load.into()),
             };
-            split(range_id, at, execution, admin).await
+            // Without an id the server uses the range that contains the key.
+            let (range_id, dry_run) = (range_id.unwrap_or_default(), execution.dry_run);
+            let request = SplitRangeRequest { range_id, key: Bytes::new(), at: Some(at), dry_run };
+            let plan = written(admin.client.split_range(request).await)?;
+            finish(&plan, execution, admin, |range| range.version > plan.version).await
         }
-        JobCommand::Merge { range_id, execution } => merge(range_id, execution, admin).await,
+        JobCommand::Merge { range_id, execution } => {
+            check_range_id(range_id)?;
+            let request =
+                MergeRangeRequest { range_id, right_range_id: 0, dry_run: execution.dry_run };
+            let plan = written(admin.client.merge_range(request).await)?;
+            finish(&plan, execution, admin, |range| range.version > plan.version).await
+        }
         JobCommand::Move { range_id, from, to, execution } => {
-            move_replica(range_id, from, to, execution, admin).await
+            check_range_id(range_id)?;
+            let dry_run = execution.dry_run;
+            let request =
+                MoveReplicaRequest { range_id, from_node_id: from, to_node_id: to, dry_run };
+            let plan = written(admin.client.move_replica(request).await)?;
+            let on = |range: &RangeStatus, id| range.replicas.iter().any(|it| it.node_id == id);
+            finish(&plan, execution, admin, |range| on(range, to) && !on(range, from)).await
         }
         JobCommand::TransferLeader { range_id, to, execution } => {
-            transfer(range_id, to, execution, admin).await
+            check_range_id(range_id)?;
+            let request =
+                TransferLeaderRequest { range_id, to_node_id: to, dry_run: execution.dry_run };
+            let plan = written(admin.client.transfer_leader(request).await)?;
+            finish(&plan, execution, admin, |range| range.leader_node_id == to).await
         }
         JobCommand::Scatter { start, end, execution } => {
             scatter(start, end, execution, admin).await
         }
     }
-}
-
-async fn split(
-    range_id: Option<u64>,
-    at: At,
-    execution: ExecutionArgs,
-    mut admin: Admin,
-) -> Result<(), Failure> {
-    // Without an id the server uses the range that contains the key.
-    let range_id = range_id.unwrap_or_default();
-    let request =
-        SplitRangeRequest { range_id, key: Bytes::new(), at: Some(at), dry_run: execution.dry_run };
-    let request = admin.request(request);
-    let plan = written(admin.client.split_range(request).await)?;
-    let version = plan.version;
-    finish(&plan, execution, admin, |range| range.version > version).await
-}
-
-async fn merge(range_id: u64, execution: ExecutionArgs, mut admin: Admin) -> Result<(), Failure> {
-    check_range_id(range_id)?;
-    let request = MergeRangeRequest { range_id, right_range_id: 0, dry_run: execution.dry_run };
-    let request = admin.request(request);
-    let plan = written(admin.client.merge_range(request).await)?;
-    let version = plan.version;
-    finish(&plan, execution, admin, |range| range.version > version).await
-}
-
-async fn move_replica(
-    range_id: u64,
-    from: u64,
-    to: u64,
-    execution: ExecutionArgs,
-    mut admin: Admin,
-) -> Result<(), Failure> {
-    check_range_id(range_id)?;
-    let dry_run = execution.dry_run;
-    let request = MoveReplicaRequest { range_id, from_node_id: from, to_node_id: to, dry_run };
-    let request = admin.request(request);
-    let plan = written(admin.client.move_replica(request).await)?;
-    let on = |range: &RangeStatus, node_id| {
-        range.replicas.iter().any(|replica| replica.node_id == node_id)
-    };
-    finish(&plan, execution, admin, |range| on(range, to) && !on(range, from)).await
-}
-
-async fn transfer(
-    range_id: u64,
-    to: u64,
-    execution: ExecutionArgs,
-    mut admin: Admin,
-) -> Result<(), Failure> {
-    check_range_id(range_id)?;
-    let request = TransferLeaderRequest { range_id, to_node_id: to, dry_run: execution.dry_run };
-    let request = admin.request(request);
-    let plan = written(admin.client.transfer_leader(request).await)?;
-    finish(&plan, execution, admin, |range| range.leader_node_id == to).await
 }
 
 async fn scatter(
@@ -176,24 +140,25 @@ async fn scatter(
     mut admin: Admin,
 ) -> Result<(), Failure> {
     let (start, end) = (start.into_bytes().into(), end.into_bytes().into());
-    let request = admin.request(ScatterRangesRequest { start, end, dry_run: execution.dry_run });
+    let request = ScatterRangesRequest { start, end, dry_run: execution.dry_run };
     let plans = written(admin.client.scatter_ranges(request).await)?.plans;
     let mut failures = Vec::new();
     if execution.wait {
-        let mut limit = admin.wait_limit(RANGE_LIMIT);
-        let mut progress = Progress::spinner("scattering ranges");
+        let mut wait = Wait::new(&admin, RANGE_LIMIT, "scattering ranges");
         for (done, plan) in plans.iter().enumerate() {
-            progress.set_count(done, plans.len());
+            wait.progress.set_count(done, plans.len());
             // A new placement leader does not know earlier jobs. One that is missing has ended.
-            match wait::for_range(&mut admin, plan.range_id, &mut limit, &mut progress, |_| true)
-                .await
-            {
+            match wait::for_range(&mut admin, plan.range_id, &mut wait, |_| true).await {
                 Err(failure) if failure.exit == Exit::NotMet => failures.push(failure.message),
                 other => other?,
             }
         }
     }
-    print_ranges(admin.output, &plans, execution)?;
+    let json: Vec<_> = plans.iter().map(|plan| RangePlanJson::new(plan, execution)).collect();
+    output::print(admin.output, &json, |plans| match plans.len() {
+        0 => "nothing to do: already distributed evenly".to_owned(),
+        _ => plans.iter().map(RangePlanJson::text).collect::<Vec<_>>().join("\n"),
+    })?;
     if let Some(first) = failures.first() {
         let (count, total) = (failures.len(), plans.len());
         return Err(Failure::not_met(format!("{count} of {total} jobs failed; {first}")));
@@ -216,9 +181,9 @@ async fn finish(
     reached: impl Fn(&RangeStatus) -> bool,
 ) -> Result<(), Failure> {
     if execution.wait && !plan.steps.is_empty() {
-        let mut limit = admin.wait_limit(RANGE_LIMIT);
-        let mut progress = Progress::spinner(&format!("waiting for range {}", plan.range_id));
-        wait::for_range(&mut admin, plan.range_id, &mut limit, &mut progress, reached).await?;
+        let mut wait =
+            Wait::new(&admin, RANGE_LIMIT, &format!("waiting for range {}", plan.range_id));
+        wait::for_range(&mut admin, plan.range_id, &mut wait, reached).await?;
     }
-    print_range(admin.output, plan, execution)
+    output::print(admin.output, &RangePlanJson::new(plan, execution), RangePlanJson::text)
 }

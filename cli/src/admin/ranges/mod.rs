@@ -6,7 +6,7 @@ mod verify;
 
 use super::{Admin, read};
 use crate::support::exit::Failure;
-use crate::support::output::{self, escape, text_or_base64};
+use crate::support::output::{self, BytesJson, escape};
 use crate::support::progress::Progress;
 use bytes::Bytes;
 use jobs::JobCommand;
@@ -73,14 +73,10 @@ fn sort(ranges: &mut [RangeStatus], sort: Sort) {
 #[derive(Debug, Serialize)]
 struct RangeJson {
     range_id: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    start: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    start_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    end: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    end_base64: Option<String>,
+    #[serde(flatten)]
+    start: BytesJson,
+    #[serde(flatten)]
+    end: BytesJson,
     /// First part of the epoch. Epochs are small, so they are JSON numbers, unlike the versions of values.
     version: u64,
     conf_version: u64,
@@ -102,8 +98,6 @@ struct ReplicaJson {
 
 impl RangeJson {
     fn new(range: &RangeStatus) -> Self {
-        let (start, start_base64) = text_or_base64(&range.start);
-        let (end, end_base64) = text_or_base64(&range.end);
         let replica = |replica: &rangedb_proto::v1::ReplicaStatus| ReplicaJson {
             node_id: replica.node_id,
             replica_id: replica.replica_id,
@@ -111,10 +105,8 @@ impl RangeJson {
         };
         Self {
             range_id: range.range_id,
-            start,
-            start_base64,
-            end,
-            end_base64,
+            start: BytesJson("start", range.start.clone()),
+            end: BytesJson("end", range.end.clone()),
             version: range.version,
             conf_version: range.conf_version,
             leader_node_id: range.leader_node_id,
@@ -202,7 +194,6 @@ fn range_request(range: Option<String>, key: Option<String>) -> GetRangeRequest 
 }
 
 async fn show(request: GetRangeRequest, mut admin: Admin) -> Result<(), Failure> {
-    let request = admin.request(request);
     let response = read(admin.client.get_range(request).await)?;
     let Some(range) = &response.range else {
         return Err(Failure::other("the response contains no range"));
@@ -225,7 +216,7 @@ async fn all(admin: &mut Admin) -> Result<Vec<RangeStatus>, Failure> {
     let mut ranges = Vec::new();
     let mut start = Bytes::new();
     loop {
-        let request = admin.request(ListRangesRequest { start, end: Bytes::new(), limit: 0 });
+        let request = ListRangesRequest { start, end: Bytes::new(), limit: 0 };
         let page = read(admin.client.list_ranges(request).await)?;
         let empty = page.ranges.is_empty();
         ranges.extend(page.ranges);

@@ -93,10 +93,10 @@ async fn check_before_start(
     admin: &mut Admin,
 ) -> Result<(), Failure> {
     let Some(range_id) = range_id else {
-        let request = admin.request(SplitAtKeysRequest { keys: keys[..1].to_vec(), dry_run: true });
+        let request = SplitAtKeysRequest { keys: keys[..1].to_vec(), dry_run: true };
         return read(admin.client.split_at_keys(request).await).map(drop);
     };
-    let request = admin.request(GetRangeRequest { range_id, ..GetRangeRequest::default() });
+    let request = GetRangeRequest { range_id, ..GetRangeRequest::default() };
     let range = read(admin.client.get_range(request).await)?.range.unwrap_or_default();
     let is_outside = |key: &&Bytes| **key < range.start || !is_before_end(key, &range.end);
     match keys.iter().find(is_outside) {

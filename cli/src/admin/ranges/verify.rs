@@ -80,12 +80,11 @@ impl VerificationJson {
 }
 
 pub async fn run(range_ids: Vec<u64>, mut admin: Admin) -> Result<(), Failure> {
-    admin.timeout = admin.timeout.max(VERIFY_TIMEOUT);
     let mut results = Vec::with_capacity(range_ids.len());
     let progress = Progress::spinner("verifying ranges");
     for &range_id in &range_ids {
         progress.set_count(results.len(), range_ids.len());
-        let request = admin.request(VerifyRangeRequest { range_id });
+        let request = admin.slow_request(VerifyRangeRequest { range_id }, VERIFY_TIMEOUT);
         let response = read(admin.client.verify_range(request).await)?;
         results.push(VerificationJson::new(range_id, &response));
     }

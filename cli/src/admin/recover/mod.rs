@@ -1,30 +1,31 @@
 //! `admin recover`. Recovers a cluster that has lost a majority. Invariant: reaching the deadline ends the wait, but
 //! not the recovery.
 
-pub mod outdated;
+mod outdated;
 mod placement;
-pub mod server;
+mod server;
 mod source;
 mod survivors;
 
+use super::shared::wait::{PAUSE, Wait};
 use super::{Admin, read, written};
 use crate::support::confirm::Confirmation;
+use crate::support::connect::prefer_connected_gateway;
 use crate::support::exit::{Exit, Failure};
+use crate::support::moment::{time_of, version_text};
+use crate::support::options::Options;
 use crate::support::output::OutputFormat;
-use crate::support::progress::Progress;
-use crate::support::{clock, confirm, output};
+use crate::support::{confirm, output};
+use rangedb_client::Version;
 use rangedb_proto::v1::recover_request::Action;
 use rangedb_proto::v1::recovery_status::Phase;
 use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveredRange, RecoveryStatus};
 use rangedb_service::encryption::EncryptionArgs;
-use rangedb_types::Timestamp;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Polling interval.
-const PAUSE: Duration = Duration::from_millis(250);
 /// Default maximum wait for progress.
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -77,53 +78,50 @@ pub enum Command {
     AcceptOutdated(outdated::Arguments),
 }
 
-impl Command {
-    /// Runs a command for placement; `None` if it is one for ranges.
-    pub fn run_without_gateway(&self, format: OutputFormat) -> Option<Result<(), Failure>> {
-        match self {
-            Self::Plan { placement_from: Some(from), encryption, .. } => {
-                Some(placement::plan((from, encryption), format))
-            }
-            Self::Apply {
-                placement_from: Some(from),
-                data_dir: Some(folder),
-                advertise: Some(address),
-                id,
-                engine,
-                encryption,
-                ..
-            } => {
-                Some(placement::apply((from, encryption), folder, (*id, *engine), address, format))
-            }
-            _ => None,
+pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
+    let connect = async || Admin::new(&prefer_connected_gateway(options).await);
+    match command {
+        Command::Server(arguments) => server::run(&arguments, options).await,
+        Command::AcceptOutdated(arguments) => outdated::run(&arguments, options).await,
+        Command::Plan { placement_from: Some(from), encryption, .. } => {
+            placement::plan((&from, &encryption), options.output)
         }
+        Command::Apply {
+            placement_from: Some(from),
+            data_dir: Some(folder),
+            advertise: Some(address),
+            id,
+            engine,
+            encryption,
+            ..
+        } => {
+            placement::apply((&from, &encryption), &folder, (id, engine), &address, options.output)
+        }
+        Command::Plan { lost, .. } => change(Action::Plan, lost, false, connect().await?).await,
+        Command::Apply { create_empty, confirmation, .. } => {
+            let mut admin = connect().await?;
+            check_apply(confirmation, create_empty, &mut admin).await?;
+            change(Action::Apply, Vec::new(), create_empty, admin).await
+        }
+        Command::Cancel => change(Action::Cancel, Vec::new(), false, connect().await?).await,
+        Command::Status => print(options.output, &fetch(&mut connect().await?).await?),
     }
 }
 
-pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
-    let (action, lost_node_ids, create_empty) = match command {
-        Command::Server(_) | Command::AcceptOutdated(_) => {
-            unreachable!("it runs without a gateway")
-        }
-        Command::Plan { lost, .. } => (Action::Plan, lost, false),
-        Command::Apply { create_empty, confirmation, .. } => {
-            check_apply(confirmation, create_empty, &mut admin).await?;
-            (Action::Apply, Vec::new(), create_empty)
-        }
-        Command::Cancel => (Action::Cancel, Vec::new(), false),
-        Command::Status => {
-            let status = fetch(&mut admin).await?;
-            return print(&admin, &status);
-        }
-    };
-    let request =
-        admin.request(RecoverRequest { action: action.into(), lost_node_ids, create_empty });
+/// Changes the recovery of ranges, and waits for the result.
+async fn change(
+    action: Action,
+    lost_node_ids: Vec<u64>,
+    create_empty: bool,
+    mut admin: Admin,
+) -> Result<(), Failure> {
+    let request = RecoverRequest { action: action.into(), lost_node_ids, create_empty };
     let mut status = written(admin.client.recover(request).await)?;
     if action == Action::Cancel {
         // Not the report of an earlier recovery.
-        return print(&admin, &RecoveryStatus::default());
+        return print(admin.output, &RecoveryStatus::default());
     }
-    let (mut limit, mut progress) = (admin.wait_limit(LIMIT), Progress::spinner("recovering"));
+    let Wait { mut limit, mut progress } = Wait::new(&admin, LIMIT, "recovering");
     while !status.waiting_for.is_empty() {
         limit.observe(&status.waiting_for);
         if let Some(expiry) = limit.expiry() {
@@ -142,7 +140,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         }
     }
     drop(progress);
-    print(&admin, &status)?;
+    print(admin.output, &status)?;
     if action == Action::Apply && status.phase() != Phase::Done {
         return Err(Failure::not_met("the plan was changed meanwhile; apply it again"));
     }
@@ -176,8 +174,7 @@ async fn check_apply(
 }
 
 async fn fetch(admin: &mut Admin) -> Result<RecoveryStatus, Failure> {
-    let request = admin.request(GetRecoveryRequest {});
-    read(admin.client.get_recovery(request).await)
+    read(admin.client.get_recovery(GetRecoveryRequest {}).await)
 }
 
 #[derive(Debug, Serialize)]
@@ -209,16 +206,16 @@ fn known(number: u64) -> Option<u64> {
 }
 
 fn moment(version: u64) -> String {
-    format!("{version} ({})", clock::date(Timestamp(version).physical_ms() / 1_000))
+    format!("{version} ({})", time_of(Version(version)))
 }
 
-fn print(admin: &Admin, status: &RecoveryStatus) -> Result<(), Failure> {
+fn print(format: OutputFormat, status: &RecoveryStatus) -> Result<(), Failure> {
     let ranges = status.ranges.iter().map(|range| RecoveredJson {
         start: output::escape(&range.start),
         end: output::escape(&range.end),
         range_id: known(range.range_id),
         node_id: known(range.node_id),
-        complete_version: known(range.complete_version).map(|it| it.to_string()),
+        complete_version: version_text(range.complete_version),
     });
     let rewind = known(status.rewind_version).filter(|it| *it >= status.oldest_version);
     let json = RecoveryJson {
@@ -231,7 +228,7 @@ fn print(admin: &Admin, status: &RecoveryStatus) -> Result<(), Failure> {
         rewind_job_id: known(status.rewind_job_id),
         is_rewound: status.is_rewound,
     };
-    output::print(admin.output, &json, |_| text(status))
+    output::print(format, &json, |_| text(status))
 }
 
 fn row(range: &RecoveredRange) -> Vec<String> {

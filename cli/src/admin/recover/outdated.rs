@@ -61,13 +61,13 @@ fn lock(path: &Path) -> Result<Option<File>, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_service::data_dir::{DataDir, FORMAT_VERSION};
+    use rangedb_service::data_dir::DataDir;
     use std::os::unix::fs::MetadataExt as _;
 
     #[test]
     fn the_lock_replaces_no_file_of_the_server() {
         let folder = tempfile::tempdir().unwrap();
-        let running = DataDir::open(folder.path(), "placement", FORMAT_VERSION).unwrap();
+        let running = DataDir::open(folder.path(), "placement").unwrap();
         let inode = || folder.path().join(IDENTITY_FILE).metadata().unwrap().ino();
         let before = inode();
         assert!(lock(folder.path()).is_err());

@@ -5,7 +5,7 @@ use crate::support::output::OutputFormat;
 use crate::support::progress::Progress;
 use crate::support::{clock, output};
 use rangedb_placement::Engine;
-use rangedb_placement::process::recovery::{RecoveryError, SurvivingState};
+use rangedb_placement::process::recovery::SurvivingState;
 use rangedb_service::encryption::EncryptionArgs;
 use rangedb_types::PlacementId;
 use serde::Serialize;
@@ -53,13 +53,9 @@ pub fn warn_of_clock(source: &SurvivingState) -> bool {
     is_doubtful
 }
 
-fn failure(error: RecoveryError) -> Failure {
-    Failure::not_met(error.to_string())
-}
-
 fn read((from, keys): Source<'_>) -> Result<SurvivingState, Failure> {
     let _progress = Progress::spinner("reading placement's state");
-    SurvivingState::read(from, keys.into()).map_err(failure)
+    SurvivingState::read(from, keys.into()).map_err(Failure::not_met)
 }
 
 pub fn plan((from, keys): Source<'_>, format: OutputFormat) -> Result<(), Failure> {
@@ -81,7 +77,7 @@ pub fn apply(
     let mut source = read((from, keys))?;
     source.engine = engine.unwrap_or(source.engine);
     let id = id.map_or_else(|| source.unused_id(), PlacementId);
-    source.create_member(folder, id, address, None).map_err(failure)?;
+    source.create_member(folder, id, address, None).map_err(Failure::not_met)?;
     let mut next = format!(
         "rangedb-placement --id {id} --data-dir {} --listen {address} --advertise {address}",
         folder.display()

@@ -15,7 +15,6 @@ use rangedb_service::security;
 use rangedb_types::PlacementId;
 use rangedb_types::text::printable_lines;
 use serde::Serialize;
-use std::fmt::Display;
 use std::path::PathBuf;
 
 /// How many member ids are left out, because the lost members may have handed them out.
@@ -76,7 +75,8 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     let file = arguments.placement_from.as_deref();
     let (source, address) = source::read(&server, lost, file, &arguments.encryption)?;
     let known = source::known_addresses(&source, &server, lost);
-    let loss = LostServers::assess(&source.state, &address, &known, !no_rewind).map_err(refusal)?;
+    let loss = LostServers::assess(&source.state, &address, &known, !no_rewind)
+        .map_err(Failure::not_met)?;
     // The folder may be that of a client. Survivors with TLS then do not answer, and the refusal names the flag.
     let security =
         security::open(options.certs_dir(), false, ProcessKind::Gateway, &[]).unwrap_or_default();
@@ -86,7 +86,7 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     let json = LossJson::new(&source, &loss, address, lost);
     if !loss.is_new {
         if !loss.surviving_members.is_empty() {
-            return Err(refusal(
+            return Err(Failure::not_met(
                 "the cluster has been recovered without these servers already; start this server with its usual command line",
             ));
         }
@@ -102,7 +102,9 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     if !yes {
         eprintln!("{}", printable_lines(&std::mem::take(&mut lines).join("\n")));
         if !confirm::has_terminal() {
-            return Err(refusal("nothing was changed; add --yes to give these servers up"));
+            return Err(Failure::not_met(
+                "nothing was changed; add --yes to give these servers up",
+            ));
         }
         if is_clock_doubtful {
             confirm::ask_on_terminal(options, "Is this machine's clock right?").await?;
@@ -122,19 +124,15 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     let folder = server.new_member_folder()?;
     let created =
         source.create_member(&folder, PlacementId(id), &json.address, Some(&loss.recovery));
-    server.replace_member(id, &json.address, created.map_err(refusal)?)?;
+    server.replace_member(id, &json.address, created.map_err(Failure::not_met)?)?;
     lines.extend(json.next_steps(&source));
     output::print(options.output, &json, |_| lines.join("\n"))
-}
-
-fn refusal(why: impl Display) -> Failure {
-    Failure::not_met(why.to_string())
 }
 
 fn check_silent(lost: &[String]) -> Result<(), Failure> {
     match lost.iter().find(|address| accepts_connections(address)) {
         None => Ok(()),
-        Some(address) => Err(refusal(format!(
+        Some(address) => Err(Failure::not_met(format!(
             "{address} answers, so it is not lost; if it has its data, leave it out of --lost, and otherwise stop it until this server is recovered"
         ))),
     }

@@ -40,9 +40,10 @@ pub fn read(
             }
             (source, address.to_owned())
         }
-        (None, Some(file)) => {
-            with_own_node(server, SurvivingState::open(file, keys.into()).map_err(refusal)?)?
-        }
+        (None, Some(file)) => with_own_node(
+            server,
+            SurvivingState::open(file, keys.into()).map_err(Failure::not_met)?,
+        )?,
         (None, None) if left.is_empty() => with_own_node(server, former_state(server, keys)?)?,
         (None, None) => return Err(other_members_first(server, &left)),
     };
@@ -64,15 +65,11 @@ pub fn known_addresses(
     lost.iter().filter(|it| !is_newer(it)).cloned().collect()
 }
 
-fn refusal(error: RecoveryError) -> Failure {
-    Failure::not_met(error.to_string())
-}
-
 /// `None` if the member has received no state.
 fn member_state(folder: &Path, keys: &EncryptionArgs) -> Result<Option<SurvivingState>, Failure> {
     match SurvivingState::open(folder, keys.into()) {
         Err(RecoveryError::NoState(_)) => Ok(None),
-        opened => opened.map(Some).map_err(refusal),
+        opened => opened.map(Some).map_err(Failure::not_met),
     }
 }
 

@@ -4,7 +4,7 @@
 use super::arguments::SwitchArguments;
 use crate::support::exit::Failure;
 use crate::support::options::Options;
-use crate::support::user_file::shown;
+use crate::support::user_file::{shown, unreadable};
 use crate::support::{connect, login_file};
 use rangedb_client::{Client, Credentials};
 use rangedb_proto::v1::LinkCredentials;
@@ -27,7 +27,7 @@ pub fn of_link(
     Credentials::default().with_certs_dir(certs_dir)?;
     let pem = |name| {
         let path = text_file::find(certs_dir, name);
-        text_file::read_pem(&path).map(Into::into).map_err(|error| unreadable(&path, &error))
+        text_file::read_pem(&path).map(Into::into).map_err(|error| unreadable(&path, error))
     };
     let trusted = LinkCredentials { ca_certificate: pem("ca.crt")?, ..LinkCredentials::default() };
     match key_file {
@@ -82,7 +82,7 @@ pub async fn connect_to_source(
 }
 
 fn read_api_key(file: &Path) -> Result<String, Failure> {
-    let text = text_file::read(file).map_err(|error| unreadable(file, &error))?;
+    let text = text_file::read(file).map_err(|error| unreadable(file, error))?;
     if Credentials::default().with_api_key(&text).is_err() {
         return Err(Failure::usage(format!(
             "{} must hold nothing but an API key, as `auth api-key create` prints it",
@@ -90,10 +90,6 @@ fn read_api_key(file: &Path) -> Result<String, Failure> {
         )));
     }
     Ok(text.trim().to_owned())
-}
-
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::usage(format!("cannot read {}: {error}", shown(path)))
 }
 
 fn missing_key(flag: &str) -> Failure {

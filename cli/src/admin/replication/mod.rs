@@ -16,7 +16,6 @@ use crate::support::output::milliseconds;
 use crate::support::progress::{Progress, during};
 use crate::support::{confirm, connect, output};
 use arguments::CreateArguments;
-use rangedb_client::FailoverChannel;
 use rangedb_proto::v1::replication_client::ReplicationClient;
 use rangedb_proto::v1::replication_link::State;
 use rangedb_proto::v1::{
@@ -28,7 +27,6 @@ use rangedb_types::text::excerpt;
 use report::{ExportJson, LinkJson, RemovedJson, StatusJson};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::Request;
 
 /// The default time limit of a call that changes something. It may wait for all nodes, and for the other cluster.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,16 +37,12 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A wait ends if no gateway has answered, or the link has failed, for this time.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-type Rpc = ReplicationClient<FailoverChannel>;
+type Rpc = ReplicationClient<connect::TimedChannel>;
 
 /// An open connection and the options for its calls.
 struct Replication<'a> {
     rpc: Rpc,
     options: &'a Options,
-}
-
-fn request<T>(options: &Options, message: T) -> Request<T> {
-    connect::request(message, options.timeout.unwrap_or(CHANGE_TIMEOUT))
 }
 
 fn find_link(status: &ReplicationStatus, name: &str) -> Result<ReplicationLink, Failure> {
@@ -61,7 +55,8 @@ fn find_link(status: &ReplicationStatus, name: &str) -> Result<ReplicationLink, 
 }
 
 pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
-    let mut this = Replication { rpc: Rpc::new(connect::lazy(options)?.channel()), options };
+    let database = connect::lazy(options)?.with_timeout(options.timeout.unwrap_or(CHANGE_TIMEOUT));
+    let mut this = Replication { rpc: Rpc::new(connect::channel(&database)), options };
     let link = match command {
         Command::Status => return this.print_status().await,
         Command::Verify { name, limit } => {
@@ -73,36 +68,32 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Allow { name, prefix, all: all_keys, hold } => {
             let hold_ms = hold.map_or(0, milliseconds);
             let prefix = confirm::chosen_prefix(prefix)?.into();
-            let request =
-                request(options, AllowReplicationRequest { name, prefix, hold_ms, all_keys });
+            let request = AllowReplicationRequest { name, prefix, hold_ms, all_keys };
             let export = written(this.rpc.allow_replication(request).await)?;
             return output::print(options.output, &ExportJson::new(export), ExportJson::text);
         }
         Command::Remove { name, link, export, confirmation } => {
             let effect = "Replication ends, and beginning again needs a new copy";
             this.confirm(confirmation, "Remove", &name, effect).await?;
-            let request = request(options, RemoveReplicationRequest { name, link, export });
+            let request = RemoveReplicationRequest { name, link, export };
             let removed = written(this.rpc.remove_replication(request).await)?;
             return output::print(options.output, &RemovedJson::new(removed), RemovedJson::text);
         }
         Command::Create(arguments) => this.create(arguments).await?,
-        Command::Pause { name } => {
-            written(this.rpc.pause_link(request(options, PauseLinkRequest { name })).await)?
-        }
+        Command::Pause { name } => written(this.rpc.pause_link(PauseLinkRequest { name }).await)?,
         Command::Resume { name } => {
-            written(this.rpc.resume_link(request(options, ResumeLinkRequest { name })).await)?
+            written(this.rpc.resume_link(ResumeLinkRequest { name }).await)?
         }
         Command::Resync { name, wait, confirmation } => {
             let effect = "The keys of the source replace those of this cluster, which cannot be read meanwhile; `verify` names those that would change";
             this.confirm(confirmation, "Resynchronise", &name, effect).await?;
-            let request = request(options, ResyncLinkRequest { name });
-            let link = written(this.rpc.resync_link(request).await)?;
+            let link = written(this.rpc.resync_link(ResyncLinkRequest { name }).await)?;
             if wait { this.wait_until_open(&link.name).await? } else { link }
         }
         Command::Promote { name, confirmation } => {
             let effect = "Writes that have not arrived are lost, and the source is not stopped; `switch` loses none";
             this.confirm(confirmation, "Promote", &name, effect).await?;
-            let request = request(options, PromoteLinkRequest { name, ..Default::default() });
+            let request = PromoteLinkRequest { name, ..Default::default() };
             written(during("promoting", this.rpc.promote_link(request)).await)?
         }
     };
@@ -156,13 +147,12 @@ impl Replication<'_> {
         };
         if message.overwrite && arguments.confirmation.is_needed() {
             // Only the source knows the prefix.
-            let trial =
-                request(self.options, CreateLinkRequest { dry_run: true, ..message.clone() });
+            let trial = CreateLinkRequest { dry_run: true, ..message.clone() };
             let place = confirm::under(&read(self.rpc.create_link(trial).await)?.prefix);
             let question = format!("Replace all keys {place} by those of the source?");
             confirm::ask(self.options, &question).await?;
         }
-        let creating = self.rpc.create_link(request(self.options, message));
+        let creating = self.rpc.create_link(message);
         let link = written(during("asking the source", creating).await)?;
         if arguments.wait { self.wait_until_open(&link.name).await } else { Ok(link) }
     }

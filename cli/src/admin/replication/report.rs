@@ -1,7 +1,7 @@
 //! Links and exports as text and as JSON.
 
 use crate::support::confirm::under;
-use crate::support::moment::time_of;
+use crate::support::moment::{time_of, version_text};
 use crate::support::output::{duration_text, escape};
 use crate::support::{confirm, output};
 use indicatif::HumanBytes;
@@ -12,11 +12,6 @@ use rangedb_proto::v1::{
 };
 use serde::Serialize;
 use std::time::Duration;
-
-/// Versions are strings in JSON; 0 stands for none.
-fn version_text(version: u64) -> Option<String> {
-    (version > 0).then(|| version.to_string())
-}
 
 /// Fractions of a second only for short times.
 fn age_text(ms: u64) -> String {

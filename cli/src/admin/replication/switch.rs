@@ -72,7 +72,7 @@ pub async fn run(
     let mut switch = Switch {
         name: link.name.clone(),
         standby,
-        source: Rpc::new(source_database.channel()),
+        source: Rpc::new(connect::channel(&source_database)),
         source_database,
         hold_ms: 0,
         step: Step { progress: Progress::spinner("asking the source"), deadline },

@@ -1,10 +1,10 @@
 //! `admin replication verify`: asks for one part of the comparison after the other, and prints the result.
 
-use super::{Rpc, request};
+use super::Rpc;
 use crate::support::connect::read;
 use crate::support::exit::{Exit, Failure};
 use crate::support::options::Options;
-use crate::support::output::{escape, text_or_base64};
+use crate::support::output::BytesJson;
 use crate::support::progress::Progress;
 use crate::support::{confirm, output};
 use rangedb_proto::v1::key_difference::Kind;
@@ -41,10 +41,8 @@ struct VerifiedJson {
 struct DifferenceJson {
     /// `different`, `only_in_source` or `only_here`.
     kind: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
+    #[serde(flatten)]
+    key: BytesJson,
     #[serde(skip)]
     line: String,
 }
@@ -55,7 +53,7 @@ pub async fn run(name: String, limit: usize, rpc: Rpc, options: &Options) -> Res
     let mut next = VerifyLinkRequest { name: name.clone(), ..VerifyLinkRequest::default() };
     let mut result = VerifiedJson { name, ..VerifiedJson::default() };
     loop {
-        let part = compare_part(&mut rpc, &next, options).await?;
+        let part = compare_part(&mut rpc, &next).await?;
         (next.start, next.local_version) = (part.next_key.clone(), part.local_version);
         result.add(part, limit);
         if next.start.is_empty() || !result.complete {
@@ -71,12 +69,11 @@ pub async fn run(name: String, limit: usize, rpc: Rpc, options: &Options) -> Res
 async fn compare_part(
     rpc: &mut Rpc,
     part: &VerifyLinkRequest,
-    options: &Options,
 ) -> Result<VerifyLinkResponse, Failure> {
     let mut attempts_left = if part.start.is_empty() { 1 } else { ATTEMPTS_MAX };
     loop {
         attempts_left -= 1;
-        match read(rpc.verify_link(request(options, part.clone())).await) {
+        match read(rpc.verify_link(part.clone()).await) {
             Err(failure) if failure.exit == Exit::Unavailable && attempts_left > 0 => {}
             answer => return answer,
         }
@@ -91,9 +88,9 @@ impl DifferenceJson {
             Kind::OnlyInSource => "only in the source",
             Kind::OnlyHere => "only here",
         };
-        let (key, key_base64) = text_or_base64(&difference.key);
-        let line = format!("{what:<18}  {}\n", escape(&difference.key));
-        Self { kind: difference.kind().as_str_name().to_lowercase(), key, key_base64, line }
+        let key = BytesJson("key", difference.key.clone());
+        let line = format!("{what:<18}  {key}\n");
+        Self { kind: difference.kind().as_str_name().to_lowercase(), key, line }
     }
 }
 

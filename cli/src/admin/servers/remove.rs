@@ -25,7 +25,6 @@ pub async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> 
     }
     let request =
         RemoveServerRequest { address: address.clone(), lost, dry_run: execution.dry_run };
-    let request = admin.request(request);
     let plan = written(admin.client.remove_server(request).await)?;
     if execution.wait {
         let waiting_for = |listed: ListPlacementResponse| {

@@ -50,7 +50,7 @@ impl RangePlanJson {
         }
     }
 
-    fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let head = format!("range {} ({}.{})", self.range_id, self.version, self.conf_version);
         text(&head, self.state, &self.steps)
     }
@@ -81,36 +81,13 @@ fn text(head: &str, state: &str, steps: &[String]) -> String {
     lines.join("\n")
 }
 
-/// Prints the plan for one range.
-pub fn print_range(
-    format: OutputFormat,
-    plan: &RangePlan,
-    execution: ExecutionArgs,
-) -> Result<(), Failure> {
-    output::print(format, &RangePlanJson::new(plan, execution), RangePlanJson::text)
-}
-
-/// Prints the plans for several ranges.
-pub fn print_ranges(
-    format: OutputFormat,
-    plans: &[RangePlan],
-    execution: ExecutionArgs,
-) -> Result<(), Failure> {
-    let plans: Vec<_> = plans.iter().map(|plan| RangePlanJson::new(plan, execution)).collect();
-    output::print(format, &plans, |plans| match plans.len() {
-        0 => "nothing to do: already distributed evenly".to_owned(),
-        _ => plans.iter().map(RangePlanJson::text).collect::<Vec<_>>().join("\n"),
-    })
-}
-
-/// Prints the plan for one node. `replicas_left` is the present number of replicas on the node.
+/// Prints the plan for one node.
 pub fn print_node(
     format: OutputFormat,
-    plan: &NodePlan,
+    plan: NodePlan,
     state: &'static str,
-    replicas_left: u64,
 ) -> Result<(), Failure> {
-    let (node_id, steps) = (plan.node_id, plan.steps.clone());
+    let NodePlan { node_id, steps, replicas_left } = plan;
     let json = NodePlanJson { node_id, state, replicas_left, steps };
     output::print(format, &json, |json| text(&format!("node {node_id}"), json.state, &json.steps))
 }

@@ -3,14 +3,15 @@
 
 use super::wait_limit::WaitLimit;
 use crate::admin::{Admin, read};
+use crate::support::connect;
 use crate::support::exit::{Exit, Failure};
 use crate::support::progress::Progress;
-use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::range_job_status::State;
 use rangedb_proto::v1::{
     DrainNodeRequest, GetRangeRequest, GetRangeResponse, GetUpgradeRequest, ListNodesRequest,
-    ListPlacementRequest, ListPlacementResponse, RangeStatus, RemoveNodeRequest,
+    ListPlacementRequest, ListPlacementResponse, NodeStatus, RangeStatus, RemoveNodeRequest,
 };
+use std::hash::Hash;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Request;
@@ -24,21 +25,58 @@ pub const RANGE_LIMIT: Duration = Duration::from_secs(60);
 /// Default maximum wait for the progress of a drain.
 pub const NODE_LIMIT: Duration = Duration::from_secs(600);
 
+const STATUS: &str = "admin cluster status";
+
 pub fn poll_request<T>(message: T) -> Request<T> {
-    crate::support::connect::request(message, POLL_TIMEOUT)
+    connect::request(message, POLL_TIMEOUT)
 }
 
-fn range(range_id: u64) -> GetRangeRequest {
-    GetRangeRequest { range_id, ..GetRangeRequest::default() }
+/// A wait, with its limit and its line of progress.
+pub struct Wait {
+    pub limit: WaitLimit,
+    pub progress: Progress,
 }
 
-fn still_running(what: &str, expiry: &str) -> Failure {
-    Failure::new(
-        Exit::Unavailable,
-        format!(
-            "{what} is still running {expiry}; wait longer with --timeout, or check it with `admin cluster status`"
-        ),
-    )
+impl Wait {
+    pub fn new(admin: &Admin, stall_max: Duration, message: &str) -> Self {
+        let limit = WaitLimit::new(admin.options.timeout, stall_max);
+        Self { limit, progress: Progress::spinner(message) }
+    }
+
+    /// A new `state` of the work extends the wait.
+    pub fn report(&mut self, state: impl Hash, message: String) {
+        self.limit.observe(state);
+        self.progress.report(message);
+    }
+
+    /// Polls until there is a result. After the deadline it fails with `Unavailable`, says what is `unfinished`, and
+    /// names the `command` that shows it.
+    pub async fn until<T>(
+        &mut self,
+        unfinished: &str,
+        command: &str,
+        mut poll: impl AsyncFnMut(&mut Self) -> Result<Option<T>, Failure>,
+    ) -> Result<T, Failure> {
+        loop {
+            match poll(self).await {
+                Ok(Some(result)) => return Ok(result),
+                Ok(None) => {}
+                // Placement may be electing a leader.
+                Err(failure) if failure.exit == Exit::Unavailable => {
+                    self.progress.report(failure.message)
+                }
+                Err(failure) => return Err(failure),
+            }
+            if let Some(expiry) = self.limit.expiry() {
+                let advice = format!("wait longer with --timeout, or check it with `{command}`");
+                return Err(Failure::new(
+                    Exit::Unavailable,
+                    format!("{unfinished} {expiry}; {advice}"),
+                ));
+            }
+            sleep(PAUSE).await;
+        }
+    }
 }
 
 /// The state of a range job.
@@ -66,62 +104,37 @@ fn job_outcome(response: &GetRangeResponse, reached: impl Fn(&RangeStatus) -> bo
 pub async fn for_range(
     admin: &mut Admin,
     range_id: u64,
-    limit: &mut WaitLimit,
-    progress: &mut Progress,
+    wait: &mut Wait,
     reached: impl Fn(&RangeStatus) -> bool,
 ) -> Result<(), Failure> {
-    limit.observe(range_id);
-    loop {
-        match read(admin.client.get_range(poll_request(range(range_id))).await) {
-            Ok(response) => match job_outcome(&response, &reached) {
-                JobOutcome::Succeeded => return Ok(()),
-                JobOutcome::Failed(why) => {
-                    return Err(Failure::not_met(format!(
-                        "the job of range {range_id} failed: {why}"
-                    )));
-                }
-                JobOutcome::Running(now) if now.is_empty() => {}
-                JobOutcome::Running(now) => {
-                    limit.observe((range_id, &now));
-                    progress.report(format!("range {range_id}: {now}"));
-                }
-            },
-            // Placement may be electing a leader.
-            Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
-            Err(failure) => return Err(failure),
+    wait.limit.observe(range_id);
+    let what = format!("the job of range {range_id}");
+    let poll = async |wait: &mut Wait| {
+        let request = poll_request(GetRangeRequest { range_id, ..GetRangeRequest::default() });
+        match job_outcome(&read(admin.client.get_range(request).await)?, &reached) {
+            JobOutcome::Succeeded => return Ok(Some(())),
+            JobOutcome::Failed(why) => {
+                return Err(Failure::not_met(format!("{what} failed: {why}")));
+            }
+            JobOutcome::Running(now) if now.is_empty() => {}
+            JobOutcome::Running(now) => {
+                wait.report((range_id, &now), format!("range {range_id}: {now}"))
+            }
         }
-        if let Some(expiry) = limit.expiry() {
-            return Err(still_running(&format!("the job of range {range_id}"), &expiry));
-        }
-        sleep(PAUSE).await;
-    }
+        Ok(None)
+    };
+    wait.until(&format!("{what} is still running"), STATUS, poll).await
 }
 
 /// Waits until a node is drained.
 /// Fails with `NotMet` if the drain was cancelled, and with `Unavailable` after the deadline.
 pub async fn for_drain(admin: &mut Admin, node_id: u64) -> Result<(), Failure> {
-    let mut limit = admin.wait_limit(NODE_LIMIT);
-    let mut progress = Progress::spinner(&format!("draining node {node_id}"));
-    loop {
-        match drained(admin, node_id, &mut limit, &mut progress).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => {}
-            Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
-            Err(failure) => return Err(failure),
-        }
-        if let Some(expiry) = limit.expiry() {
-            return Err(still_running(&format!("the drain of node {node_id}"), &expiry));
-        }
-        sleep(PAUSE).await;
-    }
+    let mut wait = Wait::new(admin, NODE_LIMIT, &format!("draining node {node_id}"));
+    let poll = async |wait: &mut Wait| Ok(drained(admin, node_id, wait).await?.then_some(()));
+    wait.until(&format!("the drain of node {node_id} is still running"), STATUS, poll).await
 }
 
-async fn drained(
-    admin: &mut Admin,
-    node_id: u64,
-    limit: &mut WaitLimit,
-    progress: &mut Progress,
-) -> Result<bool, Failure> {
+async fn drained(admin: &mut Admin, node_id: u64, wait: &mut Wait) -> Result<bool, Failure> {
     let nodes = read(admin.client.list_nodes(poll_request(ListNodesRequest {})).await)?.nodes;
     let Some(node) = nodes.iter().find(|node| node.node_id == node_id) else {
         return Err(Failure::not_met(format!("node {node_id} was removed")));
@@ -136,11 +149,11 @@ async fn drained(
     // A node that is down cannot report that it is empty, so the number of replicas comes from placement.
     let rehearsal = DrainNodeRequest { node_id, dry_run: true };
     let left = read(admin.client.drain_node(poll_request(rehearsal)).await)?.replicas_left;
-    limit.observe(left);
-    progress.report(format!(
-        "node {node_id} ({}): {left} replicas and {} leaders left",
-        node.state, node.leaders
-    ));
+    let NodeStatus { state, leaders, .. } = node;
+    wait.report(
+        left,
+        format!("node {node_id} ({state}): {left} replicas and {leaders} leaders left"),
+    );
     if node.state == "suspect" && left == 0 {
         let rehearsal = poll_request(RemoveNodeRequest { node_id, dry_run: true });
         return Ok(admin.client.remove_node(rehearsal).await.is_ok());
@@ -154,23 +167,15 @@ pub async fn for_seats(
     what: &str,
     waiting_for: impl Fn(ListPlacementResponse) -> Option<String>,
 ) -> Result<(), Failure> {
-    let (mut limit, mut progress) = (admin.wait_limit(NODE_LIMIT), Progress::spinner(what));
-    loop {
-        let listed = read(admin.client.list_placement(poll_request(ListPlacementRequest {})).await);
-        match listed.map(&waiting_for) {
-            Ok(None) => return Ok(()),
-            Ok(Some(awaited)) => {
-                limit.observe(&awaited);
-                progress.report(format!("{what} waits for {awaited}"));
-            }
-            Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
-            Err(failure) => return Err(failure),
-        }
-        if let Some(expiry) = limit.expiry() {
-            return Err(still_running(what, &expiry));
-        }
-        sleep(PAUSE).await;
-    }
+    let mut wait = Wait::new(admin, NODE_LIMIT, what);
+    let poll = async |wait: &mut Wait| {
+        let listed =
+            read(admin.client.list_placement(poll_request(ListPlacementRequest {})).await)?;
+        let Some(awaited) = waiting_for(listed) else { return Ok(Some(())) };
+        wait.report(&awaited, format!("{what} waits for {awaited}"));
+        Ok(None)
+    };
+    wait.until(&format!("{what} is still running"), STATUS, poll).await
 }
 
 /// Checks that a removal has ended by removing its nodes.
@@ -193,22 +198,17 @@ pub async fn check_removed(admin: &mut Admin, node_ids: &[u64], what: &str) -> R
 
 /// Lets later calls fail over to the other gateways of the cluster, because the given ones may end with their server.
 pub async fn add_other_gateways(admin: &mut Admin) -> Result<(), Failure> {
-    let listed = read(admin.client.get_upgrade(admin.request(GetUpgradeRequest {})).await)?;
+    let listed = read(admin.client.get_upgrade(GetUpgradeRequest {}).await)?;
     let mut options = admin.options.clone();
     options.endpoints = options.gateways();
     for gateway in listed.processes.into_iter().filter(|process| process.kind == "gateway") {
-        let is_valid = crate::support::connect::endpoint(&gateway.address).is_ok();
+        let is_valid = connect::endpoint(&gateway.address).is_ok();
         if is_valid && !options.endpoints.contains(&gateway.address) {
             options.endpoints.push(gateway.address);
         }
     }
-    let database = crate::support::connect::lazy_as(
-        &options,
-        &crate::support::connect::credentials(&admin.options)?,
-    )?;
-    admin.client = AdminClient::new(database.channel())
-        .max_decoding_message_size(crate::support::connect::RESPONSE_BYTES_MAX);
-    admin.database = database;
+    admin.database = connect::lazy_as(&options, &connect::credentials(&admin.options)?)?;
+    admin.client = connect::admin(&admin.database);
     Ok(())
 }
 

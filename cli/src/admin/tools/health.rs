@@ -94,15 +94,28 @@ async fn check(mut channel: Channel) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_service::{Health, http as server, net};
+    use rangedb_host::net::{Listener, listen};
+    use rangedb_service::Health;
+    use rangedb_service::http::{ClientKind, router, serve_clients};
+    use tokio::task::JoinHandle;
     use tokio_util::sync::CancellationToken;
+
+    fn serve(listener: Listener, health: &Health, stop: &CancellationToken) -> JoinHandle<()> {
+        serve_clients(
+            listener,
+            router(health),
+            ClientKind::Servers,
+            Default::default(),
+            stop.clone(),
+        )
+    }
 
     #[tokio::test]
     async fn a_server_that_is_not_ready_is_reported_with_the_reason() {
-        let listener = net::bind("127.0.0.1:0").unwrap();
+        let listener = listen("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (health, stop) = (Health::new(), CancellationToken::new());
-        let task = server::serve(listener, server::router(&health), stop.clone());
+        let task = serve(listener, &health, &stop);
         let options = Options::default();
         let check = || run(HealthArguments { address: address.clone(), wait: false }, &options);
         health.set_not_ready("no placement leader");
@@ -130,7 +143,7 @@ mod tests {
             let failure = wait(Duration::from_millis(300)).await.unwrap_err();
             assert_eq!(failure.exit, Exit::Unavailable);
             health.set_ready(true);
-            server::serve(socket.listen(8).unwrap().into(), server::router(&health), stop.clone());
+            serve(socket.listen(8).unwrap().into(), &health, &stop);
         };
         let (waited, ()) = tokio::join!(wait(Duration::from_secs(60)), start_late);
         waited.unwrap();

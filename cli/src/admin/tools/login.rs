@@ -5,7 +5,6 @@ use crate::support::exit::{Effect, Exit, Failure};
 use crate::support::login_file::{Login, LoginFile};
 use crate::support::options::Options;
 use crate::support::{connect, password};
-use rangedb_client::FailoverChannel;
 use rangedb_proto::v1::auth_client::AuthClient;
 use rangedb_proto::v1::{LogOutRequest, LoginRequest, LoginResponse, RevokeTokensRequest};
 use tonic::Code;
@@ -31,16 +30,11 @@ pub struct LogoutArguments {
 /// Runs `login`.
 pub async fn login(arguments: LoginArguments, options: &Options) -> Result<(), Failure> {
     let username = arguments.user;
-    let credentials = connect::certificates(options)?;
-    if !credentials.security().is_enabled() {
-        return Err(Failure::usage(NEEDS_TLS));
-    }
+    let mut client = client_of(None, options)?;
     let mut file = LoginFile::open()?;
-    let mut client = AuthClient::new(connect::lazy_as(options, &credentials)?.channel());
     let password = password::read(&username).await?;
     let (user, lifetime_seconds) = (username.clone(), LIFETIME_SECONDS);
     let request = LoginRequest { username, password, lifetime_seconds };
-    let request = connect::request(request, options.timeout());
     let issued = client.login(request).await.map_err(|status| match status.code() {
         // The usual message would recommend to log in.
         Code::Unauthenticated => Failure::new(Exit::Refused, status.message()),
@@ -64,8 +58,7 @@ pub async fn logout(arguments: LogoutArguments, options: &Options) -> Result<(),
     if arguments.everywhere {
         file.token(&gateways, unix_now())?;
         let request = RevokeTokensRequest { username: login.user.clone() };
-        let request = connect::request(request, options.timeout());
-        connect::written(client_of(&login, options)?.revoke_tokens(request).await)?;
+        connect::written(client_of(Some(&login), options)?.revoke_tokens(request).await)?;
     }
     file.logins.retain(|_, other| *other != login);
     file.save()?;
@@ -83,21 +76,24 @@ pub async fn logout(arguments: LogoutArguments, options: &Options) -> Result<(),
 }
 
 async fn end_token(login: &Login, options: &Options) -> Result<(), Failure> {
-    let request = connect::request(LogOutRequest {}, options.timeout());
-    match client_of(login, options)?.log_out(request).await {
+    match client_of(Some(login), options)?.log_out(LogOutRequest {}).await {
         // It has ended already.
         Err(status) if status.code() == Code::Unauthenticated => Ok(()),
         answer => connect::written(answer).map(drop),
     }
 }
 
-/// Uses the token of the login, also if the environment has other credentials.
-fn client_of(login: &Login, options: &Options) -> Result<AuthClient<FailoverChannel>, Failure> {
-    let credentials = connect::certificates(options)?;
+/// Uses the token of the login or none, also if the environment has other credentials.
+fn client_of(
+    login: Option<&Login>,
+    options: &Options,
+) -> Result<AuthClient<connect::TimedChannel>, Failure> {
+    let mut credentials = connect::certificates(options)?;
     if !credentials.security().is_enabled() {
         return Err(Failure::usage(NEEDS_TLS));
     }
-    Ok(AuthClient::new(
-        connect::lazy_as(options, &credentials.with_api_key(&login.token)?)?.channel(),
-    ))
+    if let Some(login) = login {
+        credentials = credentials.with_api_key(&login.token)?;
+    }
+    Ok(AuthClient::new(connect::channel(&connect::lazy_as(options, &credentials)?)))
 }

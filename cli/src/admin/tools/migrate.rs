@@ -15,7 +15,6 @@ use std::path::PathBuf;
 )]
 pub struct MigrateArguments {
     /// The --data-dir of `server` or `dev`, of a storage node or of a placement member
-    #[arg(value_name = "FOLDER")]
     folder: PathBuf,
 }
 

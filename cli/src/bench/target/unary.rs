@@ -8,6 +8,7 @@ use rangedb_client::AuthenticatedChannel;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
 use rangedb_proto::v1::{self, condition::Predicate, transaction_write::WriteOp};
+use rangedb_types::key::next_key;
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -95,7 +96,7 @@ impl Unary {
         while let Some(page) = pages.message().await? {
             for v1::KeyValueEntry { key, value, version, .. } in page.entries {
                 // As in the clients, a limited read conflicts only up to its last key.
-                read.end = successor(&key);
+                read.end = next_key(&key).into();
                 found.push(Entry { key, value, version });
             }
         }
@@ -119,7 +120,7 @@ impl Unary {
     }
 
     pub async fn watch(&self, key: Bytes) -> Answer<WatchedVersions> {
-        let end = successor(&key);
+        let end = next_key(&key).into();
         let watch = v1::WatchRequest { start: key, end, ..Default::default() };
         let messages = self.rpc.clone().watch(watch).await?.into_inner();
         Ok(messages.map_ok(versions).boxed())
@@ -133,10 +134,6 @@ fn context(token: &Bytes) -> v1::RequestContext {
 fn encode_write((key, value): Write) -> v1::TransactionWrite {
     let write_op = value.map_or(WriteOp::Delete(v1::transaction_write::Delete {}), WriteOp::Put);
     v1::TransactionWrite { key, write_op: Some(write_op), ..Default::default() }
-}
-
-fn successor(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
 }
 
 fn versions(message: v1::WatchResponse) -> Vec<u64> {

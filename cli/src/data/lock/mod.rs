@@ -32,7 +32,6 @@ was lost.";
 #[command(after_help = HELP)]
 pub struct LockArguments {
     /// The name of the lock, as the client libraries take it
-    #[arg(value_name = "NAME")]
     name: OsString,
     /// The program and its arguments
     #[arg(value_name = "COMMAND", last = true, required = true)]

@@ -11,6 +11,7 @@ use crate::support::moment::{Moment, version_of};
 use crate::support::options::Options;
 use crate::support::output::{Output, OutputFormat};
 use crate::support::progress::Progress;
+use crate::support::user_file::unreadable;
 use crate::support::{progress, user_file};
 use futures::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
@@ -98,14 +99,12 @@ pub async fn run(arguments: QueryArguments, options: &Options) -> Result<(), Fai
 }
 
 fn read_query(path: &Path) -> Result<String, Failure> {
-    let refused =
-        |why: String| Failure::usage(format!("cannot read {}: {why}", user_file::shown(path)));
     let mut bytes = Vec::new();
     let read = user_file::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
-    if read.map_err(|error| refused(error.to_string()))? > FILE_BYTES_MAX {
-        return Err(refused("it is much longer than the longest query".to_owned()));
+    if read.map_err(|error| unreadable(path, error))? > FILE_BYTES_MAX {
+        return Err(unreadable(path, "it is much longer than the longest query"));
     }
-    text_file::decode(&bytes).map_err(|error| refused(error.to_string()))
+    text_file::decode(&bytes).map_err(|error| unreadable(path, error))
 }
 
 /// Returns the number of rows.

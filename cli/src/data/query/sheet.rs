@@ -25,7 +25,7 @@ pub async fn print(rows: &mut Rows, format: SheetFormat) -> Result<u64, Failure>
         has_marks |= !marks.is_empty();
         count += 1;
         let parts = [line.as_bytes(), &[END], marks.as_bytes(), &[END]];
-        spool.append(&parts.concat()).map_err(|error| Failure::other(error.to_string()))?;
+        spool.append(&parts.concat()).map_err(Failure::other)?;
     }
     drop(progress);
     let mut output = Output::default();

@@ -11,13 +11,12 @@ pub use open::{BeginArguments, OpenTransaction, may_repeat_commit};
 pub use step::Step;
 
 use crate::data::keys::print_version;
-use crate::support::connect::client;
+use crate::support::connect::{admin, client};
 use crate::support::exit::{Effect, Exit, Failure};
 use crate::support::options::Options;
 use crate::support::output;
 use rangedb_client::proto::ClusterStatusRequest;
 use rangedb_client::{Client, Error};
-use rangedb_proto::v1::admin_client::AdminClient;
 use serde::Serialize;
 use std::time::Duration;
 use step::TransactionArgs;
@@ -27,14 +26,8 @@ use tonic::Code;
 /// That of the gateway.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Debug, clap::Args)]
-pub struct TxnArguments {
-    #[command(subcommand)]
-    command: TxnCommand,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum TxnCommand {
+pub enum TxnCommand {
     /// Begin a transaction and print its id; --timeout limits its duration [default: 60s]
     Begin(BeginArguments),
     #[command(flatten)]
@@ -56,11 +49,11 @@ struct BegunJson {
     id: String,
 }
 
-pub async fn run(arguments: TxnArguments, options: &Options) -> Result<(), Failure> {
+pub async fn run(command: TxnCommand, options: &Options) -> Result<(), Failure> {
     let client = client(options).await?;
     let invocation =
         Invocation { store: Store::open(&cluster_id(&client, options).await?)?, client, options };
-    match arguments.command {
+    match command {
         TxnCommand::Begin(arguments) => invocation.begin(arguments).await,
         TxnCommand::Step(step) => invocation.step(step).await,
         TxnCommand::Commit { args } => invocation.commit(args.id).await,
@@ -69,8 +62,7 @@ pub async fn run(arguments: TxnArguments, options: &Options) -> Result<(), Failu
 }
 
 async fn cluster_id(client: &Client, options: &Options) -> Result<String, Failure> {
-    let request = crate::support::connect::request(ClusterStatusRequest {}, options.timeout());
-    match AdminClient::new(client.channel()).cluster_status(request).await {
+    match admin(client).cluster_status(ClusterStatusRequest {}).await {
         Ok(status) => Ok(status.into_inner().cluster_id),
         // Only administrators may request it. For others, the address of a gateway takes its place.
         Err(status) if status.code() == Code::PermissionDenied => {

@@ -11,7 +11,7 @@ use crate::support::connect::client;
 use crate::support::exit::Failure;
 use crate::support::moment::{Moment, version_of};
 use crate::support::options::Options;
-use crate::support::output::{Output, OutputFormat};
+use crate::support::output::print_if_json;
 use crate::support::user_file::try_blocking;
 use crate::support::{signals, user_file};
 use futures::FutureExt as _;
@@ -128,10 +128,9 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
     result?;
     let Scan { records, bytes, version, .. } = scan;
     let seconds = started.elapsed().as_secs_f64();
-    if options.output == OutputFormat::Json && !is_stream {
-        let mut output = Output::default();
-        output.json(&ExportedJson { records, bytes, version: version.to_string(), seconds })?;
-        output.flush()?;
+    if !is_stream {
+        let version = version.to_string();
+        print_if_json(options.output, &ExportedJson { records, bytes, version, seconds })?;
     }
     eprintln!("rangedb-cli: {records} records exported at version {version} ({seconds:.1} s)");
     Ok(())

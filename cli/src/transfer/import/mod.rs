@@ -12,16 +12,18 @@ mod verify;
 mod window;
 mod write;
 
-use crate::data::keys::Database;
+use crate::support::connect;
 use crate::support::exit::Failure;
 use crate::support::options::Options;
-use crate::support::output::{Output, OutputFormat};
+use crate::support::output::{Output, OutputFormat, print_if_json};
 use crate::support::user_file::{self, shown, try_blocking};
 use checked::{CheckedFile, Checks, Opened};
 use importer::{Importer, SortSpace};
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
 use rangedb_cli_formats::ReadOptions;
+use rangedb_client::Client;
+use rangedb_proto::v1::ClusterStatusRequest;
 use resume::{Progress, StateFile};
 use serde::Serialize;
 use source::{Source, Tally};
@@ -44,7 +46,6 @@ const SORTED_FILE_BYTES_MIN: u64 = 4 << 20;
 )]
 pub struct ImportArguments {
     /// File or pipe to import, also compressed with gzip or zstd; - means stdin
-    #[arg(value_name = "FILE")]
     file: PathBuf,
 
     #[command(flatten)]
@@ -150,7 +151,7 @@ async fn dry_run(source: Source, options: &Options, bar: &ProgressBar) -> Result
 
 async fn state_file(
     arguments: &ImportArguments,
-    database: &Database,
+    database: &Client,
 ) -> Result<Option<StateFile>, Failure> {
     let (file, named) = (arguments.file.clone(), arguments.resume_file.clone());
     let choose = move || match named {
@@ -158,7 +159,9 @@ async fn state_file(
         None => Ok(StateFile::default_for(&file, user_file::state_folder())),
     };
     let Some(mut state) = try_blocking(choose).await? else { return Ok(None) };
-    state.cluster = database.cluster_id().await;
+    // Only administrators are told the id.
+    let status = connect::admin(database).cluster_status(ClusterStatusRequest {}).await.ok();
+    state.cluster = status.map(|it| it.into_inner().cluster_id).filter(|id| !id.is_empty());
     Ok(Some(state))
 }
 
@@ -169,7 +172,7 @@ async fn write(
     bar: &ProgressBar,
     started: Instant,
 ) -> Result<ImportedJson, Failure> {
-    let database = Database::open(options).await?;
+    let database = connect::client(options).await?;
     let mut state = state_file(arguments, &database).await?;
     let mut replaced_after = None;
     if let Opened::Checked(file) = &mut opened {
@@ -179,7 +182,8 @@ async fn write(
     let may_sort = in_flight.is_none() && arguments.file_bytes() >= Some(SORTED_FILE_BYTES_MIN);
     let mut importer = Importer {
         store: RunWriter {
-            database: &database,
+            client: database.clone(),
+            pipeline: database.pipeline(),
             in_flight,
             concurrent_runs: 1.into(),
             copies_expiry: opened.kind().state_expiry.into(),
@@ -215,7 +219,7 @@ async fn prepare(
     file: &mut CheckedFile,
     arguments: &ImportArguments,
     state: Option<&mut StateFile>,
-    database: &Database,
+    database: &Client,
 ) -> Result<Option<(Vec<u8>, u64)>, Failure> {
     let prefix = arguments.read.prefix.clone().unwrap_or_default().into_encoded_bytes();
     if arguments.replace {
@@ -236,11 +240,7 @@ async fn prepare(
 
 fn print_summary(imported: &ImportedJson, options: &Options) -> Result<(), Failure> {
     let ImportedJson { records, resumed_at, seconds, ref tally } = *imported;
-    if options.output == OutputFormat::Json {
-        let mut output = Output::default();
-        output.json(imported)?;
-        output.flush()?;
-    }
+    print_if_json(options.output, imported)?;
     let rate = (records - resumed_at) as f64 / seconds.max(1e-9);
     eprintln!(
         "rangedb-cli: {records} records imported ({seconds:.1} s, {rate:.0} a second){tally}"
@@ -264,15 +264,13 @@ fn with_progress(failure: &Failure, done: &Progress, state: Option<&StateFile>) 
 
 async fn verify(source: Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {
     let started = Instant::now();
-    let database = Database::open(options).await?;
-    let read = |keys| database.get_many(keys);
+    let database = &connect::client(options).await?;
+    let read = |keys: Vec<bytes::Bytes>| async move {
+        Ok(database.batch_get(keys).await?.into_iter().map(|found| Some(found?.value)).collect())
+    };
     let comparison = verify::compare(source.read(), read).await?;
     bar.finish_and_clear();
-    if options.output == OutputFormat::Json {
-        let mut output = Output::default();
-        output.json(&comparison)?;
-        output.flush()?;
-    }
+    print_if_json(options.output, &comparison)?;
     let verify::Comparison { records, bytes, missing, different, examples } = &comparison;
     if missing + different > 0 {
         return Err(Failure::not_met(format!(

@@ -5,13 +5,12 @@
 
 use super::checked::CheckedFile;
 use super::resume::{Progress, StateFile};
-use crate::data::keys::Database;
 use crate::support::exit::Failure;
 use crate::support::user_file::try_blocking;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_cli_formats::{Record, excerpt, of_row_number, row_number};
-use rangedb_client::{Conditional, Error, Operations, RangeQuery};
+use rangedb_client::{Client, Conditional, Error, Operations, RangeQuery};
 use std::pin::pin;
 
 const CONCURRENT_READS_MAX: usize = 4;
@@ -24,7 +23,7 @@ const NUMBERED_REMEDY: &str =
 
 /// Chooses the numbers of the rows, and refuses a file that would mix with the stored table unasked.
 pub async fn number(
-    database: &Database,
+    database: &Client,
     file: &mut CheckedFile,
     prefix: &[u8],
     appends: bool,
@@ -74,7 +73,7 @@ async fn first_and_last(file: &CheckedFile) -> Result<Vec<Record>, Failure> {
     Ok(ends)
 }
 
-async fn put_if_absent(database: &Database, records: Vec<Record>) -> Result<bool, Failure> {
+async fn put_if_absent(database: &Client, records: Vec<Record>) -> Result<bool, Failure> {
     let (mut call, mut puts) = (Conditional::new(), Operations::new());
     for Record { key, value, ttl } in records {
         call = call.absent(key.clone());
@@ -83,12 +82,12 @@ async fn put_if_absent(database: &Database, records: Vec<Record>) -> Result<bool
             None => puts.put(key, value),
         };
     }
-    Ok(database.client().conditional(call.then(puts)).await?.succeeded)
+    Ok(database.conditional(call.then(puts)).await?.succeeded)
 }
 
 /// Refuses a file that changes one of the `stored` rows, or that would leave some behind its own.
 async fn check_is_same_table(
-    database: &Database,
+    database: &Client,
     file: &CheckedFile,
     stored: u64,
 ) -> Result<(), Failure> {
@@ -101,10 +100,7 @@ async fn check_is_same_table(
 }
 
 /// Refuses a file that would change a stored value. An equal one is harmless, and is what an interrupted run leaves.
-pub async fn check_none_is_replaced(
-    database: &Database,
-    file: &CheckedFile,
-) -> Result<(), Failure> {
+pub async fn check_none_is_replaced(database: &Client, file: &CheckedFile) -> Result<(), Failure> {
     let Some((first, last)) = file.keys.clone() else { return Ok(()) };
     if is_unused(database, first, last).await {
         return Ok(());
@@ -131,19 +127,19 @@ pub async fn check_none_is_replaced(
 }
 
 /// True if surely no key lies between two others. The user may lack the permission for the whole span.
-async fn is_unused(database: &Database, first: Bytes, last: Bytes) -> bool {
+async fn is_unused(database: &Client, first: Bytes, last: Bytes) -> bool {
     let span = RangeQuery::between(first, [&last[..], &[0]].concat()).keys_only().limit(1);
-    let Ok(mut entries) = database.client().range(span).await else { return false };
+    let Ok(mut entries) = database.range(span).await else { return false };
     entries.next().await.is_none()
 }
 
 async fn replaced_key(
-    database: &Database,
+    database: &Client,
     batch: Result<Vec<Record>, Failure>,
 ) -> Result<Option<Bytes>, Failure> {
     let records = batch?;
     let keys: Vec<_> = records.iter().map(|record| record.key.clone()).collect();
-    let stored = database.client().batch_get(keys).await.map_err(read_failure)?;
+    let stored = database.batch_get(keys).await.map_err(read_failure)?;
     let differs = |(record, stored): (Record, Option<Bytes>)| {
         stored.is_some_and(|value| value != record.value).then_some(record.key)
     };
@@ -168,10 +164,10 @@ fn rows_after(prefix: &[u8], number: u64) -> (Bytes, Bytes) {
 }
 
 /// The highest number of a stored row, or 0.
-async fn last_number(database: &Database, prefix: &[u8]) -> Result<u64, Failure> {
+async fn last_number(database: &Client, prefix: &[u8]) -> Result<u64, Failure> {
     let (start, end) = rows_after(prefix, 0);
     let rows = RangeQuery::between(start, end).keys_only().reverse();
-    let mut entries = database.client().range(rows).await.map_err(read_failure)?;
+    let mut entries = database.range(rows).await.map_err(read_failure)?;
     while let Some(entry) = entries.try_next().await? {
         if let Some(number) = row_number(&entry.key[prefix.len()..]) {
             return Ok(number);
@@ -181,17 +177,17 @@ async fn last_number(database: &Database, prefix: &[u8]) -> Result<u64, Failure>
 }
 
 /// Deletes the rows with higher numbers, and no other key.
-pub async fn delete_after(database: &Database, prefix: &[u8], number: u64) -> Result<(), Failure> {
+pub async fn delete_after(database: &Client, prefix: &[u8], number: u64) -> Result<(), Failure> {
     let (mut start, end) = rows_after(prefix, number);
     loop {
         let page = RangeQuery::between(start, end.clone()).keys_only().limit(PAGE_KEYS_MAX);
-        let entries = database.client().range(page).await?;
+        let entries = database.range(page).await?;
         let mut keys: Vec<Bytes> = entries.map_ok(|entry| entry.key).try_collect().await?;
         let Some(last) = keys.last() else { return Ok(()) };
         start = [&last[..], &[0]].concat().into();
         keys.retain(|key| row_number(&key[prefix.len()..]).is_some());
         if !keys.is_empty() {
-            database.client().batch(keys.into_iter().map(|key| (key, None::<Bytes>))).await?;
+            database.batch(keys.into_iter().map(|key| (key, None::<Bytes>))).await?;
         }
     }
 }

@@ -5,11 +5,11 @@
 use super::source::Batches;
 use crate::support::exit::Failure;
 use bytes::Bytes;
-use futures::stream::{FuturesOrdered, StreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_cli_formats::{Record, excerpt};
 use serde::Serialize;
 use std::collections::HashMap;
-use std::future::Future;
+use std::pin::pin;
 
 /// Maximum number of concurrent reads.
 const BATCHES_MAX: usize = 4;
@@ -41,21 +41,16 @@ where
 {
     let mut comparison = Comparison::default();
     let mut suspects = Suspects::new();
-    let mut reading = FuturesOrdered::new();
-    let mut ended = false;
-    while !ended || !reading.is_empty() {
-        tokio::select! {
-            batch = batches.recv(), if !ended && reading.len() < BATCHES_MAX => {
-                let Some(batch) = batch else { ended = true; continue };
-                let batch = batch?;
-                let keys = batch.iter().map(|record| record.key.clone()).collect();
-                let response = read(keys);
-                reading.push_back(async move { (batch, response.await) });
-            }
-            Some((batch, values)) = reading.next(), if !reading.is_empty() => {
-                check(&batch, &values?, &mut comparison, &mut suspects)?;
-            }
-        }
+    let read = &read;
+    let reads =
+        stream::poll_fn(move |context| batches.poll_recv(context)).map(|batch| async move {
+            let batch = batch?;
+            let values = read(batch.iter().map(|record| record.key.clone()).collect()).await?;
+            Ok::<_, Failure>((batch, values))
+        });
+    let mut reads = pin!(reads.buffered(BATCHES_MAX));
+    while let Some((batch, values)) = reads.try_next().await? {
+        check(&batch, &values, &mut comparison, &mut suspects)?;
     }
     comparison.different = suspects.values().filter(|&&exists| exists).count() as u64;
     comparison.missing = suspects.len() as u64 - comparison.different;

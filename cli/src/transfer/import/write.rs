@@ -1,11 +1,10 @@
 //! Writes the records of a window to the cluster.
 
-use crate::data::keys::Database;
 use crate::support::exit::Failure;
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
-use rangedb_client::Error;
+use rangedb_client::{Client, Error, Pipeline};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,6 +24,8 @@ const QUICK_RUN: Duration = Duration::from_millis(750);
 const RUN_RECORDS_MIN: usize = 32;
 /// Number of concurrent writes for records that are not written as a run.
 const IN_FLIGHT: usize = 64;
+/// Time after which a write that is always refused for overload fails.
+const REFUSED_MAX: Duration = Duration::from_secs(300);
 
 /// Where an import stores its records.
 pub trait RecordStore {
@@ -35,15 +36,16 @@ pub trait RecordStore {
 }
 
 /// Writes records as runs, or one by one with `in_flight` at a time.
-pub struct RunWriter<'a> {
-    pub database: &'a Database,
+pub struct RunWriter {
+    pub client: Client,
+    pub pipeline: Pipeline,
     pub in_flight: Option<usize>,
     pub concurrent_runs: AtomicUsize,
     /// A record without a time to live gets none from its key space either.
     pub copies_expiry: AtomicBool,
 }
 
-impl RecordStore for RunWriter<'_> {
+impl RecordStore for RunWriter {
     async fn write(&self, mut records: Vec<Record>) -> Result<(), Failure> {
         if self.copies_expiry.load(Ordering::Relaxed) {
             for record in &mut records {
@@ -63,20 +65,20 @@ impl RecordStore for RunWriter<'_> {
     }
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>, Failure> {
-        Ok(self.database.get_many(vec![key]).await?.pop().flatten())
+        Ok(self.client.batch_get(vec![key]).await?.pop().flatten().map(|found| found.value))
     }
 }
 
-impl RunWriter<'_> {
+impl RunWriter {
     async fn write_window(&self, records: &[Record]) -> Result<(), Failure> {
-        let Self { database, in_flight, ref concurrent_runs, .. } = *self;
+        let Self { in_flight, ref concurrent_runs, .. } = *self;
         if in_flight.is_some() || records.len() < RUN_RECORDS_MIN {
-            return write_singly(database, records, in_flight.unwrap_or(IN_FLIGHT)).await;
+            return self.write_singly(records, in_flight.unwrap_or(IN_FLIGHT)).await;
         }
         let has_failed = &AtomicBool::new(false);
         let mut unsent = runs(records, RUN_BYTES_MAX).map(|run| async move {
             let began = Instant::now();
-            write_run(database, run, has_failed).await.map(|()| began.elapsed())
+            self.write_run(run, has_failed).await.map(|()| began.elapsed())
         });
         let mut sent = FuturesUnordered::new();
         loop {
@@ -84,6 +86,58 @@ impl RunWriter<'_> {
             sent.extend(unsent.by_ref().take(limit.saturating_sub(sent.len())));
             let Some(time) = sent.try_next().await? else { return Ok(()) };
             concurrent_runs.store(concurrency_after(limit, time), Ordering::Relaxed);
+        }
+    }
+
+    /// Writes a run as a whole, or else in small runs, or else record by record.
+    async fn write_run(&self, run: &[Record], has_failed: &AtomicBool) -> Result<(), Failure> {
+        let parts: Vec<_> = runs(run, SMALL_RUN_BYTES_MAX).collect();
+        if parts.len() > 1 && !has_failed.load(Ordering::Relaxed) {
+            if self.try_run(run).await? {
+                return Ok(());
+            }
+            has_failed.store(true, Ordering::Relaxed);
+        }
+        for part in parts {
+            if !self.try_run(part).await? {
+                // Single writes do not conflict, fit into smaller quotas, and wait out an overload. If they fail too,
+                // their error is that of one record.
+                self.write_singly(part, IN_FLIGHT).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// False after a failure that smaller writes may avoid.
+    async fn try_run(&self, run: &[Record]) -> Result<bool, Failure> {
+        let entries = run.iter().map(|it| (it.key.clone(), it.value.clone(), it.ttl));
+        match self.client.put_many(entries).await {
+            Ok(_) => Ok(true),
+            Err(error @ Error::NoGateway { .. }) => Err(error.into()),
+            Err(_) => Ok(false),
+        }
+    }
+
+    async fn write_singly(&self, records: &[Record], in_flight: usize) -> Result<(), Failure> {
+        let puts = stream::iter(records).map(|record| self.put(record));
+        puts.buffer_unordered(in_flight).try_collect().await
+    }
+
+    /// Waits while the cluster refuses writes because there are too many.
+    async fn put(&self, record: &Record) -> Result<(), Failure> {
+        let end = Instant::now() + REFUSED_MAX;
+        loop {
+            let Record { key, value, ttl } = record.clone();
+            let written = match ttl {
+                Some(ttl) => self.pipeline.put_with_ttl(key, value, ttl).await,
+                None => self.pipeline.put(key, value).await,
+            };
+            match written {
+                Ok(_) => return Ok(()),
+                Err(Error::Overloaded { .. } | Error::QuotaExceeded { .. })
+                    if Instant::now() < end => {}
+                Err(error) => return Err(error.into()),
+            }
         }
     }
 }
@@ -107,48 +161,6 @@ fn runs(mut records: &[Record], bytes_max: usize) -> impl Iterator<Item = &[Reco
         let remaining_runs = records.len().div_ceil(longest);
         records.split_off(..records.len().checked_div(remaining_runs)?)
     })
-}
-
-/// Writes a run as a whole, or else in small runs, or else record by record.
-async fn write_run(
-    database: &Database,
-    run: &[Record],
-    has_failed: &AtomicBool,
-) -> Result<(), Failure> {
-    let parts: Vec<_> = runs(run, SMALL_RUN_BYTES_MAX).collect();
-    if parts.len() > 1 && !has_failed.load(Ordering::Relaxed) {
-        if try_run(database, run).await? {
-            return Ok(());
-        }
-        has_failed.store(true, Ordering::Relaxed);
-    }
-    for part in parts {
-        if !try_run(database, part).await? {
-            // Single writes do not conflict, fit into smaller quotas, and wait out an overload. If they fail too, their
-            // error is that of one record.
-            write_singly(database, part, IN_FLIGHT).await?;
-        }
-    }
-    Ok(())
-}
-
-/// False after a failure that smaller writes may avoid.
-async fn try_run(database: &Database, run: &[Record]) -> Result<bool, Failure> {
-    let entries = run.iter().map(|it| (it.key.clone(), it.value.clone(), it.ttl));
-    match database.client().put_many(entries).await {
-        Ok(_) => Ok(true),
-        Err(error @ Error::NoGateway { .. }) => Err(error.into()),
-        Err(_) => Ok(false),
-    }
-}
-
-async fn write_singly(
-    database: &Database,
-    records: &[Record],
-    in_flight: usize,
-) -> Result<(), Failure> {
-    let put = |Record { key, value, ttl }| database.put_pipelined(key, value, ttl);
-    stream::iter(records.iter().cloned()).map(put).buffer_unordered(in_flight).try_collect().await
 }
 
 #[cfg(test)]

@@ -31,10 +31,7 @@ pub enum Command {
         rate_limit: u32,
     },
     /// Delete an API key; it becomes invalid at once
-    Delete {
-        #[arg(value_name = "ID")]
-        id: String,
-    },
+    Delete { id: String },
     /// List all API keys, without their secrets
     List,
 }
@@ -81,17 +78,14 @@ pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
     match command {
         Command::Create { roles, expires, description, rate_limit } => {
             let lifetime_seconds = expires.map_or(0, |time| time.as_secs().max(1));
-            let message = CreateApiKeyRequest { roles, description, lifetime_seconds, rate_limit };
-            let request = auth.request(message);
+            let request = CreateApiKeyRequest { roles, description, lifetime_seconds, rate_limit };
             print_created(auth.output, written(auth.client.create_api_key(request).await)?)
         }
         Command::Delete { id } => {
-            let request = auth.request(DeleteApiKeyRequest { id });
-            written(auth.client.delete_api_key(request).await).map(drop)
+            written(auth.client.delete_api_key(DeleteApiKeyRequest { id }).await).map(drop)
         }
         Command::List => {
-            let request = auth.request(ListApiKeysRequest {});
-            let keys = read(auth.client.list_api_keys(request).await)?.keys;
+            let keys = read(auth.client.list_api_keys(ListApiKeysRequest {}).await)?.keys;
             let keys: Vec<_> = keys.into_iter().map(ApiKeyJson::new).collect();
             output::print(auth.output, &keys, |keys| {
                 let head = ["ID", "ROLES", "CREATED", "EXPIRES", "RATE LIMIT", "DESCRIPTION"];

@@ -1,6 +1,6 @@
 //! Grants as text and JSON.
 
-use crate::support::output::{escape, text_or_base64};
+use crate::support::output::BytesJson;
 use bytes::Bytes;
 use rangedb_auth::Grant;
 use rangedb_proto::v1;
@@ -10,27 +10,19 @@ use serde::Serialize;
 #[derive(Clone, Debug, Serialize)]
 pub struct GrantJson {
     action: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
-    #[serde(skip)]
-    text: String,
+    #[serde(flatten)]
+    prefix: BytesJson,
 }
 
 impl GrantJson {
     pub fn new(grant: &v1::Grant) -> Self {
-        let (prefix, prefix_base64) = text_or_base64(&grant.prefix);
-        let text = match &grant.prefix[..] {
-            [] => format!("{}-all", grant.action),
-            prefix => format!("{}:{}", grant.action, escape(prefix)),
-        };
-        Self { action: grant.action.clone(), prefix, prefix_base64, text }
+        Self { action: grant.action.clone(), prefix: BytesJson("prefix", grant.prefix.clone()) }
     }
 
     /// `ACTION:PREFIX`, as in the arguments.
     pub fn text(&self) -> String {
-        self.text.clone()
+        let Self { action, prefix } = self;
+        if prefix.1.is_empty() { format!("{action}-all") } else { format!("{action}:{prefix}") }
     }
 }
 

@@ -14,22 +14,13 @@ use crate::support::output::OutputFormat;
 use crate::support::{connect, output};
 use grants::{GrantJson, joined};
 use rangedb_auth::Action;
-use rangedb_client::FailoverChannel;
 use rangedb_proto::v1::auth_client::AuthClient;
 use rangedb_proto::v1::{CheckPermissionRequest, WhoAmIRequest};
 use serde::Serialize;
 use std::ffi::OsString;
-use std::time::Duration;
-use tonic::Request;
-
-#[derive(Debug, clap::Args)]
-pub struct AuthArguments {
-    #[command(subcommand)]
-    command: Command,
-}
 
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub enum Command {
     /// Show who you are and what you may do
     Whoami,
     /// Check a permission, and show the grant that decides; exit code 1 if it is missing
@@ -46,7 +37,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct CanArguments {
+pub struct CanArguments {
     /// Name of a user, or api-key:ID
     identity: String,
     /// read, write or admin
@@ -59,24 +50,17 @@ struct CanArguments {
 
 /// An open connection and the options for its calls.
 struct Auth {
-    client: AuthClient<FailoverChannel>,
-    timeout: Duration,
+    client: AuthClient<connect::TimedChannel>,
     output: OutputFormat,
 }
 
-impl Auth {
-    fn request<T>(&self, message: T) -> Request<T> {
-        connect::request(message, self.timeout)
-    }
-}
-
 /// Runs a command.
-pub async fn run(arguments: AuthArguments, options: &Options) -> Result<(), Failure> {
+pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
     let options = &connect::prefer_connected_gateway(options).await;
-    let client = AuthClient::new(connect::lazy(options)?.channel())
+    let client = AuthClient::new(connect::channel(&connect::lazy(options)?))
         .max_decoding_message_size(connect::RESPONSE_BYTES_MAX);
-    let auth = Auth { client, timeout: options.timeout(), output: options.output };
-    match arguments.command {
+    let auth = Auth { client, output: options.output };
+    match command {
         Command::Whoami => whoami(auth).await,
         Command::Can(arguments) => can(arguments, auth).await,
         Command::User(command) => users::run(command, auth).await,
@@ -95,8 +79,7 @@ struct IdentityJson {
 }
 
 async fn whoami(mut auth: Auth) -> Result<(), Failure> {
-    let request = auth.request(WhoAmIRequest {});
-    let found = read(auth.client.who_am_i(request).await)?;
+    let found = read(auth.client.who_am_i(WhoAmIRequest {}).await)?;
     let json = IdentityJson {
         identity: found.identity,
         roles: found.roles,
@@ -123,12 +106,11 @@ struct PermissionJson {
 async fn can(arguments: CanArguments, mut auth: Auth) -> Result<(), Failure> {
     let CanArguments { identity, action, key, encoding } = arguments;
     let key = encoding.bytes(key)?;
-    let message = CheckPermissionRequest {
+    let request = CheckPermissionRequest {
         identity: identity.clone(),
         action: action.to_string(),
         key: key.clone(),
     };
-    let request = auth.request(message);
     let found = read(auth.client.check_permission(request).await)?;
     let json = PermissionJson {
         allowed: found.allowed,

@@ -64,18 +64,16 @@ pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
         Command::Create { name, grants } => (name, grants, true),
         Command::Set { name, grants } => (name, grants, false),
         Command::Delete { name } => {
-            let request = auth.request(DeleteRoleRequest { name });
-            return written(auth.client.delete_role(request).await).map(drop);
+            return written(auth.client.delete_role(DeleteRoleRequest { name }).await).map(drop);
         }
         Command::List => {
-            let request = auth.request(ListRolesRequest {});
-            let roles = read(auth.client.list_roles(request).await)?.roles;
+            let roles = read(auth.client.list_roles(ListRolesRequest {}).await)?.roles;
             let roles: Vec<_> = roles.iter().map(RoleJson::new).collect();
             return output::print(auth.output, &roles, |roles| table(roles));
         }
     };
     let grants = grants.into_iter().map(to_wire).collect();
-    let request = auth.request(PutRoleRequest { name, grants, create });
+    let request = PutRoleRequest { name, grants, create };
     let role = RoleJson::new(&written(auth.client.put_role(request).await)?);
     output::print(auth.output, &role, |role| table(std::slice::from_ref(role)))
 }

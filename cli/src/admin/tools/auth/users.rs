@@ -104,8 +104,7 @@ pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
             PutUserRequest { set_roles, ..set }
         }
         Command::Password => {
-            let request = auth.request(WhoAmIRequest {});
-            let identity = read(auth.client.who_am_i(request).await)?.identity;
+            let identity = read(auth.client.who_am_i(WhoAmIRequest {}).await)?.identity;
             let Some(name) = identity.strip_prefix("user:").map(str::to_owned) else {
                 return Err(Failure::usage(format!(
                     "{identity} has no password; log in as a user"
@@ -116,21 +115,18 @@ pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
             PutUserRequest { name, password, current_password, ..Default::default() }
         }
         Command::Delete { name } => {
-            let request = auth.request(DeleteUserRequest { name });
-            return written(auth.client.delete_user(request).await).map(drop);
+            return written(auth.client.delete_user(DeleteUserRequest { name }).await).map(drop);
         }
         Command::Revoke { name } => {
-            let request = auth.request(RevokeTokensRequest { username: name });
+            let request = RevokeTokensRequest { username: name };
             return written(auth.client.revoke_tokens(request).await).map(drop);
         }
         Command::List => {
-            let request = auth.request(ListUsersRequest {});
-            let users = read(auth.client.list_users(request).await)?.users;
+            let users = read(auth.client.list_users(ListUsersRequest {}).await)?.users;
             let users: Vec<_> = users.into_iter().map(UserJson::new).collect();
             return output::print(auth.output, &users, |users| table(users));
         }
     };
-    let request = auth.request(request);
     let user = UserJson::new(written(auth.client.put_user(request).await)?);
     output::print(auth.output, &user, |user| table(std::slice::from_ref(user)))
 }

@@ -11,6 +11,7 @@ use crate::support::exit::Failure;
 use crate::support::files::{self, Access};
 use crate::support::options::Options;
 use authority::{Authority, Subject, cluster_name};
+use clap::ValueEnum as _;
 use rangedb_host::SystemClock;
 use rangedb_service::grpc::text_file;
 use rangedb_types::WallClock as _;
@@ -38,15 +39,9 @@ Replacing the certificate authorities takes three steps and no downtime:
      authorities are no longer trusted.
 Servers load changed files by themselves.";
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = HELP)]
-pub struct CertArguments {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+#[command(after_help = HELP)]
+pub enum Command {
     /// Create the certificate authorities of a cluster: ca.crt, ca.key, client-ca.crt, client-ca.key
     CreateCa {
         /// Name of the cluster: letters, digits and hyphens [default: a random name]
@@ -75,7 +70,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct NodeArguments {
+pub struct NodeArguments {
     /// Host names and IP addresses at which others connect to the server. Add localhost if clients or health checks
     /// use it [default: localhost 127.0.0.1 ::1]
     #[arg(value_name = "HOST", value_parser = host)]
@@ -88,7 +83,7 @@ struct NodeArguments {
 }
 
 #[derive(Debug, clap::Args)]
-struct Issuance {
+pub struct Issuance {
     /// Write everything that the server or client needs into this folder [default: only the new files, beside the
     /// authorities]
     #[arg(long, value_name = "FOLDER")]
@@ -100,23 +95,12 @@ struct Issuance {
 }
 
 /// A kind of server, as in the names of certificates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 enum ProcessKind {
     Placement,
     StorageNode,
     Gateway,
-}
-
-impl ProcessKind {
-    const ALL: [Self; 3] = [Self::Placement, Self::StorageNode, Self::Gateway];
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Placement => "placement",
-            Self::StorageNode => "storage-node",
-            Self::Gateway => "gateway",
-        }
-    }
 }
 
 fn user_name(text: &str) -> Result<String, String> {
@@ -136,10 +120,10 @@ fn host(text: &str) -> Result<String, String> {
 }
 
 /// Runs a command.
-pub async fn run(arguments: CertArguments, options: &Options) -> Result<(), Failure> {
+pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
     let message = "name the folder of the certificates with --certs-dir";
     let dir = options.certs_dir().ok_or_else(|| Failure::usage(message));
-    match arguments.command {
+    match command {
         Command::CreateCa { cluster, add: false } => create_authorities(dir?, cluster),
         Command::CreateCa { add: true, .. } => add_authorities(dir?),
         Command::RetireCa => retire_authorities(dir?),
@@ -202,10 +186,10 @@ fn create_node(dir: &Path, arguments: NodeArguments) -> Result<(), Failure> {
         hosts = LOOPBACK.map(str::to_owned).to_vec();
     }
     if kinds.is_empty() {
-        kinds = ProcessKind::ALL.to_vec();
+        kinds = ProcessKind::value_variants().to_vec();
     }
     let authority = Authority::load(dir, PROCESSES)?;
-    let uris = kinds.iter().map(|kind| format!("rangedb://{}/{}", authority.cluster, kind.name()));
+    let uris = kinds.iter().map(|kind| format!("rangedb://{}/{kind}", authority.cluster));
     let subject = Subject { name: hosts[0].clone(), uris: uris.collect(), hosts };
     write_signed(&authority, &subject, "node", dir, &issuance)?;
     copy(dir, &issuance, &[PROCESSES, CLIENTS])

@@ -5,6 +5,7 @@
 use super::{CLIENTS, PROCESSES, certificate_path, key_path};
 use crate::support::connect;
 use crate::support::exit::{Exit, Failure};
+use crate::support::user_file::unreadable;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rangedb_service::grpc::text_file;
@@ -48,8 +49,7 @@ pub async fn run(arguments: StoreArguments, timeout: Duration) -> Result<(), Fai
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    text_file::read(path)
-        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
+    text_file::read(path).map_err(|error| unreadable(path, error))
 }
 
 /// Those files of the folder that `cert` creates, as the `data` of a secret.
