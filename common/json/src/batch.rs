@@ -4,28 +4,17 @@ use crate::binary::{InvalidMember, one_of, required_key};
 use crate::entry::{EntryJson, VersionNumber};
 use crate::forms::Member::Set;
 use crate::forms::{Forms, KEY};
-use crate::operation::{Operation, OperationJson, Write, WriteJson};
-use bytes::Bytes;
+use crate::operation::{OperationJson, WriteJson};
+use rangedb_proto::v1::key_condition::{Absent, Predicate, Present};
+use rangedb_proto::v1::{BatchRequest, ConditionalOperation, ConditionalRequest, KeyCondition};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Predicate {
-    VersionIs(u64),
-    ValueIs(Bytes),
-    Exists(bool),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Condition {
-    pub key: Bytes,
-    pub predicate: Predicate,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The call that a batch is.
+#[derive(Debug)]
 pub enum Batch {
-    Plain(Vec<Write>),
-    Conditional { conditions: Vec<Condition>, then: Vec<Operation>, otherwise: Vec<Operation> },
+    Plain(BatchRequest),
+    Conditional(ConditionalRequest),
 }
 
 /// A key and one other member.
@@ -48,7 +37,7 @@ pub(crate) const CONDITION_FORMS: Forms =
     &[KEY, &[&[Set("version")], &[Set("value")], &[Set("value_base64")], &[Set("exists")]]];
 
 impl ConditionJson {
-    fn into_condition(self) -> Result<Condition, InvalidMember> {
+    fn into_condition(self) -> Result<KeyCondition, InvalidMember> {
         let key = required_key(self.key, self.key_base64)?;
         let value = one_of("value", self.value, self.value_base64)?;
         let predicate = match (self.version, value, self.exists) {
@@ -58,13 +47,14 @@ impl ConditionJson {
                 })?)
             }
             (None, Some(value), None) => Predicate::ValueIs(value),
-            (None, None, Some(exists)) => Predicate::Exists(exists),
+            (None, None, Some(true)) => Predicate::Present(Present {}),
+            (None, None, Some(false)) => Predicate::Absent(Absent {}),
             _ => {
                 let message = "a condition has a key and one of `version`, `value` and `exists`";
                 return Err(InvalidMember::new("conditions", message));
             }
         };
-        Ok(Condition { key, predicate })
+        Ok(KeyCondition { key, predicate: Some(predicate) })
     }
 }
 
@@ -86,17 +76,21 @@ impl BatchJson {
     pub fn into_batch(self) -> Result<Batch, InvalidMember> {
         let Self { writes, conditions, then, otherwise } = self;
         if conditions.is_none() && then.is_none() && otherwise.is_none() {
-            return convert_all(writes, WriteJson::into_write).map(Batch::Plain);
+            let writes = convert_all(writes, WriteJson::into_write)?;
+            return Ok(Batch::Plain(BatchRequest { writes }));
         }
         if writes.is_some() {
             let message = "with conditions, the writes belong to `then` or `otherwise`";
             return Err(InvalidMember::new("writes", message));
         }
-        Ok(Batch::Conditional {
+        let operation = |json: OperationJson| {
+            Ok(ConditionalOperation { operation: Some(json.into_operation()?) })
+        };
+        Ok(Batch::Conditional(ConditionalRequest {
             conditions: convert_all(conditions, ConditionJson::into_condition)?,
-            then: convert_all(then, OperationJson::into_operation)?,
-            otherwise: convert_all(otherwise, OperationJson::into_operation)?,
-        })
+            then: convert_all(then, operation)?,
+            otherwise: convert_all(otherwise, operation)?,
+        }))
     }
 }
 
@@ -126,15 +120,15 @@ mod tests {
 
     fn predicate(text: &str) -> Option<Predicate> {
         let json: ConditionJson = crate::from_slice(text.as_bytes()).ok()?;
-        json.into_condition().ok().map(|condition| condition.predicate)
+        json.into_condition().ok()?.predicate
     }
 
     #[test]
     fn a_condition_has_one_predicate() {
         for (text, expected) in [
             (r#"{"key":"k","version":"1152921504606846976"}"#, Some(Predicate::VersionIs(1 << 60))),
-            (r#"{"key":"k","exists":false}"#, Some(Predicate::Exists(false))),
-            (r#"{"key":"k","value":""}"#, Some(Predicate::ValueIs(Bytes::new()))),
+            (r#"{"key":"k","exists":false}"#, Some(Predicate::Absent(Absent {}))),
+            (r#"{"key":"k","value":""}"#, Some(Predicate::ValueIs("".into()))),
             (r#"{"key":"k"}"#, None),
             (r#"{"key":"k","exists":true,"value":"v"}"#, None),
             (r#"{"key":"k","version":7}"#, None),

@@ -84,7 +84,9 @@ pub struct EntryJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = String)]
     value_base64: Option<Base64<'a>>,
-    version: VersionNumber,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = VersionNumber, required = true)]
+    version: Option<VersionNumber>,
     /// Missing if the key does not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -102,37 +104,20 @@ impl<'a> EntryJson<'a> {
         Self::of_parts(None, Some(value), version)
     }
 
+    /// An entry without its version, as an export writes it.
+    pub fn exported(key: &'a [u8], value: &'a [u8], expires_in: Option<Duration>) -> Self {
+        Self { version: None, ..Self::new(key, Some(value), 0).expires_in(expires_in) }
+    }
+
     fn of_parts(key: Option<&'a [u8]>, value: Option<&'a [u8]>, version: u64) -> Self {
         let ((key, key_base64), (value, value_base64)) = (pair(key), pair(value));
-        let version = VersionNumber(version);
+        let version = Some(VersionNumber(version));
         Self { key, key_base64, value, value_base64, version, expires_in_ms: None }
     }
 
     /// Adds the time that is left until the key expires.
     pub fn expires_in(self, left: Option<Duration>) -> Self {
         Self { expires_in_ms: left.map(milliseconds), ..self }
-    }
-}
-
-/// An entry without its version, as an export writes it.
-#[derive(Debug, Serialize)]
-pub struct RecordJson<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<Base64<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<Base64<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_in_ms: Option<u64>,
-}
-
-impl<'a> RecordJson<'a> {
-    pub fn new(key: &'a [u8], value: &'a [u8], expires_in: Option<Duration>) -> Self {
-        let ((key, key_base64), (value, value_base64)) = (pair(Some(key)), pair(Some(value)));
-        Self { key, key_base64, value, value_base64, expires_in_ms: expires_in.map(milliseconds) }
     }
 }
 

@@ -13,16 +13,16 @@ mod query;
 pub mod schema;
 mod strict;
 
-pub use batch::{Batch, BatchJson, Condition, ConditionalJson, Predicate};
+pub use batch::{Batch, BatchJson, ConditionalJson};
 pub use binary::{
     InvalidMember, decode_base64, encode_base64, one_of, required_key, string_bytes_max,
     text_or_base64,
 };
 pub use change::{Change, ChangeJson, ChangeKind};
 pub use entry::{
-    CountJson, ENTRY_BYTES, EntryJson, IncrementJson, RecordJson, VersionJson, VersionNumber,
-    milliseconds,
+    CountJson, ENTRY_BYTES, EntryJson, IncrementJson, VersionJson, VersionNumber, milliseconds,
 };
-pub use operation::{Operation, OperationJson, Write, WriteJson, WriteOp};
+pub use operation::{OperationJson, WriteJson};
 pub use query::{QueryJson, StatisticsJson};
+pub use rangedb_proto::v1::TransactionWrite;
 pub use strict::{ELEMENTS_MAX, from_slice};

@@ -3,39 +3,11 @@
 use crate::binary::{InvalidMember, one_of, required_key};
 use crate::forms::Member::{Is, May, Set};
 use crate::forms::{Forms, KEY};
-use bytes::Bytes;
+use rangedb_proto::v1::TransactionWrite;
+use rangedb_proto::v1::conditional_operation::Operation;
+use rangedb_proto::v1::transaction_write::{Check, Delete, Increment, WriteOp};
 use serde::Deserialize;
-use std::time::Duration;
 use utoipa::ToSchema;
-
-/// What a write does to its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WriteOp {
-    Put {
-        value: Bytes,
-        ttl: Option<Duration>,
-    },
-    Delete,
-    /// Only requires that no other transaction changes the key.
-    Check,
-    Increment {
-        by: i64,
-        ttl: Option<Duration>,
-        check: bool,
-    },
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
-    pub key: Bytes,
-    pub op: WriteOp,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Operation {
-    Write(Write),
-    Get(Bytes),
-}
 
 /// `check`: no other transaction may change the key. `get`: only in `then` and `otherwise`.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, ToSchema)]
@@ -100,31 +72,31 @@ pub(crate) const WRITE_FORMS: Forms = forms!("delete", "check");
 
 impl OperationJson {
     /// Fails if a member is missing, or does not belong to the operation.
-    pub fn into_operation(self) -> Result<Operation, InvalidMember> {
-        let ttl = self.ttl()?;
+    pub(crate) fn into_operation(self) -> Result<Operation, InvalidMember> {
+        let ttl_ms = self.checked_ttl_ms()?;
         if self.op != Op::Increment && (self.by.is_some() || self.check.is_some()) {
             return Err(InvalidMember::new("op", "only an increment has `by` and `check`"));
         }
         let key = required_key(self.key, self.key_base64)?;
         let op = match (self.op, one_of("value", self.value, self.value_base64)?) {
-            (Op::Put, Some(value)) => WriteOp::Put { value, ttl },
+            (Op::Put, Some(value)) => WriteOp::Put(value),
             (Op::Put, None) => {
                 return Err(InvalidMember::new("value", "a put needs `value` or `value_base64`"));
             }
             (_, Some(_)) => return Err(InvalidMember::new("value", "only a put has a value")),
-            (Op::Delete, None) => WriteOp::Delete,
-            (Op::Check, None) => WriteOp::Check,
-            (Op::Increment, None) => WriteOp::Increment {
-                by: self.by.unwrap_or(1),
-                ttl,
-                check: self.check == Some(true),
-            },
+            (Op::Delete, None) => WriteOp::Delete(Delete {}),
+            (Op::Check, None) => WriteOp::Check(Check {}),
+            (Op::Increment, None) => {
+                let (delta, check) = (self.by.unwrap_or(1), self.check == Some(true));
+                WriteOp::Increment(Increment { delta, check })
+            }
             (Op::Get, None) => return Ok(Operation::Get(key)),
         };
-        Ok(Operation::Write(Write { key, op }))
+        Ok(Operation::Write(TransactionWrite { key, write_op: Some(op), ttl_ms }))
     }
 
-    fn ttl(&self) -> Result<Option<Duration>, InvalidMember> {
+    /// 0 if the key does not expire.
+    fn checked_ttl_ms(&self) -> Result<u64, InvalidMember> {
         let message = match self.ttl_ms.or(self.expires_in_ms) {
             Some(_) if !matches!(self.op, Op::Put | Op::Increment) => {
                 "only a put or an increment has a time to live"
@@ -135,7 +107,7 @@ impl OperationJson {
             Some(0) => {
                 "the time to live must be at least 1 ms; leave it out for a key that does not expire"
             }
-            ttl_ms => return Ok(ttl_ms.map(Duration::from_millis)),
+            ttl_ms => return Ok(ttl_ms.unwrap_or(0)),
         };
         Err(InvalidMember::new("ttl_ms", message))
     }
@@ -143,7 +115,7 @@ impl OperationJson {
 
 impl WriteJson {
     /// Fails for a `get`, and for an invalid operation.
-    pub fn into_write(self) -> Result<Write, InvalidMember> {
+    pub fn into_write(self) -> Result<TransactionWrite, InvalidMember> {
         match self.0.into_operation()? {
             Operation::Write(write) => Ok(write),
             Operation::Get(_) => {
@@ -157,26 +129,30 @@ impl WriteJson {
 mod tests {
     use super::*;
 
-    fn write(text: &str) -> Result<Write, String> {
+    fn write(text: &str) -> Result<TransactionWrite, String> {
         let json: WriteJson = crate::from_slice(text.as_bytes()).map_err(|it| it.to_string())?;
         json.into_write().map_err(|invalid| invalid.message)
     }
 
     #[test]
     fn a_write_has_the_members_of_its_operation() {
-        let put = |ttl| WriteOp::Put { value: vec![0xff].into(), ttl };
-        let increment = |by| WriteOp::Increment { by, ttl: None, check: false };
-        let ttl = Some(Duration::from_secs(30));
-        for (text, op) in [
-            (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":null}"#, put(None)),
-            (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":30000}"#, put(ttl)),
-            (r#"{"op":"put","key":"k","value_base64":"/w==","expires_in_ms":30000}"#, put(ttl)),
-            (r#"{"op":"delete","key_base64":"aw=="}"#, WriteOp::Delete),
-            (r#"{"op":"increment","key":"k"}"#, increment(1)),
-            (r#"{"op":"increment","key":"k","by":null}"#, increment(1)),
-            (r#"{"op":"increment","key":"k","by":0}"#, increment(0)),
+        let put = || WriteOp::Put(vec![0xff].into());
+        let increment = |delta| WriteOp::Increment(Increment { delta, check: false });
+        for (text, op, ttl_ms) in [
+            (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":null}"#, put(), 0),
+            (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":30000}"#, put(), 30_000),
+            (
+                r#"{"op":"put","key":"k","value_base64":"/w==","expires_in_ms":30000}"#,
+                put(),
+                30_000,
+            ),
+            (r#"{"op":"delete","key_base64":"aw=="}"#, WriteOp::Delete(Delete {}), 0),
+            (r#"{"op":"increment","key":"k"}"#, increment(1), 0),
+            (r#"{"op":"increment","key":"k","by":null}"#, increment(1), 0),
+            (r#"{"op":"increment","key":"k","by":0}"#, increment(0), 0),
         ] {
-            assert_eq!(write(text), Ok(Write { key: "k".into(), op }));
+            let expected = TransactionWrite { key: "k".into(), write_op: Some(op), ttl_ms };
+            assert_eq!(write(text), Ok(expected));
         }
         for (text, words) in [
             (r#"{"op":"put","key":"k"}"#, "a put needs `value`"),
