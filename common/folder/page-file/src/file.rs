@@ -10,7 +10,8 @@
 
 use crate::isolation::{is_isolated, leave_isolated_read};
 use crate::parked::ParkedSlots;
-use crate::{FileStatus, PAGE_BYTES, PageFileError, PageSeal, TRAILER_BYTES_MAX};
+use crate::seal::{PageSeal, TRAILER_BYTES_MAX};
+use crate::{FileStatus, PAGE_BYTES, PageFileError};
 use redb::{BackendError, StorageBackend};
 use std::fmt;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -28,7 +29,7 @@ const FIRST_SLOT_OFFSET: u64 = 2 * PAGE;
 
 pub(crate) struct PageFile {
     file: File,
-    seal: Arc<dyn PageSeal>,
+    seal: PageSeal,
     /// A page with its trailer.
     slot_bytes: usize,
     parked: ParkedSlots,
@@ -37,13 +38,13 @@ pub(crate) struct PageFile {
 
 impl PageFile {
     /// Creates an empty file, or empties the existing one.
-    pub(crate) fn create(path: &Path, seal: Arc<dyn PageSeal>) -> Result<Self, PageFileError> {
+    pub(crate) fn create(path: &Path, seal: PageSeal) -> Result<Self, PageFileError> {
         let this = Self::lock(OpenOptions::new().create(true).mode(0o600), path, seal)?;
         this.file.set_len(0)?;
         Ok(this)
     }
 
-    pub(crate) fn open(path: &Path, seal: Arc<dyn PageSeal>) -> Result<Self, PageFileError> {
+    pub(crate) fn open(path: &Path, seal: PageSeal) -> Result<Self, PageFileError> {
         let this = Self::lock(&mut OpenOptions::new(), path, seal)?;
         // redb would take an empty file for a new database.
         if this.pages()? == 0 {
@@ -52,12 +53,7 @@ impl PageFile {
         Ok(this)
     }
 
-    fn lock(
-        options: &mut OpenOptions,
-        path: &Path,
-        seal: Arc<dyn PageSeal>,
-    ) -> Result<Self, PageFileError> {
-        assert!(seal.trailer_bytes() <= TRAILER_BYTES_MAX, "the header must fit into a sector");
+    fn lock(options: &mut OpenOptions, path: &Path, seal: PageSeal) -> Result<Self, PageFileError> {
         let file = options.read(true).write(true).open(path)?;
         file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => PageFileError::Locked,

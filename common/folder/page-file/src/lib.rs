@@ -11,10 +11,11 @@ mod status;
 
 pub use error::PageFileError;
 pub use isolation::isolate_damage;
-pub use seal::{Checksum, PageSeal, TRAILER_BYTES_MAX, seal_for};
 pub use status::FileStatus;
 
 use file::PageFile;
+use rangedb_encryption::Keyring;
+use seal::PageSeal;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -30,18 +31,17 @@ pub struct Opened {
     pub status: Arc<FileStatus>,
 }
 
-/// Opens the database in the file `path`, which is created if it does not exist. A file is always opened with the same
-/// kind of seal.
-/// A full disk is an error here; later syncs wait for space.
+/// Opens the database in the file `path`, which is created if it does not exist. A file is always opened with keys, or
+/// always without. A full disk is an error here; later syncs wait for space.
 pub fn open(
     path: &Path,
-    seal: Arc<dyn PageSeal>,
+    keyring: Option<&Keyring>,
     cache_bytes: usize,
 ) -> Result<Opened, PageFileError> {
     if !path.try_exists()? {
-        create(path, Arc::clone(&seal))?;
+        create(path, PageSeal(keyring.cloned()))?;
     }
-    let file = PageFile::open(path, seal)?;
+    let file = PageFile::open(path, PageSeal(keyring.cloned()))?;
     let status = file.status();
     let database = redb::Builder::new().set_cache_size(cache_bytes).create_with_backend(file);
     let database = database.map_err(|error| status.explain(error.into()))?;
@@ -50,7 +50,7 @@ pub fn open(
 }
 
 /// Builds the database under another name, because redb cannot open a file whose creation was interrupted.
-fn create(path: &Path, seal: Arc<dyn PageSeal>) -> Result<(), PageFileError> {
+fn create(path: &Path, seal: PageSeal) -> Result<(), PageFileError> {
     let unfinished = path.with_extension("new");
     let file = PageFile::create(&unfinished, seal)?;
     let status = file.status();

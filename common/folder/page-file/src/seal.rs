@@ -1,62 +1,37 @@
 //! What protects a page: a checksum, or encryption.
 
 use rangedb_encryption::{Keyring, TRAILER_BYTES};
-use std::sync::Arc;
 
 /// The header of the database and its trailer fit into one sector.
-pub const TRAILER_BYTES_MAX: usize = 64;
+pub(crate) const TRAILER_BYTES_MAX: usize = 64;
+const _: () = assert!(TRAILER_BYTES <= TRAILER_BYTES_MAX);
 
-/// Computes and checks the trailer of a page. The trailer covers the page's number, so that a page which the disk has
-/// written to the wrong place is detected. Page 0 is shorter than the others.
-pub trait PageSeal: Send + Sync {
-    /// The size of every trailer, at most [`TRAILER_BYTES_MAX`].
-    fn trailer_bytes(&self) -> usize;
+/// Computes and checks the trailer of a page: that of an envelope, or without keys a CRC-32. The trailer covers the page's
+/// number, so that a page which the disk has written to the wrong place is detected. Page 0 is shorter than the others.
+pub(crate) struct PageSeal(pub Option<Keyring>);
+
+impl PageSeal {
+    pub const fn trailer_bytes(&self) -> usize {
+        if self.0.is_some() { TRAILER_BYTES } else { size_of::<u32>() }
+    }
 
     /// Turns `page` into its stored form, and fills `trailer`.
-    fn seal(&self, number: u64, page: &mut [u8], trailer: &mut [u8]);
+    pub fn seal(&self, number: u64, page: &mut [u8], trailer: &mut [u8]) {
+        match &self.0 {
+            Some(keyring) => {
+                trailer.copy_from_slice(&keyring.seal_in_place(&number.to_be_bytes(), page))
+            }
+            None => trailer.copy_from_slice(&checksum(number, page)),
+        }
+    }
 
     /// Reverses [`Self::seal`]. False if the page is damaged.
-    fn unseal(&self, number: u64, page: &mut [u8], trailer: &[u8]) -> bool;
-}
-
-/// The seal of a folder that has these keys, or is not encrypted.
-pub fn seal_for(keyring: Option<&Keyring>) -> Arc<dyn PageSeal> {
-    match keyring {
-        Some(keyring) => Arc::new(keyring.clone()),
-        None => Arc::new(Checksum),
-    }
-}
-
-impl PageSeal for Keyring {
-    fn trailer_bytes(&self) -> usize {
-        TRAILER_BYTES
-    }
-
-    fn seal(&self, number: u64, page: &mut [u8], trailer: &mut [u8]) {
-        trailer.copy_from_slice(&self.seal_in_place(&number.to_be_bytes(), page));
-    }
-
-    fn unseal(&self, number: u64, page: &mut [u8], trailer: &[u8]) -> bool {
+    pub fn unseal(&self, number: u64, page: &mut [u8], trailer: &[u8]) -> bool {
+        let Some(keyring) = &self.0 else { return *trailer == checksum(number, page) };
         let context = number.to_be_bytes();
-        trailer.try_into().is_ok_and(|trailer| self.open_in_place(&context, page, trailer).is_ok())
-    }
-}
-
-/// A CRC-32 of the page's number and content.
-#[derive(Clone, Copy, Debug)]
-pub struct Checksum;
-
-impl PageSeal for Checksum {
-    fn trailer_bytes(&self) -> usize {
-        size_of::<u32>()
-    }
-
-    fn seal(&self, number: u64, page: &mut [u8], trailer: &mut [u8]) {
-        trailer.copy_from_slice(&checksum(number, page));
-    }
-
-    fn unseal(&self, number: u64, page: &mut [u8], trailer: &[u8]) -> bool {
-        *trailer == checksum(number, page)
+        trailer
+            .try_into()
+            .is_ok_and(|trailer| keyring.open_in_place(&context, page, trailer).is_ok())
     }
 }
 

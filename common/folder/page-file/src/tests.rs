@@ -11,7 +11,7 @@ fn value(key: u64) -> Vec<u8> {
 }
 
 fn reopen(path: &Path) -> Result<Opened, PageFileError> {
-    open(path, Arc::new(Checksum), 1 << 20)
+    open(path, None, 1 << 20)
 }
 
 fn put(opened: &Opened, keys: std::ops::Range<u64>) -> Result<(), PageFileError> {
@@ -90,8 +90,9 @@ fn a_truncated_file_is_refused_and_not_changed() {
 #[test]
 fn a_page_in_the_wrong_place_fails_the_check() {
     let (mut page, mut trailer) = ([7; PAGE_BYTES], [0; 4]);
-    Checksum.seal(3, &mut page, &mut trailer);
-    assert!(Checksum.unseal(3, &mut page, &trailer) && !Checksum.unseal(4, &mut page, &trailer));
+    let checksum = PageSeal(None);
+    checksum.seal(3, &mut page, &mut trailer);
+    assert!(checksum.unseal(3, &mut page, &trailer) && !checksum.unseal(4, &mut page, &trailer));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::{Change, Database, DatabaseError, Row, Table};
 use crate::consensus::engine::Engine;
-use rangedb_page_file::{Opened, seal_for};
+use rangedb_page_file::Opened;
 use rangedb_service::encryption::Keyring;
 use redb::{ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use std::path::Path;
@@ -24,7 +24,7 @@ impl BTree {
     pub(super) fn open(folder: &Path, keyring: Option<&Keyring>) -> Result<Self, DatabaseError> {
         std::fs::create_dir_all(folder)?;
         let path = folder.join(Engine::BTree.marker_file());
-        let btree = Self { file: rangedb_page_file::open(&path, seal_for(keyring), CACHE_BYTES)? };
+        let btree = Self { file: rangedb_page_file::open(&path, keyring, CACHE_BYTES)? };
         // A commit creates the tables. A full disk ends the start, as with RocksDB.
         btree.file.status.wait_when_full(false);
         btree.write(&[])?;

@@ -5,7 +5,7 @@ use super::space::{self, Footprint};
 use super::table_of;
 use super::tree::Tree;
 use crate::{EngineError, EngineSettings, Family, Result};
-use rangedb_page_file::{Opened, PageFileError, seal_for};
+use rangedb_page_file::{Opened, PageFileError};
 use redb::{Database, ReadableTable as _, TableDefinition};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub(super) fn open(path: &Path, settings: &EngineSettings) -> Result<Tree> {
     let cache_bytes = space::pages_in_memory(settings.block_cache_bytes);
     let cache_bytes = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
     let Opened { database, status } =
-        rangedb_page_file::open(&path.join(FILE), seal_for(settings.keyring.as_ref()), cache_bytes)
+        rangedb_page_file::open(&path.join(FILE), settings.keyring.as_ref(), cache_bytes)
             .map_err(|error| convert(path, error))?;
     // A start on a full disk ends with that cause.
     status.wait_when_full(false);
