@@ -4,8 +4,9 @@
 
 use crate::PREFACE_BYTES;
 use crate::connection::Connection;
-use crate::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
+use crate::connections::{ConnectionLimiter, Evictable};
 use crate::security::{CommonName, ConnectionInfo, Port, Security, Stream};
+use futures::future::BoxFuture;
 use rangedb_host::SystemRandom;
 use rangedb_host::net::{Listener, Socket};
 use rangedb_types::Random as _;
@@ -14,27 +15,67 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 /// Pause after a failed accept. Without it the loop would use a whole processor while file descriptors are exhausted.
-pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of TLS handshakes in progress. One more aborts a random one, so that a client which begins
 /// many without completing them mostly loses its own.
 const HANDSHAKES_MAX: usize = 1024;
 
-/// The percentage of the process's open files that connections may use. Storage engines need many files, and the HTTP
-/// server always needs some.
-const fn percent_of_open_files(port: Port) -> usize {
-    match port {
-        Port::Applications | Port::Http => 70,
-        Port::Internal => 25,
-    }
-}
-
 /// A connection that is ready for calls, and its other end.
 pub type AcceptedConnection = (Connection<Stream>, ConnectionInfo, Option<CommonName>);
+type ServeConnection =
+    dyn Fn(AcceptedConnection, CancellationToken) -> BoxFuture<'static, ()> + Send + Sync;
+
+/// Runs `serve` in a task for each connection until `stop` is cancelled, and then waits for those tasks without a limit.
+/// The token of a connection is cancelled when its client should leave.
+pub fn serve_connections(
+    listener: Listener,
+    connections: ConnectionLimiter,
+    port: Port,
+    security: Security,
+    stop: CancellationToken,
+    serve: Box<ServeConnection>,
+) -> BoxFuture<'static, ()> {
+    // A stop would interrupt the open requests of an evictable connection, so its server closes it.
+    let closes = if connections.evictable() == Evictable::All {
+        CancellationToken::new()
+    } else {
+        stop.clone()
+    };
+    let (handshakes, begun) = (JoinSet::new(), Vec::new());
+    let mut acceptor = Acceptor {
+        listener,
+        connections,
+        port,
+        security: security.clone(),
+        stop: closes,
+        handshakes,
+        begun,
+    };
+    // Boxed, so that the server is compiled once, in this crate.
+    Box::pin(async move {
+        let mut removals = security.removals();
+        let tasks = TaskTracker::new();
+        while !stop.is_cancelled() {
+            let end = stop.child_token();
+            let _ends_connections = end.drop_guard_ref();
+            tokio::select! {
+                () = acceptor.run(|io| drop(tasks.spawn(serve(io, end.child_token())))) => {}
+                // After the removal of a certificate authority, all clients must connect again.
+                () = security.wait_for_removal(&mut removals) => {}
+                () = stop.cancelled() => {}
+            }
+        }
+        drop(acceptor);
+        tasks.close();
+        tasks.wait().await;
+    })
+}
 
 /// Accepts the connections of one port.
-pub struct Acceptor {
+struct Acceptor {
     listener: Listener,
     connections: ConnectionLimiter,
     port: Port,
@@ -46,28 +87,15 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    pub fn new(
-        listener: Listener,
-        port: Port,
-        security: Security,
-        stop: CancellationToken,
-    ) -> Self {
-        let percent = percent_of_open_files(port);
-        let connections =
-            ConnectionLimiter::percent_of_open_files(percent, Evictable::Unestablished);
-        let (handshakes, begun) = (JoinSet::new(), Vec::new());
-        Self { listener, connections, port, security, stop, handshakes, begun }
-    }
-
     /// Passes connections to `serve` until cancelled, which loses none.
-    pub async fn run(&mut self, mut serve: impl FnMut(AcceptedConnection)) {
+    async fn run(&mut self, mut serve: impl FnMut(AcceptedConnection)) {
         loop {
             let ready = tokio::select! {
                 accepted = self.listener.accept() => match accepted {
                     Ok(io) => self.admit(io),
                     Err(error) if is_connection_error(&error) => None,
                     Err(error) => {
-                        tracing::warn!(%error, "cannot accept connections; closing the oldest one without a request");
+                        tracing::warn!(%error, "cannot accept connections; closing the oldest one that may be evicted");
                         self.connections.evict_oldest();
                         sleep(ACCEPT_RETRY_INTERVAL).await;
                         None
@@ -87,13 +115,14 @@ impl Acceptor {
         let slot = self.connections.admit(&self.stop)?;
         io.limit_unsent();
         if !self.security.is_enabled() {
-            return Some(connection(Stream::plain(io), slot));
+            let info = ConnectionInfo { address: io.peer_addr().ok(), ..ConnectionInfo::default() };
+            return Some((Connection::new(Stream::plain(io), slot, PREFACE_BYTES), info, None));
         }
         make_room(&mut self.begun);
         let (security, port) = (self.security.clone(), self.port);
         self.begun.push(self.handshakes.spawn(async move {
-            let io = security.accept(io, &slot, port).await?;
-            Some(connection(io, slot))
+            let (io, info, common_name) = security.accept(io, &slot, port).await?;
+            Some((Connection::new(io, slot, PREFACE_BYTES), info, common_name))
         }));
         None
     }
@@ -109,13 +138,8 @@ fn make_room(begun: &mut Vec<AbortHandle>) {
     }
 }
 
-fn connection(io: Stream, slot: ConnectionSlot) -> AcceptedConnection {
-    let (info, common_name) = (io.info().clone(), io.common_name.clone());
-    (Connection::new(io, slot, PREFACE_BYTES), info, common_name)
-}
-
 /// True if only the connection that is being accepted has failed, because its client closed it.
-pub fn is_connection_error(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted

@@ -5,8 +5,11 @@
 //! seconds, earlier if its slot is needed, and immediately when the server stops, because HTTP/2 has no way to close it
 //! gracefully. A connection is also closed if its client does not receive any of the bytes that are sent to it, because
 //! unsent data stays in memory.
+//!
+//! A socket that is closed with unread data resets its connection. An HTTP client that sends its whole request before it
+//! reads then reports a broken pipe, and never sees why the request was refused. So a connection may linger: it discards
+//! a limited amount of data after the last response (RFC 9112, section 9.6).
 
-use crate::PREFACE_BYTES;
 use crate::authority::AuthorityRewriter;
 use crate::connections::{COUNTS, ConnectionSlot};
 use crate::turn::ReadQuota;
@@ -16,13 +19,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Sleep, sleep};
-use tokio_util::sync::WaitForCancellationFutureOwned;
+use tokio::time::{Instant, Sleep, sleep};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// A client must send the preface within this time after connecting.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client must receive some of the sent bytes within this time.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(15);
+/// A connection that lingers is closed after this time, or after a pause of the client.
+pub const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
+pub const LINGER_PAUSE_MAX: Duration = Duration::from_secs(2);
+const DISCARD_BUFFER_BYTES: usize = 16 << 10;
 
 /// An accepted connection.
 #[derive(Debug)]
@@ -33,12 +40,14 @@ pub struct Connection<T> {
     end: Pin<Box<WaitForCancellationFutureOwned>>,
     /// `None` after the client has sent the preface.
     preface_wait: Option<PrefaceWait>,
-    /// The connection may be closed when its slot is needed, even after the preface.
-    is_evictable: bool,
     /// The timer of a write that waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
     authority_rewriter: Option<AuthorityRewriter>,
     turn: Option<Arc<ReadQuota>>,
+    /// The stop of a server whose connections linger. A server that stops does not wait for its clients.
+    lingers_until: Option<CancellationToken>,
+    /// After the end of the sending side: when to close at the latest, and the timer of the present pause.
+    closing: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
 #[derive(Debug)]
@@ -49,8 +58,8 @@ struct PrefaceWait {
 }
 
 impl<T> Connection<T> {
-    /// A connection whose client must first send `opening_bytes`. Afterwards only the client, or the shutdown of the
-    /// server, closes it.
+    /// A connection whose client must first send `opening_bytes`. Afterwards only the client or the shutdown of the
+    /// server closes it, unless its slot stays evictable.
     pub fn new(io: T, slot: ConnectionSlot, opening_bytes: usize) -> Self {
         let preface_wait =
             PrefaceWait { missing: opening_bytes, timeout: Box::pin(sleep(PREFACE_TIMEOUT)) };
@@ -60,17 +69,17 @@ impl<T> Connection<T> {
             slot,
             end,
             preface_wait: Some(preface_wait),
-            is_evictable: false,
             stall: None,
             authority_rewriter: None,
             turn: None,
+            lingers_until: None,
+            closing: None,
         }
     }
 
-    /// Like [`Self::new`], but the connection is also closed when its slot is needed later. Its server finds out by the
-    /// preface whether the client uses HTTP/2, and has no time limit for that.
-    pub fn evictable(io: T, slot: ConnectionSlot) -> Self {
-        Self { is_evictable: true, ..Self::new(io, slot, PREFACE_BYTES) }
+    /// The shutdown ends the sending side, and then discards what arrives until the client closes too, or until `stop`.
+    pub fn with_lingering(self, stop: CancellationToken) -> Self {
+        Self { lingers_until: Some(stop), ..self }
     }
 
     /// Accepts requests with any `:authority`: see [`AuthorityRewriter`].
@@ -87,7 +96,11 @@ impl<T> Connection<T> {
     /// Ready if the connection must be closed. Called when no data is available.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(preface_wait) = &mut self.preface_wait else {
-            return if self.is_evictable { self.end.as_mut().poll(cx) } else { Poll::Pending };
+            return if self.slot.stays_evictable() {
+                self.end.as_mut().poll(cx)
+            } else {
+                Poll::Pending
+            };
         };
         if preface_wait.timeout.as_mut().poll(cx).is_ready() {
             COUNTS.count_ended();
@@ -153,7 +166,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Connection<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Connection<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -183,18 +196,39 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Connection<T> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let shut_down = Pin::new(&mut self.io).poll_shutdown(cx);
-        self.limit_write_time(cx, shut_down)
+        if self.closing.is_none() {
+            let shut_down = Pin::new(&mut self.io).poll_shutdown(cx);
+            ready!(self.limit_write_time(cx, shut_down))?;
+        }
+        let Some(stop) = self.lingers_until.clone() else { return Poll::Ready(Ok(())) };
+        let begin = || (Instant::now() + LINGER_TIMEOUT, Box::pin(sleep(LINGER_PAUSE_MAX)));
+        let (end, mut pause) = self.closing.take().unwrap_or_else(begin);
+        let (mut buffer, mut closed) = ([0; DISCARD_BUFFER_BYTES], Poll::Ready(()));
+        while !stop.is_cancelled() && Instant::now() < end {
+            let mut discarded = ReadBuf::new(&mut buffer);
+            match self.as_mut().poll_read(cx, &mut discarded) {
+                Poll::Ready(Ok(())) if !discarded.filled().is_empty() => {
+                    pause.as_mut().reset(Instant::now() + LINGER_PAUSE_MAX);
+                }
+                // The client has closed or reset the connection.
+                Poll::Ready(_) => break,
+                Poll::Pending => {
+                    closed = pause.as_mut().poll(cx);
+                    break;
+                }
+            }
+        }
+        self.closing = Some((end, pause));
+        closed.map(Ok)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PREFACE_BYTES;
     use crate::connections::{ConnectionLimiter, Evictable};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
-    use tokio::time::Instant;
-    use tokio_util::sync::CancellationToken;
 
     fn connection<T>(io: T, stop: &CancellationToken) -> (ConnectionLimiter, Connection<T>) {
         let connections = ConnectionLimiter::new(0, Evictable::Unestablished);

@@ -88,6 +88,10 @@ impl ConnectionLimiter {
         Self::new(open_files_max() / 100 * percentage, evictable)
     }
 
+    pub(crate) fn evictable(&self) -> Evictable {
+        self.0.evictable
+    }
+
     /// Returns a slot for a new connection, which is also closed when `stop` is cancelled. `None` if the limit is
     /// reached and no connection could be closed in time.
     pub fn admit(&self, stop: &CancellationToken) -> Option<ConnectionSlot> {
@@ -131,6 +135,11 @@ impl ConnectionSlot {
     /// Resolves when the connection must be closed.
     pub fn ended(&self) -> WaitForCancellationFutureOwned {
         self.end.clone().cancelled_owned()
+    }
+
+    /// True if the connection is closed when its slot is needed, even after the preface.
+    pub(crate) fn stays_evictable(&self) -> bool {
+        self.connections.evictable() == Evictable::All
     }
 
     /// Marks the connection as established: its client has sent the preface.

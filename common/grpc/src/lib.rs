@@ -31,9 +31,9 @@ pub mod text_file;
 mod turn;
 
 #[cfg(feature = "server")]
-pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
+pub use accept::{AcceptedConnection, serve_connections};
 #[cfg(feature = "server")]
-pub use connection::Connection;
+pub use connection::{Connection, LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 use connector::connector;
 pub use peer::PeerChannel;
 pub use security::{

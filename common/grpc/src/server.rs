@@ -1,7 +1,8 @@
 //! The server of every gRPC port: connections whose calls go to one function. tonic's own server puts about ten layers
 //! before a service, which each call would pass.
 
-use crate::accept::{AcceptedConnection, Acceptor};
+use crate::accept::{AcceptedConnection, serve_connections};
+use crate::connections::{ConnectionLimiter, Evictable};
 use crate::corked::Corked;
 use crate::peer::early_status;
 use crate::turn::ReadQuota;
@@ -24,7 +25,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Code;
 use tonic::service::{AxumBody as Body, Routes};
 
@@ -55,26 +55,11 @@ pub fn serve_port(
     security: Security,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    let mut acceptor = Acceptor::new(listener, port, security.clone(), stop.clone());
-    // Boxed, so that the server is compiled once, in this crate.
-    Box::pin(async move {
-        let mut removals = security.removals();
-        let connections = TaskTracker::new();
-        while !stop.is_cancelled() {
-            let end = stop.child_token();
-            let _ends_connections = end.drop_guard_ref();
-            let serve = |io| serve_connection(io, port, Arc::clone(&service), end.child_token());
-            tokio::select! {
-                () = acceptor.run(|io| drop(connections.spawn(boxed(serve(io))))) => {}
-                // After the removal of a certificate authority, all clients must connect again.
-                () = security.wait_for_removal(&mut removals) => {}
-                () = stop.cancelled() => {}
-            }
-        }
-        drop(acceptor);
-        connections.close();
-        connections.wait().await;
-    })
+    // The share of the process's open files. Storage engines need many, and the HTTP server always needs some.
+    let percent = if port == Port::Internal { 25 } else { 70 };
+    let limiter = ConnectionLimiter::percent_of_open_files(percent, Evictable::Unestablished);
+    let serve = move |io, end| boxed(serve_connection(io, port, Arc::clone(&service), end));
+    serve_connections(listener, limiter, port, security, stop, Box::new(serve))
 }
 
 fn builder(port: Port, calls_max: usize) -> Builder<TokioExecutor> {

@@ -32,5 +32,5 @@ pub async fn connect(uri: Uri) -> Result<Socket, BoxError> {
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_keepalive(Some(KEEPALIVE));
-    Ok(Socket::Tcp(tcp.oneshot(uri).await?.into_inner()))
+    Ok(Box::new(tcp.oneshot(uri).await?.into_inner()))
 }

@@ -3,19 +3,17 @@
 use futures::future::BoxFuture;
 use socket2::{SockRef, TcpKeepalive};
 use std::fmt::Debug;
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
 /// The kernel probes a connection that has been silent for this long.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(30);
-/// See [`Socket::limit_unsent`].
+/// See [`ByteStream::limit_unsent`].
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
@@ -47,7 +45,7 @@ impl Listener {
         // The connection also works without these options.
         let _ = stream.set_nodelay(true);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE));
-        Ok(Socket::Tcp(stream))
+        Ok(Box::new(stream))
     }
 
     /// Another handle of the same socket. The port stays open until both are dropped.
@@ -69,82 +67,25 @@ impl From<TcpListener> for Listener {
     }
 }
 
-/// The connection of a simulated host.
-pub trait ByteStream: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin {}
+pub type Socket = Box<dyn ByteStream>;
 
-impl<T: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin> ByteStream for T {}
-
-#[derive(Debug)]
-pub enum Socket {
-    Tcp(TcpStream),
-    Simulated { stream: Box<dyn ByteStream>, peer: SocketAddr },
-}
-
-impl Socket {
-    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        match self {
-            Self::Tcp(stream) => stream.peer_addr(),
-            Self::Simulated { peer, .. } => Ok(*peer),
-        }
-    }
+/// A connection over TCP, or that of a simulated host.
+pub trait ByteStream: AsyncRead + AsyncWrite + Debug + Send + Sync + Unpin {
+    fn peer_addr(&self) -> io::Result<SocketAddr>;
 
     /// Keeps the kernel's queue of unsent bytes short, for a link that may be slow. Otherwise a ping waits behind
     /// megabytes, and writes pause for so long that the receiver seems to have stalled. Bytes in flight are not limited.
-    pub fn limit_unsent(&self) {
-        #[cfg(target_os = "linux")]
-        if let Self::Tcp(stream) = self {
-            // The connection also works without this option.
-            let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-        }
-    }
-
-    fn stream(self: Pin<&mut Self>) -> Pin<&mut dyn ByteStream> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream),
-            Self::Simulated { stream, .. } => Pin::new(stream.as_mut()),
-        }
-    }
+    fn limit_unsent(&self) {}
 }
 
-impl AsyncRead for Socket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.stream().poll_read(cx, into)
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.stream().poll_write(cx, bytes)
+impl ByteStream for TcpStream {
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        Self::peer_addr(self)
     }
 
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.stream().poll_write_vectored(cx, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        match self {
-            Self::Tcp(stream) => stream.is_write_vectored(),
-            Self::Simulated { stream, .. } => stream.is_write_vectored(),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream().poll_flush(cx)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream().poll_shutdown(cx)
+    #[cfg(target_os = "linux")]
+    fn limit_unsent(&self) {
+        // The connection also works without this option.
+        let _ = SockRef::from(self).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     }
 }

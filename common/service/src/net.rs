@@ -26,12 +26,7 @@ pub enum BindError {
     Other { address: String, flag: String, source: std::io::Error },
 }
 
-/// Listens on `HOST:PORT`; port 0 selects a free port. Must be called on a tokio runtime.
-pub fn bind(address: &str) -> Result<Listener, BindError> {
-    bind_for(address, "--listen or --http-listen")
-}
-
-/// Like `bind`, for callers that know which flag set the address.
+/// Listens on `HOST:PORT`, which `flag` has set; port 0 selects a free port. Must be called on a tokio runtime.
 pub fn bind_for(address: &str, flag: &str) -> Result<Listener, BindError> {
     listen(address).map_err(|error| explain(address, flag, error))
 }
@@ -52,6 +47,10 @@ fn explain(address: &str, flag: &str, error: std::io::Error) -> BindError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn bind(address: &str) -> Result<Listener, BindError> {
+        bind_for(address, "--listen")
+    }
 
     #[tokio::test]
     async fn port_zero_takes_a_free_port() {

@@ -295,7 +295,6 @@ impl Files {
     }
 
     /// Logs if other users of this machine can read a key.
-    #[cfg(unix)]
     pub(super) fn warn_about_permissions(&self) {
         use std::os::unix::fs::PermissionsExt as _;
         const OTHERS_MAY_READ: u32 = 0o004;
@@ -308,9 +307,6 @@ impl Files {
             }
         }
     }
-
-    #[cfg(not(unix))]
-    pub(super) fn warn_about_permissions(&self) {}
 }
 
 impl Certified {

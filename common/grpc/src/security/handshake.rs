@@ -3,7 +3,7 @@
 //! A connection ends when its certificate is no longer accepted.
 
 use super::files;
-use super::identity::{ConnectionInfo, ProcessKinds};
+use super::identity::ProcessKinds;
 use super::loaded::Loaded;
 use super::stream::Stream;
 use super::{Security, Shared};
@@ -20,7 +20,7 @@ use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 #[cfg(feature = "server")]
 use {
-    super::identity::{CertifiedNames, CommonName, PeerIdentity},
+    super::identity::{CertifiedNames, CommonName, ConnectionInfo, PeerIdentity},
     super::used::CertificateExpiry,
     crate::connections::{COUNTS, ConnectionSlot},
     rangedb_types::text::excerpt,
@@ -47,14 +47,6 @@ pub enum Port {
 }
 
 impl Security {
-    /// Completes the handshake of a connection to an HTTP port. `None` if it fails, takes too long, or the slot is
-    /// needed. Without certificates there is none.
-    #[cfg(feature = "server")]
-    pub async fn accept_http(&self, io: Socket, slot: &ConnectionSlot) -> Option<Stream> {
-        self.refresh();
-        self.accept(io, slot, Port::Http).await
-    }
-
     /// Completes the handshake of an accepted connection. `None` if it fails, takes too long, or the slot is needed.
     #[cfg(feature = "server")]
     pub(crate) async fn accept(
@@ -62,8 +54,8 @@ impl Security {
         io: Socket,
         slot: &ConnectionSlot,
         port: Port,
-    ) -> Option<Stream> {
-        let Some(shared) = &self.0 else { return Some(Stream::plain(io)) };
+    ) -> Option<(Stream, ConnectionInfo, Option<CommonName>)> {
+        let shared = self.0.as_ref()?;
         let removals = shared.removals.subscribe();
         let loaded = shared.loaded();
         let server = loaded.server.as_ref()?;
@@ -115,7 +107,7 @@ impl Security {
             }
         };
         let info = ConnectionInfo { address, peer, is_encrypted: true, certified_at_ms };
-        Some(Stream::encrypted(io.into(), info, common_name, end))
+        Some((Stream::encrypted(io.into(), end), info, common_name))
     }
 
     /// Completes the handshake with a server, which must be a process of one of these kinds.
@@ -137,7 +129,6 @@ impl Security {
         // URIs have IPv6 addresses in brackets.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let address = io.peer_addr().ok();
         let connector = TlsConnector::from(in_use.client_settings(servers));
         let io = connector.connect(name.clone(), io).await?;
         let chain = io.get_ref().1.peer_certificates().map(<[_]>::to_vec).unwrap_or_default();
@@ -158,8 +149,7 @@ impl Security {
                 () = security.keep_reading() => {}
             }
         };
-        let info = ConnectionInfo { address, is_encrypted: true, ..ConnectionInfo::default() };
-        Ok(Stream::encrypted(io.into(), info, None, Some(Box::pin(end))))
+        Ok(Stream::encrypted(io.into(), Some(Box::pin(end))))
     }
 }
 

@@ -224,7 +224,9 @@ impl Loaded {
         expiries.extend(public.as_ref().map(Certified::expiry));
         let node = Arc::new(SingleCertAndKey::from(Arc::clone(&own.key)));
         let shown: Arc<dyn ResolvesServerCert> = match &public {
-            Some(public) => Arc::new(PublicCertificate::new(public, &own)),
+            Some(public) => {
+                Arc::new(PublicCertificate { public: public.key.clone(), node: own.key.clone() })
+            }
             None => node.clone(),
         };
         let settings = |port: Port, shown: Arc<dyn ResolvesServerCert>| {
@@ -251,11 +253,6 @@ impl Loaded {
             expiries,
             authorities,
         })
-    }
-
-    /// When the first file expires, as Unix time in seconds.
-    pub(super) fn expires_at(&self) -> Option<i64> {
-        self.expiries.iter().map(|it| it.expires_at).min()
     }
 
     const fn client(&self) -> &(ClientConfig, ServerVerifier) {
@@ -403,12 +400,6 @@ fn server_settings(
 struct PublicCertificate {
     public: Arc<CertifiedKey>,
     node: Arc<CertifiedKey>,
-}
-
-impl PublicCertificate {
-    fn new(public: &Certified, node: &Certified) -> Self {
-        Self { public: Arc::clone(&public.key), node: Arc::clone(&node.key) }
-    }
 }
 
 impl ResolvesServerCert for PublicCertificate {

@@ -167,11 +167,6 @@ impl Security {
         loaded.and_then(|it| Some(it.names.as_ref()?.processes)).unwrap_or_default()
     }
 
-    /// When the first of the own certificates expires, as Unix time in seconds. `None` without certificates.
-    pub fn expires_at(&self) -> Option<i64> {
-        self.0.as_ref()?.loaded().expires_at()
-    }
-
     /// When each of the loaded files expires.
     pub fn own_expiries(&self) -> Vec<CertificateExpiry> {
         self.0.as_ref().map(|shared| shared.loaded().expiries.clone()).unwrap_or_default()
@@ -204,12 +199,12 @@ impl Security {
     }
 
     /// Counts the removals of certificate authorities from now on. `None` without certificates.
-    pub fn removals(&self) -> Option<watch::Receiver<u64>> {
+    pub(crate) fn removals(&self) -> Option<watch::Receiver<u64>> {
         self.0.as_ref().map(|shared| shared.removals.subscribe())
     }
 
     /// Keeps the certificates up to date until an authority was removed. Clients should connect again then.
-    pub async fn wait_for_removal(&self, removals: &mut Option<watch::Receiver<u64>>) {
+    pub(crate) async fn wait_for_removal(&self, removals: &mut Option<watch::Receiver<u64>>) {
         let Some(removals) = removals else { return std::future::pending().await };
         tokio::select! {
             // The sender exists as long as `self`.
@@ -298,7 +293,8 @@ impl Shared {
 
     fn warn_about_expiry(&self, checks: &mut Checks) {
         let loaded = self.loaded();
-        let Some(expires_at) = loaded.expires_at().filter(|_| self.role != Role::Client) else {
+        let first = loaded.expiries.iter().map(|it| it.expires_at).min();
+        let Some(expires_at) = first.filter(|_| self.role != Role::Client) else {
             return;
         };
         let since_1970 = rangedb_host::wall_time().duration_since(SystemTime::UNIX_EPOCH);

@@ -1,9 +1,7 @@
-//! A connection, plain or encrypted, with what is known about the other end.
+//! A connection, plain or encrypted, that ends when its certificate is no longer accepted.
 
-use super::identity::{CommonName, ConnectionInfo};
 use futures::future::{FutureExt as _, MaybeDone, maybe_done};
 use rangedb_host::net::Socket;
-use std::fmt;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -17,36 +15,17 @@ pub(crate) type EndSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A connection over TCP, with or without TLS.
 pub struct Stream {
     io: Either<Socket, Box<TlsStream<Socket>>>,
-    info: ConnectionInfo,
-    pub(crate) common_name: Option<CommonName>,
     /// `None` if the connection may last for ever.
     end: Option<MaybeDone<EndSignal>>,
 }
 
 impl Stream {
     pub(crate) fn plain(io: Socket) -> Self {
-        let info = ConnectionInfo { address: io.peer_addr().ok(), ..ConnectionInfo::default() };
-        Self { io: Either::Left(io), info, common_name: None, end: None }
+        Self { io: Either::Left(io), end: None }
     }
 
-    pub(crate) fn encrypted(
-        io: TlsStream<Socket>,
-        info: ConnectionInfo,
-        common_name: Option<CommonName>,
-        end: Option<EndSignal>,
-    ) -> Self {
-        Self { io: Either::Right(Box::new(io)), info, common_name, end: end.map(maybe_done) }
-    }
-
-    /// The other end of the connection.
-    pub const fn info(&self) -> &ConnectionInfo {
-        &self.info
-    }
-}
-
-impl fmt::Debug for Stream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Stream").field(&self.info).finish()
+    pub(crate) fn encrypted(io: TlsStream<Socket>, end: Option<EndSignal>) -> Self {
+        Self { io: Either::Right(Box::new(io)), end: end.map(maybe_done) }
     }
 }
 

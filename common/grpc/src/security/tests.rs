@@ -349,7 +349,7 @@ async fn clients_leave_a_server_whose_authority_was_removed() {
     let trusting = tempfile::tempdir().unwrap();
     fs::write(trusting.path().join(CA), &old.pem).unwrap();
     let client = Security::of_client(trusting.path()).unwrap();
-    let io = rangedb_host::net::Socket::Tcp(TcpStream::connect(&server.address).await.unwrap());
+    let io = Box::new(TcpStream::connect(&server.address).await.unwrap());
     let mut io = client.connect(io, "127.0.0.1", ProcessKind::Gateway.into()).await.unwrap();
     fs::write(trusting.path().join(CA), &new.pem).unwrap();
     reload(&client);

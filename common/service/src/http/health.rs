@@ -82,18 +82,6 @@ impl Default for Health {
     }
 }
 
-impl From<Arc<Health>> for Health {
-    fn from(health: Arc<Health>) -> Self {
-        Health::clone(&health)
-    }
-}
-
-impl From<&Health> for Health {
-    fn from(health: &Health) -> Self {
-        health.clone()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -124,7 +112,7 @@ mod tests {
     #[test]
     fn clones_are_the_same_health() {
         let health = Health::new();
-        Health::from(Arc::new(health.clone())).set_ready(true);
+        health.clone().set_ready(true);
         assert!(health.is_ready());
     }
 

@@ -4,20 +4,17 @@
 
 mod health;
 mod hosts;
-mod lingering;
-mod listener;
 mod log;
 mod misdirected_grpc;
 mod readiness;
 mod serve;
 
+pub use crate::grpc::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 pub use health::Health;
 pub use hosts::{AllowedHosts, host_of};
-pub use lingering::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
-pub use listener::ClientKind;
 pub use misdirected_grpc::with_grpc_hint;
 pub use readiness::{Readiness, ReadinessChange};
-pub use serve::{DRAIN_TIMEOUT, serve, serve_clients};
+pub use serve::{ClientKind, DRAIN_TIMEOUT, serve_clients};
 
 use axum::Router;
 use axum::extract::State;
@@ -32,24 +29,18 @@ rangedb_types::metrics! {
 }
 
 /// The routes that all processes have. Merge them with the process's own.
-pub fn router(health: impl Into<Health>) -> Router {
-    router_for(health, &AllowedHosts::default())
+pub fn router(health: &Health) -> Router {
+    router_for(health.clone(), &AllowedHosts::default())
 }
 
 /// Like [`router`], for a process that browsers may reach by host names.
-pub fn router_for(health: impl Into<Health>, hosts: &AllowedHosts) -> Router {
-    hosts.protect(routes(health.into()))
-}
-
-fn routes(health: Health) -> Router {
-    crate::process_metrics::register();
-    crate::connection_metrics::register();
-    Router::new()
+pub fn router_for(health: Health, hosts: &AllowedHosts) -> Router {
+    let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/health/live", get(live))
         .route("/health/ready", get(ready))
-        .route("/log", get(log::show).put(log::change))
-        .with_state(health)
+        .route("/log", get(log::show).put(log::change));
+    hosts.protect(routes.with_state(health))
 }
 
 /// Liveness: any response means that the process is alive.
@@ -69,7 +60,7 @@ async fn ready(State(health): State<Health>) -> Response {
 async fn metrics(State(health): State<Health>) -> Response {
     READY.set(health.is_ready().into());
     let mut text = Vec::new();
-    match TextEncoder::new().encode(&prometheus::gather(), &mut text) {
+    match TextEncoder::new().encode(&crate::process_metrics::gather(), &mut text) {
         Ok(()) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
         Err(error) => {
             tracing::warn!(%error, "could not encode metrics");

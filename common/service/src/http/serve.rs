@@ -1,28 +1,33 @@
 //! Runs an HTTP server until it is cancelled.
+//!
+//! Invariant: a new connection is always accepted, if necessary in place of the oldest one, so that health and metrics
+//! stay available.
 
-use super::lingering::Lingering;
-use super::listener::{BoundedListener, ClientKind};
 use super::log::LogAccess;
-use crate::grpc::connections::ConnectionSlot;
+use crate::grpc::connections::{ConnectionLimiter, Evictable};
 use crate::grpc::{
-    APPLICATION_KEEPALIVE_TIMEOUT, Connection, ConnectionInfo, KEEPALIVE_INTERVAL, Security, Stream,
+    APPLICATION_KEEPALIVE_TIMEOUT, AcceptedConnection, KEEPALIVE_INTERVAL, Port, Security,
+    serve_connections,
 };
 use axum::Router;
 use axum::http::Request;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use hyper_util::service::TowerToHyperService;
 use rangedb_host::boxed;
-use rangedb_host::net::{Listener, Socket};
+use rangedb_host::net::Listener;
 use std::pin::pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use tonic::codegen::Service;
+use tonic::codegen::Service as _;
 
+/// Enough for load balancers, monitoring and administrators.
+const CONNECTIONS_MAX: usize = 64;
+/// The percentage of the process's open files for the connections of applications.
+const APPLICATIONS_PERCENT: usize = 20;
 /// Maximum time for open requests to complete during shutdown.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for the open requests of a connection that must end.
@@ -34,13 +39,17 @@ const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Maximum number of concurrent requests on an HTTP/2 connection, beyond those that the routes themselves admit.
 const SPARE_STREAMS: u32 = 256;
 
-/// Serves plain HTTP until `cancel`, then waits at most `DRAIN_TIMEOUT` for open requests. The caller owns the task and
-/// awaits it at shutdown. Must be called on a tokio runtime.
-pub fn serve(listener: Listener, router: Router, cancel: CancellationToken) -> JoinHandle<()> {
-    serve_clients(listener, router, ClientKind::Servers, Security::default(), cancel)
+/// The kind of clients that a server has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientKind {
+    /// Any number of clients in any language, which may misbehave. The routes refuse more than `calls_max` open calls.
+    Applications { calls_max: usize },
+    /// The other processes of the cluster, and administration tools.
+    Servers,
 }
 
-/// Like [`serve`], for the given kind of clients, and over HTTPS if `security` has certificates.
+/// Serves until `cancel`, over HTTPS if `security` has certificates, then waits at most `DRAIN_TIMEOUT` for open
+/// requests. The caller owns the task and awaits it at shutdown. Must be called on a tokio runtime.
 pub fn serve_clients(
     listener: Listener,
     router: Router,
@@ -48,100 +57,40 @@ pub fn serve_clients(
     security: Security,
     cancel: CancellationToken,
 ) -> JoinHandle<()> {
-    let calls_max = match clients {
-        ClientKind::Applications { calls_max } => u32::try_from(calls_max).unwrap_or(u32::MAX),
-        ClientKind::Servers => 0,
+    let (limiter, calls_max) = match clients {
+        ClientKind::Applications { calls_max } => (
+            ConnectionLimiter::percent_of_open_files(APPLICATIONS_PERCENT, Evictable::All),
+            calls_max,
+        ),
+        ClientKind::Servers => (ConnectionLimiter::new(CONNECTIONS_MAX, Evictable::All), 0),
     };
-    let streams_max = calls_max.saturating_add(SPARE_STREAMS);
-    tokio::spawn(boxed(run(
-        BoundedListener::new(listener, clients),
-        router,
-        streams_max,
-        security,
-        cancel,
-    )))
-}
-
-async fn run(
-    listener: BoundedListener,
-    router: Router,
-    streams_max: u32,
-    security: Security,
-    cancel: CancellationToken,
-) {
-    let connections = TaskTracker::new();
-    while let Some((io, slot)) = cancel.run_until_cancelled(listener.accept()).await {
-        let (router, security, cancel) = (router.clone(), security.clone(), cancel.clone());
-        connections.spawn(boxed(async move {
-            let accepted = cancel.run_until_cancelled(accept(&security, io, slot)).await;
-            if let Some(Some((io, peer))) = accepted {
-                let router = PeerRouter { router, peer };
-                serve_connection(io, router, streams_max, &security, cancel).await;
-            }
-        }));
-    }
-    drop(listener);
-    connections.close();
-    if timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
-        tracing::warn!("HTTP requests were still open at shutdown");
-    }
-}
-
-/// Completes the handshake. It does not delay other connections, because each has its own task.
-async fn accept(
-    security: &Security,
-    io: Socket,
-    slot: ConnectionSlot,
-) -> Option<(Connection<Stream>, Peer)> {
-    io.limit_unsent();
-    let io = security.accept_http(io, &slot).await?;
-    let connection = io.info().clone();
-    let log_access = LogAccess::of_peer(&connection, security.is_enabled());
-    Some((Connection::evictable(io, slot), Peer { connection, log_access }))
-}
-
-/// What every request contains about its connection.
-#[derive(Clone)]
-struct Peer {
-    connection: ConnectionInfo,
-    log_access: LogAccess,
-}
-
-/// The routes for one connection.
-#[derive(Clone)]
-struct PeerRouter {
-    router: Router,
-    peer: Peer,
-}
-
-impl<B> Service<Request<B>> for PeerRouter
-where
-    Router: Service<Request<B>>,
-{
-    type Response = <Router as Service<Request<B>>>::Response;
-    type Error = <Router as Service<Request<B>>>::Error;
-    type Future = <Router as Service<Request<B>>>::Future;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        <Router as Service<Request<B>>>::poll_ready(&mut self.router, cx)
-    }
-
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        let Peer { connection, log_access } = self.peer.clone();
-        request.extensions_mut().insert(connection);
-        request.extensions_mut().insert(log_access);
-        self.router.call(request)
-    }
+    let streams_max = u32::try_from(calls_max).unwrap_or(u32::MAX).saturating_add(SPARE_STREAMS);
+    let (has_certificates, stop) = (security.is_enabled(), cancel.clone());
+    let serve = move |(io, info, name): AcceptedConnection, end| {
+        let accepted = (io.with_lingering(stop.clone()), info, name);
+        boxed(serve_connection(accepted, router.clone(), streams_max, has_certificates, end))
+    };
+    let serving =
+        serve_connections(listener, limiter, Port::Http, security, cancel.clone(), Box::new(serve));
+    tokio::spawn(boxed(async move {
+        let drain_timeout = async {
+            cancel.cancelled().await;
+            sleep(DRAIN_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = serving => {}
+            () = drain_timeout => tracing::warn!("HTTP requests were still open at shutdown"),
+        }
+    }))
 }
 
 async fn serve_connection(
-    io: Connection<Stream>,
-    router: PeerRouter,
+    (io, info, _): AcceptedConnection,
+    router: Router,
     streams_max: u32,
-    security: &Security,
-    cancel: CancellationToken,
+    has_certificates: bool,
+    end: CancellationToken,
 ) {
-    let mut removals = security.removals();
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -156,14 +105,17 @@ async fn serve_connection(
         .max_concurrent_streams(streams_max)
         .max_pending_accept_reset_streams(SPARE_STREAMS as usize)
         .max_header_list_size(HEAD_BYTES_MAX);
-    let service = TowerToHyperService::new(router);
-    let io = TokioIo::new(Lingering::new(io, cancel.clone()));
-    let mut connection = pin!(builder.serve_connection(io, service));
+    let log_access = LogAccess::of_peer(&info, has_certificates);
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(info.clone());
+        request.extensions_mut().insert(log_access);
+        router.clone().call(request)
+    });
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
     // An error means that the client left or violated the protocol. Other connections are not affected.
     tokio::select! {
         _ended = connection.as_mut() => return,
-        () = cancel.cancelled() => {}
-        () = security.wait_for_removal(&mut removals) => {}
+        () = end.cancelled() => {}
     }
     connection.as_mut().graceful_shutdown();
     // A watch has no end of its own: its client goes on with another connection.

@@ -1,12 +1,18 @@
 //! Tests the endpoints over a real socket.
 
 use super::*;
-use crate::net;
+use crate::grpc::Security;
+use rangedb_host::net::{Listener, listen};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+
+fn serve(listener: Listener, router: Router, cancel: CancellationToken) -> JoinHandle<()> {
+    serve_clients(listener, router, ClientKind::Servers, Security::default(), cancel)
+}
 
 /// Sends a GET request. Returns the status code and the body.
 async fn fetch(address: SocketAddr, path: &str) -> (u16, String) {
@@ -22,7 +28,7 @@ async fn fetch(address: SocketAddr, path: &str) -> (u16, String) {
 
 #[tokio::test]
 async fn health_and_metrics_are_served_until_shutdown() {
-    let listener = net::bind("127.0.0.1:0").unwrap();
+    let listener = listen("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let health = Health::new();
     let cancel = CancellationToken::new();
@@ -48,10 +54,10 @@ async fn health_and_metrics_are_served_until_shutdown() {
 
 #[tokio::test]
 async fn an_idle_connection_does_not_hold_up_shutdown() {
-    let listener = net::bind("127.0.0.1:0").unwrap();
+    let listener = listen("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let cancel = CancellationToken::new();
-    let task = serve(listener, router(Health::new()), cancel.clone());
+    let task = serve(listener, router(&Health::new()), cancel.clone());
     let _idle = TcpStream::connect(address).await.unwrap();
     cancel.cancel();
     tokio::time::timeout(DRAIN_TIMEOUT * 2, task).await.unwrap().unwrap();
@@ -59,10 +65,10 @@ async fn an_idle_connection_does_not_hold_up_shutdown() {
 
 #[tokio::test]
 async fn grpc_calls_to_the_http_port_get_the_right_port() {
-    let listener = net::bind("127.0.0.1:0").unwrap();
+    let listener = listen("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let cancel = CancellationToken::new();
-    let task = serve(listener, with_grpc_hint(router(Health::new()), 4711), cancel.clone());
+    let task = serve(listener, with_grpc_hint(router(&Health::new()), 4711), cancel.clone());
     assert_eq!(fetch(address, "/nothing").await.0, 404);
     assert_eq!(fetch(address, "/health/live").await.0, 200);
     let mut stream = TcpStream::connect(address).await.unwrap();

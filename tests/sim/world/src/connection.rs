@@ -4,10 +4,12 @@ use crate::events::{self, now};
 use crate::machine::Machine;
 use crate::{network, random, sites, trace};
 use bytes::{Buf as _, BytesMut};
+use rangedb_host::net::ByteStream;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::mem::ManuallyDrop;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -131,14 +133,22 @@ pub(crate) fn reset_opened(caller: Machine, callee: Machine) {
 }
 
 #[derive(Debug)]
-pub(crate) struct Stream(usize);
+pub(crate) struct Stream(usize, SocketAddr);
 
 impl Stream {
-    pub fn pair(caller: Machine, callee: Machine) -> (Self, Self) {
+    /// Each machine with its port.
+    pub fn pair(caller: (Machine, u16), callee: (Machine, u16)) -> (Self, Self) {
+        let address = |(machine, port): (Machine, u16)| SocketAddr::new(machine.ip(), port);
         ENDS.with_borrow_mut(|ends| {
-            ends.extend([End::new(caller), End::new(callee)]);
-            (Self(ends.len() - 2), Self(ends.len() - 1))
+            ends.extend([End::new(caller.0), End::new(callee.0)]);
+            (Self(ends.len() - 2, address(callee)), Self(ends.len() - 1, address(caller)))
         })
+    }
+}
+
+impl ByteStream for Stream {
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.1)
     }
 }
 

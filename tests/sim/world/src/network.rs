@@ -168,15 +168,11 @@ pub(crate) async fn connect(from: Machine, address: String) -> io::Result<Socket
         if is_answered && delivers(from, to) && delivers(to, from) && from.is_running() {
             let backlog = backlog(to, port).filter(|_| barrier.is_none());
             let backlog = backlog.ok_or(io::Error::from_raw_os_error(libc::ECONNREFUSED))?;
-            let socket = |stream, peer: Machine, port| Socket::Simulated {
-                stream: Box::new(stream),
-                peer: SocketAddr::new(peer.ip(), port),
-            };
-            let (near, far) = Stream::pair(from, to);
             let ports = FIRST_FREE_PORT.into()..=u16::MAX.into();
             let free_port = from.state().generators.network.enter(|| random::number(ports)) as u16;
-            backlog.send(socket(far, from, free_port)).expect("the port is open");
-            return Ok(socket(near, to, port));
+            let (near, far) = Stream::pair((from, free_port), (to, port));
+            backlog.send(Box::new(far)).expect("the port is open");
+            return Ok(Box::new(near));
         }
         tokio::time::sleep(Duration::from_secs(1 << attempt)).await;
     }
