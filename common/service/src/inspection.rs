@@ -48,12 +48,7 @@ pub struct Inspector {
 
 impl Inspector {
     /// Also adds release and settings to the recent log, so that they can be read after the process has ended.
-    pub fn new(address: String, settings: &impl Serialize, health: Health) -> Arc<Self> {
-        Self::with_keys(address, settings, health, None)
-    }
-
-    /// As [`Self::new`], for a server whose data folder may be encrypted.
-    pub fn with_keys(
+    pub fn new(
         address: String,
         settings: &impl Serialize,
         health: Health,
@@ -92,7 +87,7 @@ impl Inspector {
     }
 
     fn report(&self, details: bool, round_trips_ms: BTreeMap<u64, u64>) -> ProcessReport {
-        let metrics = prometheus::gather();
+        let metrics = crate::process_metrics::gather();
         ProcessReport {
             instance: self.instance.clone(),
             process: PROCESS.clone(),

@@ -3,7 +3,6 @@
 //! The filter can be changed at run time. Invariant: `main` sets the subscriber up at most once; libraries and tests
 //! only emit events.
 
-use crate::log_metrics::LineCounter;
 use crate::recent_log::RecentLogLayer;
 use crate::stderr::{self, QueuedStderr};
 use crate::traces::{TRACE_ONE_IN, TraceOptions, Tracer};
@@ -157,7 +156,6 @@ pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
     Registry::default()
         .with(filter)
         .with(lines)
-        .with(LineCounter::new())
         .with(RecentLogLayer::new())
         .try_init()
         .map_err(|_| LoggingError::AlreadySet)?;

@@ -1,109 +1,64 @@
-//! Metrics of the process itself, read from /proc on every scrape.
+//! Metrics of the process itself, which are measured on every scrape.
 //!
-//! The metrics are CPU time, resident memory, open files and start time. Invariant: if a file cannot be read, the
-//! metric keeps its last value.
+//! Invariant: if a file of /proc cannot be read, the metric keeps its last value.
 
+use crate::grpc::connections::COUNTS;
 use parking_lot::Mutex;
 use procfs_core::process::{Stat, StatM};
 use procfs_core::{ExplicitSystemInfo, FromRead as _, KernelStats};
-use prometheus::core::{Collector, Desc};
-use prometheus::{Counter, Gauge, IntGauge, proto};
+use prometheus::proto::MetricFamily;
 use rangedb_host::{ProcessorUse, proc_path};
 use rustix::param::{clock_ticks_per_second, page_size};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Once, OnceLock};
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::Relaxed;
 
-mod load {
-    rangedb_types::metrics! {
-        pub static BUSY: Gauge("rangedb_process_busy_ratio"),
-            "Use of the fullest of the process's CPU quota, processors and pools of threads";
-        pub static CONTENDED: IntGauge("rangedb_process_contended"),
-            "1 while the process waits for processors that other processes exhaust";
-    }
+rangedb_types::metrics! {
+    static BUSY: Gauge("rangedb_process_busy_ratio"),
+        "Use of the fullest of the process's CPU quota, processors and pools of threads";
+    static CONTENDED: IntGauge("rangedb_process_contended"),
+        "1 while the process waits for processors that other processes exhaust";
+    static CPU: Counter("rangedb_process_cpu_seconds_total"),
+        "CPU time used by the process, user and system";
+    static RESIDENT: IntGauge("rangedb_process_resident_memory_bytes"),
+        "Resident memory of the process";
+    static OPEN_FILES: IntGauge("rangedb_process_open_files"), "File descriptors in use";
+    static START_TIME: Gauge("rangedb_process_start_time_seconds"),
+        "Start time of the process, in seconds since the Unix epoch";
+    static CONNECTIONS: IntGauge("rangedb_grpc_connections"), "Open gRPC and HTTP connections";
+    static REFUSED: IntCounter("rangedb_grpc_connections_refused_total"),
+        "Connections rejected because the limit was reached";
+    static ENDED: IntCounter("rangedb_grpc_connections_ended_total"),
+        "Connections closed because their clients stopped sending or receiving";
 }
 
 pub(crate) fn set_use(measured: &ProcessorUse) {
-    load::BUSY.set(f64::from(measured.used_permille) / 1e3);
-    load::CONTENDED.set(measured.is_contended.into());
+    BUSY.set(f64::from(measured.used_permille) / 1e3);
+    CONTENDED.set(measured.is_contended.into());
 }
 
-struct ProcessCollector {
-    cpu: Counter,
-    resident: IntGauge,
-    open_files: IntGauge,
-    start_time: Gauge,
-    descriptions: Vec<Desc>,
-    /// CPU time counted so far. Invariant: equals the value of the counter.
-    counted: Mutex<f64>,
+/// All metrics of the default registry, with the present figures of the process.
+pub fn gather() -> Vec<MetricFamily> {
+    register();
+    measure();
+    crate::security::expiry::update_metrics();
+    prometheus::gather()
 }
 
-/// Registers the metrics in the default registry. Further calls have no effect.
-pub fn register() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        load::register();
-        let registered =
-            ProcessCollector::new().and_then(|collector| prometheus::register(Box::new(collector)));
-        if let Err(error) = registered {
-            tracing::warn!(%error, "could not register process metrics");
-        }
-    });
-}
-
-impl ProcessCollector {
-    fn new() -> prometheus::Result<Self> {
-        let cpu = Counter::new(
-            "rangedb_process_cpu_seconds_total",
-            "CPU time used by the process, user and system",
-        )?;
-        let resident = IntGauge::new(
-            "rangedb_process_resident_memory_bytes",
-            "Resident memory of the process",
-        )?;
-        let open_files = IntGauge::new("rangedb_process_open_files", "File descriptors in use")?;
-        let start_time = Gauge::new(
-            "rangedb_process_start_time_seconds",
-            "Start time of the process, in seconds since the Unix epoch",
-        )?;
-        let descriptions = [cpu.desc(), resident.desc(), open_files.desc(), start_time.desc()]
-            .concat()
-            .into_iter()
-            .cloned()
-            .collect();
-        if let Some(at) = start_time_seconds() {
-            start_time.set(at);
-        }
-        Ok(Self { cpu, resident, open_files, start_time, descriptions, counted: Mutex::new(0.0) })
+fn measure() {
+    // Two scrapes at once would both add what a counter lacks.
+    static MEASURING: Mutex<()> = Mutex::new(());
+    let _one_at_a_time = MEASURING.lock();
+    CPU.inc_by((cpu_seconds().unwrap_or(0.0) - CPU.get()).max(0.0));
+    RESIDENT.set(resident_bytes().unwrap_or(RESIDENT.get()));
+    OPEN_FILES.set(open_files().unwrap_or(OPEN_FILES.get()));
+    if START_TIME.get() == 0.0 {
+        START_TIME.set(start_time_seconds().unwrap_or(0.0));
     }
-}
-
-impl Collector for ProcessCollector {
-    fn desc(&self) -> Vec<&Desc> {
-        self.descriptions.iter().collect()
-    }
-
-    fn collect(&self) -> Vec<proto::MetricFamily> {
-        if let Some(used) = cpu_seconds() {
-            let mut counted = self.counted.lock();
-            if used > *counted {
-                self.cpu.inc_by(used - *counted);
-                *counted = used;
-            }
-        }
-        if let Some(bytes) = resident_bytes() {
-            self.resident.set(bytes);
-        }
-        if let Some(count) = open_files() {
-            self.open_files.set(count);
-        }
-        [
-            self.cpu.collect(),
-            self.resident.collect(),
-            self.open_files.collect(),
-            self.start_time.collect(),
-        ]
-        .concat()
+    CONNECTIONS.set(COUNTS.open.load(Relaxed).cast_signed());
+    for (counter, count) in [(&REFUSED, &COUNTS.refused), (&ENDED, &COUNTS.ended)] {
+        counter.inc_by(count.load(Relaxed).saturating_sub(counter.get()));
     }
 }
 
@@ -153,28 +108,33 @@ mod tests {
 
     #[test]
     fn the_figures_are_plausible() {
-        let collector = ProcessCollector::new().unwrap();
-        let families = collector.collect();
-        assert_eq!(families.len(), 4);
-        assert!(resident_bytes().unwrap() > 1 << 20);
-        assert!(open_files().unwrap() >= 3);
-        assert!(start_time_seconds().unwrap() > 1.5e9);
+        gather();
+        assert!(RESIDENT.get() > 1 << 20);
+        assert!(OPEN_FILES.get() >= 3);
+        assert!(START_TIME.get() > 1.5e9);
         assert!(cpu_seconds().unwrap() >= 0.0);
     }
 
     #[test]
     fn cpu_time_is_counted_once() {
-        let collector = ProcessCollector::new().unwrap();
-        collector.collect();
-        collector.collect();
-        assert!(collector.cpu.get() <= cpu_seconds().unwrap() + 0.001);
+        gather();
+        gather();
+        assert!(CPU.get() <= cpu_seconds().unwrap() + 0.001);
     }
 
     #[test]
-    fn registering_twice_is_harmless() {
-        register();
-        register();
-        let names: Vec<_> = prometheus::gather().iter().map(|f| f.get_name().to_owned()).collect();
-        assert!(names.contains(&"rangedb_process_cpu_seconds_total".to_owned()), "{names:?}");
+    fn the_list_of_metrics_is_known() {
+        let families = gather();
+        for name in [
+            "rangedb_process_cpu_seconds_total",
+            "rangedb_process_resident_memory_bytes",
+            "rangedb_process_open_files",
+            "rangedb_process_start_time_seconds",
+            "rangedb_grpc_connections",
+            "rangedb_grpc_connections_refused_total",
+            "rangedb_grpc_connections_ended_total",
+        ] {
+            assert!(families.iter().any(|family| family.get_name() == name), "{name}");
+        }
     }
 }

@@ -35,6 +35,12 @@ const QUEUED_LINES_MAX: usize = 1024;
 /// How long the end of the process waits for the disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+rangedb_types::metrics! {
+    /// So that an alert needs no log collector.
+    static LINES: IntCounterVec("rangedb_process_log_lines_total", &["level"]) for ["warn", "error"],
+        "Warnings and errors in the log";
+}
+
 /// Belongs to the process's subscriber, of which there is only one.
 static RECENT: OnceLock<Mutex<RecentLog>> = OnceLock::new();
 
@@ -70,11 +76,12 @@ impl RecentLog {
     }
 }
 
-/// Copies log events into the recent log.
+/// Copies log events into the recent log, and counts the warnings and errors.
 pub(crate) struct RecentLogLayer(());
 
 impl RecentLogLayer {
     pub(crate) fn new() -> Self {
+        register();
         RECENT.get_or_init(Mutex::default);
         Self(())
     }
@@ -83,6 +90,9 @@ impl RecentLogLayer {
 impl<S: Subscriber> Layer<S> for RecentLogLayer {
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
         let level = *event.metadata().level();
+        if level <= Level::WARN {
+            LINES.with_label_values(&[if level == Level::WARN { "warn" } else { "error" }]).inc();
+        }
         if level <= Level::INFO {
             let mut fields = EventFields(Map::new());
             fields.0.insert("target".to_owned(), event.metadata().target().into());

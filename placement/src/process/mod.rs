@@ -178,8 +178,7 @@ async fn start_member(
     let (tasks, listening) = (Tasks::default(), CancellationToken::new());
     let health = Health::new();
     let keys = data_dir.keys().cloned();
-    let inspector =
-        Inspector::with_keys(advertise.clone(), &settings, health.clone(), keys.clone());
+    let inspector = Inspector::new(advertise.clone(), &settings, health.clone(), keys.clone());
     let tuning = settings.tuning();
     let options = Options {
         id,
@@ -227,7 +226,7 @@ async fn start_member(
         grpc_services(services, &consensus, memory).add_service(InspectionServer::new(inspection));
     let serving = grpc.serve(ProcessKind::Placement, routes, security.clone(), listening.clone());
     let grpc = tokio::spawn(boxed(serving));
-    let (routes, clients) = (http::router(health.clone()), http::ClientKind::Servers);
+    let (routes, clients) = (http::router(&health), http::ClientKind::Servers);
     let http =
         http.map(|port| http::serve_clients(port, routes, clients, security, listening.clone()));
     tasks.spawn(|stop| readiness::watch(consensus.clone(), only_member, health.clone(), stop));

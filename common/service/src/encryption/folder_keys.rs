@@ -4,7 +4,6 @@
 //! key in use, so a source that gives other keys by mistake changes nothing; the age of a data key is stored, so
 //! restarts do not delay its replacement.
 
-use super::metrics::Metrics;
 use super::supplied_keys::store;
 use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys, key_check};
 use futures::future::BoxFuture;
@@ -17,6 +16,16 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tokio_util::sync::CancellationToken;
+
+// Only a process with an encrypted folder has these. Servers may share a process.
+rangedb_types::metrics! {
+    static FAILING: IntGaugeVec("rangedb_encryption_key_refresh_failing", &["folder"]),
+        "1 while the master keys cannot be read, lack the one in use, or cannot be rotated";
+    static DATA_KEY_AGE: IntGaugeVec("rangedb_encryption_data_key_age_seconds", &["folder"]),
+        "Age of the data key that encrypts new data";
+    static ROTATIONS: IntCounterVec("rangedb_encryption_rotations_total", &["folder"]),
+        "New data keys, because of a new master key or of their age";
+}
 
 /// The keys of one folder.
 #[derive(Debug)]
@@ -104,7 +113,9 @@ impl FolderKeys {
         stop: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let metrics = Metrics::of(kind);
+            let failing = FAILING.with_label_values(&[kind]);
+            let data_key_age = DATA_KEY_AGE.with_label_values(&[kind]);
+            let rotations = ROTATIONS.with_label_values(&[kind]);
             let rounds = async {
                 // The first round has the master keys of the start.
                 let mut reloads = false;
@@ -112,10 +123,10 @@ impl FolderKeys {
                     let keys = Arc::clone(&self);
                     let refreshed =
                         blocking(move || keys.refresh(reloads, now_seconds())).catch_panic().await;
-                    metrics.rotations.inc_by(refreshed.unwrap_or_default().into());
+                    rotations.inc_by(refreshed.unwrap_or_default().into());
                     let status = self.status();
-                    metrics.failing.set(status.last_error.is_some().into());
-                    metrics.data_key_age.set(status.data_key_age_seconds.cast_signed());
+                    failing.set(status.last_error.is_some().into());
+                    data_key_age.set(status.data_key_age_seconds.cast_signed());
                     reloads = true;
                     tokio::time::sleep(self.settings.reload_interval()).await;
                 }

@@ -8,7 +8,6 @@ mod error;
 mod folder_keys;
 mod key_check;
 mod key_command;
-mod metrics;
 mod settings;
 mod supplied_keys;
 

@@ -5,9 +5,14 @@ pub use rangedb_report::{CredentialExpiry, CredentialKind};
 
 use crate::grpc::{CertificateExpiry, Security};
 use parking_lot::Mutex;
-use prometheus::core::{Collector, Desc};
-use prometheus::{GaugeVec, IntGauge, Opts, proto};
 use std::sync::Arc;
+
+rangedb_types::metrics! {
+    static OWN: IntGauge("rangedb_certificate_expires_seconds"),
+        "Unix time at which the first certificate of this process expires";
+    static OTHERS: GaugeVec("rangedb_credential_expires_seconds", &["kind"]),
+        "Unix time at which the first credential of a link or recent caller expires; infinite without any";
+}
 
 /// The values of the label `kind`.
 const LABELS: [(CredentialKind, &str); 3] = [
@@ -62,51 +67,23 @@ pub(crate) fn credentials() -> Vec<CredentialExpiry> {
 }
 
 fn add_lister(lister: Lister) {
-    match ExpiryCollector::new().and_then(|collector| prometheus::register(Box::new(collector))) {
-        Ok(()) | Err(prometheus::Error::AlreadyReg) => {}
-        Err(error) => tracing::warn!(%error, "could not register the metrics of credentials"),
-    }
     let mut listers = LISTERS.lock();
     listers.retain(|list| list().is_some());
     listers.push(lister);
 }
 
-struct ExpiryCollector {
-    own: IntGauge,
-    others: GaugeVec,
-}
-
-impl ExpiryCollector {
-    fn new() -> prometheus::Result<Self> {
-        let own = IntGauge::new(
-            "rangedb_certificate_expires_seconds",
-            "Unix time at which the first certificate of this process expires",
-        )?;
-        let others = Opts::new(
-            "rangedb_credential_expires_seconds",
-            "Unix time at which the first credential of a link or recent caller expires; infinite without any",
-        );
-        Ok(Self { own, others: GaugeVec::new(others, &["kind"])? })
+/// Only a process that reports credentials has these metrics.
+pub(crate) fn update_metrics() {
+    if LISTERS.lock().is_empty() {
+        return;
     }
-}
-
-impl Collector for ExpiryCollector {
-    fn desc(&self) -> Vec<&Desc> {
-        [self.own.desc(), self.others.desc()].concat()
+    let all = credentials();
+    let first = |kind: CredentialKind| all.iter().find(|it| it.kind == kind);
+    for (kind, label) in LABELS {
+        let expires_at = first(kind).map_or(f64::INFINITY, |it| it.expires_at as f64);
+        OTHERS.with_label_values(&[label]).set(expires_at);
     }
-
-    fn collect(&self) -> Vec<proto::MetricFamily> {
-        let all = credentials();
-        let first = |kind: CredentialKind| all.iter().find(|it| it.kind == kind);
-        for (kind, label) in LABELS {
-            let expires_at = first(kind).map_or(f64::INFINITY, |it| it.expires_at as f64);
-            self.others.with_label_values(&[label]).set(expires_at);
-        }
-        let mut families = self.others.collect();
-        if let Some(own) = first(CredentialKind::OwnCertificate) {
-            self.own.set(own.expires_at.cast_signed());
-            families.extend(self.own.collect());
-        }
-        families
+    if let Some(own) = first(CredentialKind::OwnCertificate) {
+        OWN.set(own.expires_at.cast_signed());
     }
 }
