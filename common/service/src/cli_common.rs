@@ -1,51 +1,35 @@
 //! Command-line flags shared by all servers.
 
 use crate::logging::LogFormat;
-use serde::ser::SerializeMap;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use std::path::PathBuf;
 
 /// Include it in a server's own arguments with `#[command(flatten)]` and `#[serde(flatten)]`. Serialized, it overrides
 /// `log: LogSettings` in `settings::load`.
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args, Serialize)]
 pub struct CommonArgs {
     /// Configuration file (.toml, .yaml or .json)
     #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
     pub config: Option<PathBuf>,
 
+    #[command(flatten)]
+    log: LogArgs,
+}
+
+#[derive(Clone, Debug, Default, clap::Args, Serialize)]
+struct LogArgs {
     /// Log format [default: text]
-    #[arg(long, value_enum, value_name = "FORMAT")]
-    pub log_format: Option<LogFormat>,
+    #[arg(long = "log-format", id = "log_format", value_enum, value_name = "FORMAT")]
+    format: Option<LogFormat>,
 
     /// Log filter, for example info,rangedb_storage_node=debug
-    #[arg(long, value_name = "DIRECTIVES")]
-    pub log_filter: Option<String>,
+    #[arg(long = "log-filter", id = "log_filter", value_name = "DIRECTIVES")]
+    filter: Option<String>,
 
     /// OTLP/gRPC endpoint that traces are exported to, for example http://127.0.0.1:4317
     #[arg(long, value_name = "URL")]
-    pub otlp_endpoint: Option<String>,
-}
-
-#[derive(Serialize)]
-struct LogOverrides<'a> {
-    format: Option<LogFormat>,
-    filter: Option<&'a str>,
-    otlp_endpoint: Option<&'a str>,
-}
-
-impl Serialize for CommonArgs {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(Some(1))?;
-        map.serialize_entry(
-            "log",
-            &LogOverrides {
-                format: self.log_format,
-                filter: self.log_filter.as_deref(),
-                otlp_endpoint: self.otlp_endpoint.as_deref(),
-            },
-        )?;
-        map.end()
-    }
+    otlp_endpoint: Option<String>,
 }
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ mod tests {
 
     fn member(cluster: Option<u128>) -> (tempfile::TempDir, Identity) {
         let folder = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(folder.path(), "placement", 1).unwrap();
+        let data_dir = DataDir::open(folder.path(), "placement").unwrap();
         if let Some(cluster) = cluster {
             data_dir.set_cluster_id(ClusterId(cluster)).unwrap();
         }

@@ -9,7 +9,7 @@ use crate::consensus::{StartError, StoreError, StoreOptions};
 use crate::process::DATA_DIR_KIND;
 use crate::state::{Command, RangeRecovery, Rejection, SnapshotError, State};
 use rangedb_host::SystemClock;
-use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
+use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
 use rangedb_service::encryption::{EncryptionSettings, SuppliedKeys};
 use rangedb_service::grpc::{self, InvalidAddress};
 use rangedb_types::{ClusterId, FeatureLevel, PlacementId, SupportedLevels, WallClock as _};
@@ -81,7 +81,7 @@ impl SurvivingState {
         let no_state = || RecoveryError::NoState(path.to_owned());
         let mut engine = Engine::default();
         let (mut state, last_entry) = if path.join(IDENTITY_FILE).exists() {
-            let data_dir = DataDir::open(path, DATA_DIR_KIND, FORMAT_VERSION)?;
+            let data_dir = DataDir::open(path, DATA_DIR_KIND)?;
             let is_encrypted = data_dir.storage().is_encrypted;
             let keys = if is_encrypted { SuppliedKeys::read(&encryption, path) } else { Ok(None) };
             let data_dir = data_dir.unlock(keys.map_err(DataDirError::from)?)?;

@@ -43,7 +43,7 @@ fn copy_of(folder: &TempDir) -> TempDir {
 impl Process {
     /// Serves at a new address, and calls no peer yet.
     async fn listen(kind: ProcessKind, folder: &TempDir) -> Self {
-        let data_dir = Arc::new(DataDir::open(folder.path(), kind.name(), 1).unwrap());
+        let data_dir = Arc::new(DataDir::open(folder.path(), kind.name()).unwrap());
         data_dir.set_cluster_id(ClusterId(7)).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

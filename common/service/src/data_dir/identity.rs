@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
 
+/// The format of a new data folder. Format 1 is the same, with RocksDB and without encryption.
+const FORMAT_VERSION: u32 = 2;
 /// The new identity is written to this file first. After a crash the file is ignored.
 const IDENTITY_FILE_NEXT: &str = "RANGEDB.next";
 /// Files that a folder without an identity may contain: those of an interrupted first start, and those of a new file
@@ -60,10 +62,10 @@ impl Header {
 }
 
 impl Identity {
-    pub(super) fn new(kind: &str, format_version: u32) -> Self {
+    pub(super) fn new(kind: &str) -> Self {
         Self {
             kind: kind.to_owned(),
-            format_version,
+            format_version: FORMAT_VERSION,
             store_id: SystemRandom.next_id(),
             cluster_id: None,
             node_id: None,
@@ -72,11 +74,6 @@ impl Identity {
             encrypted: false,
         }
     }
-}
-
-/// True if the folder has no identity and contains files that are not from RangeDB.
-pub(super) fn foreign_content(path: &Path) -> Result<bool, DataDirError> {
-    has_content(path, &[])
 }
 
 /// True if the folder has a file that is neither harmless nor one of `except`.
@@ -98,12 +95,10 @@ pub fn needs_migration(path: &Path) -> bool {
     serde_json::from_slice(&bytes).is_ok_and(|header: Header| header.needs_migration())
 }
 
-/// Reads the identity, if there is one. Refuses another kind of process, a format above `known` and unsupported feature
-/// levels.
+/// Reads the identity, if there is one. Refuses another kind of process, a newer format and unsupported feature levels.
 pub(super) fn read(
     path: &Path,
     kind: &str,
-    known: u32,
     supported: SupportedLevels,
 ) -> Result<Option<Identity>, DataDirError> {
     let file = path.join(IDENTITY_FILE);
@@ -117,7 +112,14 @@ pub(super) fn read(
         why: one_line(&error.to_string()),
     };
     let header: Header = serde_json::from_slice(&bytes).map_err(damaged)?;
-    check(path, &header, kind, known)?;
+    if header.kind != kind {
+        let (found, wanted) = (header.kind, kind.to_owned());
+        return Err(DataDirError::OtherKind { path: path.to_owned(), found, wanted });
+    }
+    if header.format_version > FORMAT_VERSION {
+        let (found, known) = (header.format_version, FORMAT_VERSION);
+        return Err(DataDirError::NewerFormat { path: path.to_owned(), found, known });
+    }
     // The target level is checked, too: other members may start to use it at any time.
     let ClusterLevels { target, active } = header.levels.unwrap_or_default();
     supported
@@ -126,24 +128,6 @@ pub(super) fn read(
         .map_err(|source| DataDirError::Level { path: path.to_owned(), source })?;
     let identity: Identity = serde_json::from_slice(&bytes).map_err(damaged)?;
     Ok(Some(Identity { levels: identity.levels.at_least(ClusterLevels::FLOOR), ..identity }))
-}
-
-fn check(path: &Path, header: &Header, kind: &str, known: u32) -> Result<(), DataDirError> {
-    if header.kind != kind {
-        return Err(DataDirError::OtherKind {
-            path: path.to_owned(),
-            found: header.kind.clone(),
-            wanted: kind.to_owned(),
-        });
-    }
-    if header.format_version > known {
-        return Err(DataDirError::NewerFormat {
-            path: path.to_owned(),
-            found: header.format_version,
-            known,
-        });
-    }
-    Ok(())
 }
 
 pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), DataDirError> {

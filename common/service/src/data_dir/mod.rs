@@ -17,7 +17,7 @@ mod storage;
 pub use error::DataDirError;
 pub use files::FolderFiles;
 pub use identity::{HALF_MIGRATED, needs_migration};
-pub use storage::{FORMAT_VERSION, StorageFormat};
+pub use storage::StorageFormat;
 
 use crate::encryption::{FolderKeys, Keyring, SuppliedKeys};
 use identity::Identity;
@@ -48,27 +48,9 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens the folder, and creates it if necessary. `kind` is "placement" or "storage-node"; `format_version` is the
-    /// newest format that this program supports.
-    pub fn open(
-        path: impl AsRef<Path>,
-        kind: &str,
-        format_version: u32,
-    ) -> Result<Self, DataDirError> {
-        Self::open_at(path, kind, format_version, SupportedLevels::THIS_RELEASE)
-    }
-
-    /// Like [`Self::open`], for a program that supports these feature levels.
-    pub fn open_at(
-        path: impl AsRef<Path>,
-        kind: &str,
-        format_version: u32,
-        supported: SupportedLevels,
-    ) -> Result<Self, DataDirError> {
-        Self::open_with(path.as_ref(), supported, |path| {
-            let found = identity::read(path, kind, format_version, supported)?;
-            Ok(found.unwrap_or_else(|| Identity::new(kind, format_version)))
-        })
+    /// Opens the folder, and creates it if necessary. `kind` is "placement" or "storage-node".
+    pub fn open(path: impl AsRef<Path>, kind: &str) -> Result<Self, DataDirError> {
+        Self::open_with(path.as_ref(), kind, None, SupportedLevels::THIS_RELEASE)
     }
 
     /// Opens the folder of a server that stores its data in this way. A new folder records it.
@@ -78,23 +60,19 @@ impl DataDir {
         storage: &StorageFormat,
         supported: SupportedLevels,
     ) -> Result<Self, DataDirError> {
-        Self::open_with(path.as_ref(), supported, |path| {
-            match identity::read(path, kind, FORMAT_VERSION, supported)? {
-                Some(identity) => storage.check(path, &identity).map(|()| identity),
-                None => Ok(storage.new_identity(kind)),
-            }
-        })
+        Self::open_with(path.as_ref(), kind, Some(storage), supported)
     }
 
     fn open_with(
         path: &Path,
+        kind: &str,
+        storage: Option<&StorageFormat>,
         supported: SupportedLevels,
-        load_identity: impl FnOnce(&Path) -> Result<Identity, DataDirError>,
     ) -> Result<Self, DataDirError> {
         let path = path.to_owned();
         permissions::create(&path).map_err(|error| DataDirError::from_io(&path, error))?;
         // Checked before the lock file is created, so that a folder that is refused is not changed.
-        if !path.join(IDENTITY_FILE).exists() && identity::foreign_content(&path)? {
+        if !path.join(IDENTITY_FILE).exists() && identity::has_content(&path, &[])? {
             return Err(DataDirError::Foreign { path });
         }
         if needs_migration(&path) {
@@ -102,7 +80,9 @@ impl DataDir {
         }
         let lock = lock(&path)?;
         permissions::restrict(&path);
-        let identity = load_identity(&path)?;
+        let identity = identity::read(&path, kind, supported)?
+            .unwrap_or_else(|| storage.cloned().unwrap_or_default().new_identity(kind));
+        storage.map_or(Ok(()), |storage| storage.check(&path, &identity))?;
         // The identity is written at every start, even if it is unchanged: a full or read-only disk is then detected
         // before the process serves requests.
         identity::write(&path, &identity)?;
@@ -204,16 +184,9 @@ impl DataDir {
 
     /// Binds the folder durably to a cluster. Idempotent.
     pub fn set_cluster_id(&self, id: ClusterId) -> Result<(), DataDirError> {
-        self.change(|identity| match identity.cluster_id {
-            Some(known) if known != id => Err(DataDirError::OtherCluster {
-                path: self.path.clone(),
-                found: known,
-                wanted: id,
-            }),
-            _ => {
-                identity.cluster_id = Some(id);
-                Ok(())
-            }
+        self.change(|identity| match *identity.cluster_id.get_or_insert(id) {
+            found if found == id => Ok(()),
+            found => Err(DataDirError::OtherCluster { path: self.path.clone(), found, wanted: id }),
         })
     }
 
@@ -224,16 +197,10 @@ impl DataDir {
 
     /// Binds the folder durably to a node. Idempotent.
     pub fn set_node_id(&self, id: NodeId) -> Result<(), DataDirError> {
-        self.change(|identity| match identity.node_id {
-            Some(known) if known != id.get() => Err(DataDirError::OtherNode {
-                path: self.path.clone(),
-                found: known,
-                wanted: id.get(),
-            }),
-            _ => {
-                identity.node_id = Some(id.get());
-                Ok(())
-            }
+        let wanted = id.get();
+        self.change(|identity| match *identity.node_id.get_or_insert(wanted) {
+            found if found == wanted => Ok(()),
+            found => Err(DataDirError::OtherNode { path: self.path.clone(), found, wanted }),
         })
     }
 

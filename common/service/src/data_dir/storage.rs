@@ -4,8 +4,6 @@ use super::identity::Identity;
 use super::{DataDirError, IDENTITY_FILE, needs_migration};
 use std::path::Path;
 
-/// The format of a new data folder. Format 1 is the same, with RocksDB and without encryption.
-pub const FORMAT_VERSION: u32 = 2;
 /// The engine of a folder that names none.
 const DEFAULT_ENGINE: &str = "rocksdb";
 
@@ -46,7 +44,7 @@ impl StorageFormat {
     }
 
     pub(super) fn new_identity(&self, kind: &str) -> Identity {
-        let mut identity = Identity::new(kind, FORMAT_VERSION);
+        let mut identity = Identity::new(kind);
         identity.engine = (self.engine != DEFAULT_ENGINE).then(|| self.engine.clone());
         identity.encrypted = self.is_encrypted;
         identity

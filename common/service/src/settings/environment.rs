@@ -51,7 +51,7 @@ pub(super) fn read(
     variables: impl IntoIterator<Item = (String, String)>,
     known: &Dict,
 ) -> Environment {
-    let mut environment = Environment::default();
+    let (mut environment, known) = (Environment::default(), keys(known, ""));
     // Sorted for a deterministic result.
     let mut variables: Vec<_> = variables.into_iter().collect();
     variables.sort();
@@ -59,13 +59,12 @@ pub(super) fn read(
         let Some(key) = name.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
         // These are also accepted as their flags are spelled, because ignoring one would leave a new folder unencrypted.
         let key = key.to_lowercase().replacen("encryption_key_", "encryption__key_", 1);
-        let path: Vec<&str> = key.split(LEVEL).collect();
-        if is_setting(known, &path) {
+        if known.contains(&key) {
             // Parsing cannot fail: what is not a number, boolean or list is a string.
             let value = value.parse::<Value>().unwrap_or_else(|never| match never {});
-            insert(&mut environment.settings, &path, value);
+            insert(&mut environment.settings, &key, value);
         } else if !key.is_empty() && !is_foreign(&name) && !is_service_discovery(&name, &value) {
-            let nearest = nearest(&name, known);
+            let nearest = nearest(&name, &known);
             environment.unknown.push(UnknownVariable { name, nearest });
         }
     }
@@ -100,51 +99,32 @@ fn is_service_discovery(name: &str, value: &str) -> bool {
         .is_some_and(|(port, protocol)| is_port(port) && PROTOCOLS.contains(&protocol))
 }
 
-/// True if the path is a setting and not a table of settings.
-fn is_setting(known: &Dict, path: &[&str]) -> bool {
-    match path {
-        [] => false,
-        [key] => known.get(key).is_some_and(|value| !matches!(value, Value::Dict(..))),
-        [key, rest @ ..] => match known.get(key) {
-            Some(Value::Dict(_, inner)) => is_setting(inner, rest),
-            _ => false,
-        },
+fn insert(table: &mut Dict, key: &str, value: Value) {
+    let Some((outer, rest)) = key.split_once(LEVEL) else {
+        table.insert(key.to_owned(), value);
+        return;
+    };
+    let slot = table.entry(outer.to_owned()).or_insert_with(|| Value::from(Dict::new()));
+    if let Value::Dict(_, inner) = slot {
+        insert(inner, rest, value);
     }
 }
 
-fn insert(table: &mut Dict, path: &[&str], value: Value) {
-    match path {
-        [] => {}
-        [key] => {
-            table.insert((*key).to_owned(), value);
-        }
-        [key, rest @ ..] => {
-            let slot = table.entry((*key).to_owned()).or_insert_with(|| Value::from(Dict::new()));
-            if let Value::Dict(_, inner) = slot {
-                insert(inner, rest, value);
-            }
-        }
-    }
+/// The keys of all settings, such as `log__format`. Tables of settings have none.
+fn keys(known: &Dict, prefix: &str) -> Vec<String> {
+    let keys = known.iter().flat_map(|(key, value)| match value {
+        Value::Dict(_, inner) => keys(inner, &format!("{prefix}{key}{LEVEL}")),
+        _ => vec![format!("{prefix}{key}")],
+    });
+    keys.collect()
 }
 
-/// Collects the variable names of all settings.
-fn names(known: &Dict, prefix: &str, found: &mut Vec<String>) {
-    for (key, value) in known {
-        let name = format!("{prefix}{}", key.to_uppercase());
-        match value {
-            Value::Dict(_, inner) => names(inner, &format!("{name}{LEVEL}"), found),
-            _ => found.push(name),
-        }
-    }
-}
-
-fn nearest(name: &str, known: &Dict) -> String {
-    let mut all = Vec::new();
-    names(known, ENVIRONMENT_PREFIX, &mut all);
+fn nearest(name: &str, keys: &[String]) -> String {
+    let all = keys.iter().map(|key| format!("{ENVIRONMENT_PREFIX}{}", key.to_uppercase()));
     // A name that starts with the unknown one is preferred.
     let far =
         |other: &String| if other.starts_with(name) { 1 } else { strsim::levenshtein(name, other) };
-    all.into_iter().min_by_key(far).unwrap_or_default()
+    all.min_by_key(far).unwrap_or_default()
 }
 
 #[cfg(test)]

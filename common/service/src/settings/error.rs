@@ -27,14 +27,7 @@ pub enum SettingsError {
 
 impl SettingsError {
     /// Converts the first error of an extraction. `source_name` is the source that was added last.
-    pub(super) fn invalid(source_name: String, error: figment::Error) -> Self {
-        let Some(first) = error.into_iter().next() else {
-            return Self::InvalidValue {
-                key: String::new(),
-                source_name,
-                why: "unknown error".to_owned(),
-            };
-        };
+    pub(super) fn invalid(source_name: String, first: figment::Error) -> Self {
         let mut path = first.path.clone();
         if let Kind::UnknownField(key, known) = &first.kind {
             // Depending on the error, the path may already end with the key.

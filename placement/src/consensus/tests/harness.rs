@@ -3,7 +3,7 @@
 use crate::consensus::{Consensus, Options, ProposeError, StartError, Tuning};
 use crate::state::{Command, Response, State};
 use rangedb_host::SystemClock;
-use rangedb_service::data_dir::DataDirError;
+use rangedb_service::data_dir::{DataDirError, StorageFormat};
 use rangedb_service::{DataDir, grpc};
 use rangedb_types::{PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,7 +97,12 @@ impl Quorum {
             let newest = SupportedLevels::THIS_RELEASE.max;
             let max = if self.upgraded.contains(&id) { newest.next() } else { newest };
             let supported = SupportedLevels { max, ..SupportedLevels::THIS_RELEASE };
-            match DataDir::open_at(self.path(id), "placement", 1, supported) {
+            match DataDir::open_for(
+                self.path(id),
+                "placement",
+                &StorageFormat::default(),
+                supported,
+            ) {
                 Err(DataDirError::InUse { .. }) => None,
                 opened => Some(opened.unwrap()),
             }
