@@ -40,30 +40,17 @@ impl Session {
     /// A caller that may do everything, for a server that requires no identity.
     pub fn anonymous() -> Self {
         let everything = Grant { action: Action::Admin, prefix: Vec::new() };
-        let principal = Principal {
-            roles: Vec::new(),
-            permissions: Permissions::new([&everything]),
-            rate_limit: 0,
-            generation: 0,
-        };
-        Self {
-            identity: Identity::Anonymous,
-            credential: Credential::None,
-            expires_at: 0,
-            principal: Arc::new(principal),
-        }
+        Self::without_credential(Identity::Anonymous, Permissions::new([&everything]))
     }
 
     /// A caller that another gateway has recognised, with exactly these permissions. That gateway applies its rate limit.
     pub fn forwarded(name: String, allowed: impl IntoIterator<Item = (Action, Span)>) -> Self {
-        let principal =
-            Principal { permissions: Permissions::of_spans(allowed), ..Principal::default() };
-        Self {
-            identity: Identity::User(name),
-            credential: Credential::None,
-            expires_at: 0,
-            principal: Arc::new(principal),
-        }
+        Self::without_credential(Identity::User(name), Permissions::of_spans(allowed))
+    }
+
+    fn without_credential(identity: Identity, permissions: Permissions) -> Self {
+        let principal = Arc::new(Principal { permissions, ..Principal::default() });
+        Self { identity, credential: Credential::None, expires_at: 0, principal }
     }
 
     pub const fn identity(&self) -> &Identity {

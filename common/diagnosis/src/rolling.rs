@@ -8,6 +8,8 @@ use super::survey::{
     ClusterFacts, MEMBER_LAG_MAX, ServerKind, Survey, SurveyedProcess, has_majority, is_live,
     range_list, release_order,
 };
+use rangedb_proto::damage_with_states;
+use rangedb_proto::v1::DamageState;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -245,12 +247,9 @@ fn node_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String
 /// Another node with damage may restart at any moment to repair it.
 fn damage_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String> {
     let own = format!("node {}: ", node.id);
-    cluster
-        .status
-        .damage
-        .iter()
-        .find(|it| !it.starts_with(&own) && !it.contains(": repaired: "))
-        .cloned()
+    damage_with_states(&cluster.status.damage, &cluster.status.damage_states)
+        .find(|(state, text)| *state != DamageState::Repaired && !text.starts_with(&own))
+        .map(|(_, text)| text.clone())
 }
 
 fn gateway_blocker(

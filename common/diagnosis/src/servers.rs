@@ -169,6 +169,6 @@ fn position_of_silent_gateway(
     Some(candidates.min_by_key(|(_, server)| rank(server))?.0)
 }
 
-fn host(address: &str) -> &str {
+pub(crate) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }

@@ -86,21 +86,27 @@ pub fn non_finite_len(text: &[u8]) -> Option<usize> {
 pub fn elements(text: &[u8]) -> Option<impl Iterator<Item = &[u8]>> {
     let mut rest = text.strip_prefix(b"[")?.strip_suffix(b"]")?.trim_ascii();
     Some(std::iter::from_fn(move || {
-        let (mut end, mut depth) = (0, 0_isize);
-        while let Some(byte) = rest.get(end) {
-            match byte {
-                b',' if depth == 0 => break,
-                b'"' => end = string_end(rest, end)?.0 - 1,
-                b'[' | b'{' => depth += 1,
-                b']' | b'}' => depth -= 1,
-                _ => {}
-            }
-            end += 1;
-        }
+        let end = value_end(rest, 0)?;
         let element = rest[..end].trim_ascii();
         rest = rest.get(end + 1..).unwrap_or_default();
         (end > 0).then_some(element)
     }))
+}
+
+/// The offset of the comma or bracket after the valid value that follows `at`, or the end of the text.
+pub fn value_end(text: &[u8], mut at: usize) -> Option<usize> {
+    let mut depth = 0_usize;
+    while let Some(byte) = text.get(at) {
+        match byte {
+            b',' | b'}' | b']' if depth == 0 => break,
+            b'"' => at = string_end(text, at)?.0 - 1,
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth -= 1,
+            _ => {}
+        }
+        at += 1;
+    }
+    Some(at)
 }
 
 /// The UTF-16 code unit of the `\u` escape at the start of the text.

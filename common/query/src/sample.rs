@@ -4,7 +4,7 @@
 
 use crate::dialect::Dialect;
 use crate::fields::{FieldPath, Step};
-use crate::json::{string_end, unescape};
+use crate::json::{string_end, unescape, value_end};
 use crate::merger::Cells;
 use crate::query::Query;
 use crate::types::Types;
@@ -114,7 +114,7 @@ impl Sample {
             self.members += 1;
             (self.members <= MEMBERS_MAX).then_some(())?;
             let colon = string_end(object, at)?.0;
-            let end = member_end(object, colon)?;
+            let end = value_end(object, colon)?;
             let (name, json) = (unescape(&object[at + 1..colon - 1]), object.get(colon + 1..end)?);
             path.0.push(Step::Member(String::from_utf8_lossy(&name).into_owned()));
             if self.add_field(path, json) && Types::of_json(json) == Types::OBJECT {
@@ -167,20 +167,5 @@ impl Sample {
             ));
         }
         notices
-    }
-}
-
-/// The offset of the comma or brace that ends the member whose colon is at `at`.
-fn member_end(object: &[u8], mut at: usize) -> Option<usize> {
-    let mut depth = 0_usize;
-    loop {
-        match object.get(at)? {
-            b',' | b'}' | b']' if depth == 0 => return Some(at),
-            b'"' => at = string_end(object, at)?.0 - 1,
-            b'{' | b'[' => depth += 1,
-            b'}' | b']' => depth -= 1,
-            _ => {}
-        }
-        at += 1;
     }
 }

@@ -4,6 +4,7 @@
 
 use super::Severity::Warning;
 use super::{Diagnoses, named};
+use crate::servers::host;
 use crate::survey::{ClusterFacts, ServerKind};
 use rangedb_types::distance::{ANSWER_TIMEOUT_MIN, ROUND_TRIP_MAX};
 use std::collections::{BTreeMap, BTreeSet};
@@ -96,10 +97,6 @@ impl Diagnoses<'_> {
 
 fn is_slow(round_trip_ms: u64) -> bool {
     u128::from(round_trip_ms) > ANSWER_TIMEOUT_MIN.as_millis()
-}
-
-fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 fn ordered(one: &str, other: &str) -> [String; 2] {

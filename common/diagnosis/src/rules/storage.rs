@@ -3,14 +3,18 @@
 use super::Severity::{Critical, Note, Warning};
 use super::{Diagnoses, named};
 use crate::survey::{ClusterFacts, ServerKind, SurveyedProcess};
-use rangedb_proto::v1::NodeStatus;
+use rangedb_proto::damage_with_states;
+use rangedb_proto::v1::{DamageState, NodeStatus};
 use std::collections::BTreeSet;
 
 impl Diagnoses<'_> {
     pub(super) fn check_storage(&mut self, cluster: &ClusterFacts) {
         let status = &cluster.status;
-        let (lasting, other): (Vec<_>, Vec<_>) =
-            status.damage.iter().cloned().partition(|it| it.contains("cannot be repaired"));
+        let (mut lasting, mut other) = (Vec::new(), Vec::new());
+        for (state, text) in damage_with_states(&status.damage, &status.damage_states) {
+            let list = if state == DamageState::Unrepairable { &mut lasting } else { &mut other };
+            list.push(text.clone());
+        }
         let remedy = "add a node, then drain and remove this one, or for a server run `admin servers remove`; keep \
             its data folder until that has succeeded (docs/operate/troubleshooting.md)";
         self.add_sentences(Critical, "damage_unrepairable", &lasting, remedy);
@@ -20,13 +24,17 @@ impl Diagnoses<'_> {
             run `admin servers remove`. Both also work while the disk hangs";
         self.add_sentences(Warning, "disk_slow", &status.slow_disks, remedy);
 
-        let (waiting, losses): (Vec<_>, Vec<_>) =
-            status.power_failures.iter().cloned().partition(|it| it.starts_with("waiting: "));
+        // Placement of 0.4.0 says it only in words.
+        let in_words = |first: &String| first.starts_with("waiting: ");
+        let first = status.power_failures.first();
+        let waits = first
+            .is_some_and(|it| status.waits_after_power_failure.unwrap_or_else(|| in_words(it)));
+        let (waiting, losses) = status.power_failures.split_at(waits.into());
         let remedy = "start all nodes with their data folders. Only if one is lost for good, run `admin recover \
             plan --lost ID` (docs/operate/storage.md)";
-        self.add_sentences(Critical, "power_failure", &waiting, remedy);
+        self.add_sentences(Critical, "power_failure", waiting, remedy);
         let remedy = "check the last writes before that time, and repeat those that are missing (docs/operate/storage.md)";
-        self.add_sentences(Warning, "possible_loss", &losses, remedy);
+        self.add_sentences(Warning, "possible_loss", losses, remedy);
         if let Some(nodes) = nodes_where(cluster, |node| node.rejoining_replicas > 0) {
             let problem = format!("after a power failure, replicas on {nodes} do not vote yet");
             let remedy = "they vote again when they have caught up; stop no node meanwhile";

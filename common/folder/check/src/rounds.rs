@@ -6,7 +6,7 @@
 use crate::check::{FolderCheck, Phase};
 use crate::incarnation::{FolderProcess, SeenIncarnation};
 use crate::refusal::Refusal;
-use crate::seen::{RANK_FIRST, Rival};
+use crate::seen::RANK_FIRST;
 use futures::future::{BoxFuture, join_all};
 use rangedb_host::call_interval;
 use rangedb_proto::internal::v1 as wire;
@@ -64,7 +64,7 @@ impl Peers {
 enum Answer {
     /// The peer has no objection. Also a process of another kind or cluster.
     Accepted,
-    Rival(Rival),
+    Rival(wire::RivalProcess),
     /// This process itself has answered.
     Own,
     Failed(String),
@@ -76,7 +76,7 @@ enum Answer {
 struct RoundResult {
     accepted: usize,
     /// The rival with the lowest rank.
-    rival: Option<Rival>,
+    rival: Option<wire::RivalProcess>,
     /// One reason why a peer did not answer.
     failure: Option<String>,
 }
@@ -304,10 +304,7 @@ async fn call(
         // The peer ends, so it has nothing to answer.
         let _ending = client.exchange(request(Some(lacking))).await;
     }
-    match response.rival {
-        Some(wire::RivalProcess { rank, address }) => Answer::Rival(Rival { rank, address }),
-        None => Answer::Accepted,
-    }
+    response.rival.map_or(Answer::Accepted, Answer::Rival)
 }
 
 fn answer_of(status: &Status) -> Answer {
@@ -330,5 +327,5 @@ fn answer_of_own_folder(check: &FolderCheck, peer: FolderProcess) -> Answer {
         let refusal = Refusal::running(peer.kind(), &check.location(), &peer.address);
         check.enter(Phase::Refused(refusal));
     }
-    Answer::Rival(Rival { rank: RANK_FIRST, address: peer.address })
+    Answer::Rival(wire::RivalProcess { rank: RANK_FIRST, address: peer.address })
 }

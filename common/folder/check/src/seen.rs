@@ -3,6 +3,7 @@
 //! Invariant: the incarnation of a folder is replaced only by one whose lineage contains it.
 
 use crate::incarnation::{FolderProcess, SeenIncarnation, kind_of};
+use rangedb_proto::internal::v1::RivalProcess;
 use rangedb_service::grpc::ProcessKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,21 +18,13 @@ pub(crate) const SILENCE_MIN: Duration = Duration::from_secs(3);
 /// The rank of a rival to which every starting process gives way. Incarnation ids are greater.
 pub(crate) const RANK_FIRST: u64 = 1;
 
-/// A process for which another one on the same folder must wait.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Rival {
-    /// Of two starting processes, the one with the lower rank keeps its claims.
-    pub rank: u64,
-    pub address: String,
-}
-
 #[derive(Debug, Default)]
 struct Folder {
     newest: Option<SeenIncarnation>,
     /// When `newest` last presented itself; `None` if it has not since this process started.
     heard_at: Option<Instant>,
     /// The starting process that may become the next incarnation, and when it last asked.
-    claim: Option<(Rival, Instant)>,
+    claim: Option<(RivalProcess, Instant)>,
     /// The last process that presented an outdated lineage.
     outdated_id: Option<u64>,
 }
@@ -108,8 +101,14 @@ impl SeenFolders {
         Observed::New
     }
 
-    /// Grants or releases the claim of a starting process. Returns the process that it must wait for.
-    pub fn claim(&mut self, process: &FolderProcess, claims: bool, now: Instant) -> Option<Rival> {
+    /// Grants or releases the claim of a starting process. Returns the process that it must wait for. Of two
+    /// starting processes, the one with the lower rank keeps its claims.
+    pub fn claim(
+        &mut self,
+        process: &FolderProcess,
+        claims: bool,
+        now: Instant,
+    ) -> Option<RivalProcess> {
         let folder = self.entry(&process.folder);
         let is_within = |limit, since: Instant| now.saturating_duration_since(since) < limit;
         folder.claim.take_if(|(holder, asked_at)| {
@@ -122,9 +121,9 @@ impl SeenFolders {
         let is_alive = folder.heard_at.is_some_and(|heard_at| is_within(SILENCE_MIN, heard_at));
         let elsewhere = folder.newest.as_ref().filter(|newest| newest.address != process.address);
         if let Some(running) = elsewhere.filter(|_| is_alive) {
-            return Some(Rival { rank: RANK_FIRST, address: running.address.clone() });
+            return Some(RivalProcess { rank: RANK_FIRST, address: running.address.clone() });
         }
-        let own = Rival { rank: process.incarnation_id, address: process.address.clone() };
+        let own = RivalProcess { rank: process.incarnation_id, address: process.address.clone() };
         folder.claim = claims.then_some((own, now));
         None
     }

@@ -67,9 +67,7 @@ impl Incarnations for Service {
             let is_outdated = check.observe(&caller).await.is_some();
             let mut seen = check.seen.lock();
             if !is_outdated && caller.incarnation().is_none() {
-                let rival = seen.claim(&caller, claims, Instant::now());
-                response.rival =
-                    rival.map(|it| wire::RivalProcess { rank: it.rank, address: it.address });
+                response.rival = seen.claim(&caller, claims, Instant::now());
             }
             response.caller = seen.newest(&caller.folder).cloned().map(Into::into);
         }

@@ -35,6 +35,7 @@ pub struct Column<'a> {
     pub is_alias: bool,
 }
 
+#[derive(Default)]
 pub struct Parser<'a> {
     sql: &'a str,
     tokens: Vec<Token<'a>>,
@@ -67,23 +68,7 @@ impl<'a> Parser<'a> {
         let tokens = tokens(sql)?;
         let parsed = parameters::parse_all(texts)?.into_iter().zip(texts);
         let parameters = parsed.map(|(parameter, text)| (parameter, text.len(), false)).collect();
-        Ok(Self {
-            sql,
-            tokens,
-            next: 0,
-            parameters,
-            parameter_bytes: 0,
-            paths: Vec::new(),
-            aggregates: Vec::new(),
-            columns: Vec::new(),
-            is_in_row: false,
-            is_in_group_by: false,
-            quoted_fields: 0,
-            dialect,
-            operators: 0,
-            depth: 0,
-            copied_bytes: 0,
-        })
+        Ok(Self { sql, tokens, parameters, dialect, ..Self::default() })
     }
 
     pub fn peek(&self) -> Token<'a> {
