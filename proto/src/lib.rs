@@ -35,6 +35,20 @@ pub const MEMBER_SILENT_METADATA: &str = "rangedb-member-silent";
 pub const LOCATED_KEYS_MAX: usize = 64;
 pub const LOCATED_KEY_BYTES_MAX: usize = 96;
 
+/// The sentences of a report of damage, each with its state. Only servers of 0.4.0 send none, and say it in words.
+pub fn damage_with_states<'a>(
+    sentences: &'a [String],
+    states: &'a [i32],
+) -> impl Iterator<Item = (v1::DamageState, &'a String)> {
+    use v1::DamageState::{Present, Repaired, Unrepairable};
+    sentences.iter().enumerate().map(|(at, text)| match states.get(at) {
+        Some(state) => (v1::DamageState::try_from(*state).unwrap_or(Present), text),
+        None if text.contains("cannot be repaired") => (Unrepairable, text),
+        None if text.starts_with("repaired: ") || text.contains(": repaired: ") => (Repaired, text),
+        None => (Present, text),
+    })
+}
+
 /// The public API.
 pub mod v1 {
     tonic::include_proto!("rangedb.v1");

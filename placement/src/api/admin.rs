@@ -123,6 +123,8 @@ impl PlacementAdmin for Services {
         let nodes = convert::nodes(&leader);
         let region = self.consensus.read(State::leader_region).unwrap_or_default();
         let notes = super::leader_region::notes(&region, self.consensus.region(), &nodes);
+        let (damage, (waiting, loss)) =
+            (convert::damage(&leader), crate::leader::power_failures(&leader));
         Ok(Response::new(wire::ClusterStatusResponse {
             cluster_id: self.consensus.cluster_text(),
             placement: self.members(),
@@ -137,10 +139,12 @@ impl PlacementAdmin for Services {
             under_replicated: under_replicated as u64,
             misplaced_ranges: misplaced.ranges as u64,
             misplaced_ranges_blocked: misplaced.blocked as u64,
-            damage: convert::damage(&leader),
+            damage_states: damage.iter().map(|(state, _)| (*state).into()).collect(),
+            damage: damage.into_iter().map(|(_, text)| text).collect(),
             broken_links: leader.with_state(|_, view, now| view.broken_links.lasting(now)),
             slow_disks: crate::leader::slow_disks(&leader),
-            power_failures: crate::leader::power_failures(&leader),
+            waits_after_power_failure: Some(waiting.is_some()),
+            power_failures: waiting.into_iter().chain(loss).collect(),
             time_ahead_ms: self.timestamps.time_ahead_ms(),
         }))
     }

@@ -188,9 +188,11 @@ pub(super) fn operators(leader: &LeaderState) -> (Vec<wire::OperatorStatus>, Vec
     (operators, pending)
 }
 
-pub(super) fn damage(leader: &LeaderState) -> Vec<String> {
+pub(super) fn damage(leader: &LeaderState) -> Vec<(wire::DamageState, String)> {
     leader.with_state(|state, view, _| {
-        let of_node = |id| view.damage(id).iter().map(move |text| format!("node {id}: {text}"));
+        let of_node = |id| {
+            view.damage(id).iter().map(move |(state, text)| (*state, format!("node {id}: {text}")))
+        };
         state.present_nodes().map(|node| node.node_id).flat_map(of_node).collect()
     })
 }

@@ -4,6 +4,7 @@
 use super::convert;
 use crate::leader::LeaderState;
 use crate::state::settings;
+use rangedb_proto::v1::DamageState;
 use rangedb_service::{Bytes, Period};
 use tonic::Status;
 
@@ -32,9 +33,9 @@ pub(super) fn check_safe(leader: &LeaderState, name: &str, value: &str) -> Resul
     if factor.is_none_or(|factor| factor >= present) {
         return Ok(());
     }
-    match convert::damage(leader).into_iter().find(|it| !it.contains(": repaired: ")) {
+    match convert::damage(leader).into_iter().find(|(state, _)| *state != DamageState::Repaired) {
         None => Ok(()),
-        Some(damage) => Err(Status::failed_precondition(format!(
+        Some((_, damage)) => Err(Status::failed_precondition(format!(
             "fewer replicas might leave only a damaged one; wait for the repair, or replace that node first ({damage})"
         ))),
     }

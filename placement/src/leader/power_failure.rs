@@ -41,8 +41,8 @@ fn recent_failure(state: &State) -> Option<PowerFailure> {
     state.power_failure().filter(|it| recent_time(state).since(it.recovered_at) < REPORTED_FOR)
 }
 
-/// What an administrator must know, as sentences.
-pub(crate) fn power_failures(leader: &LeaderState) -> Vec<String> {
+/// What an administrator must know, as sentences: what the ranges wait for, and which writes may be lost.
+pub(crate) fn power_failures(leader: &LeaderState) -> (Option<String>, Option<String>) {
     let (failure, recovery) =
         leader.consensus.read(|state| (recent_failure(state), state.unfinished_recovery()));
     let waiting_for = match recovery {
@@ -53,7 +53,7 @@ pub(crate) fn power_failures(leader: &LeaderState) -> Vec<String> {
     let waiting = waiting_for.map(|what| {
         format!("waiting: ranges have no leader after a power failure, and wait for {what}")
     });
-    waiting.into_iter().chain(failure.as_ref().map(possible_loss)).collect()
+    (waiting, failure.as_ref().map(possible_loss))
 }
 
 fn possible_loss(failure: &PowerFailure) -> String {

@@ -30,7 +30,9 @@ use learners::Learners;
 use new_leaders::NewLeaders;
 use rangedb_planner::{Liveness, NodeLoad, PendingMerge, RangeLoad};
 use rangedb_proto::convert::{Malformed, disk_state};
+use rangedb_proto::damage_with_states;
 use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::v1::DamageState;
 use rangedb_types::slow_disk::{MEASURE_INTERVAL, SLOW_SYNC, STALL_MAX};
 use rangedb_types::{
     DiskState, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId,
@@ -97,7 +99,7 @@ struct ReportedNode {
     persisted_level: Option<FeatureLevel>,
     /// The replicas that stopped at a log entry which the node cannot apply.
     halted: Vec<wire::HaltedReplica>,
-    damage: Vec<String>,
+    damage: Vec<(DamageState, String)>,
     /// Whether the node reaches other nodes, and the results of the snapshots that it sends.
     peers: Vec<wire::PeerReachability>,
     snapshots: Vec<wire::SnapshotAttempt>,
@@ -242,7 +244,8 @@ impl View {
         }
         let halted_changed = node.halted != heartbeat.halted;
         node.halted.clone_from(&heartbeat.halted);
-        node.damage.clone_from(&heartbeat.damage);
+        let damage = damage_with_states(&heartbeat.damage, &heartbeat.damage_states);
+        node.damage = damage.map(|(state, text)| (state, text.clone())).collect();
         self.node_changes += u64::from(node.stats.disk != disk_before);
         node.peers.clone_from(&heartbeat.peers);
         node.snapshots.clone_from(&heartbeat.snapshots);
@@ -298,7 +301,7 @@ impl View {
     }
 
     /// What a node last reported about damage, as sentences.
-    pub fn damage(&self, node_id: NodeId) -> &[String] {
+    pub fn damage(&self, node_id: NodeId) -> &[(DamageState, String)] {
         self.nodes.get(&node_id).map_or(&[], |node| &node.damage)
     }
 

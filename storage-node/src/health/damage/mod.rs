@@ -16,12 +16,16 @@ use rangedb_engine::Engine;
 use rangedb_host::{Tasks, wall_time};
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
+use rangedb_proto::v1::DamageState;
 use rangedb_raft_log::RaftLog;
 use rangedb_service::data_dir::FolderFiles;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
+
+/// What is or recently was damaged, as sentences.
+pub type DamageReport = Vec<(DamageState, String)>;
 
 /// Maximum number of finished comparisons that wait for the monitor.
 const COMPARED_MAX: usize = 64;
@@ -42,7 +46,7 @@ pub struct DamageTasks {
 
 impl DamageTasks {
     /// Starts the tasks. Returns the sentences that the node reports to placement.
-    pub fn start(self, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
+    pub fn start(self, tasks: &Tasks) -> watch::Receiver<DamageReport> {
         if !self.comparison_interval.is_zero() {
             let checks = schedule::start_checks(self.store.clone(), self.comparison_interval);
             tasks.run(checks);

@@ -7,12 +7,13 @@ use super::comparison::Compared;
 use super::files::{affects, has_other_voter, is_replaceable};
 use super::journal::DamageJournal;
 use super::majority::Agreement;
-use super::{DamageTasks, unix_time};
+use super::{DamageReport, DamageTasks, unix_time};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
 use rangedb_host::{SystemRandom, blocking, poll_pause};
 use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
+use rangedb_proto::v1::DamageState::{self, Present, Repaired, Unrepairable};
 use rangedb_types::{Random as _, RangeId, ReplicaId, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ rangedb_types::metrics! {
 
 pub(super) struct DamageMonitor {
     node: DamageTasks,
-    report: watch::Sender<Vec<String>>,
+    report: watch::Sender<DamageReport>,
     journal: DamageJournal,
     /// The journal as it is on disk.
     stored: DamageJournal,
@@ -58,7 +59,7 @@ pub(super) struct DamageMonitor {
 }
 
 impl DamageMonitor {
-    pub(super) fn new(node: DamageTasks, report: watch::Sender<Vec<String>>) -> Self {
+    pub(super) fn new(node: DamageTasks, report: watch::Sender<DamageReport>) -> Self {
         let journal = DamageJournal::load(&node.folder);
         DETECTED.inc_by(journal.detected.saturating_sub(DETECTED.get()));
         Self {
@@ -99,7 +100,7 @@ impl DamageMonitor {
         self.avoid_damaged_pages();
         let mut report = self.prepare_removals(&files);
         self.describe_replicas(&mut report);
-        UNREPAIRABLE.set(report.iter().any(|it| it.contains(REPLACE_NODE)).into());
+        UNREPAIRABLE.set(report.iter().any(|(state, _)| *state == Unrepairable).into());
         self.report.send_replace(report);
         self.store_journal().await;
         if files.iter().any(|file| self.stored.files_to_remove.contains(&file.number)) {
@@ -178,7 +179,7 @@ impl DamageMonitor {
 
     /// Moves the leaderships away from damaged files, and decides to remove those whose ranges have all been led by
     /// other nodes. Returns a sentence for each file.
-    fn prepare_removals(&mut self, files: &[DamagedFile]) -> Vec<String> {
+    fn prepare_removals(&mut self, files: &[DamagedFile]) -> DamageReport {
         self.journal.files_to_remove.clear();
         if files.is_empty() {
             return Vec::new();
@@ -264,38 +265,40 @@ impl DamageMonitor {
     }
 
     /// Adds the sentences that are not about single files.
-    fn describe_replicas(&mut self, report: &mut Vec<String>) {
+    fn describe_replicas(&mut self, report: &mut DamageReport) {
         let store = &self.node.store;
         self.undecided.retain(|range_id, replica_id| {
             store.replica(*range_id).is_some_and(|replica| replica.replica_id() == *replica_id)
         });
         if !self.undecided.is_empty() {
             let ranges = name_ranges(&self.undecided.keys().copied().collect::<Vec<_>>());
-            report.push(format!(
+            report.push((Present, format!(
                 "the replicas of {ranges} differ and no majority agrees, so none is replaced; start all their nodes \
                  and run `rangedb-cli admin ranges verify`; if they still differ, restore the keys from a backup"
-            ));
+            )));
         }
         let (last, damaged) = (&self.journal.last, store.damaged().range_ids());
         if !damaged.is_empty() {
             let ranges = name_ranges(&damaged);
-            report.push(format!(
+            report.push((Present, format!(
                 "its data of {ranges} is damaged ({last}), is not served, and is being replaced by snapshots; keep \
                  the other nodes running"
-            ));
+            )));
         }
         if let Some(what) = &self.unlocated {
-            report.push(format!(
-                "its engine has damage that cannot be repaired ({what}); {REPLACE_NODE}"
+            report.push((
+                Unrepairable,
+                format!("its engine has damage that cannot be repaired ({what}); {REPLACE_NODE}"),
             ));
         }
         let age = self.time_since_detection();
         if report.is_empty() && self.node.restart.is_cancelled() {
-            report.push(format!("{last}; the node restarts to repair it"));
+            report.push((Present, format!("{last}; the node restarts to repair it")));
         } else if report.is_empty() && self.journal.detected > 0 && age < REPORT_TIME {
             let minutes = age.as_secs() / 60;
-            report.push(format!(
-                "repaired: {last} {minutes} min ago; check the node's disk and memory"
+            report.push((
+                Repaired,
+                format!("repaired: {last} {minutes} min ago; check the node's disk and memory"),
             ));
         }
     }
@@ -304,7 +307,7 @@ impl DamageMonitor {
 const REPLACE_NODE: &str = "add a node with an empty data folder, then drain and remove this one (for a server: `admin servers remove`)";
 
 /// `waiting`: the ranges of the file that no other node has led yet.
-fn describe_file(file: &DamagedFile, waiting: &[RangeId]) -> String {
+fn describe_file(file: &DamagedFile, waiting: &[RangeId]) -> (DamageState, String) {
     let next = if !is_replaceable(file) {
         format!("it holds the node's own state and cannot be repaired; {REPLACE_NODE}")
     } else if waiting.is_empty() {
@@ -316,7 +319,8 @@ fn describe_file(file: &DamagedFile, waiting: &[RangeId]) -> String {
             name_ranges(waiting)
         )
     };
-    format!("table file {} is damaged; {next}", file.name())
+    let state = if is_replaceable(file) { Present } else { Unrepairable };
+    (state, format!("table file {} is damaged; {next}", file.name()))
 }
 
 fn name_ranges(ids: &[RangeId]) -> String {
