@@ -2,7 +2,9 @@
 
 use anyhow::{Result, ensure};
 use rangedb_encryption::Keyring;
-use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
+use rangedb_engine::{
+    Durability, Engine, EngineError, EngineKind, EngineSettings, Family, WriteBatch,
+};
 use rangedb_tests::small_disk::SmallDisk;
 use rangedb_tests::wait;
 use std::sync::Arc;
@@ -89,6 +91,7 @@ async fn a_log_that_got_no_inode_is_an_error_that_asks_for_a_restart() -> Result
     let spare = spare.collect::<Result<Vec<_>, _>>()?;
     small.disk.use_up_inodes()?;
     let error = small.start_log_and_free_disk().await?.expect_err("RocksDB has resumed");
+    ensure!(matches!(error, EngineError::NotResumed { .. }), "{error}");
     ensure!(error.to_string().contains("start the process again"), "{error}");
     drop(spare);
     small.check_after_restart(&["before"])
