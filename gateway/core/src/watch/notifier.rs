@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::DropGuard;
 use tonic::Status;
 
 /// How often streams are opened to newly listed nodes, and closed for removed ones.
@@ -81,17 +81,11 @@ impl Notifier {
 
     /// Keeps a stream to every node, as long as there are feeds.
     pub(super) async fn run(self: Arc<Self>, tasks: Tasks) {
-        let mut running: HashMap<NodeId, CancellationToken> = HashMap::new();
+        let mut running: HashMap<NodeId, DropGuard> = HashMap::new();
         loop {
             let has_feeds = !self.state.lock().feeds.is_empty();
             let listed = if has_feeds { self.nodes.ids() } else { Vec::new() };
-            running.retain(|node, end| {
-                let stays = listed.contains(node);
-                if !stays {
-                    end.cancel();
-                }
-                stays
-            });
+            running.retain(|node, _| listed.contains(node));
             for node in listed {
                 running.entry(node).or_insert_with(|| {
                     let end = tasks.cancel.child_token();
@@ -100,7 +94,7 @@ impl Notifier {
                         ended.run_until_cancelled(notifier.follow(node)).await;
                         notifier.state.lock().streams.remove(&node);
                     }));
-                    end
+                    end.drop_guard()
                 });
             }
             if running.is_empty() && !has_feeds {
