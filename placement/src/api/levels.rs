@@ -48,7 +48,7 @@ pub(super) async fn serve(
             }
             report = reports.message() => {
                 let Ok(Some(report)) = report else { return Ok(()) };
-                connected.set_level( report.acknowledged);
+                connected.set_level(report.acknowledged);
             }
         }
     }

@@ -3,7 +3,7 @@
 use super::core::Core;
 use super::error::{Failure, StartError};
 use super::metrics::REFUSED;
-use super::state_machine::{self};
+use super::state_machine;
 use super::store::Store;
 use super::types::{Campaign, Entry, RaftError, SnapshotMeta, StorageError, TypeConfig};
 use crate::state::SnapshotError;
