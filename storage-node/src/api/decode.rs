@@ -2,7 +2,7 @@
 
 use super::fields::{invalid, key, span};
 use super::metrics::Kind;
-use super::reservations::{ReserveStep, excludes_step};
+use super::reservations::ReserveStep;
 use super::turns::TurnStep;
 use crate::execution::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
@@ -147,7 +147,7 @@ impl DataOperation {
     pub(super) fn is_excluded_by(&self, reserved: &ReservedSpans) -> bool {
         match self {
             Self::Write { .. } | Self::Increment { .. } => reserved.overlaps(&self.span()),
-            Self::TransactionStep(step) => excludes_step(reserved, step),
+            Self::TransactionStep(step) => step.is_excluded_by(reserved),
             _ => false,
         }
     }

@@ -10,7 +10,6 @@ use super::decode::{DataOperation, DecodedRequest, decode};
 use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
 use super::guarded_reads::{self, JobsAtArrival};
 use super::metrics::Kind;
-use super::reservations::RESERVED;
 use super::traced::{self, RequestSpan};
 use super::turns::TurnStep;
 use super::{encode, metrics, steps};
@@ -328,7 +327,7 @@ impl RequestDispatcher {
         let kind = operation.kind();
         target.waits_end = Some(waits_end);
         if target.state().waiters.refuses(|it| operation.is_excluded_by(it), || operation.span()) {
-            return Err(RESERVED);
+            return Err(RequestError::Reserved);
         }
         if operation.adds_data() {
             operation.check_disk_space(&target)?;

@@ -219,7 +219,9 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
             leader: leader.as_ref().map(Into::into),
             range: Some((&*range).into()),
         }),
-        RequestError::NotReady(_) => Kind::NotReady(node_error::NotReady {}),
+        RequestError::NotReady(_) | RequestError::Reserved => {
+            Kind::NotReady(node_error::NotReady {})
+        }
         RequestError::Overloaded(_) => {
             Kind::Overloaded(node_error::Overloaded { whole_node: false })
         }
@@ -290,6 +292,7 @@ const fn cause(error: &RequestError) -> node_error::Cause {
         RequestError::RowTooLarge => node_error::Cause::RowTooLarge,
         RequestError::UnknownSql(_) => node_error::Cause::UnknownSql,
         RequestError::RecordsCollected => node_error::Cause::RecordsCollected,
+        RequestError::Reserved => node_error::Cause::Reserved,
         _ => node_error::Cause::Other,
     }
 }

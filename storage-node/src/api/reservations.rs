@@ -6,7 +6,6 @@ use super::fields::{invalid, span};
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::ReservedSpans;
-use crate::execution::txn::TransactionStep;
 use crate::execution::{RequestError, Target};
 use rangedb_mvcc::txn::intents_below;
 use rangedb_proto::internal::v1 as wire;
@@ -19,9 +18,6 @@ use wire::transaction_state::State;
 
 /// Maximum number of intents that one step reads.
 const INTENTS_MAX: usize = 4096;
-
-pub(super) const RESERVED: RequestError =
-    RequestError::NotReady("the keys are reserved by a transaction that has had several conflicts");
 
 #[derive(Debug)]
 pub(super) struct ReserveStep {
@@ -73,24 +69,6 @@ impl ReserveStep {
         }
         Ok(Answer::TransactionStep(result))
     }
-}
-
-/// True for a step that begins to write reserved keys. Steps that end transactions pass, and so do links, which have to
-/// keep up with their sources.
-pub(super) fn excludes_step(reserved: &ReservedSpans, step: &TransactionStep) -> bool {
-    let (transaction, overlaps) = match step {
-        TransactionStep::Prewrite { transaction, writes, .. }
-        | TransactionStep::OnePhaseCommit { transaction, writes, .. }
-        | TransactionStep::TryAcquire { transaction, writes, .. }
-        | TransactionStep::Acquire { transaction, writes, .. } => {
-            (transaction, writes.iter().any(|(key, _)| reserved.contains(key)))
-        }
-        TransactionStep::DeleteSpan { transaction, span, .. } => {
-            (transaction, reserved.overlaps(span))
-        }
-        _ => return false,
-    };
-    overlaps && transaction.link.is_none() && !reserved.admitted.contains(&transaction.id.start_ts)
 }
 
 /// The transactions that have intents in the spans.

@@ -27,6 +27,10 @@ pub enum RequestError {
     /// Nothing was done. The same request may succeed soon.
     #[error("{0}")]
     NotReady(&'static str),
+    /// As `NotReady`: another call has claimed or reserved the keys.
+    #[error("the keys are reserved for another call, which has had conflicts or has waited longer")]
+    #[strum(serialize = "not_ready")]
+    Reserved,
     /// Nothing was done: a limit was reached.
     #[error("{0}")]
     Overloaded(&'static str),

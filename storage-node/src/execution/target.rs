@@ -4,12 +4,12 @@
 use super::error::RequestError;
 use super::latch::Scope;
 use super::replica::{LocalReplica, LocalReplicas};
-use super::state::{ExecutionState, ExecutionStates, RangeMetadata};
+use super::state::{ExecutionState, ExecutionStates, HANDOVER_TIME, RangeMetadata};
 use crate::execution::keyspaces::{KeyspaceAdmission, LedRange};
 use bytes::Bytes;
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::limits::WaitTime;
-use rangedb_types::{Epoch, RangeDescriptor, RangeId, Span};
+use rangedb_types::{Epoch, RangeDescriptor, RangeId, RequestId, Span};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -174,6 +174,11 @@ impl Target {
     /// The length of a wait at the distances of this cluster.
     pub fn limit(&self, time: WaitTime) -> Duration {
         time.at(self.parts.replicas.longest_round_trip())
+    }
+
+    /// Gives a write that has met an intent its key when that intent is gone, ahead of new intents.
+    pub fn claim(&self, write: RequestId, key: &Bytes) {
+        self.state().waiters.claim(write, key, self.limit(HANDOVER_TIME));
     }
 
     /// Refuses new data while the disks of the range's replicas are full.

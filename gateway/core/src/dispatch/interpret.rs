@@ -115,7 +115,9 @@ fn interpret_error(
     };
     let not_ready = |why: String| {
         let why = Some(why).filter(|why| !why.is_empty());
-        AttemptResult::Retry(Retry { why, ..Retry::new(RetryReason::NotReady, range_id) })
+        let reason =
+            if cause == Cause::Reserved { RetryReason::Reserved } else { RetryReason::NotReady };
+        AttemptResult::Retry(Retry { why, ..Retry::new(reason, range_id) })
     };
     let failure = match error.kind {
         Some(Kind::NotLeader(not_leader)) => {

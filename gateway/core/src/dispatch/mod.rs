@@ -40,6 +40,7 @@ use rangedb_proto::internal::v1::{Intent, ReplicaRead, WriteIdentity};
 use rangedb_service::Budget;
 use rangedb_service::calls::{CALL_BYTES, CallAccount, CallMemory, CallReservation};
 use rangedb_service::traces::{self, TraceSpan};
+use rangedb_types::limits::AWAITED_AGE_MAX;
 use rangedb_types::{FeatureGate, NodeId, RangeId, Timestamp};
 use request::{attempt_span, is_in_range};
 use std::borrow::Cow;
@@ -344,6 +345,10 @@ impl Dispatcher {
         execution: &mut Execution,
         retry: Retry,
     ) -> Result<(), Failure> {
+        if execution.yields(operation, &retry, AWAITED_AGE_MAX.at(self.nodes.longest_round_trip()))
+        {
+            return Err(Failure::Aborted);
+        }
         let next = execution.next_attempt(operation, &retry, Instant::now())?;
         if retry.reason.lacks_leader()
             && !next.pause.is_zero()

@@ -1,6 +1,7 @@
 //! Deletes all keys of a span, atomically and at one version.
 //!
-//! A span in one range takes one request, any other a transaction. Invariant: the request has the caller's id in every
+//! A span in one range takes one request, unless it has to be reserved. Any other takes a transaction.
+//! Invariant: the request has the caller's id in every
 //! range, so a repeated call finds what an earlier one has done.
 
 use super::commit::{CommitPlan, commit};
@@ -35,12 +36,14 @@ pub fn delete_range(
         let attempt = |losses| async move {
             let identity = WriteIdentity { retry: maybe_applied.load(Relaxed), ..identity.clone() };
             let first = KeyPosition::At(span.start.clone());
-            let is_in_one =
-                reaches(&dispatcher.range_end(&first, budget.deadline).await?, &span.end);
+            // The reservation needs no permission check: a caller that may delete the span may write all of it.
+            let plan = ReservationPlan::after(losses, || vec![span.clone()], &|_, _| true);
+            let is_in_one = plan.is_none()
+                && reaches(&dispatcher.range_end(&first, budget.deadline).await?, &span.end);
             let deleted = if is_in_one {
                 delete_in_one(dispatcher, span, identity, budget).await
             } else {
-                delete_in_several(dispatcher, span, identity, losses, budget).await
+                delete_in_several(dispatcher, span, identity, plan, budget).await
             };
             match deleted {
                 // The next attempt has the same request id, and so learns the outcome.
@@ -73,11 +76,9 @@ async fn delete_in_several(
     dispatcher: &Arc<Dispatcher>,
     span: &Span<Bytes>,
     identity: WriteIdentity,
-    losses: u32,
+    plan: Option<ReservationPlan>,
     budget: Budget,
 ) -> Result<Timestamp, Failure> {
-    // The reservation needs no permission check: a caller that may delete the span may write all of it.
-    let plan = ReservationPlan::after(losses, || vec![span.clone()], &|_, _| true);
     let (id, _reserved) = begin_attempt(dispatcher, plan, budget.deadline).await?;
     // The start of the span is the primary. An empty start is not a valid key, so the smallest valid key replaces it.
     let key = if span.start.is_empty() { Bytes::from_static(&[0]) } else { span.start.clone() };

@@ -27,18 +27,19 @@ use tokio::time::Instant;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The deletion of a span gives up its attempt after this many younger transactions have blocked it in one range. New
-/// transactions may keep arriving, and only lost attempts let the deletion reserve the span.
-const OVERTAKEN_MAX: usize = 4;
+/// A write of several keys gives up its attempt once this many younger transactions have blocked it in one range, and the
+/// attempt is [`AWAITED_AGE_MAX`] old. New transactions may keep arriving, and only lost attempts let it reserve its keys.
+const OVERTAKEN_MAX: usize = 2;
 
 /// The intents that one operation encounters until its waits end.
 struct IntentConflicts {
     deadline: Instant,
     backoff: Backoff,
     decided: DecidedIntents,
-    /// The younger transactions that have blocked the deletion of a span: see [`OVERTAKEN_MAX`].
+    /// The younger transactions that have blocked the operation: see [`OVERTAKEN_MAX`].
     overtaken_by: BTreeSet<Timestamp>,
-    /// The timestamp of the first intent that a small commit has waited for. [`AWAITED_AGE_MAX`] counts from here.
+    /// The timestamp of the first intent that a small commit or a `DeleteRange` has waited for. [`AWAITED_AGE_MAX`] counts
+    /// from here.
     awaited_since: Option<Timestamp>,
 }
 
@@ -67,7 +68,7 @@ impl IntentConflicts {
         if intent.has_earlier_waiters {
             return self.wait(intent).await;
         }
-        if self.is_overtaken_too_often(operation, intent) {
+        if self.is_overtaken_too_often(dispatcher, operation, intent) {
             return Err(Failure::key_locked(intent));
         }
         let read_ts = match operation.read_options_mut() {
@@ -120,15 +121,23 @@ impl IntentConflicts {
         !is_younger || dispatcher.timestamps.latest_seen().since(since) >= age_max
     }
 
-    fn is_overtaken_too_often(&mut self, operation: &Operation, intent: &Intent) -> bool {
-        if let Operation::TransactionStep(step) = operation
-            && let Kind::DeleteSpan(delete) = &step.kind
-            && delete.transaction.as_ref().is_some_and(|own| own.link.is_none())
-            && committer(operation).is_some_and(|(own, _)| own <= transaction_of(intent).start_ts)
-        {
-            self.overtaken_by.insert(transaction_of(intent).start_ts);
-        }
+    /// A write of one key needs no such rule, because its node keeps the key for it.
+    fn is_overtaken_too_often(
+        &mut self,
+        dispatcher: &Dispatcher,
+        operation: &Operation,
+        intent: &Intent,
+    ) -> bool {
+        let holder = transaction_of(intent).start_ts;
+        let began = match operation {
+            Operation::DeleteRange(..) => Some(*self.awaited_since.get_or_insert(holder)),
+            _ => optimistic_writer(operation),
+        };
+        let Some(began) = began else { return false };
+        self.overtaken_by.extend((began < holder).then_some(holder));
+        let patience = AWAITED_AGE_MAX.at(dispatcher.nodes.longest_round_trip());
         self.overtaken_by.len() >= OVERTAKEN_MAX
+            && dispatcher.timestamps.latest_seen().since(began) >= patience
     }
 
     async fn wait(&mut self, intent: &Intent) -> Result<(), Failure> {
@@ -207,6 +216,18 @@ pub(super) async fn resolve_if_decided(
     }
     resolve_keys(dispatcher, Decided::of(first, version), &keys, deadline).await?;
     Ok(true)
+}
+
+/// The start timestamp of the transaction whose keys a step begins to write, unless it is a link, which reserves nothing.
+fn optimistic_writer(operation: &Operation) -> Option<Timestamp> {
+    let Operation::TransactionStep(step) = operation else { return None };
+    let transaction = match &step.kind {
+        Kind::Prewrite(step) => &step.transaction,
+        Kind::OnePhaseCommit(step) => &step.transaction,
+        Kind::DeleteSpan(step) => &step.transaction,
+        _ => return None,
+    };
+    Some(TransactionId::from(transaction.as_ref().filter(|it| it.link.is_none())?.id?).start_ts)
 }
 
 /// The start timestamp of a step's transaction, and whether that transaction waits for older ones. `None` for all

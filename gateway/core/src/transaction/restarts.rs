@@ -38,7 +38,7 @@ pub async fn restart_after_conflicts<T, F: Future<Output = Result<T, Setback>>>(
     mut attempt: impl FnMut(u32) -> F,
 ) -> Result<T, Failure> {
     let (mut lost, mut last_holder) = (LostAttempts::default(), None);
-    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    let (mut backoff, first_began) = (Backoff::new(PAUSE_FIRST, PAUSE_MAX), Instant::now());
     loop {
         let began = Instant::now();
         let Setback { failure, loser } = match attempt(lost.count).await {
@@ -49,7 +49,8 @@ pub async fn restart_after_conflicts<T, F: Future<Output = Result<T, Setback>>>(
         // make other writers wait for it too.
         let holder = if let Failure::KeyLocked { id, .. } = failure { Some(id) } else { None };
         if holder.is_none() || holder != last_holder {
-            lost = lost.and(loser.as_ref().map(Loser::id).unwrap_or_default());
+            lost =
+                lost.and(loser.as_ref().map(Loser::id).unwrap_or_default(), first_began.elapsed());
         }
         last_holder = holder;
         let resume = budget.waits_end.min(Instant::now() + backoff.pause());

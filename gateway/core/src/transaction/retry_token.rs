@@ -3,16 +3,19 @@
 //! A conflict gives the client a retry token, and the next Begin takes it back. So the client counts nothing, and any
 //! gateway can continue.
 
-use super::reservation::{MayWrite, ReservationPlan};
+use super::reservation::{MayWrite, ReservationPlan, SMALL_LOSSES_MIN};
 use crate::errors::Failure;
 use bytes::Bytes;
 use prost::Message as _;
 use rangedb_proto::error::RETRY_TOKEN_BYTES_MAX;
 use rangedb_proto::internal::v1::{self as wire, TokenSpan};
 use rangedb_types::{Span, Timestamp};
+use std::time::Duration;
 
 /// The size of a token without spans, at most.
 const NUMBERS_BYTES: usize = 17;
+/// From this age on, a second lost attempt counts as enough for a reservation. More might not fit into the time of a call.
+const LOSING_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The attempts of a transaction that have ended in a conflict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,10 +26,11 @@ pub struct LostAttempts {
 }
 
 impl LostAttempts {
-    /// The same with the attempt `id`.
-    pub(super) const fn and(self, id: Timestamp) -> Self {
+    /// The same with the attempt `id`, which was lost `time` after the first one began.
+    pub(super) fn and(self, id: Timestamp, time: Duration) -> Self {
         let first_id = if self.first_id.is_zero() { id } else { self.first_id };
-        Self { first_id, count: self.count.saturating_add(1) }
+        let least = if self.count > 0 && time >= LOSING_TIME_MAX { SMALL_LOSSES_MIN } else { 0 };
+        Self { first_id, count: self.count.saturating_add(1).max(least) }
     }
 }
 
@@ -100,8 +104,10 @@ mod tests {
 
     #[test]
     fn a_transaction_keeps_the_age_of_its_first_attempt() {
-        let lost = LostAttempts::default().and(Timestamp(7)).and(Timestamp(9));
+        let once = LostAttempts::default().and(Timestamp(7), LOSING_TIME_MAX);
+        let lost = once.and(Timestamp(9), Duration::ZERO);
         assert_eq!(lost, LostAttempts { first_id: Timestamp(7), count: 2 });
+        assert_eq!(once.and(Timestamp(9), LOSING_TIME_MAX).count, SMALL_LOSSES_MIN);
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub use recent_requests::RecentRequests;
 pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{KeySpread, StepKind, Traffic, TrafficTotals};
-pub use wait_table::{ReservedSpans, WaitGuard, WaitKind, WaitTable};
+pub use wait_table::{HANDOVER_TIME, ReservedSpans, WaitGuard, WaitKind, WaitTable};
 pub use write_floor::WriteFloor;
 pub use write_guards::{JobTarget, WriteGuard, WriteGuards};
 

@@ -34,7 +34,7 @@ use crate::execution::deadlock::{WaitForEdges, queue_vertex};
 use crate::execution::error::{KEYS_AWAITED, RequestError};
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader, confirm_lease, needs_confirmation};
-use crate::execution::state::{WaitGuard, WaitKind};
+use crate::execution::state::{HANDOVER_TIME, WaitGuard, WaitKind};
 use crate::execution::target::Target;
 use crate::execution::write_path::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
 use bytes::Bytes;
@@ -51,11 +51,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// How often the head of a queue checks whether the holder of the lock has expired. The others sleep until their turn.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a finished call keeps its place and its wait-for edge for the next call of the same transaction. Between the
-/// two, the gateway checks the status of the lock's holder, which takes two timestamps and may wait for a renewal. It may
-/// then resolve the intent, and its client may have to repeat the call.
-const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 18 };
-/// The same behind the head of the queue, where the place delays no others yet.
+/// [`HANDOVER_TIME`] behind the head of the queue, where the place delays no others yet.
 const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 22 };
 
 const TOO_MANY_WAITING: RequestError =
@@ -199,6 +195,11 @@ impl TransactionExecutor {
                         state.conflicts.record(&key);
                         Some(lock)
                     }
+                    Err(RequestError::Reserved) if waiter.is_none() => {
+                        waiter = Some(join(&key)?);
+                        continue;
+                    }
+                    Err(RequestError::Reserved) => None,
                     Err(error) if Instant::now() >= waits_end => {
                         // The lock may still be placed. At the end of the queue, the next call would then wait for
                         // transactions that wait for it, which looks like a deadlock.
@@ -315,6 +316,7 @@ impl TransactionExecutor {
             return Err(TOO_MANY_WAITING);
         }
         let (latched, from_memory) = self.latch(&mut target, &step, deadline).await?;
+        step.check_precedence(&target)?;
         self.execute_latched(latched, &step, from_memory, deadline).await
     }
 

@@ -8,6 +8,7 @@ mod evaluate;
 mod executor;
 mod from_memory;
 mod guards;
+mod precedence;
 mod resolutions;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;

@@ -73,7 +73,11 @@ impl<Id: Copy> Batch<Id> {
 
     fn add(&mut self, id: Id, request: WriteRequest) {
         let (latch, deadline) = match &request {
-            WriteRequest::Write(write) => (write.enqueue_latch(), write.deadline),
+            WriteRequest::Write(write) => {
+                let latch = write.enqueue_latch();
+                write.target.state().waiters.end_claim(write.identity.request_id);
+                (latch, write.deadline)
+            }
             WriteRequest::CommitStatus(query) => {
                 let scope = Scope::Key(query.key.clone());
                 (query.target.state().latches.enqueue(scope, Mode::Exclusive), query.deadline)

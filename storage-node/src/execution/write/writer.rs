@@ -3,7 +3,7 @@
 use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::{KEYS_AWAITED, RequestError};
-use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME};
+use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME, Scope};
 use crate::execution::read::{RangeSnapshot, Reader, needs_confirmation};
 use crate::execution::state::RangeMetadata;
 use crate::execution::write_path::{Evaluated as _, Latched, Proposal, metrics};
@@ -195,6 +195,9 @@ impl Writer {
         match &error {
             RequestError::ConditionFailed { .. } => write.target.state().conflicts.record(&key),
             error => write.target.state().conflicts.record_refusal(error),
+        }
+        if let (RequestError::KeyLocked { .. }, Scope::Key(_)) = (&error, write.operation.scope()) {
+            write.target.claim(write.identity.request_id, &key);
         }
         let may_change =
             error.is_guarded() || matches!(error, RequestError::ConditionFailed { .. });

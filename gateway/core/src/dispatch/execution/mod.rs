@@ -66,6 +66,8 @@ pub enum RetryReason {
     RangeNotFound,
     #[error("its leader is not ready yet")]
     NotReady,
+    #[error("its keys are reserved")]
+    Reserved,
     #[error("its node is overloaded")]
     Overloaded,
     /// The gateway refused the request without sending it, because its queue for the node is too long.
@@ -278,6 +280,15 @@ impl Execution {
             failed.refreshed_at = Some(now);
         }
         Ok(NextAttempt { pause, refresh })
+    }
+
+    /// True if the deletion of a span should give up its attempt, because reservations have refused it for `patience`. They
+    /// may wait for its intents in other ranges, and only lost attempts let the deletion reserve its span.
+    pub(super) fn yields(&self, operation: &Operation, retry: &Retry, patience: Duration) -> bool {
+        retry.reason == RetryReason::Reserved
+            && matches!(operation, Operation::TransactionStep(step) if matches!(step.kind, transaction_step::Kind::DeleteSpan(_)))
+            && !self.maybe_applied()
+            && self.began.elapsed() >= patience
     }
 
     /// True if the operation may be given up before its deadline. Steps that end transactions never are.

@@ -6,7 +6,7 @@
 
 mod plan;
 
-pub use plan::{MayWrite, ReservationPlan};
+pub use plan::{MayWrite, ReservationPlan, SMALL_LOSSES_MIN};
 
 use super::condensed_spans::CondensedSpans;
 use super::steps::{single_key_step, transaction_of};

@@ -9,7 +9,7 @@ use rangedb_types::{Span, Touching, merge_spans};
 const LOSSES_MIN: u32 = 3;
 /// A transaction of a few single keys reserves only after this many lost attempts. Unless it is slow, it soon wins a
 /// turn in the wait queue, which costs other writers less than a reservation.
-const SMALL_LOSSES_MIN: u32 = 6;
+pub const SMALL_LOSSES_MIN: u32 = 6;
 /// Limits of the spans of a reservation, and of the size of their bounds.
 const SPANS_MAX: usize = 128;
 const BYTES_MAX: usize = 64 << 10;

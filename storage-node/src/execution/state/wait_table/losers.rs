@@ -22,11 +22,6 @@ impl Queues {
         Some((self.replace(id, entry), unused_turns))
     }
 
-    pub fn leave(&mut self, loser: Timestamp) {
-        let Some((&id, _)) = self.of_transaction(WaitKind::Loser, loser).next() else { return };
-        self.end_turn(id, false);
-    }
-
     pub fn end_turn(&mut self, id: EntryId, is_unused: bool) {
         let turn = self.entries.get(&id).filter(|entry| entry.rank.is_none());
         for key in turn.into_iter().flat_map(|turn| &turn.keys) {

@@ -21,14 +21,22 @@ use bytes::Bytes;
 use owners::Owners;
 use parking_lot::Mutex;
 use queues::{EntryId, Queues};
+use rangedb_host::boxed;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::record::LockRecord;
-use rangedb_types::{Span, Timestamp, planted};
+use rangedb_types::limits::WaitTime;
+use rangedb_types::{RequestId, Span, Timestamp, planted};
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+
+/// How long a finished request keeps its place for the next request of the same call. Between the two, the gateway checks
+/// the status of the intent's transaction, which takes two timestamps and may wait for a renewal. It may then resolve the
+/// intent, and its client may have to repeat the call.
+pub const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 18 };
 
 /// The waiters and reservations of one range. Clones share them.
 #[derive(Clone, Default)]
@@ -86,11 +94,23 @@ impl WaitTable {
         self.if_used(|it| it.queues.abort(victim, cycle));
     }
 
+    /// Keeps new intents off a key for `time`, or until the next attempt of the write calls [`Self::end_claim`].
+    pub fn claim(&self, write: RequestId, key: &Bytes, time: Duration) {
+        if let Some(place) = self.join(WaitKind::Claim, claim_id(write), slice::from_ref(key)) {
+            tokio::spawn(boxed(async move { place.stay(Instant::now() + time).await }));
+        }
+    }
+
+    /// The write must have queued for its latch, so that the waiters that this wakes come after it.
+    pub fn end_claim(&self, write: RequestId) {
+        self.if_used(|it| it.queues.leave(WaitKind::Claim, claim_id(write)));
+    }
+
     /// Keeps the place of a loser that runs again, until one of its keys gets a version or `length` has passed. With a
     /// length of zero, the loser leaves at once.
     pub async fn take_turn(&self, id: Timestamp, length: Duration) {
         if length.is_zero() {
-            return self.change(|it| it.queues.leave(id));
+            return self.change(|it| it.queues.leave(WaitKind::Loser, id));
         }
         let Some((joined, unused)) = self.change(|it| it.queues.begin_turn(id)) else { return };
         let turn = self.guard(joined);
@@ -116,7 +136,13 @@ impl WaitTable {
         };
         loop {
             match self.change(|it| it.owners.try_reserve(wanted, Instant::now())) {
-                Ok(is_held) => return is_held,
+                Ok(false) => return false,
+                Ok(true) => {
+                    self.change(|it| {
+                        wanted.admitted.iter().for_each(|id| it.queues.wake_lock_of(*id));
+                    });
+                    return true;
+                }
                 Err(_) if Instant::now() >= until => break,
                 Err(next_check) => waiter.wait(next_check.min(until)).await,
             };
@@ -161,6 +187,11 @@ impl WaitTable {
     }
 }
 
+/// Two writes with the same half of their ids would share a claim, which only costs one of them its turn.
+const fn claim_id(write: RequestId) -> Timestamp {
+    Timestamp(write.0 as u64)
+}
+
 impl WaitGuard {
     /// Sleeps until the waiter is woken. False if the time is over.
     pub async fn wait(&self, until: Instant) -> bool {
@@ -182,9 +213,12 @@ impl WaitGuard {
             let keys = &queues.entries.get(&self.id)?.keys;
             let head = queues.heads(self.id.kind, keys).find(|head| *head != self.id);
             let head = head.map(|head| head.transaction);
+            let reserved = owners.holder_of(keys, Instant::now());
             match self.id.kind {
                 WaitKind::Loser if planted!("losers-do-not-wait") => None,
-                WaitKind::Loser => head.or_else(|| owners.holder_of(keys, Instant::now())),
+                WaitKind::Loser => head.or(reserved.map(|it| it.id)),
+                // The locks ahead wait for the reservation, which waits for the transactions that it admits.
+                _ if reserved.is_some_and(|it| it.admitted.contains(&self.id.transaction)) => None,
                 _ => head,
             }
         })

@@ -88,9 +88,9 @@ impl Owners {
         self.places.is_empty() && self.left.is_empty()
     }
 
-    pub fn holder_of(&self, keys: &[Bytes], now: Instant) -> Option<Timestamp> {
+    pub fn holder_of(&self, keys: &[Bytes], now: Instant) -> Option<&ReservedSpans> {
         let mut held = self.places.iter().filter(|it| it.is_held(now)).map(|it| &it.reserved);
-        held.find(|it| keys.iter().any(|key| it.contains(key))).map(|it| it.id)
+        held.find(|it| keys.iter().any(|key| it.contains(key)))
     }
 
     /// Queues or updates a reservation. Returns `Ok(true)` if it is held, and `Ok(false)` if it has ended or the queue

@@ -21,6 +21,8 @@ pub enum WaitKind {
     Commit,
     /// A pessimistic lock, in the order of arrival. The next call of its transaction takes over the place.
     Lock,
+    /// A single write that has met an intent, and is repeated by its gateway. Claims have no order among themselves.
+    Claim,
     /// A transaction that has lost a conflict, in the order of the ids of the first attempts. That order is the same in
     /// all ranges, so a loser can wait in several at once without a cycle.
     Loser,
@@ -80,10 +82,10 @@ impl Queues {
         first_id: Timestamp,
         keys: &[Bytes],
     ) -> Option<(EntryId, Arc<Notify>)> {
-        if let WaitKind::Lock | WaitKind::Loser = kind {
+        if let WaitKind::Lock | WaitKind::Claim | WaitKind::Loser = kind {
             let earlier = self.of_transaction(kind, transaction).find(|(_, it)| it.keys == keys);
             if let Some((id, entry)) = earlier.map(|(id, entry)| (*id, entry.clone())) {
-                return (kind == WaitKind::Lock).then(|| self.replace(id, entry));
+                return (kind != WaitKind::Loser).then(|| self.replace(id, entry));
             }
         }
         if self.places[kind as usize] + keys.len() > PLACES_MAX {
@@ -127,8 +129,15 @@ impl Queues {
             }
             if queues.by_kind.iter().all(BTreeSet::is_empty) {
                 self.by_key.remove(key);
+            } else if id.kind == WaitKind::Claim {
+                self.wake_key(key);
             }
         }
+    }
+
+    pub fn leave(&mut self, kind: WaitKind, transaction: Timestamp) {
+        let Some((&id, _)) = self.of_transaction(kind, transaction).next() else { return };
+        self.end_turn(id, false);
     }
 
     pub fn of_transaction(
@@ -142,6 +151,10 @@ impl Queues {
 
     pub fn heads(&self, kind: WaitKind, keys: &[Bytes]) -> impl Iterator<Item = EntryId> {
         keys.iter().filter_map(move |key| self.by_key.get(key)?.of(kind).next())
+    }
+
+    pub fn wake_lock_of(&mut self, transaction: Timestamp) {
+        self.of_transaction(WaitKind::Lock, transaction).for_each(|(_, it)| it.woken.notify_one());
     }
 
     pub fn abort(&mut self, victim: Timestamp, cycle: &[Timestamp]) {

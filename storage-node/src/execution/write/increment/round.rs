@@ -72,12 +72,18 @@ impl<'a> Round<'a> {
         members: Vec<Member>,
         latched: Latched,
     ) {
+        let (target, write) = (latched.target(), |it: &Member| it.increment.identity.request_id);
+        members.iter().for_each(|it| target.state().waiters.end_claim(write(it)));
         let mut round = Self { writer, latched, key, members };
         while let Some(deadline) = round.members.iter().map(|it| it.increment.deadline).min() {
             match round.prepare(deadline).await {
                 Ok(Some(prepared)) => return round.propose(prepared, deadline).await,
                 Ok(None) => {}
                 Err(error) => {
+                    if let RequestError::KeyLocked { key, .. } = &error {
+                        let target = round.latched.target();
+                        round.members.iter().for_each(|it| target.claim(write(it), key));
+                    }
                     // If the earliest deadline has passed, only the increments that have timed out fail, and the others
                     // try again. An error before that deadline fails all increments of the round.
                     let now = Instant::now();
