@@ -137,6 +137,11 @@ fn hot_keys_cost_few_lost_attempts_and_starve_nobody() {
 }
 
 #[test]
+fn no_kind_of_write_is_overtaken_until_its_deadline() {
+    trace_of("1 --scenario=fairness");
+}
+
+#[test]
 fn contended_transactions_make_progress_over_the_longest_links() {
     trace_of("1 --scenario=far-contention");
 }

@@ -180,6 +180,13 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "--scenario=contention",
     },
     Bug {
+        name: "intents-overtake-writes",
+        description: "a queue of locks takes a key again and again, ahead of a write that waits for it",
+        workload: Workload::Transactions,
+        checkers: &["scenario"],
+        flags: "--scenario=fairness",
+    },
+    Bug {
         name: "owner-refuses-nothing",
         description: "a reservation lets all writes pass",
         workload: Workload::Transactions,

@@ -8,6 +8,7 @@ mod disks;
 mod distance;
 mod distant_reads;
 mod elections;
+mod fairness;
 mod founders;
 mod holders;
 mod idle;
@@ -51,6 +52,7 @@ pub enum Scenario {
     HotEtcdKey,
     Contention,
     FarContention,
+    Fairness,
     Regions,
     Packing,
     Saturation,
@@ -152,6 +154,7 @@ impl Scenario {
                 | Self::Distance
                 | Self::Contention
                 | Self::FarContention
+                | Self::Fairness
                 | Self::Idle
                 | Self::Pessimistic
                 | Self::MixedTokens
@@ -168,6 +171,7 @@ impl Scenario {
             Self::Far => distance::far::run(distances).await,
             Self::Contention => contention::run(parameters.contenders, sync_time).await,
             Self::FarContention => distance::contention::run(distances).await,
+            Self::Fairness => Box::pin(fairness::run()).await,
             Self::Packing => load::packing().await,
             Self::Saturation => load::saturation().await,
             Self::Regions => regions::run().await,

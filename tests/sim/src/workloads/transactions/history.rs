@@ -4,6 +4,7 @@
 //! a transaction even if no client reads its other writes in time.
 
 use super::table::{Kind, Table, zone_of};
+use crate::excuses::outcomes_may_be_unknown;
 use crate::journal;
 use crate::workloads::callers;
 use anyhow::{Result, ensure};
@@ -216,6 +217,26 @@ impl Recorder<'_> {
                 self.fail(format_args!("committed at {version}, after a commit at {}", self.floor));
             }
             self.history.newest_commit.set(self.history.newest_commit.get().max(version));
+        }
+    }
+
+    /// For a call that has failed. Without faults, it may have waited for `timeout` only for transactions that came in time:
+    /// one of its keys at least was not written by a transaction that began in the second half of the wait.
+    pub fn check_not_overtaken(&self, timeout: Duration) {
+        let waited = now().saturating_sub(self.began());
+        if outcomes_may_be_unknown() || waited < timeout / 2 {
+            return;
+        }
+        let late = (self.began() + waited / 2).as_micros() as u64;
+        let transactions = self.history.transactions.borrow();
+        let written = |it: &Transaction| -> BTreeSet<Key> {
+            it.ops.iter().filter(|op| matches!(op, Op::Write { .. })).map(key_of).collect()
+        };
+        let is_late =
+            |it: &&Transaction| it.begun > late && matches!(it.outcome, Outcome::Committed(_));
+        let taken: BTreeSet<_> = transactions.iter().filter(is_late).flat_map(written).collect();
+        if written(&transactions[self.number]).is_subset(&taken) {
+            self.fail(format_args!("later transactions have overtaken it for {waited:?}"));
         }
     }
 

@@ -78,7 +78,10 @@ async fn put(recorder: &Recorder<'_>, callers: &Callers, client: &Client) -> Res
     let (key, value) = recorder.write(recorder.table.pick_register(below(ZONES)));
     match client.put(key.clone(), value).await {
         Ok(version) => Ok(Outcome::Applied(version)),
-        Err(error) => callers.outcome_after(&key, error).await,
+        Err(error) => {
+            recorder.check_not_overtaken(client.options().timeout);
+            callers.outcome_after(&key, error).await
+        }
     }
 }
 
@@ -86,7 +89,7 @@ async fn batch(recorder: &Recorder<'_>, client: &Client) -> Result<Outcome> {
     let request = BatchRequest { writes: choose_writes(recorder).collect() };
     match client.key_value().batch(timed(client, request)).await {
         Ok(answer) => Ok(Outcome::Applied(Version(answer.into_inner().version))),
-        Err(status) => outcome_of(recorder, &status),
+        Err(status) => outcome_of(recorder, client, &status),
     }
 }
 
@@ -108,7 +111,7 @@ async fn conditional(recorder: &Recorder<'_>, client: &Client) -> Result<Outcome
     let request = ConditionalRequest { conditions, then, otherwise: Vec::new() };
     let answer = match client.key_value().conditional(timed(client, request)).await {
         Ok(answer) => answer.into_inner(),
-        Err(status) => return outcome_of(recorder, &status),
+        Err(status) => return outcome_of(recorder, client, &status),
     };
     let expected = values.iter().map(|value| value.as_ref().map_or(0, |found| found.version.0));
     let is_unchanged = expected.eq(answer.current.iter().map(|current| current.version));
@@ -145,8 +148,9 @@ fn timed<T>(client: &Client, message: T) -> Request<T> {
 }
 
 /// A status without a detail comes from the transport.
-fn outcome_of(recorder: &Recorder<'_>, status: &Status) -> Result<Outcome> {
+fn outcome_of(recorder: &Recorder<'_>, client: &Client, status: &Status) -> Result<Outcome> {
     recorder.note(status.message());
+    recorder.check_not_overtaken(client.options().timeout);
     Ok(match detail_of(status).map(|detail| (detail.retry(), detail.kind)) {
         Some((RetryAdvice::Safe, _)) if calls_may_fail() => Outcome::Refused,
         Some((RetryAdvice::Safe, _)) if status.code() == Code::Aborted && pace::is_stress() => {
