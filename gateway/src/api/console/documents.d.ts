@@ -11,7 +11,6 @@ interface Overview {
 
 /** One process of the operating system. */
 interface Server {
-  address: string;
   /** True for a `server` or `dev`. */
   is_combined: boolean;
   responds: boolean;
@@ -30,9 +29,7 @@ interface Cluster {
   id: string;
   members: { id: number; role: string }[];
   nodes: StorageNode[];
-  gateways: number;
   ranges: number;
-  under_replicated: number;
   /** Of the measured ranges; null if there is none. */
   size_bytes: number | null;
   measured_ranges: number;
@@ -46,7 +43,6 @@ interface StorageNode {
   id: number;
   locality: string[];
   state: string;
-  problem: string;
   replicas: number;
   leaders: number;
   /** Null until the node has reported it to the present leader of placement. */

@@ -69,6 +69,18 @@ export async function request(path, { signal, timeoutMs = TIMEOUT_MS, ...options
 /** @template T @param {string} path @param {Options} [options] @returns {Promise<T>} */
 export const getJson = async (path, options) => (await request(path, options)).json();
 
+/** The complete lines of a streamed answer. @param {Response} response */
+export async function* lines(response) {
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
+    const parts = chunk.value.split("\n");
+    parts[0] = rest + parts[0];
+    rest = parts.pop() ?? "";
+    yield* parts;
+  }
+}
+
 /**
  * @param {string} username Empty if the password is an API key or a token.
  * @param {string} password

@@ -1,7 +1,7 @@
 // The newest restorable moment, and the jobs that back up, verify, restore and rewind.
 
 import { keyText } from "./bytes.js";
-import { badge, fill, find, make, meter, sentence } from "./dom.js";
+import { badge, fill, find, gauge, make, sentence } from "./dom.js";
 import { duration, moment, size } from "./format.js";
 
 const TONES = { running: "info", succeeded: "good", failed: "bad", cancelled: "idle" };
@@ -27,7 +27,7 @@ function jobRow(job) {
     make("p", make("b", `${job.kind} ${job.id} `), make("span.data", job.url)),
     make("p.muted.lines", [job.moment_ms && `as of ${moment(job.moment_ms)}`, job.message].filter(Boolean).join(" · ")),
     job.log_until_ms > 0 && make("p.muted", `change log until ${moment(job.log_until_ms)}`),
-    hasProgress && make("p.gauge", meter(done / total, "info"), `${size(done)} of about ${size(total)}`),
+    hasProgress && gauge(done / total, "info", `${size(done)} of about ${size(total)}`),
     closed !== null && make("p", "Closed to applications: ", closed ? make("code", keyText(atob(closed))) : "all keys"),
     job.error && make("p.error", job.error),
   );

@@ -34,7 +34,7 @@ export function prepare(canvas) {
 /** @param {HTMLCanvasElement} canvas @param {() => void} draw Called when the size or the theme changes. */
 export function redrawOnChange(canvas, draw) {
   new ResizeObserver(draw).observe(canvas);
-  new MutationObserver(draw).observe(document.documentElement, { attributeFilter: ["data-theme"] });
+  new MutationObserver(draw).observe(document.documentElement, { attributeFilter: ["style"] });
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
 }
 

@@ -1,7 +1,7 @@
 // A chart of lines over the last minutes. Its legend shows the newest values, or those under the pointer.
 
 import { label, prepare, redrawOnChange, timeSpan } from "./canvas.js";
-import { fill, make, swatch } from "./dom.js";
+import { fill, find, make, swatch } from "./dom.js";
 import { duration, moment } from "./format.js";
 
 /** @typedef {{name: string, color: string, values: number[]}} Line One value for each time; NaN is a gap. */
@@ -11,87 +11,71 @@ const MARGIN = { left: 52, right: 6, top: 8, bottom: 18 };
 const GAP_MS = 15_000;
 const LEGEND_ENTRIES_MAX = 6;
 
-export class Chart {
-  #canvas = document.createElement("canvas");
-  #legend = make("p.legend");
-  #pointed = make("span.muted");
-  #format;
-  #base;
-  /** @type {number[]} */
-  #times = [];
+/**
+ * Adds a chart to the page.
+ * @param {{time: number}[]} history
+ * @param {string} title
+ * @param {(value: number) => string} format
+ * @param {number} [base] The axis ends at a round multiple of a power of it.
+ * @returns {(lines: Line[]) => void} To be called whenever the history has changed.
+ */
+export function chart(history, title, format, base = 10) {
+  const [canvas, legend, pointed] = [document.createElement("canvas"), make("p.legend"), make("span.muted")];
   /** @type {Line[]} */
-  #lines = [];
+  let lines = [];
   /** @type {number | null} */
-  #pointerX = null;
+  let pointerX = null;
 
-  /**
-   * @param {HTMLElement} parent
-   * @param {string} title
-   * @param {(value: number) => string} format
-   * @param {number} [base] The axis ends at a round multiple of a power of it.
-   */
-  constructor(parent, title, format, base = 10) {
-    this.#format = format;
-    this.#base = base;
-    this.#canvas.setAttribute("aria-hidden", "true");
-    parent.append(make("figure.card.chart", make("figcaption", title, this.#pointed), this.#canvas, this.#legend));
-    redrawOnChange(this.#canvas, () => this.#draw());
-    for (const type of /** @type {const} */ (["pointermove", "pointerleave"])) {
-      this.#canvas.addEventListener(type, (event) => {
-        this.#pointerX = type === "pointermove" ? event.offsetX : null;
-        this.#draw();
-      });
-    }
-  }
-
-  /** @param {number[]} times @param {Line[]} lines */
-  show(times, lines) {
-    this.#times = times;
-    this.#lines = lines;
-    this.#draw();
-  }
-
-  #draw() {
-    const [surface, times, pointerX] = [prepare(this.#canvas), this.#times, this.#pointerX];
+  function draw() {
+    const [surface, times] = [prepare(canvas), history.map((sample) => sample.time)];
     if (!surface || times.length === 0) return;
     const { context, width, height, color } = surface;
     const [span, now] = [timeSpan(times), times[times.length - 1]];
     const [right, bottom] = [width - MARGIN.right, height - MARGIN.bottom];
     const xs = times.map((time) => right - ((now - time) / span) * (right - MARGIN.left));
-    const peaks = this.#lines.map((line) => Math.max(0, ...line.values.filter((it, at) => it > 0 && xs[at] > 0)));
-    const top = roundUp(Math.max(0, ...peaks), this.#base);
+    const peaks = lines.map((line) => Math.max(0, ...line.values.filter((it, at) => it > 0 && xs[at] > 0)));
+    const top = roundUp(Math.max(0, ...peaks), base);
     const y = (/** @type {number} */ value) => bottom - (value / top) * (bottom - MARGIN.top);
     for (const value of [0, top / 2, top]) {
       context.fillStyle = color("line");
       context.fillRect(MARGIN.left, Math.round(y(value)), right - MARGIN.left, 1);
-      label(surface, this.#format(value), MARGIN.left - 6, y(value), "right");
+      label(surface, format(value), MARGIN.left - 6, y(value), "right");
     }
     label(surface, `${duration(span)} ago`, MARGIN.left, height - 6, "left");
     label(surface, "now", right, height - 6, "right");
 
     context.rect(MARGIN.left, 0, width, height);
     context.clip();
-    for (const line of this.#lines) {
+    for (const line of lines) {
       for (const run of runs(times, line.values)) {
         const points = run.map((at) => [xs[at], y(line.values[at])]);
-        drawLine(context, points, color(line.color), this.#lines.length <= 4 ? bottom : null);
+        drawLine(context, points, color(line.color), lines.length <= 4 ? bottom : null);
       }
     }
-    const shown =
-      pointerX === null
-        ? times.length - 1
-        : Math.max(
-            0,
-            xs.findLastIndex((x) => x <= pointerX + 2),
-          );
+    const lastPassed = xs.findLastIndex((x) => pointerX === null || x <= pointerX + 2);
+    const shown = Math.max(0, lastPassed);
     if (pointerX !== null) {
       context.fillStyle = color("muted");
       context.fillRect(xs[shown], MARGIN.top, 1, bottom - MARGIN.top);
     }
-    fill(this.#pointed, pointerX !== null && moment(times[shown]));
-    const listed = this.#lines.slice(0, LEGEND_ENTRIES_MAX);
-    fill(this.#legend, ...listed.map((it) => swatch(it.color, it.name, make("b", this.#format(it.values[shown])))));
+    fill(pointed, pointerX !== null && moment(times[shown]));
+    const listed = lines.slice(0, LEGEND_ENTRIES_MAX);
+    fill(legend, ...listed.map((it) => swatch(it.color, it.name, make("b", format(it.values[shown])))));
   }
+
+  canvas.setAttribute("aria-hidden", "true");
+  find("charts").append(make("figure.card.chart", make("figcaption.spread", title, pointed), canvas, legend));
+  redrawOnChange(canvas, draw);
+  for (const type of /** @type {const} */ (["pointermove", "pointerleave"])) {
+    canvas.addEventListener(type, (event) => {
+      pointerX = type === "pointermove" ? event.offsetX : null;
+      draw();
+    });
+  }
+  return (shown) => {
+    lines = shown;
+    draw();
+  };
 }
 
 /** The indexes of the values, divided at the gaps. @param {number[]} times @param {number[]} values */

@@ -57,8 +57,7 @@ function patch(parent, children) {
  * @param {...Child} children
  */
 export function item(name, ...children) {
-  const button = make("button.item", ...children);
-  button.setAttribute("type", "button");
+  const button = make("button.item.row", ...children);
   button.dataset.item = name;
   return button;
 }
@@ -83,18 +82,18 @@ export function notify(element, message) {
 /** @param {string} tone @param {string} text */
 export const badge = (tone, text) => make(`span.badge.${tone}`, text);
 
-/** @param {number} share From 0 to 1. @param {string} tone */
-export function meter(share, tone) {
+/** @param {number} share From 0 to 1. @param {string} tone @param {...Child} caption */
+export function gauge(share, tone, ...caption) {
   const level = make(`span.${tone}`);
   level.style.width = `${(100 * Math.min(1, share || 0)).toFixed(1)}%`;
-  return make("span.meter", level);
+  return make("p.gauge.row.muted.small", make("span.meter", level), ...caption);
 }
 
 /** The entry of a legend. @param {string} color The name of a variable of console.css. @param {...Child} children */
 export function swatch(color, ...children) {
   const mark = make("i");
   mark.style.background = `var(--${color})`;
-  return make("span", mark, ...children);
+  return make("span.row", mark, ...children);
 }
 
 /** A sentence of a server, in which commands are between backticks. @param {string} text */

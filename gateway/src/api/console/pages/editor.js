@@ -5,7 +5,7 @@ import { explain, Problem, request } from "./api.js";
 import { decode, encode, hexText, keyText, parseHex, parseKey } from "./bytes.js";
 import { choose, chosen, fill, find, notify } from "./dom.js";
 import { size, versionMoment } from "./format.js";
-import { facts, keyPath, readEntry, showValue } from "./value.js";
+import { facts, jsonError, keyPath, readEntry, showValue } from "./value.js";
 
 /** @typedef {import("./value.js").Entry} Entry */
 
@@ -42,10 +42,7 @@ export class Editor {
   /** @param {(key: string) => Promise<void>} onChanged Called when a key may differ from what the page shows. */
   constructor(onChanged) {
     this.#onChanged = onChanged;
-    find("editor-form").addEventListener("submit", (event) => {
-      event.preventDefault();
-      this.#saveUnlessBroken();
-    });
+    find("editor-form").addEventListener("submit", () => this.#saveUnlessBroken());
     dialog.addEventListener("keydown", (event) => {
       if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) saveButton.click();
     });
@@ -131,9 +128,9 @@ export class Editor {
   #saveUnlessBroken() {
     const stored = [this.#original, this.#replaced].filter((entry) => entry !== null);
     const isMeantAsJson = stored.length
-      ? stored.some((entry) => !jsonError(() => entry.value))
+      ? stored.some((entry) => !jsonError(() => decode(entry.value)))
       : /^\s*[{[]/.test(valueInput.value);
-    const error = isMeantAsJson && jsonError(draftBytes);
+    const error = isMeantAsJson && jsonError(() => decode(draftBytes()));
     if (error) this.#show(`Not saved: this is not valid JSON. ${error}`, true);
     else this.#save();
   }
@@ -212,16 +209,6 @@ const draftBytes = () => (chosen(encoding) === "hex" ? parseHex(valueInput.value
 
 /** @param {Entry | null} entry */
 const unchangedTtl = (entry) => (entry?.expiresAt ? KEEP : "");
-
-/** Why the bytes are no JSON; empty if they are. @param {() => Uint8Array} bytes */
-function jsonError(bytes) {
-  try {
-    JSON.parse(decode(bytes()) ?? "");
-    return "";
-  } catch (error) {
-    return explain(error);
-  }
-}
 
 /** Null if the bytes have to be edited as hex. @param {Uint8Array} bytes */
 function editableText(bytes) {

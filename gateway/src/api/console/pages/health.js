@@ -53,7 +53,7 @@ export function showUnknownHealth(isServerSilent) {
 
 /** @param {string} tone @param {string} word @param {string} headline */
 function showVerdict(tone, word, headline) {
-  find("health").dataset.tone = tone;
+  for (const other of ["good", "warn", "bad", "idle"]) find("health").classList.toggle(other, other === tone);
   find("verdict").className = `badge ${tone}`;
   fill(find("verdict"), word);
   fill(find("headline"), headline);

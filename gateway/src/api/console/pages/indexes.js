@@ -1,13 +1,12 @@
 // The view for indexes: their list with the progress of builds, and the dialog that creates one.
 
 import { addressOf } from "./address.js";
-import { explain, getJson, Problem, request } from "./api.js";
+import { explain, Problem, request } from "./api.js";
 import { keyText, parseKey } from "./bytes.js";
-import { badge, fill, find, make, meter, notify, sentence } from "./dom.js";
+import { badge, fill, find, gauge, make, notify, sentence } from "./dom.js";
 import { count, counted } from "./format.js";
 import { poll } from "./panel.js";
 
-const PATH = "console/api/indexes";
 const PAUSE_MS = 2000;
 /** A comma between quotes is a part of a name. */
 const FIELD = /(?:"[^"]*"|[^,])+/g;
@@ -17,17 +16,13 @@ const form = find("index-form", HTMLFormElement);
 
 /** @returns {() => void} Loads the list at once. */
 export function startIndexes() {
-  const isWanted = () => !find("indexes").hidden;
-  const refresh = poll({ sections: ["indexes"], pauseMs: PAUSE_MS, load: () => getJson(PATH), show, isWanted });
+  const refresh = poll({ sections: ["indexes"], pauseMs: PAUSE_MS, show });
   find("new-index").addEventListener("click", () => {
     notify(find("index-problem"), "");
     dialog.showModal();
   });
   find("index-cancel").addEventListener("click", () => dialog.close());
-  form.addEventListener("submit", (event) => {
-    event.preventDefault();
-    create().then(refresh);
-  });
+  form.addEventListener("submit", () => create().then(refresh));
   return refresh;
 }
 
@@ -41,7 +36,7 @@ async function create() {
   const button = find("index-create", HTMLButtonElement);
   button.disabled = true;
   try {
-    await request(PATH, { method: "POST", headers: { "Content-Type": "application/json" }, body });
+    await request("console/api/indexes", { method: "POST", headers: { "Content-Type": "application/json" }, body });
     form.reset();
     dialog.close();
   } catch (error) {
@@ -60,13 +55,13 @@ function show(indexes) {
 /** @param {IndexStatus} index */
 function indexRow({ name, prefix_base64, fields, is_ready, replicas, ready_replicas, down_replicas, problems }) {
   const [prefix, tone] = [keyText(atob(prefix_base64)), is_ready ? "good" : "info"];
-  const keys = prefix ? make("a.data", prefix) : make("a", "all keys");
+  const keys = prefix ? make("a.accent.data", prefix) : make("a.accent", "all keys");
   keys.setAttribute("href", addressOf("keys", { prefix }));
   const built = `built on ${count(ready_replicas)} of ${counted(replicas, "replica")}`;
   const text = make(
     "div",
     make("p", make("b", name), " on ", keys, " by", ...fields.flatMap((field) => [" ", make("code.data", field)])),
-    make("p.gauge", meter(ready_replicas / replicas, tone), built, down_replicas > 0 && `, ${down_replicas} down`),
+    gauge(ready_replicas / replicas, tone, built, down_replicas > 0 && `, ${down_replicas} down`),
     ...problems.map((problem) => make("p.error", ...sentence(problem))),
   );
   return make("li", badge(tone, is_ready ? "ready" : "building"), text);

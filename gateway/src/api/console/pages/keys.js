@@ -97,10 +97,7 @@ export class KeyBrowser {
       this.#value.close();
       this.#typing = setTimeout(() => this.#searchAnew("replaceState"), PAUSE_MS);
     });
-    find("search").addEventListener("submit", (event) => {
-      event.preventDefault();
-      this.#searchAnew("replaceState");
-    });
+    find("search").addEventListener("submit", () => this.#searchAnew("replaceState"));
     find("separator").addEventListener("change", () => this.#search("replaceState"));
     followInput.addEventListener("change", () => {
       this.#remember("replaceState");
@@ -251,7 +248,7 @@ export class KeyBrowser {
     const entrance = rows.find((row) => row === this.#value.key) ?? rows[0];
     const items = rows.map((row) => {
       const version = (level.isBranch(row) ? changed : this.#rows).get(row);
-      const written = version && make(changed.has(row) ? "span.changed" : "span.muted", versionMoment(version));
+      const written = version && make(changed.has(row) ? "span.accent" : "span.muted", versionMoment(version));
       const name = make("span.data.cut", keyText(row.slice(parent.length) || row));
       const button = item(btoa(row), name, written);
       // Tab enters the list once; the arrow keys move within it.

@@ -25,7 +25,7 @@ const CONFLICTS_PAUSE_MS = 3000;
 const REPLICATION_PAUSE_MS = 2000;
 const EVENTS_PAUSE_MS = 2000;
 /** A survey waits for placement and then for the processes. */
-const SURVEY = { timeoutMs: 15_000 };
+const SURVEY_TIMEOUT_MS = 15_000;
 const CONNECT_PAUSE_MS = 2000;
 const THEME = "rangedb-theme";
 const VIEWS = ["cluster", "keys", "query", "indexes", "events"];
@@ -61,7 +61,7 @@ function start(who) {
   const offered = links.filter((link) => !link.hidden);
   startQueries();
   const keys = new KeyBrowser(who.grants);
-  const refreshers = isAdministrator ? [...startCluster(), startIndexes(), startEvents()] : [];
+  const refreshers = isAdministrator ? startPanels() : [];
 
   function navigate() {
     const { section: wanted, state } = parseAddress(location.hash);
@@ -84,14 +84,16 @@ function start(who) {
 }
 
 /** The verdict in the bar stays live in the other views; the other panels pause there. */
-function startCluster() {
+function startPanels() {
   /** @type {import("./rates.js").Sample[]} */
   const history = [];
   const showNodes = nodePanel(history);
   poll({
     sections: ["health", "nodes", "moves"],
+    path: () => "overview",
+    timeoutMs: SURVEY_TIMEOUT_MS,
     pauseMs: OVERVIEW_PAUSE_MS,
-    load: () => getJson("console/api/overview", SURVEY),
+    isInEveryView: true,
     onStale: showUnknownHealth,
     show(/** @type {Overview} */ overview) {
       const sample = nextSample(history.at(-1), overview, Date.now());
@@ -102,42 +104,18 @@ function startCluster() {
       showMoves(overview.cluster);
     },
   });
-  const isWanted = () => !find("cluster").hidden;
-  /** @returns {Promise<Backups>} */
-  const load = () => getJson("console/api/backups");
   return [
-    startRanges(isWanted),
-    poll({
-      sections: ["conflicts"],
-      pauseMs: CONFLICTS_PAUSE_MS,
-      load: () => getJson("console/api/conflicts"),
-      show: showConflicts,
-      isWanted,
-    }),
-    poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, load, show: showBackups, isWanted }),
-    poll({
-      sections: ["replication"],
-      pauseMs: REPLICATION_PAUSE_MS,
-      load: () => getJson("console/api/replication"),
-      show: showReplication,
-      isWanted,
-    }),
+    startRanges(),
+    poll({ sections: ["conflicts"], pauseMs: CONFLICTS_PAUSE_MS, show: showConflicts }),
+    poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, show: showBackups }),
+    poll({ sections: ["replication"], pauseMs: REPLICATION_PAUSE_MS, show: showReplication }),
+    startIndexes(),
+    poll({ sections: ["events"], timeoutMs: SURVEY_TIMEOUT_MS, pauseMs: EVENTS_PAUSE_MS, show: showEvents }),
   ];
 }
 
-function startEvents() {
-  return poll({
-    sections: ["events"],
-    pauseMs: EVENTS_PAUSE_MS,
-    load: () => getJson("console/api/events", SURVEY),
-    show: showEvents,
-    isWanted: () => !find("events").hidden,
-  });
-}
-
-/** After an expired login the same caller continues, with an open draft. @param {Event} event */
-async function submitLogin(event) {
-  event.preventDefault();
+/** After an expired login the same caller continues, with an open draft. */
+async function submitLogin() {
   const [username, password] = ["username", "password"].map((id) => find(id, HTMLInputElement));
   try {
     const who = await logIn(username.value.trim(), password.value);
@@ -152,10 +130,10 @@ async function submitLogin(event) {
 }
 
 function switchTheme() {
-  const { dataset } = document.documentElement;
-  const isDark = dataset.theme ? dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
-  dataset.theme = isDark ? "light" : "dark";
-  localStorage.setItem(THEME, dataset.theme);
+  const { style } = document.documentElement;
+  const isDark = style.colorScheme ? style.colorScheme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  style.colorScheme = isDark ? "light" : "dark";
+  localStorage.setItem(THEME, style.colorScheme);
 }
 
 /** @param {KeyboardEvent} event */
@@ -186,7 +164,7 @@ function ignoreRepeatedClick(event) {
   event.stopPropagation();
 }
 
-document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
+document.documentElement.style.colorScheme = localStorage.getItem(THEME) ?? "";
 session.addEventListener("expired", () => login.open || login.showModal());
 // Nothing works without a login, so Escape does not dismiss the dialog.
 login.addEventListener("close", () => hasToken() || login.showModal());
@@ -197,6 +175,8 @@ find("log-out").addEventListener("click", () =>
 find("theme").addEventListener("click", switchTheme);
 find("show-help").addEventListener("click", () => help.showModal());
 find("close-help").addEventListener("click", () => help.close());
+// Scripts handle every form.
+addEventListener("submit", (event) => event.preventDefault());
 addEventListener("keydown", handleShortcut);
 addEventListener("click", ignoreRepeatedClick, { capture: true });
 connect();

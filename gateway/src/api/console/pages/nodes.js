@@ -1,7 +1,7 @@
 // The processes of the cluster: charts of their rates, latencies and disks, and a table of their present state.
 
-import { Chart } from "./chart.js";
-import { badge, chosen, fill, find, make, meter } from "./dom.js";
+import { chart } from "./chart.js";
+import { badge, chosen, fill, find, gauge, make } from "./dom.js";
 import { count, duration, latency, percent, rate, size } from "./format.js";
 import { percentile, serverName } from "./rates.js";
 
@@ -16,26 +16,24 @@ const TONES = { up: "good", leader: "good", follower: "good", learner: "info", d
 
 /** @param {Sample[]} history The caller adds to it, and then calls the result. */
 export function nodePanel(history) {
-  const parent = find("charts");
-  const requests = new Chart(parent, "Requests a second", rate);
-  const latencies = new Chart(parent, "Latency", latency);
-  const processors = new Chart(parent, "CPU, of one core", percent);
-  const disks = new Chart(parent, "Disk in use", size, 1024);
+  const showRequests = chart(history, "Requests a second", rate);
+  const showLatencies = chart(history, "Latency", latency);
+  const showProcessors = chart(history, "CPU, of one core", percent);
+  const showDisks = chart(history, "Disk in use", size, 1024);
 
   function show() {
     const newest = history.at(-1);
     if (!newest) return;
     const source = chosen(find("source")) === "gateway" ? "gateway" : "node";
-    const times = history.map((sample) => sample.time);
     /** @param {string} name @param {string} color @param {(sample: Sample) => number | undefined} value */
     const line = (name, color, value) => ({ name, color, values: history.map((it) => value(it) ?? Number.NaN) });
-    requests.show(times, [
+    showRequests([
       line("all", "series-2", (it) => it[source].requests),
       line("reads", "series-0", (it) => it[source].reads),
       line("writes", "series-1", (it) => it[source].writes),
       ...(source === "gateway" ? [line("failed", "bad", (it) => it.gateway.failures)] : []),
     ]);
-    latencies.show(times, [
+    showLatencies([
       line("read p50", "series-2", (it) => percentile(it[source].readDurations, 0.5)),
       line("read p99", "series-0", (it) => percentile(it[source].readDurations, 0.99)),
       line("write p50", "series-3", (it) => percentile(it[source].writeDurations, 0.5)),
@@ -45,14 +43,8 @@ export function nodePanel(history) {
     /** @param {(sample: Sample, node: Process) => number | undefined} value */
     const perNode = (value) =>
       nodes.map((node, at) => line(serverName(node), `series-${at % SERIES_COLORS}`, (it) => value(it, node)));
-    processors.show(
-      times,
-      perNode((it, node) => it.servers.get(serverName(node))?.cpu),
-    );
-    disks.show(
-      times,
-      perNode((it, node) => statusOf(it.overview, node)?.disk?.used_bytes),
-    );
+    showProcessors(perNode((it, node) => it.servers.get(serverName(node))?.cpu));
+    showDisks(perNode((it, node) => statusOf(it.overview, node)?.disk?.used_bytes));
 
     const order = ["node", "placement", "gateway"];
     const rows = tableRows(newest.overview).toSorted((a, b) => order.indexOf(a.main.kind) - order.indexOf(b.main.kind));
@@ -117,7 +109,7 @@ function processRow({ overview, servers }, { main: process, parts }) {
   ];
   const row = make(
     "tr",
-    make("td", make("b", name), make("span.muted.place", place.join(" · "))),
+    make("td", make("b", name), make("p.muted.place", place.join(" · "))),
     make("td", stateBadge(overview, process)),
     make("td", node && (node.disk ? diskGauge(node.disk) : make("span.muted", "not known"))),
     ...numbers.map((text) => make("td.number", text)),
@@ -153,5 +145,5 @@ function stateBadge(overview, process) {
 function diskGauge({ used_bytes, capacity_bytes, state }) {
   const tone = state === "normal" ? "info" : ["low", "tight"].includes(state) ? "warn" : "bad";
   const text = `${size(used_bytes)} of ${size(capacity_bytes)}${state === "normal" ? "" : `, ${state}`}`;
-  return make("span.gauge", meter(used_bytes / capacity_bytes, tone), text);
+  return gauge(used_bytes / capacity_bytes, tone, text);
 }

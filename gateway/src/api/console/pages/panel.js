@@ -1,7 +1,7 @@
 // Keeps a part of the page up to date, independently of the others, and says when it is not. Invariant: a section
 // that is stale shows no state (panels.css).
 
-import { explain, Problem } from "./api.js";
+import { explain, getJson, Problem } from "./api.js";
 import { find, notify } from "./dom.js";
 import { moment } from "./format.js";
 
@@ -16,11 +16,12 @@ const SILENT_STATUSES = [0, 502];
  * @template T
  * @typedef {object} Panel
  * @property {string[]} sections The ids of the sections that show the document.
+ * @property {() => string} [path] Below `console/api/`; by default the id of the first section.
+ * @property {number} [timeoutMs]
  * @property {number} pauseMs Between an answer and the next request.
- * @property {() => Promise<T>} load
  * @property {(loaded: T) => void} show
  * @property {(isServerSilent: boolean) => void} [onStale]
- * @property {() => boolean} [isWanted]
+ * @property {boolean} [isInEveryView] Otherwise it pauses while the view with its sections is hidden.
  */
 
 /**
@@ -29,7 +30,7 @@ const SILENT_STATUSES = [0, 502];
  * @param {Panel<T>} panel
  * @returns {() => void} Loads it at once.
  */
-export function poll({ sections, pauseMs, load, show, onStale, isWanted = () => true }) {
+export function poll({ sections, path = () => sections[0], timeoutMs, pauseMs, show, onStale, isInEveryView }) {
   let [loadedAt, round, nextRound, overdue] = [0, 0, 0, 0];
   let isStale = false;
 
@@ -49,10 +50,10 @@ export function poll({ sections, pauseMs, load, show, onStale, isWanted = () => 
     const own = ++round;
     clearTimeout(nextRound);
     clearTimeout(overdue);
-    if (!document.hidden && isWanted()) {
+    if (!document.hidden && (isInEveryView || !find(sections[0]).closest("main > [hidden]"))) {
       const freshMs = Math.max(RESUME_MS, STALE_AFTER_MS - (loadedAt && Date.now() - loadedAt));
       if (!isStale) overdue = setTimeout(markStale, freshMs, "the answer is late");
-      const [result] = await Promise.allSettled([load()]);
+      const [result] = await Promise.allSettled([getJson(`console/api/${path()}`, { timeoutMs })]);
       if (own !== round) return;
       clearTimeout(overdue);
       nextRound = setTimeout(refresh, pauseMs);

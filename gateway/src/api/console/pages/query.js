@@ -2,7 +2,7 @@
 // text; cells are shown with the digits that the gateway has sent.
 
 import { remember } from "./address.js";
-import { explain, Problem, request } from "./api.js";
+import { explain, lines, Problem, request } from "./api.js";
 import { fill, find, make, notify } from "./dom.js";
 import { count, counted, latency } from "./format.js";
 
@@ -21,10 +21,7 @@ let running = new AbortController();
 let remembered = "";
 
 export function startQueries() {
-  form.addEventListener("submit", (event) => {
-    event.preventDefault();
-    run("");
-  });
+  form.addEventListener("submit", () => run(""));
   form.addEventListener("keydown", (event) => {
     if (event.key !== "Enter" || !(event.ctrlKey || event.metaKey)) return;
     event.preventDefault();
@@ -112,18 +109,6 @@ async function load(sql, signal) {
     result.columns = columns ?? result.columns;
   }
   throw new Error("the answer was cut off");
-}
-
-/** @param {Response} response @returns {AsyncGenerator<string>} */
-async function* lines(response) {
-  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
-  for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
-    const parts = chunk.value.split("\n");
-    parts[0] = rest + parts[0];
-    rest = parts.pop() ?? "";
-    yield* parts;
-  }
 }
 
 /** The texts of the elements of the JSON array with which the text begins. @param {string} json */

@@ -1,6 +1,5 @@
 // The section of the ranges: which part of the map is shown and selected, and the details beside it.
 
-import { getJson } from "./api.js";
 import { keyText } from "./bytes.js";
 import { HISTORY_MS, redrawOnChange } from "./canvas.js";
 import { badge, fill, find, item, make, onItem, swatch } from "./dom.js";
@@ -28,11 +27,10 @@ let selected = null;
 let pointed;
 let refresh = () => {};
 
-/** @param {() => boolean} isWanted @returns {() => void} Loads the map at once. */
-export function startRanges(isWanted) {
-  /** @returns {Promise<RangeMap>} */
-  const load = () => getJson(`console/api/ranges${zoomed ? `?first=${zoomed.first}&count=${zoomed.count}` : ""}`);
-  refresh = poll({ sections: ["ranges"], pauseMs: PAUSE_MS, load, show, isWanted });
+/** @returns {() => void} Loads the map at once. */
+export function startRanges() {
+  const path = () => (zoomed ? `ranges?first=${zoomed.first}&count=${zoomed.count}` : "ranges");
+  refresh = poll({ sections: ["ranges"], path, pauseMs: PAUSE_MS, show });
   redrawOnChange(canvas, draw);
   canvas.addEventListener("pointermove", (event) => point(groupAt(event)));
   canvas.addEventListener("pointerleave", () => point(undefined));
@@ -70,7 +68,7 @@ function draw() {
     ...[...conditions].sort().map((condition) => swatch(...CONDITIONS[condition])),
     swatch("series-0", "leader"),
     swatch("follower", "follower"),
-    make("span.scale", "0", make("i"), `${rate(hottest)} requests/s a range`),
+    make("span.scale.row.end", "0", make("i"), `${rate(hottest)} requests/s a range`),
   );
   showSelection();
 }
@@ -157,9 +155,9 @@ function details(group, lost) {
     ...[make("dt", "Before"), bound(group.end_base64, "the end")],
     ...[make("dt", "Size"), make("dd", sizeOfRanges(group, group.count))],
     ...[make("dt", "Load"), make("dd", `${rate(group.reads)} reads/s, ${rate(group.writes)} writes/s`)],
-    ...[make("dt", "Replicas"), make("dd.chips", ...nodes.slice(0, NAMED_NODES_MAX), more)],
+    ...[make("dt", "Replicas"), make("dd.chips.toolbar", ...nodes.slice(0, NAMED_NODES_MAX), more)],
   );
-  return [make("h3", title, badge(...CONDITIONS[group.condition])), facts];
+  return [make("h3.spread", title, badge(...CONDITIONS[group.condition])), facts];
 }
 
 /** @param {RangeGroup} range */

@@ -1,7 +1,7 @@
 // The links by which this cluster follows others, and the exports that others follow. Hidden while there are none.
 
 import { keyText } from "./bytes.js";
-import { badge, fill, find, make, meter, sentence } from "./dom.js";
+import { badge, fill, find, gauge, make, sentence } from "./dom.js";
 import { duration, size, versionMoment } from "./format.js";
 
 const TONES = {
@@ -30,7 +30,7 @@ function linkRow(link) {
     "div",
     make("p", make("b", `link ${link.name} `), keys(link.prefix_base64), ` from ${link.endpoints.join(", ")}`),
     make("p.muted", linkSummary(link)),
-    link.closed && total > 0 && make("p.gauge", meter(done / total, "info"), `${size(done)} of about ${size(total)}`),
+    link.closed && total > 0 && gauge(done / total, "info", `${size(done)} of about ${size(total)}`),
     link.error && make("p.error", ...sentence(link.error)),
   );
   return make("li", badge(TONES[link.state], link.state.replace("_", " ")), text);

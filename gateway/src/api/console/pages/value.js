@@ -38,7 +38,7 @@ export function showValue(output, value, view) {
   if (view === "hex") fill(output, hexDump(value.subarray(0, HEX_BYTES_MAX)));
   else fill(output, view === "json" ? formatJson(text) : text.slice(0, TEXT_CHARACTERS_MAX));
   if (view === "hex" ? value.length > HEX_BYTES_MAX : text.length > TEXT_CHARACTERS_MAX) {
-    output.append(make("span.rest", "Only the start is shown. Download has the whole value."));
+    output.append(make("p.rest.muted", "Only the start is shown. Download has the whole value."));
   }
 }
 
@@ -126,14 +126,19 @@ export function facts({ value, version, expiresAt }) {
   return `${size(value.length)} · written ${versionMoment(version)} · version ${version}${expiry}`;
 }
 
-/** True for an object or an array that is short enough to be shown whole. @param {string | null} text */
-function isJson(text) {
+/** Why a text is no JSON, or cannot be read; empty if it is JSON. @param {() => string | null} read */
+export function jsonError(read) {
   try {
-    return text !== null && text.length <= TEXT_CHARACTERS_MAX && /^\s*[{[]/.test(text) && Boolean(JSON.parse(text));
-  } catch {
-    return false;
+    JSON.parse(read() ?? "");
+    return "";
+  } catch (error) {
+    return explain(error);
   }
 }
+
+/** True for an object or an array that is short enough to be shown whole. @param {string | null} text */
+const isJson = (text) =>
+  text !== null && text.length <= TEXT_CHARACTERS_MAX && /^\s*[{[]/.test(text) && !jsonError(() => text);
 
 /** Indents the tokens as they are written: parsing would round large numbers and drop repeated members. @param {string} text */
 function formatJson(text) {

@@ -1,6 +1,6 @@
 // Follows the changes of keys. It reads the events with `fetch`, because an EventSource cannot send a login.
 
-import { explain, Problem, request } from "./api.js";
+import { explain, lines, Problem, request } from "./api.js";
 import { base64url } from "./bytes.js";
 import { versionMoment } from "./format.js";
 
@@ -62,13 +62,9 @@ export async function watch(prefix, version, signal, { onChanges, onState, onGap
 
 /** The fields of each server-sent event. @param {Response} response @returns {AsyncGenerator<Record<string, string>>} */
 async function* events(response) {
-  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
-  for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
-    const blocks = (rest + chunk.value).split("\n\n");
-    rest = blocks.pop() ?? "";
-    for (const block of blocks) {
-      yield Object.fromEntries(block.split("\n").map((line) => line.split(/: ?(.*)/s, 2)));
-    }
+  const fields = [];
+  for await (const line of lines(response)) {
+    if (line) fields.push(line.split(/: ?(.*)/s, 2));
+    else yield Object.fromEntries(fields.splice(0));
   }
 }
