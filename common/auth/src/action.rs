@@ -1,12 +1,13 @@
 //! What a permission allows.
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::str::FromStr;
+use strum::{Display, EnumString, IntoStaticStr};
 
 /// An action on keys. Each includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[derive(Display, EnumString, IntoStaticStr)]
+#[strum(serialize_all = "snake_case", parse_err_ty = InvalidAction, parse_err_fn = invalid_action)]
 pub enum Action {
     Read,
     Write,
@@ -16,20 +17,6 @@ pub enum Action {
 
 impl Action {
     pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
-
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        }
-    }
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
-    }
 }
 
 /// The text is not an action.
@@ -37,11 +24,6 @@ impl fmt::Display for Action {
 #[error("`{0}` is not an action; use read, write or admin")]
 pub struct InvalidAction(pub String);
 
-impl FromStr for Action {
-    type Err = InvalidAction;
-
-    fn from_str(text: &str) -> Result<Self, InvalidAction> {
-        let named = Self::ALL.into_iter().find(|action| action.name() == text);
-        named.ok_or_else(|| InvalidAction(text.to_owned()))
-    }
+fn invalid_action(text: &str) -> InvalidAction {
+    InvalidAction(text.to_owned())
 }

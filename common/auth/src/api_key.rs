@@ -46,10 +46,8 @@ impl ApiKey {
     pub fn derived(cluster_secret: &[u8], id: u64) -> Self {
         let signing = hmac::Key::new(hmac::HMAC_SHA256, cluster_secret);
         let tag = hmac::sign(&signing, format!("first admin key {id}").as_bytes());
-        let half = |at: usize| {
-            tag.as_ref()[at..at + 16].iter().fold(0, |number, byte| number << 8 | u128::from(*byte))
-        };
-        Self::new(id, [half(0), half(16)])
+        let (halves, _) = tag.as_ref().as_chunks::<16>();
+        Self::new(id, [halves[0], halves[1]].map(u128::from_be_bytes))
     }
 
     /// `None` if the text is not a complete API key.

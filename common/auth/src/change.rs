@@ -121,6 +121,10 @@ fn too_many(what: &str, limit: usize) -> Rejection {
     Rejection::TooMany { what: what.to_owned(), limit }
 }
 
+fn is_built_in(role: &str) -> bool {
+    BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
+}
+
 pub(crate) fn put(prefix: &str, name: &str, record: &impl Serialize) -> RecordChange {
     let json = serde_json::to_string(record).expect("plain records have a JSON form");
     (format!("{prefix}{name}"), Some(json))
@@ -275,13 +279,8 @@ impl Directory {
                 return Err(too_many("users", USERS_MAX));
             }
         }
-        let mut user = known.cloned().unwrap_or(UserRecord {
-            password_hash: Secret::default(),
-            etcd_hash: None,
-            roles: Vec::new(),
-            generation: revision,
-            rate_limit: 0,
-        });
+        let new = UserRecord { generation: revision, ..UserRecord::default() };
+        let mut user = known.cloned().unwrap_or(new);
         if let Some(hash) = password_hash {
             user.password_hash = hash.clone();
             user.generation = revision;
@@ -298,17 +297,12 @@ impl Directory {
         if roles.len() > ROLES_OF_ONE_MAX {
             return Err(too_many("roles of one user or key", ROLES_OF_ONE_MAX));
         }
-        let is_known = |role: &String| {
-            self.roles.contains_key(role) || BUILT_IN_ROLES.iter().any(|(name, _)| name == role)
-        };
-        match roles.iter().find(|role| !is_known(role)) {
-            Some(role) => Err(Rejection::UnknownRole(role.clone())),
-            None => Ok(()),
-        }
+        let unknown = roles.iter().find(|it| !self.roles.contains_key(*it) && !is_built_in(it));
+        unknown.map_or(Ok(()), |role| Err(Rejection::UnknownRole(role.clone())))
     }
 
     fn check_role(&self, name: &str, grants: &[Grant], create: bool) -> Result<(), Rejection> {
-        if BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name) {
+        if is_built_in(name) {
             return Err(Rejection::BuiltInRole(name.to_owned()));
         }
         let is_known = self.roles.contains_key(name);
@@ -328,7 +322,7 @@ impl Directory {
     }
 
     fn check_unused(&self, name: &str) -> Result<(), Rejection> {
-        if BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name) {
+        if is_built_in(name) {
             return Err(Rejection::BuiltInRole(name.to_owned()));
         }
         if !self.roles.contains_key(name) {

@@ -7,7 +7,6 @@ use crate::token::{CredentialError, Tokens};
 use crate::{API_KEY_PREFIX, Action, ApiKey, Directory, Grant, Identity, Permissions};
 use rangedb_types::Span;
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,12 +97,6 @@ pub struct Principals {
     users: HashMap<String, Arc<Principal>>,
     api_keys: HashMap<String, Arc<Principal>>,
     first_admin_key: Option<String>,
-}
-
-impl fmt::Debug for Principals {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Principals").field("users", &self.users.len()).finish_non_exhaustive()
-    }
 }
 
 impl Principals {

@@ -126,7 +126,7 @@ impl Grant {
 }
 
 /// `_/auth/users/<name>`
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserRecord {
     /// Empty: the user cannot log in with a password.
     pub password_hash: Secret,

@@ -6,7 +6,6 @@
 use crate::SigningKeyRecord;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
 use std::time::Duration;
 
 /// The lifetime of a token whose login asked for none.
@@ -51,9 +50,8 @@ pub struct Claims {
 /// Signs and verifies the tokens of a cluster.
 pub struct Tokens {
     cluster: String,
-    keys: HashMap<String, DecodingKey>,
-    /// With the time of its creation.
-    signing: Vec<(u64, String, EncodingKey)>,
+    /// With their ids, oldest first.
+    keys: Vec<(String, SigningKeyRecord)>,
     validation: Validation,
 }
 
@@ -62,24 +60,14 @@ impl Tokens {
         cluster: &str,
         keys: impl Iterator<Item = (&'a str, &'a SigningKeyRecord)>,
     ) -> Self {
-        let mut tokens = Self {
-            cluster: cluster.to_owned(),
-            keys: HashMap::new(),
-            signing: Vec::new(),
-            validation: Validation::new(Algorithm::HS256),
-        };
+        let mut validation = Validation::new(Algorithm::HS256);
         // The library would use the clock of this machine.
-        tokens.validation.validate_exp = false;
-        tokens.validation.validate_aud = false;
-        tokens.validation.required_spec_claims.clear();
-        for (id, key) in keys {
-            let secret = key.secret.0.as_bytes();
-            tokens.keys.insert(id.to_owned(), DecodingKey::from_secret(secret));
-            let signing = EncodingKey::from_secret(secret);
-            tokens.signing.push((key.created_at, id.to_owned(), signing));
-        }
-        tokens.signing.sort_by_key(|(created_at, ..)| *created_at);
-        tokens
+        validation.validate_exp = false;
+        validation.validate_aud = false;
+        validation.required_spec_claims.clear();
+        let mut keys: Vec<_> = keys.map(|(id, key)| (id.to_owned(), key.clone())).collect();
+        keys.sort_by_key(|(_, key)| key.created_at);
+        Self { cluster: cluster.to_owned(), keys, validation }
     }
 
     /// A token; `None` if the cluster has no signing key yet.
@@ -92,8 +80,8 @@ impl Tokens {
         exp: u64,
     ) -> Option<String> {
         let is_known = |created_at: u64| created_at + KEY_DELAY.as_secs() <= now;
-        let newest = self.signing.iter().rfind(|(created_at, ..)| is_known(*created_at));
-        let (_, key_id, key) = newest.or_else(|| self.signing.first())?;
+        let newest = self.keys.iter().rfind(|(_, key)| is_known(key.created_at));
+        let (key_id, key) = newest.or_else(|| self.keys.first())?;
         let claims = Claims {
             iss: self.cluster.clone(),
             sub: user.to_owned(),
@@ -103,13 +91,16 @@ impl Tokens {
             exp,
         };
         let header = Header { kid: Some(key_id.clone()), ..Header::new(Algorithm::HS256) };
-        jsonwebtoken::encode(&header, &claims, key).ok()
+        jsonwebtoken::encode(&header, &claims, &EncodingKey::from_secret(key.secret.0.as_bytes()))
+            .ok()
     }
 
     pub fn verify(&self, token: &str, now: u64) -> Result<Claims, CredentialError> {
         let id = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
-        let key = id.and_then(|id| self.keys.get(&id)).ok_or(CredentialError::Invalid)?;
-        let decoded = jsonwebtoken::decode::<Claims>(token, key, &self.validation);
+        let key = id.and_then(|id| self.keys.iter().find(|(known, _)| *known == id));
+        let (_, key) = key.ok_or(CredentialError::Invalid)?;
+        let key = DecodingKey::from_secret(key.secret.0.as_bytes());
+        let decoded = jsonwebtoken::decode::<Claims>(token, &key, &self.validation);
         let claims = decoded.map_err(|_| CredentialError::Invalid)?.claims;
         if claims.iss != self.cluster {
             return Err(CredentialError::Invalid);

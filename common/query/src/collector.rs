@@ -110,14 +110,14 @@ impl<'q> Collector<'q> {
 
     /// The bytes for [`FieldTypes::add_page`].
     pub fn field_types(&self) -> Vec<u8> {
-        self.types.to_page()
+        self.types.bytes.clone()
     }
 
     /// The bytes for [`Merger::add_ordered_types`](crate::Merger::add_ordered_types).
     pub fn ordered_types(&self) -> Vec<u8> {
         match self.query.dialect() {
             Dialect::Fifth => Vec::new(),
-            Dialect::Sixth => self.ordered_types.to_page(),
+            Dialect::Sixth => self.ordered_types.0.clone(),
         }
     }
 

@@ -115,15 +115,6 @@ pub(crate) fn encode_exact(value: &Value<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the exact encoding, or one that sorts in the opposite order.
-pub(crate) fn encode_sorted(value: &Value<'_>, is_descending: bool, out: &mut Vec<u8>) {
-    let start = out.len();
-    encode_exact(value, out);
-    if is_descending {
-        out[start..].iter_mut().for_each(|byte| *byte = !*byte);
-    }
-}
-
 /// Takes one exact encoding from the start of the bytes.
 pub(crate) fn decode_exact(bytes: &mut &[u8]) -> Option<Value<'static>> {
     Some(match bytes.split_off_first()? {

@@ -166,30 +166,9 @@ pub fn escaped_len(text: &[u8]) -> usize {
     text.iter().map(length).sum::<usize>() + 2
 }
 
-/// Appends UTF-8 text as a string.
-pub fn write_string(mut text: &[u8], out: &mut Vec<u8>) {
-    const HEX: &[u8; 16] = b"0123456789abcdef";
-    out.push(b'"');
-    loop {
-        let (plain, rest) = text.split_at(skip_plain(text, 0));
-        out.extend_from_slice(plain);
-        let Some((&special, rest)) = rest.split_first() else { break };
-        out.push(b'\\');
-        match special {
-            b'"' | b'\\' => out.push(special),
-            b'\n' => out.push(b'n'),
-            b'\r' => out.push(b'r'),
-            b'\t' => out.push(b't'),
-            0x08 => out.push(b'b'),
-            0x0c => out.push(b'f'),
-            _ => {
-                let (high, low) = (HEX[usize::from(special >> 4)], HEX[usize::from(special & 15)]);
-                out.extend_from_slice(&[b'u', b'0', b'0', high, low]);
-            }
-        }
-        text = rest;
-    }
-    out.push(b'"');
+/// Appends text as a string.
+pub fn write_string(text: &str, out: &mut Vec<u8>) {
+    serde_json::to_writer(out, text).expect("a vector takes any string");
 }
 
 /// Appends valid JSON without white space between tokens. Strings with escapes are written anew, so that equal ones
@@ -204,7 +183,9 @@ pub fn write_compact(text: &[u8], out: &mut Vec<u8>) {
         }
         let string = if text[at] == b'"' { string_end(text, at) } else { None };
         match string {
-            Some((end, true)) => write_string(&unescape(&text[at + 1..end - 1]), out),
+            Some((end, true)) => {
+                write_string(&String::from_utf8_lossy(&unescape(&text[at + 1..end - 1])), out)
+            }
             Some((end, false)) => out.extend_from_slice(&text[at..end]),
             None => out.push(text[at]),
         }

@@ -21,7 +21,7 @@ const UNREAD_TEXT: u8 = 8;
 
 /// What the matching rows have had, in one byte for each of the [terms] of a query. The bytes are sent between processes.
 #[derive(Clone, Debug, Default)]
-pub struct OrderedTypes(Vec<u8>);
+pub struct OrderedTypes(pub Vec<u8>);
 
 /// The expressions on rows that are sorted or grouped: the items of `ORDER BY`, or else those of `GROUP BY` and then the
 /// aggregates. `None` stands for an aggregate that compares no values.
@@ -95,10 +95,6 @@ impl OrderedTypes {
             self.0.resize(term + 1, 0);
         }
         self.0[term] |= types;
-    }
-
-    pub fn to_page(&self) -> Vec<u8> {
-        self.0.clone()
     }
 
     pub fn add_page(&mut self, bytes: &[u8]) {

@@ -103,10 +103,8 @@ fn whole_number(text: &str) -> Option<Number> {
     let significant = mantissa.trim_end_matches(['0', '.']);
     let zeros = mantissa[significant.len()..].bytes().filter(|byte| *byte == b'0').count();
     let exponent = exponent.parse::<i64>().ok()?.checked_add(zeros as i64 - fraction as i64)?;
-    let mut size: u128 = 0;
-    for digit in significant.bytes().filter(u8::is_ascii_digit) {
-        size = size.checked_mul(10)?.checked_add(u128::from(digit - b'0'))?;
-    }
+    let mut digits = significant.bytes().filter(u8::is_ascii_digit).map(|it| u128::from(it - b'0'));
+    let size = digits.try_fold(0_u128, |size, digit| size.checked_mul(10)?.checked_add(digit))?;
     let size = size.checked_mul(10_u128.checked_pow(u32::try_from(exponent).ok()?)?)?;
     Number::from_whole(text.starts_with('-'), size)
 }

@@ -3,7 +3,7 @@
 use crate::aggregate::Aggregate;
 use crate::cursor::{CursorError, Paging, SAME_LIMIT};
 use crate::dialect::Dialect;
-use crate::encoding::encode_sorted;
+use crate::encoding::encode_exact;
 use crate::evaluation::Input;
 use crate::expression::{Expression, Source};
 use crate::fields::{FieldPath, Fields};
@@ -17,12 +17,14 @@ use std::cell::Cell;
 /// A valid query. [`Query::parse`] makes one.
 #[derive(Clone, Debug)]
 pub struct Query {
-    pub(crate) is_explain: bool,
-    pub(crate) is_describe: bool,
+    pub is_explain: bool,
+    /// The result of `DESCRIBE` is that of a [`Sample`](crate::Sample).
+    pub is_describe: bool,
     pub(crate) prefix: Vec<u8>,
     pub(crate) fields: Fields,
     pub(crate) filter: Expression,
-    pub(crate) columns: Vec<String>,
+    /// The names of the columns of `SELECT`, which differ from each other.
+    pub columns: Vec<String>,
     pub(crate) shape: Shape,
     pub(crate) limit: Option<u64>,
     pub(crate) offset: u64,
@@ -67,7 +69,11 @@ impl Sort {
     pub fn encode(&self, value: &Value<'_>, out: &mut Vec<u8>) {
         // `NULL` is one byte, the lowest tag. In the opposite direction it lies beyond all other tags.
         let is_moved = self.has_nulls_greatest && matches!(value, Value::Null);
-        encode_sorted(value, self.is_descending != is_moved, out);
+        let start = out.len();
+        encode_exact(value, out);
+        if self.is_descending != is_moved {
+            out[start..].iter_mut().for_each(|byte| *byte = !*byte);
+        }
     }
 }
 
@@ -103,15 +109,6 @@ impl Query {
 
     pub const fn dialect(&self) -> Dialect {
         self.fields.dialect()
-    }
-
-    pub const fn is_explain(&self) -> bool {
-        self.is_explain
-    }
-
-    /// The names of the columns of `SELECT`, which differ from each other.
-    pub fn columns(&self) -> &[String] {
-        &self.columns
     }
 
     /// The keys of the prefix that the conditions on `_key` and the cursor leave. `None` if there are none.
@@ -183,8 +180,7 @@ impl Query {
 
 /// The span around the sorted spans, with bounds of at most one byte more than a key may have. `None` if it has no keys.
 fn hull(spans: Vec<Span>) -> Option<Span> {
-    let mut span =
-        spans.into_iter().reduce(|first, last| Span { start: first.start, end: last.end })?;
+    let mut span = spans.into_iter().reduce(Span::hull)?;
     span.start.truncate(KEY_BYTES_MAX + 1);
     span.end.truncate(KEY_BYTES_MAX + 1);
     Span::new(span.start, span.end).ok()

@@ -28,14 +28,8 @@ pub struct Restriction {
 impl Restriction {
     /// The encodings with which the filter may fail. Sorted and disjoint, but they may overlap `spans`.
     pub fn misfit_spans(&self) -> Vec<Span> {
-        let mut spans: Vec<Span> = Vec::new();
-        for tag in (0..u8::BITS as u8).filter(|tag| self.misfit_types & (1 << tag) != 0) {
-            match spans.last_mut() {
-                Some(last) if last.end == [tag] => last.end = vec![tag + 1],
-                _ => spans.push(Span::of_prefix(&[tag])),
-            }
-        }
-        spans
+        let tags = (0..u8::BITS as u8).filter(|tag| self.misfit_types & (1 << tag) != 0);
+        merge_spans(tags.map(|tag| Span::of_prefix(&[tag])).collect(), Touching::Join)
     }
 
     /// `None` if the filter does not restrict the source. The spans of `Source::Key` are keys, not encodings.

@@ -20,11 +20,6 @@ const DEPTH_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 256;
 
 impl Query {
-    /// True for `DESCRIBE`, whose result is that of a [`Sample`].
-    pub const fn is_describe(&self) -> bool {
-        self.is_describe
-    }
-
     /// The text and the parameters of the query whose rows [`Sample::add`] takes.
     pub fn sample_query(&self) -> (String, Vec<String>) {
         // The second column tells a stored object `{"base64": …}` from the cell of a binary value.

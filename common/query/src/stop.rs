@@ -12,16 +12,15 @@ const SHOWN_BYTES_MAX: usize = 120;
 impl Query {
     /// How a message names the value of an expression, and how its advice writes it.
     pub(crate) fn names_of(&self, expression: &Expression) -> (String, String) {
-        let (source, is_direct) = match (expression.source(), self.first_source(expression)) {
-            (direct, Some(source)) => (source, direct.is_some()),
-            (_, None) => return ("a computed value".to_owned(), "…".to_owned()),
+        let Some(source) = self.first_source(expression) else {
+            return ("a computed value".to_owned(), "…".to_owned());
         };
         let name = match source {
             Source::Key => "_key".to_owned(),
             Source::Version => "_version".to_owned(),
             Source::Field(field) => shown(self.fields.paths()[field].to_string().as_bytes()),
         };
-        if is_direct {
+        if expression.source().is_some() {
             (format!("`{name}`"), name)
         } else {
             (format!("a value computed from `{name}`"), "…".to_owned())

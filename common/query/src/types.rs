@@ -69,7 +69,7 @@ impl Types {
 /// The [`Types`] that the fields of a query have had in the examined rows: one byte for each field.
 #[derive(Clone, Debug, Default)]
 pub struct FieldTypes {
-    bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
 }
 
 impl FieldTypes {
@@ -83,10 +83,6 @@ impl FieldTypes {
             };
             *seen |= types.0;
         }
-    }
-
-    pub(crate) fn to_page(&self) -> Vec<u8> {
-        self.bytes.clone()
     }
 
     /// Adds the [`Collector::field_types`](crate::Collector::field_types) of a page.

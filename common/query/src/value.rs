@@ -110,7 +110,7 @@ impl<'a> Value<'a> {
             Self::Boolean(true) => out.extend_from_slice(b"true"),
             Self::Boolean(false) => out.extend_from_slice(b"false"),
             Self::Number(number) => out.extend_from_slice(number.to_string().as_bytes()),
-            Self::String(bytes) if is_text(bytes) => json::write_string(bytes, out),
+            Self::String(bytes) if let Some(text) = as_text(bytes) => json::write_string(text, out),
             Self::String(bytes) => {
                 out.extend_from_slice(b"{\"base64\":\"");
                 out.extend_from_slice(STANDARD.encode(bytes).as_bytes());
@@ -128,7 +128,8 @@ impl<'a> Value<'a> {
     }
 }
 
-fn is_text(bytes: &[u8]) -> bool {
-    str::from_utf8(bytes).is_ok()
-        && (bytes.len() * 6 <= ESCAPED_BYTES_MAX || json::escaped_len(bytes) <= ESCAPED_BYTES_MAX)
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|_| {
+        bytes.len() * 6 <= ESCAPED_BYTES_MAX || json::escaped_len(bytes) <= ESCAPED_BYTES_MAX
+    })
 }

@@ -272,7 +272,7 @@ impl rangedb_etcd::Caller for EtcdCaller {
         if allowed {
             Ok(())
         } else {
-            Err(self.refuse(Failure::PermissionDenied { action: action.name(), key }))
+            Err(self.refuse(Failure::PermissionDenied { action: action.into(), key }))
         }
     }
 }

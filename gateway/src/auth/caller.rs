@@ -452,5 +452,5 @@ pub(super) fn check_not_reserved(key: &[u8]) -> Result<(), Failure> {
 }
 
 fn denied(action: Action, key: &[u8]) -> Failure {
-    Failure::PermissionDenied { action: action.name(), key: key.to_vec().into() }
+    Failure::PermissionDenied { action: action.into(), key: key.to_vec().into() }
 }

@@ -196,7 +196,7 @@ impl QueryReader {
     async fn try_step(&mut self) -> Result<QueryRows, Failure> {
         let is_done =
             |this: &Self| this.parts.is_finished() || this.merger.rows_wanted() == Some(0);
-        if self.query.is_explain() {
+        if self.query.is_explain {
             self.read_pages().await?;
             let is_last = self.parts.is_finished();
             let rows = if is_last { self.report.plan_rows() } else { Vec::new() };

@@ -104,7 +104,7 @@ impl Parts {
             is_reversed: false,
             open: VecDeque::new(),
             window,
-            is_in_key_order: query.is_in_key_order() && !query.is_explain(),
+            is_in_key_order: query.is_in_key_order() && !query.is_explain,
             reads: JoinSet::new(),
             last_id: 0,
             row_error: None,

@@ -153,11 +153,11 @@ impl StoreUsers {
                 self.end_sessions(revision);
             }
             StoreChange::AddUser { name, password_hash, etcd_hash } => {
+                check_name(&name, StoreRejection::UserEmpty)?;
                 let (roles, generation) = (Vec::new(), revision);
-                self.add_user(
-                    name,
-                    UserRecord { password_hash, etcd_hash, roles, generation, rate_limit: 0 },
-                )?
+                let user =
+                    UserRecord { password_hash, etcd_hash, roles, generation, rate_limit: 0 };
+                require(self.users.insert(name, user).is_none(), StoreRejection::UserExists)?;
             }
             StoreChange::DeleteUser { name } => {
                 self.users.remove(&name).ok_or(StoreRejection::UnknownUser)?;
@@ -212,11 +212,6 @@ impl StoreUsers {
 
     fn end_sessions(&mut self, revision: u64) {
         self.users.values_mut().for_each(|user| user.generation = revision);
-    }
-
-    fn add_user(&mut self, name: String, user: UserRecord) -> Result<(), StoreRejection> {
-        check_name(&name, StoreRejection::UserEmpty)?;
-        require(self.users.insert(name, user).is_none(), StoreRejection::UserExists)
     }
 
     fn grant_role(&mut self, user: &str, role: String) -> Result<(), StoreRejection> {

@@ -39,8 +39,9 @@ pub enum JobState {
 }
 
 /// What a job does. It never changes once a gateway can claim the job.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Task {
     /// `parent` is the backup on which an incremental one builds; zero for a full one.
     Backup {
@@ -145,14 +146,8 @@ pub struct LogPosition {
 }
 
 impl Task {
-    pub const fn kind(&self) -> &'static str {
-        match self {
-            Self::Backup { .. } => "backup",
-            Self::Schedule(_) => "schedule",
-            Self::Verify { .. } => "verify",
-            Self::Restore(_) => "restore",
-            Self::Rewind { .. } => "rewind",
-        }
+    pub fn kind(&self) -> &'static str {
+        self.into()
     }
 
     pub const fn location(&self) -> Option<&Location> {

@@ -146,7 +146,7 @@ fn names_resolve_as_the_manual_says() {
     }
     let query =
         parse(r#"SELECT a  +1, (a), COUNT(1), count(DISTINCT b), a "x y" FROM '' GROUP BY a"#, &[]);
-    assert_eq!(query.unwrap().columns(), ["a  +1", "a", "count(*)", "count(DISTINCT b)", "x y"]);
+    assert_eq!(query.unwrap().columns, ["a  +1", "a", "count(*)", "count(DISTINCT b)", "x y"]);
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn parameters_are_values_and_never_text_of_the_query() {
 
 #[test]
 fn columns_have_different_names() {
-    let columns = |sql: &str| parse(sql, &[]).unwrap().columns().join(" ");
+    let columns = |sql: &str| parse(sql, &[]).unwrap().columns.join(" ");
     let sql = r#"select *, a.b, "x-y"[0], a.b, order.from as "n ""1""" from "" -- end"#;
     assert_eq!(columns(sql), r#"_key _value a.b x-y[0] a.b_2 n "1""#);
     assert_eq!(columns("SELECT COUNT(*), Sum(a.b) FROM '';"), "count(*) sum(a.b)");

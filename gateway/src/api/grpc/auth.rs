@@ -67,7 +67,7 @@ fn to_grant(grant: v1::Grant) -> Result<Grant, Failure> {
 }
 
 fn from_grant(grant: &Grant) -> v1::Grant {
-    let (action, all_keys) = (grant.action.name().to_owned(), grant.prefix.is_empty());
+    let (action, all_keys) = (grant.action.to_string(), grant.prefix.is_empty());
     v1::Grant { action, prefix: grant.prefix.clone().into(), all_keys }
 }
 

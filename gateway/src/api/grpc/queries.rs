@@ -102,8 +102,8 @@ impl KeyValueService {
         }
         let at =
             outside_copies(&caller, at, |it| query.span().is_some_and(|span| span.overlaps(it)))?;
-        let (columns, sample) = (columns_of(&query), query.is_describe().then(Sample::default));
-        let reader = if query.is_describe() {
+        let (columns, sample) = (columns_of(&query), query.is_describe.then(Sample::default));
+        let reader = if query.is_describe {
             QueryReader::of_text(dispatcher, query.sample_query(), dialect, at, deadline)?
         } else {
             let wire = NodeQuery {
@@ -163,12 +163,12 @@ fn parse(
 }
 
 fn columns_of(query: &Query) -> Vec<String> {
-    if query.is_describe() {
+    if query.is_describe {
         Sample::COLUMNS.map(str::to_owned).to_vec()
-    } else if query.is_explain() {
+    } else if query.is_explain {
         EXPLAIN_COLUMNS.map(str::to_owned).to_vec()
     } else {
-        query.columns().to_vec()
+        query.columns.clone()
     }
 }
 

@@ -288,7 +288,7 @@ pub async fn put_role(
         let grant: Grant = text.parse().map_err(|InvalidGrant(text)| {
             Failure::invalid("grants", InvalidGrant(excerpt(text.as_bytes())).to_string())
         })?;
-        let (action, all_keys) = (grant.action.name().to_owned(), grant.prefix.is_empty());
+        let (action, all_keys) = (grant.action.to_string(), grant.prefix.is_empty());
         Ok::<_, Problem>(v1::Grant { action, prefix: grant.prefix.into(), all_keys })
     };
     let grants = wanted.grants.into_iter().map(grant).collect::<Result<_, _>>()?;

@@ -111,7 +111,7 @@ impl Indexes {
         if lookups.is_empty() {
             Ok(Plan::Scan { reason: why })
         } else {
-            choose(&mut EntrySkipper::new(source), &lookups, first, keys, !query.is_explain())
+            choose(&mut EntrySkipper::new(source), &lookups, first, keys, !query.is_explain)
         }
     }
 

@@ -85,7 +85,8 @@ impl Records {
                 self.exports.retain(|export| export.id != *id);
             }
         }
-        self.sort();
+        self.links.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        self.exports.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(self)
     }
 
@@ -108,11 +109,6 @@ impl Records {
         for link in self.links.iter_mut().filter(|it| it.since.0.max(it.copy) < since.0) {
             link.interrupt(history_id, "an outdated data folder");
         }
-    }
-
-    fn sort(&mut self) {
-        self.links.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        self.exports.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     }
 
     pub fn link(&self, name: &str) -> Result<&Link, Rejection> {

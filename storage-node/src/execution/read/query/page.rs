@@ -104,7 +104,7 @@ pub(super) fn execute(
     let mut rest = span.clone();
     let (resume, walk) = loop {
         match &plan {
-            _ if query.is_explain() => break (None, at_start.clone()),
+            _ if query.is_explain => break (None, at_start.clone()),
             Plan::Scan { .. } => break (rows.scan(rest, false, u64::MAX)?, None),
             Plan::Walk(walk) => break continue_walk(&mut rows, walk)?,
             Plan::Index { resume: Some(next), .. } if *next == rest.start => {
