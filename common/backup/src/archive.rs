@@ -14,29 +14,36 @@ use rangedb_types::{ClusterId, Timestamp};
 /// The backups and change logs of one cluster.
 #[derive(Clone)]
 pub struct Archive {
-    store: Store,
+    /// Has the archives of all clusters.
+    location: Store,
+    /// Has the files of this archive.
+    pub(crate) store: Store,
     cluster: String,
     key: Option<EncryptionKey>,
     other_clusters: Vec<String>,
 }
 
 impl Archive {
+    fn new(location: Store, cluster: &str, key: Option<EncryptionKey>) -> Self {
+        let store = location.of_cluster(cluster);
+        Self { location, store, cluster: cluster.to_owned(), key, other_clusters: Vec::new() }
+    }
+
     /// Opens the archive of a cluster, and creates it if there is none.
     pub async fn create(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
-        let archive = Self { store, cluster: cluster.to_owned(), key, other_clusters: Vec::new() };
-        let written = archive.write(layout::MARKER, (), PutMode::Create).await;
-        // A full location must accept a schedule that keeps less.
-        if matches!(written, Err(Error::Full { .. })) && archive.exists(layout::MARKER).await? {
-            return archive.check().await.map(|()| archive);
+        let archive = Self::new(store, cluster, key);
+        match archive.write(layout::MARKER, (), PutMode::Create).await {
+            // A full location must accept a schedule that keeps less.
+            Err(Error::Full { .. }) if archive.store.exists(layout::MARKER).await? => {}
+            written => written.map(drop)?,
         }
-        written?;
         archive.check().await?;
         Ok(archive)
     }
 
     /// Opens an archive that exists.
     pub async fn open(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
-        let archive = Self { store, cluster: cluster.to_owned(), key, other_clusters: Vec::new() };
+        let archive = Self::new(store, cluster, key);
         archive.check().await?;
         Ok(archive)
     }
@@ -81,31 +88,26 @@ impl Archive {
         }
     }
 
-    /// Finds out, with one write, whether the store ignores `If-None-Match`.
-    pub(crate) async fn replaces_on_create(&self) -> Result<bool> {
-        self.store.replaces_on_create(&self.path(layout::MARKER)).await
-    }
-
     /// Writes a file with a random name, which other gateways find only if they see the same folder. Returns its name in
     /// the store; `None` if that is no folder, or is full.
     pub async fn write_probe(&self) -> Result<Option<String>> {
-        if !self.store.is_folder() {
+        if !self.store.is_folder {
             return Ok(None);
         }
-        let file = self.path(&format!("PROBE-{:032x}", u128::from_be_bytes(random_bytes())));
+        let file = format!("PROBE-{:032x}", u128::from_be_bytes(random_bytes()));
         match self.store.write(&file, Vec::new(), PutMode::Overwrite).await {
             Err(Error::Full { .. }) => Ok(None),
-            written => written.map(|()| Some(file)),
+            written => written.map(|()| Some(self.path(&file))),
         }
     }
 
     pub async fn delete_probe(&self, file: String) -> Result<()> {
-        self.store.delete(vec![file]).await
+        self.location.delete(vec![file]).await
     }
 
     /// True if the backup has its manifest.
     pub async fn has_backup(&self, version: Timestamp) -> Result<bool> {
-        self.exists(&layout::manifest(version)).await
+        self.store.exists(&layout::manifest(version)).await
     }
 
     /// True if the location is a folder that lacks the manifest of a backup. It needs no key, and blocks.
@@ -115,7 +117,7 @@ impl Archive {
     }
 
     pub fn url(&self) -> &str {
-        self.store.url()
+        self.location.url()
     }
 
     pub fn cluster(&self) -> &str {
@@ -131,17 +133,14 @@ impl Archive {
         self.key.is_some()
     }
 
+    /// The name of a file in the location.
     fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.cluster)
     }
 
-    pub(crate) fn shown(&self, name: &str) -> String {
-        self.store.shown(&self.path(name))
-    }
-
     pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M> {
-        let (path, file, key) = (self.path(name), self.shown(name), self.key.clone());
-        let bytes = self.store.read(&path).await?;
+        let (path, file, key) = (self.path(name), self.store.shown(name), self.key.clone());
+        let bytes = self.store.read(name).await?;
         let decode = move || {
             let content = Bytes::from(envelope::open(&path, &file, bytes, key.as_ref())?);
             M::decode(content).map_err(|_| Error::Damaged { file, why: "it cannot be decoded" })
@@ -164,49 +163,15 @@ impl Archive {
                 envelope::seal(&path, record.format(), &record.encode_to_vec(), key.as_ref())
             })
         };
-        let too_large = || Error::Refused(format!("{} would be too large", self.shown(name)));
+        let too_large = || Error::Refused(format!("{} would be too large", self.store.shown(name)));
         let bytes = blocking(encode).await.ok_or_else(too_large)?;
         let size_bytes = bytes.len() as u64;
-        self.store.write(&self.path(name), bytes, mode).await?;
+        self.store.write(name, bytes, mode).await?;
         Ok(size_bytes)
-    }
-
-    /// The numbers that name the folders in a folder, in order.
-    pub(crate) async fn numbers(&self, folder: &str) -> Result<Vec<u64>> {
-        let names = self.store.folders(&self.path(folder)).await?;
-        let mut numbers: Vec<_> = names.iter().flat_map(|name| name.parse()).collect();
-        numbers.sort_unstable();
-        Ok(numbers)
     }
 
     /// The versions of all backups that have a folder, even an empty one.
     pub async fn begun_backups(&self) -> Result<Vec<Timestamp>> {
-        Ok(self.numbers(layout::BACKUPS).await?.into_iter().map(Timestamp).collect())
-    }
-
-    pub(crate) async fn exists(&self, name: &str) -> Result<bool> {
-        self.store.exists(&self.path(name)).await
-    }
-
-    pub(crate) async fn has_files(&self, folder: &str) -> Result<bool> {
-        self.store.has_files(&self.path(folder)).await
-    }
-
-    /// The names and sizes of all files below a folder.
-    pub(crate) async fn files(&self, folder: &str) -> Result<Vec<(String, u64)>> {
-        let (files, own) = (self.store.files(&self.path(folder)).await?, self.path(""));
-        let relative =
-            |(path, size): (String, u64)| Some((path.strip_prefix(&own)?.to_owned(), size));
-        Ok(files.into_iter().filter_map(relative).collect())
-    }
-
-    pub(crate) async fn delete(&self, names: Vec<String>) -> Result<()> {
-        self.store.delete(names.iter().map(|name| self.path(name)).collect()).await
-    }
-
-    pub(crate) async fn delete_folder(&self, folder: &str) -> Result<()> {
-        let files = self.files(folder).await?;
-        self.delete(files.into_iter().map(|(name, _)| name).collect()).await?;
-        self.store.remove_folder(&self.path(folder)).await
+        Ok(self.store.numbers(layout::BACKUPS).await?.into_iter().map(Timestamp).collect())
     }
 }

@@ -29,7 +29,7 @@ impl Catalog {
     /// Reads all manifests and checkpoints.
     pub async fn read(archive: &Archive) -> Result<Self> {
         let (mut backups, mut logs) = (BTreeMap::new(), BTreeMap::new());
-        for version in archive.numbers(layout::BACKUPS).await?.into_iter().map(Timestamp) {
+        for version in archive.begun_backups().await? {
             let read = read_in(archive, layout::backup(version), layout::manifest(version)).await?;
             backups.extend(read.map(|manifest| match manifest {
                 Err(Error::Missing { file }) => (version, Err(Error::Incomplete { file })),
@@ -37,7 +37,7 @@ impl Catalog {
             }));
         }
         let mut trimmed = BTreeMap::new();
-        for start in archive.numbers(layout::LOGS).await?.into_iter().map(Timestamp) {
+        for start in archive.store.numbers(layout::LOGS).await?.into_iter().map(Timestamp) {
             let read = read_in(archive, layout::log(start), layout::checkpoint(start)).await?;
             logs.extend(read.map(|checkpoint| (start, checkpoint)));
             match archive.read(&layout::trimmed(start)).await {
@@ -67,7 +67,7 @@ impl Catalog {
     pub fn chain(&self, mut version: Timestamp) -> Result<Vec<Manifest>> {
         let mut chain = Vec::new();
         while !version.is_zero() {
-            let file = || self.archive.shown(&layout::manifest(version));
+            let file = || self.archive.store.shown(&layout::manifest(version));
             let manifest =
                 self.backups.get(&version).ok_or_else(|| Error::Missing { file: file() })?;
             let manifest = manifest.clone()?;
@@ -177,8 +177,8 @@ impl Catalog {
             return Err(Error::Refused(message));
         }
         // The manifest first: what an interruption leaves is an incomplete backup, which can be deleted again.
-        self.archive.delete(vec![layout::manifest(version)]).await?;
-        self.archive.delete_folder(&layout::backup(version)).await?;
+        self.archive.store.delete(vec![layout::manifest(version)]).await?;
+        self.archive.store.delete_folder(&layout::backup(version)).await?;
         let oldest = self.backups.keys().next().copied().unwrap_or(Timestamp::MAX);
         self.trim_logs(oldest).await
     }
@@ -195,7 +195,7 @@ impl Catalog {
             }
             ChangeLog::new(&self.archive, *start).delete_until(oldest).await?;
             if !stays {
-                self.archive.delete_folder(&layout::log(*start)).await?;
+                self.archive.store.delete_folder(&layout::log(*start)).await?;
                 self.logs.remove(start);
             }
         }
@@ -211,7 +211,7 @@ async fn read_in<M: prost::Message + Default + 'static>(
 ) -> Result<Option<Result<M>>> {
     let mut read = archive.read(&name).await;
     if matches!(read, Err(Error::Missing { .. })) {
-        if !archive.has_files(&folder).await? {
+        if !archive.store.has_files(&folder).await? {
             return Ok(None);
         }
         // It may have been written meanwhile.

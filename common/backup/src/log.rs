@@ -58,7 +58,7 @@ impl ChangeLog {
     }
 
     pub(crate) async fn delete(&self, files: Vec<LogFile>) -> Result<()> {
-        self.archive.delete(files.into_iter().map(|file| self.name(file)).collect()).await
+        self.archive.store.delete(files.into_iter().map(|file| self.name(file)).collect()).await
     }
 
     /// Replaces the checkpoint. The files that it covers must be written.
@@ -106,12 +106,12 @@ impl ChangeLog {
 
     /// The hours in which files end, in order. A log can be long, so its files are listed one hour at a time.
     pub(crate) async fn hours(&self) -> Result<Vec<u64>> {
-        self.archive.numbers(&layout::log(self.start)).await
+        self.archive.store.numbers(&layout::log(self.start)).await
     }
 
     /// The files that end in an hour, with their sizes.
     pub(crate) async fn sizes_of(&self, hour: u64) -> Result<Vec<(LogFile, u64)>> {
-        let names = self.archive.files(&layout::log_hour(self.start, hour)).await?;
+        let names = self.archive.store.files(&layout::log_hour(self.start, hour)).await?;
         let parse = |(name, size): (String, u64)| {
             layout::parse_log_file(&name).map(|(after, until)| (LogFile { after, until }, size))
         };
@@ -184,7 +184,7 @@ impl ChangeLog {
             let hours = [earlier, &later[..later.len().min(1)]].concat();
             let after = if files.is_empty() { self.last_end(hours, after).await? } else { reached };
             let gap = LogFile { after, until: next.unwrap_or(files_until) };
-            return Err(Error::Missing { file: self.archive.shown(&self.name(gap)) });
+            return Err(Error::Missing { file: self.archive.store.shown(&self.name(gap)) });
         }
         if until.0 > checkpoint.until {
             let end = checkpoint.until.max(reached.0);

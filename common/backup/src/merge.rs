@@ -18,7 +18,7 @@ const SOURCE_BYTES_MAX: u64 = FILE_BYTES / 4;
 
 /// Merges each change twice: with those that are new at the same call, and with all of its hour when that has ended.
 pub struct LogMerger {
-    reached: Timestamp,
+    pub reached: Timestamp,
 }
 
 /// The result of [`LogMerger::advance`].
@@ -33,10 +33,6 @@ impl LogMerger {
     /// Leaves the hours before that of `version` as they are.
     pub const fn after(version: Timestamp) -> Self {
         Self { reached: version }
-    }
-
-    pub const fn reached(&self) -> Timestamp {
-        self.reached
     }
 
     /// Merges the files that end by `until`, up to which the log must be written. Fails only if the store does.

@@ -35,7 +35,7 @@ pub(crate) async fn read_index(archive: &Archive, name: &str, part: &Span) -> Re
     let differs = |own: &Option<Vec<u8>>, bound: &[u8]| own.as_ref().is_some_and(|it| it != bound);
     if differs(&index.start, &part.start) || differs(&index.end, &part.end) {
         return Err(Error::Damaged {
-            file: archive.shown(name),
+            file: archive.store.shown(name),
             why: "it belongs to another plan",
         });
     }
@@ -45,7 +45,10 @@ pub(crate) async fn read_index(archive: &Archive, name: &str, part: &Span) -> Re
     if index.files.iter().all(is_valid) && index.files.is_sorted_by(|a, b| a.end <= b.start) {
         return Ok(index);
     }
-    Err(Error::Damaged { file: archive.shown(name), why: "its files are invalid or out of order" })
+    Err(Error::Damaged {
+        file: archive.store.shown(name),
+        why: "its files are invalid or out of order",
+    })
 }
 
 fn span_of(file: &DataFile) -> Span {
@@ -59,7 +62,7 @@ pub async fn read_data(archive: &Archive, file: &DataFile, span: &Span) -> Resul
     let is_ordered = entries.is_sorted_by(|a, b| a.key < b.key)
         && entries.iter().all(|entry| listed.contains(&entry.key));
     if entries.len() as u64 != file.entries || !is_ordered {
-        let file = archive.shown(&file.name);
+        let file = archive.store.shown(&file.name);
         return Err(Error::Damaged { file, why: "it does not match its index" });
     }
     entries.retain(|entry| span.contains(&entry.key));

@@ -30,7 +30,7 @@ pub struct Store {
     url: String,
     objects: Arc<dyn ObjectStore>,
     /// It is a folder of this machine's file system.
-    is_folder: bool,
+    pub(crate) is_folder: bool,
 }
 
 fn invalid(why: impl Display) -> Error {
@@ -104,6 +104,12 @@ impl Store {
         }
     }
 
+    /// The files below the folder of a cluster.
+    pub(crate) fn of_cluster(&self, cluster: &str) -> Self {
+        let objects = Arc::new(PrefixStore::new(Arc::clone(&self.objects), cluster));
+        Self { url: self.shown(cluster), objects, is_folder: self.is_folder }
+    }
+
     /// The URL in its shortest form.
     pub fn url(&self) -> &str {
         &self.url
@@ -116,6 +122,11 @@ impl Store {
 
     fn error(&self, name: &str, why: impl Display) -> Error {
         Error::Unavailable { file: self.shown(name), why: why.to_string() }
+    }
+
+    fn write_error(&self, name: &str, error: &(dyn std::error::Error + 'static)) -> Error {
+        let (file, why) = (self.shown(name), error.to_string());
+        if is_full(error) { Error::Full { file, why } } else { Error::Unavailable { file, why } }
     }
 
     async fn timed<T>(&self, name: &str, call: impl Future<Output = T>) -> Result<T> {
@@ -147,7 +158,11 @@ impl Store {
         if self.is_folder {
             let publish: folder::Publish =
                 if mode == PutMode::Create { folder::create } else { folder::replace };
-            return self.write_in_folder(name, bytes, publish).await;
+            // Only the store of a cluster is written.
+            let (path, cluster) = (PathBuf::from(self.shown(name)), PathBuf::from(&self.url));
+            let write = move || folder::write(&path, &bytes, folder::mode_below(&cluster), publish);
+            let written = self.timed(name, rangedb_host::blocking(write)).await?;
+            return written.map_err(|error| self.write_error(name, &error));
         }
         let (path, bytes, creates) =
             (Path::from(name), Bytes::from(bytes), mode == PutMode::Create);
@@ -162,10 +177,7 @@ impl Store {
                 Ok(_) => return Ok(()),
                 // Also stands for every HTTP 409, with which S3 refuses a write that has met another operation.
                 Err(conflict @ AlreadyExists { .. }) => conflict,
-                Err(error) if is_full(&error) => {
-                    return Err(Error::Full { file: self.shown(name), why: error.to_string() });
-                }
-                Err(error) => return Err(self.error(name, error)),
+                Err(error) => return Err(self.write_error(name, &error)),
             };
             if creates && self.exists(name).await? {
                 return Ok(());
@@ -196,10 +208,6 @@ impl Store {
         self.url.starts_with("s3://")
     }
 
-    pub(crate) const fn is_folder(&self) -> bool {
-        self.is_folder
-    }
-
     pub async fn exists(&self, name: &str) -> Result<bool> {
         match self.timed(name, self.objects.head(&Path::from(name))).await? {
             Ok(_) => Ok(true),
@@ -208,22 +216,12 @@ impl Store {
         }
     }
 
-    async fn write_in_folder(
-        &self,
-        name: &str,
-        bytes: Vec<u8>,
-        publish: folder::Publish,
-    ) -> Result<()> {
-        let path = PathBuf::from(self.shown(name));
-        let cluster_folder = PathBuf::from(self.shown(name.split('/').next().unwrap_or(name)));
-        let write =
-            move || folder::write(&path, &bytes, folder::mode_below(&cluster_folder), publish);
-        match self.timed(name, rangedb_host::blocking(write)).await? {
-            Err(error) if is_full(&error) => {
-                Err(Error::Full { file: self.shown(name), why: error.to_string() })
-            }
-            written => written.map_err(|error| self.error(name, error)),
-        }
+    /// The numbers that name the folders in a folder, in order.
+    pub(crate) async fn numbers(&self, folder: &str) -> Result<Vec<u64>> {
+        let names = self.folders(folder).await?;
+        let mut numbers: Vec<_> = names.iter().flat_map(|name| name.parse()).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
     }
 
     /// The names of the folders in a folder, without their path.
@@ -251,8 +249,9 @@ impl Store {
         Ok(files)
     }
 
-    /// Removes what failed writes have left in a folder, and no listing shows: empty folders and temporary files.
-    pub(crate) async fn remove_folder(&self, folder: &str) -> Result<()> {
+    /// Also removes what failed writes have left in the folder, and no listing shows: empty folders and temporary files.
+    pub(crate) async fn delete_folder(&self, folder: &str) -> Result<()> {
+        self.delete(self.files(folder).await?.into_iter().map(|(name, _)| name).collect()).await?;
         if self.is_s3() {
             return Ok(());
         }

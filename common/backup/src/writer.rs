@@ -51,15 +51,15 @@ impl BackupWriter {
     /// True if the backup of `version` has neither its manifest nor the complete metadata, which follows its data. So this
     /// is false for a backup that has only lost its manifest, and for one whose writer is about to store it.
     pub async fn lacks_data(archive: &Archive, version: Timestamp) -> Result<bool> {
-        Ok(!archive.exists(&layout::manifest(version)).await?
-            && !archive.exists(&layout::metadata(version, MetadataFile::Complete)).await?)
+        Ok(!archive.store.exists(&layout::manifest(version)).await?
+            && !archive.store.exists(&layout::metadata(version, MetadataFile::Complete)).await?)
     }
 
     /// Deletes a backup that no job continues, if it [lacks data](Self::lacks_data). Returns whether it did.
     pub async fn discard(archive: &Archive, version: Timestamp) -> Result<bool> {
         let lacks_data = Self::lacks_data(archive, version).await?;
         if lacks_data {
-            archive.delete_folder(&layout::backup(version)).await?;
+            archive.store.delete_folder(&layout::backup(version)).await?;
         }
         Ok(lacks_data)
     }
@@ -128,11 +128,11 @@ impl BackupWriter {
         let mut unused = Vec::new();
         for (part, span) in manifest.parts() {
             let index = read_index(&archive, &layout::index(version, part), &span).await?;
-            let stored = archive.files(&layout::data_folder(version, part)).await?;
+            let stored = archive.store.files(&layout::data_folder(version, part)).await?;
             let mut stored: HashMap<_, _> = stored.into_iter().collect();
             for file in index.files {
                 if stored.remove(&file.name) != Some(file.stored_bytes) {
-                    return Err(Error::Missing { file: archive.shown(&file.name) });
+                    return Err(Error::Missing { file: archive.store.shown(&file.name) });
                 }
                 manifest.entries += file.entries;
                 manifest.size_bytes += file.size_bytes;
@@ -140,8 +140,8 @@ impl BackupWriter {
             }
             unused.extend(stored.into_keys());
         }
-        if !unused.is_empty() && !archive.replaces_on_create().await? {
-            archive.delete(unused).await?;
+        if !unused.is_empty() && !archive.store.replaces_on_create(layout::MARKER).await? {
+            archive.store.delete(unused).await?;
         }
         archive.write(&layout::manifest(version), manifest.clone(), PutMode::Create).await?;
         Ok(manifest)

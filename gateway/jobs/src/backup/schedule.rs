@@ -163,7 +163,7 @@ async fn merge_log(run: &Run, schedule: &Schedule) -> Infallible {
     loop {
         sleep(MERGE_INTERVAL).await;
         let merged = async {
-            let is_new = |log: &LogPosition| log.files_until > merger.reached();
+            let is_new = |log: &LogPosition| log.files_until > merger.reached;
             let Some(position) = run.progress().log.filter(is_new) else {
                 return Ok(MergeReport::default());
             };
