@@ -4,7 +4,6 @@
 
 mod availability;
 mod broken_links;
-mod clusters;
 mod credentials;
 mod holds;
 mod load;
@@ -132,6 +131,14 @@ impl<'a> Diagnoses<'a> {
         if !shown.is_empty() {
             self.add(severity, rule, shown.join("\n"), remedy);
         }
+    }
+
+    fn check_clusters(&mut self) {
+        let Some(problem) = self.survey.mixed_clusters() else { return };
+        let remedy = "applications with these addresses miss keys, and write to either cluster. Correct the addresses; or \
+                      if a server has founded a cluster after the loss of its data folder, stop it, export what was \
+                      written to it, and replace it (docs/operate/servers.md)";
+        self.add(Critical, "several_clusters", problem, remedy);
     }
 
     fn check_ranges(&mut self, cluster: &ClusterFacts) {
