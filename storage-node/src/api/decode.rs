@@ -415,7 +415,7 @@ pub(super) fn identity(
         seen_version: Timestamp(identity.seen_version),
         retry: identity.retry,
         search_kept_only: identity.search_kept_only,
-        policy: WritePolicy::DEFAULT,
+        policy: WritePolicy::default(),
     })
 }
 
@@ -424,7 +424,7 @@ fn conditional_identity(
     condition: Option<wire::WriteCondition>,
 ) -> Result<WriteIdentity, RequestError> {
     let is_aligned = condition.is_some_and(|it| it.aligned);
-    let mut policy = if is_aligned { WritePolicy::ALIGNED } else { WritePolicy::DEFAULT };
+    let mut policy = WritePolicy { is_aligned, ..WritePolicy::default() };
     if let Some(Predicate::ChainBase(base)) = condition.and_then(|it| it.predicate) {
         policy.chain_base = Some(Timestamp(base));
     }

@@ -80,14 +80,11 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             transaction: transaction(delete.transaction)?,
             span: span(&delete.start, &delete.end)?,
         },
-        Kind::MarkResolved(mut first) => {
-            let marks = std::mem::take(&mut first.more).into_iter().chain([first]);
-            let primaries =
-                marks.map(|it| Ok((key(it.primary)?, id(it.id)?, version(it.commit_version)?)));
-            TransactionStep::MarkResolved {
-                primaries: primaries.collect::<Result<_, RequestError>>()?,
-            }
-        }
+        Kind::MarkResolved(mark) => TransactionStep::MarkResolved {
+            primary: key(mark.primary)?,
+            id: id(mark.id)?,
+            commit_ts: version(mark.commit_version)?,
+        },
         Kind::Rollback(roll_back) => {
             TransactionStep::Rollback { id: id(roll_back.id)?, keys: keys(roll_back.keys)? }
         }

@@ -191,21 +191,13 @@ impl Operation {
     /// Other transactions wait while a transaction holds locks. So steps that take locks never have batch priority, and
     /// steps that release locks have system priority, which never waits.
     pub const fn priority(&self, of_execution: Priority) -> Priority {
-        match self {
-            Self::TransactionStep(TransactionStep { kind, .. }) => match (kind, of_execution) {
-                (Kind::Prewrite(_) | Kind::Acquire(_) | Kind::TryAcquire(_), Priority::Batch) => {
-                    Priority::Normal
-                }
-                (
-                    Kind::Prewrite(_)
-                    | Kind::Acquire(_)
-                    | Kind::TryAcquire(_)
-                    | Kind::OnePhaseCommit(_),
-                    _,
-                ) => of_execution,
-                _ => Priority::System,
-            },
-            _ => of_execution,
+        let Self::TransactionStep(step) = self else { return of_execution };
+        let takes_locks =
+            matches!(step.kind, Kind::Prewrite(_) | Kind::Acquire(_) | Kind::TryAcquire(_));
+        match of_execution {
+            Priority::Batch if takes_locks => Priority::Normal,
+            _ if takes_locks || matches!(step.kind, Kind::OnePhaseCommit(_)) => of_execution,
+            _ => Priority::System,
         }
     }
 

@@ -49,14 +49,11 @@ pub fn resolve_abandoned(dispatcher: Arc<Dispatcher>) -> BoxFuture<'static, ()> 
 
 async fn fetch(node: &Node) -> Option<TakeAbandonedIntentsResponse> {
     let mut rpc = NodeClient::new(node.channel()).max_decoding_message_size(FOUND_BYTES_MAX);
-    match timeout(FETCH_TIMEOUT, rpc.take_abandoned_intents(TakeAbandonedIntentsRequest {})).await {
-        Ok(Ok(found)) => Some(found.into_inner()),
-        Ok(Err(status)) => {
-            tracing::debug!(%status, "could not fetch abandoned intents from a node");
-            None
-        }
-        Err(_) => None,
-    }
+    let found = rpc.take_abandoned_intents(TakeAbandonedIntentsRequest {});
+    let found = timeout(FETCH_TIMEOUT, found).await.ok()?.inspect_err(|status| {
+        tracing::debug!(%status, "could not fetch abandoned intents from a node");
+    });
+    Some(found.ok()?.into_inner())
 }
 
 /// Resolves what one node has found. Stops after a few failures, so that unavailable ranges do not delay the intents

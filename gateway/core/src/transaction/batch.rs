@@ -22,17 +22,12 @@ const IDS_MAX: usize = 256;
 /// and a range refuses an id at or below its safe point.
 const ID_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// What the batches of one gateway share.
-#[derive(Default)]
-pub struct Batches {
-    ids: BatchIds,
-}
-
-/// Transaction ids that are fetched ahead, so that most batches do not wait for the oracle before they begin.
+/// What the batches of one gateway share: transaction ids that are fetched ahead, so that most batches do not wait for
+/// the oracle before they begin.
 ///
 /// A batch reads nothing, so its id only has to be unique. Its version is fetched by the leaders, under their latches.
 #[derive(Default)]
-struct BatchIds(Mutex<Stock>);
+pub struct Batches(Mutex<Stock>);
 
 #[derive(Default)]
 struct Stock {
@@ -52,7 +47,7 @@ impl Stock {
     }
 }
 
-impl BatchIds {
+impl Batches {
     /// Takes a prefetched id, or fetches one. No call waits for the fetch of another call: the first call that finds
     /// the stock empty fetches twice the recent demand, and concurrent calls fetch one id each.
     async fn take<F>(&self, fetch: impl Fn() -> F) -> Result<Timestamp, Failure>
@@ -95,13 +90,13 @@ pub fn write_all<'a>(
             // A traced call fetches its own id, or its trace would show the fetches of ids for other calls.
             let is_from_stock = losses == 0 && TraceContext::current().is_none();
             let (id, _reserved) = if is_from_stock {
-                let id = batches.ids.take(|| dispatcher.timestamp(deadline)).await?;
+                let id = batches.take(|| dispatcher.timestamp(deadline)).await?;
                 (id, ReservationGuard::default())
             } else {
                 let spans = || writes.iter().map(Write::span).collect();
                 let plan = ReservationPlan::after(losses, spans, may_write);
                 let begun = begin_attempt(dispatcher, plan, deadline).await;
-                begun.inspect(|(id, _)| batches.ids.drop_older_than(*id))?
+                begun.inspect(|(id, _)| batches.drop_older_than(*id))?
             };
             match commit(dispatcher, CommitPlan::blind(id, Arc::clone(writes)), budget).await {
                 // A safe point has passed the prefetched id. Nothing depends on it, so a new one can replace it.
@@ -122,7 +117,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ids_are_used_once_and_in_order_and_only_while_they_are_recent() {
-        let (ids, last) = (BatchIds::default(), Cell::new(0));
+        let (ids, last) = (Batches::default(), Cell::new(0));
         let fetch = || std::future::ready(Ok(Timestamp(last.replace(last.get() + 1) + 1)));
         for expected in 1..=1_000 {
             assert_eq!(ids.take(fetch).await, Ok(Timestamp(expected)));
@@ -138,7 +133,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_thousand_batches_get_their_ids_in_one_round_trip() {
-        let (ids, last, began) = (BatchIds::default(), &Cell::new(0), Instant::now());
+        let (ids, last, began) = (Batches::default(), &Cell::new(0), Instant::now());
         let fetch = || async move {
             // tidy: the round trip, in paused time.
             tokio::time::sleep(ID_AGE_MAX).await;

@@ -181,9 +181,10 @@ impl<'a> Locking<'a> {
             })
         };
         let wanted = (self.values.len()..end).collect();
-        let done = for_each_batch(self.dispatcher, self.writes, wanted, self.budget, &step).await;
-        self.record(done.results, share);
-        done.failure.map_or(Ok(()), Err)
+        let (results, done) =
+            for_each_batch(self.dispatcher, self.writes, wanted, true, self.budget, &step).await;
+        self.record(results, share);
+        done
     }
 
     /// Takes the values up to the first key that was not locked.
@@ -224,7 +225,6 @@ impl<'a> Locking<'a> {
             Kind::Unlock(transaction_step::Unlock { id: self.transaction.id, locks })
         };
         let all = (0..keys.len()).collect();
-        let done = for_each_batch(self.dispatcher, &keys, all, self.budget, &step).await;
-        done.failure.map_or(Ok(()), Err)
+        for_each_batch(self.dispatcher, &keys, all, false, self.budget, &step).await.1
     }
 }

@@ -1,7 +1,7 @@
 //! Determines the final outcome of a transaction. A transaction that is still pending is rolled back, so that the
 //! answer stays true.
 
-use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
+use super::status_check::{StatusCheck, TransactionOutcome};
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -20,16 +20,7 @@ pub fn decide_outcome<'a>(
     deadline: Instant,
 ) -> BoxFuture<'a, Result<Option<Timestamp>, Failure>> {
     Box::pin(async move {
-        let push_above = Timestamp::ZERO;
-        let check = StatusCheck {
-            dispatcher,
-            id,
-            primary,
-            push_above,
-            rollback: RollbackPolicy::Always,
-            without_intent: true,
-            deadline,
-        };
+        let check = StatusCheck::deciding(dispatcher, id, primary, deadline);
         match check.run().await.map_err(|failure| unknown_outcome(failure, id, primary))? {
             TransactionOutcome::Committed(version) => Ok(Some(version)),
             TransactionOutcome::RolledBack => Ok(None),

@@ -8,7 +8,7 @@ use super::commit::CLEAN_UP_TIMEOUT;
 use super::digest::{combine, digest};
 use super::locking::Locking;
 use super::outcome::unknown_outcome;
-use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
+use super::status_check::{StatusCheck, TransactionOutcome};
 use super::steps::{Decided, execute_at, resolve_spans};
 use super::token::{Isolation, PessimisticState, Token};
 use super::write::{Write, WriteOp};
@@ -251,17 +251,10 @@ pub fn roll_back_pessimistic<'a>(
         if state.primary.is_empty() {
             return Ok(());
         }
-        let check = StatusCheck {
-            dispatcher,
-            id: TransactionId::new(token.id),
-            primary: &state.primary,
-            push_above: Timestamp::ZERO,
-            rollback: RollbackPolicy::Always,
-            // The token of Begin commits nothing, so only later ones need a proof.
-            without_intent: state.calls > 0,
-            deadline,
-        };
-        let (id, primary) = (check.id, check.primary);
+        let (id, primary) = (TransactionId::new(token.id), &state.primary);
+        let mut check = StatusCheck::deciding(dispatcher, id, primary, deadline);
+        // The token of Begin commits nothing, so only later ones need a proof.
+        check.without_intent = state.calls > 0;
         let outcome = check.run().await.map_err(|failure| unknown_outcome(failure, id, primary))?;
         if let TransactionOutcome::Committed(version) = outcome {
             return Err(Failure::AlreadyCommitted { version });

@@ -31,16 +31,11 @@ const REGROUPINGS_MAX: usize = 64;
 
 /// An item of a step, which has a key.
 pub trait Keyed: Sync {
-    /// False for items that add little to the Raft log, such as bare keys. Their batches are never paced.
-    const IS_WRITTEN: bool = true;
-
     fn key(&self) -> &Bytes;
     fn byte_size(&self) -> usize;
 }
 
 impl Keyed for Bytes {
-    const IS_WRITTEN: bool = false;
-
     fn key(&self) -> &Bytes {
         self
     }
@@ -50,20 +45,13 @@ impl Keyed for Bytes {
     }
 }
 
-/// The results of all batches.
-pub(super) struct BatchResults {
-    pub(super) results: Vec<(Vec<usize>, TransactionStepResult)>,
-    /// The first failure. Other batches may have been executed.
-    pub(super) failure: Option<Failure>,
-}
-
 /// Divides keys by range, according to cached routes.
 struct Batcher<'a> {
     dispatcher: &'a Dispatcher,
     deadline: Instant,
     /// The end key of the range of the previous batch. It saves a route lookup if the next batch lies in the same
     /// range.
-    end: Option<Vec<u8>>,
+    end: Option<Bytes>,
 }
 
 impl<'a> Batcher<'a> {
@@ -82,7 +70,7 @@ impl<'a> Batcher<'a> {
         let first = items[wanted[0]].key();
         let end = match self.end.take() {
             Some(end) if is_before_end(first, &end) => end,
-            _ => self.range_end(first).await?,
+            _ => self.dispatcher.range_end(&KeyPosition::At(first.clone()), self.deadline).await?,
         };
         let mut bytes = 0;
         let fits = |index: &&usize| {
@@ -94,13 +82,6 @@ impl<'a> Batcher<'a> {
         self.end = Some(end);
         // A single item may exceed the limits.
         Ok(count.max(1))
-    }
-
-    async fn range_end(&self, key: &Bytes) -> Result<Vec<u8>, Failure> {
-        let found = self.dispatcher.routes.find(&KeyPosition::At(key.clone()), self.deadline).await;
-        let route =
-            found.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
-        Ok(route.descriptor.span.end.clone())
     }
 
     /// Divides all of `wanted` into small batches.
@@ -162,35 +143,35 @@ pub(super) async fn small_batches<T: Keyed>(
 
 /// True if the wanted writes are so large or so many that they should be paced: see `batch_size`.
 pub(super) fn is_large<T: Keyed>(items: &[T], wanted: &[usize]) -> bool {
-    if !T::IS_WRITTEN {
-        return false;
-    }
     let bytes = wanted.iter().map(|index| items[*index].byte_size()).sum::<usize>();
     bytes > SMALL_BATCH.bytes || wanted.len() > IN_FLIGHT.keys
 }
 
-/// Executes a step for every batch, and divides a batch again if its range has changed. Starts no further batch after
-/// a failure.
-pub(super) async fn for_each_batch<T: Keyed>(
+/// As [`for_each_batch`], for all of the sorted `keys`. Bare keys add little to the Raft log, so they are not paced.
+pub(super) async fn for_each_key_batch(
     dispatcher: &Dispatcher,
-    items: &[T],
-    wanted: Vec<usize>,
+    keys: &[Bytes],
     budget: Budget,
-    step: &(dyn Fn(&[usize]) -> Kind + Sync),
-) -> BatchResults {
-    for_each_batch_paced(dispatcher, items, wanted, true, budget, step).await
+    step: &(dyn Fn(Vec<Bytes>) -> Kind + Sync),
+) -> Result<Results, Failure> {
+    let step = |part: &[usize]| step(part.iter().map(|at| keys[*at].clone()).collect());
+    let all = (0..keys.len()).collect();
+    let (results, done) = for_each_batch(dispatcher, keys, all, false, budget, &step).await;
+    done.map(|()| results)
 }
 
-/// As [`for_each_batch`], but pacing is optional. Without `is_paced`, even the batches of large writes are sent
-/// concurrently.
-pub(super) async fn for_each_batch_paced<T: Keyed>(
+/// Executes a step for every batch, and divides a batch again if its range has changed. Without `is_paced`, even the
+/// batches of large writes are sent concurrently.
+///
+/// Starts no further batch after a failure, but returns the results so far. Other batches may have been executed too.
+pub(super) async fn for_each_batch<T: Keyed>(
     dispatcher: &Dispatcher,
     items: &[T],
     wanted: Vec<usize>,
     is_paced: bool,
     budget: Budget,
     step: &(dyn Fn(&[usize]) -> Kind + Sync),
-) -> BatchResults {
+) -> (Results, Result<(), Failure>) {
     let steps = BatchRunner { dispatcher, items, budget, step };
     let mut results = Vec::new();
     let done = if is_paced && is_large(items, &wanted) {
@@ -198,7 +179,7 @@ pub(super) async fn for_each_batch_paced<T: Keyed>(
     } else {
         steps.run_concurrently(wanted, &mut results).await
     };
-    BatchResults { results, failure: done.err() }
+    (results, done)
 }
 
 /// The implementation of [`for_each_batch`].

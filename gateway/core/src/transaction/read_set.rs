@@ -1,13 +1,13 @@
 //! The reads of a serializable transaction, and the check that they are still valid at its commit timestamp.
 
-use super::range_batches::{for_each_batch, for_each_range};
+use super::range_batches::{for_each_key_batch, for_each_range};
 use super::write::Write;
 use crate::dispatch::{Dispatcher, KeyBound};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, CheckReads, Kind};
 use rangedb_service::Budget;
-use rangedb_types::{Span, Timestamp, Touching, TransactionId, merge_spans};
+use rangedb_types::{Span, Touching, merge_spans};
 
 /// Maximum number and size of reads that are checked by a one-phase commit, if they lie in the range of its writes.
 const ONE_REQUEST_READS_MAX: usize = 1_000;
@@ -70,6 +70,24 @@ impl ReadSet {
         let ends = self.spans.iter().map(|span| KeyBound::Excluded(span.end.clone()));
         (first, ends.fold(upper, higher))
     }
+
+    /// Fails with `WriteConflict` or `KeyLocked` if a read has changed, or may change before the commit. `template` is the
+    /// step without keys and spans.
+    pub(super) async fn check(
+        &self,
+        dispatcher: &Dispatcher,
+        template: &CheckReads,
+        budget: Budget,
+    ) -> Result<(), Failure> {
+        let step = |keys| Kind::CheckReads(CheckReads { keys, ..template.clone() });
+        let keys = for_each_key_batch(dispatcher, &self.keys, budget, &step);
+        let step = |start: &Bytes, end: &Bytes| {
+            let span = transaction_step::Span { start: start.clone(), end: end.clone() };
+            Kind::CheckReads(CheckReads { spans: vec![span], ..template.clone() })
+        };
+        let spans = for_each_range(dispatcher, &self.spans, budget, &step);
+        futures::future::try_join(keys, spans).await.map(drop)
+    }
 }
 
 /// The higher of two bounds.
@@ -82,48 +100,6 @@ fn higher(a: KeyBound, b: KeyBound) -> KeyBound {
         (KeyBound::Excluded(a), KeyBound::Included(b)) => a > b,
     };
     if is_further { a } else { b }
-}
-
-pub(super) struct ReadCheck<'a> {
-    pub(super) dispatcher: &'a Dispatcher,
-    pub(super) id: TransactionId,
-    pub(super) snapshot: Timestamp,
-    pub(super) version: Timestamp,
-    /// True if the check waits for older transactions and yields to younger ones. Must match the transaction's
-    /// prewrites.
-    pub(super) waits_for_older: bool,
-    pub(super) budget: Budget,
-}
-
-impl ReadCheck<'_> {
-    /// Fails with `WriteConflict` or `KeyLocked` if a read has changed, or may change before the commit.
-    pub(super) async fn run(&self, reads: &ReadSet) -> Result<(), Failure> {
-        let step = |part: &[usize]| {
-            let keys = part.iter().map(|at| reads.keys[*at].clone()).collect();
-            Kind::CheckReads(CheckReads { keys, ..self.wire() })
-        };
-        let all = (0..reads.keys.len()).collect();
-        let keys = async {
-            let done = for_each_batch(self.dispatcher, &reads.keys, all, self.budget, &step).await;
-            done.failure.map_or(Ok(()), Err)
-        };
-        let step = |start: &Bytes, end: &Bytes| {
-            let span = transaction_step::Span { start: start.clone(), end: end.clone() };
-            Kind::CheckReads(CheckReads { spans: vec![span], ..self.wire() })
-        };
-        let spans = for_each_range(self.dispatcher, &reads.spans, self.budget, &step);
-        futures::future::try_join(keys, spans).await.map(drop)
-    }
-
-    fn wire(&self) -> CheckReads {
-        CheckReads {
-            id: Some(self.id.into()),
-            snapshot_version: self.snapshot.0,
-            commit_version: self.version.0,
-            waits_for_older: self.waits_for_older,
-            ..CheckReads::default()
-        }
-    }
 }
 
 #[cfg(test)]

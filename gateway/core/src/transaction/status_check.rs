@@ -4,10 +4,9 @@
 //! the transaction is committed if all of them are prewritten, and the check then commits the primary.
 
 use super::condensed_spans::CondensedSpans;
-use super::range_batches::for_each_batch;
+use super::range_batches::for_each_key_batch;
 use super::steps::{
-    Decided, commit_primary, mark_resolved, primary_status, resolve_keys, roll_back_key,
-    transaction_of,
+    Decided, commit_primary, execute_at, mark_resolved, resolve_keys, transaction_of,
 };
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
@@ -69,16 +68,28 @@ pub(super) enum TransactionOutcome {
     },
 }
 
-impl StatusCheck<'_> {
+impl<'a> StatusCheck<'a> {
+    /// A check that rolls the transaction back unless it has committed, for a caller that has met none of its intents.
+    pub(super) const fn deciding(
+        dispatcher: &'a Dispatcher,
+        id: TransactionId,
+        primary: &'a Bytes,
+        deadline: Instant,
+    ) -> Self {
+        let (push_above, rollback) = (Timestamp::ZERO, RollbackPolicy::Always);
+        Self { dispatcher, id, primary, push_above, rollback, without_intent: true, deadline }
+    }
+
     pub(super) async fn run(&self) -> Result<TransactionOutcome, Failure> {
-        let query = transaction_step::CheckStatus {
+        let step = Kind::CheckStatus(transaction_step::CheckStatus {
             id: Some(self.id.into()),
             primary: self.primary.clone(),
             push_above: self.push_above.0,
             rollback_if_absent: self.rollback.rolls_back_absent(),
             without_intent: self.without_intent,
-        };
-        Ok(match primary_status(self.dispatcher, self.primary, query, self.deadline).await? {
+        });
+        let result = execute_at(self.dispatcher, self.primary, step, self.deadline).await?;
+        Ok(match result.state.and_then(|it| it.state).ok_or_else(Failure::unexpected_answer)? {
             State::Committed(version) => TransactionOutcome::Committed(Timestamp(version)),
             State::RolledBack(_) => TransactionOutcome::RolledBack,
             State::Absent(_) => self.pending(),
@@ -118,8 +129,7 @@ impl StatusCheck<'_> {
         let roll_back = self.rollback.rolls_back(primary);
         let mut keys = primary.secondaries.clone().unwrap_or_default().keys;
         keys.sort_unstable();
-        let step = |part: &[usize]| {
-            let keys = part.iter().map(|at| keys[*at].clone()).collect();
+        let step = |keys| {
             Kind::CheckSecondaries(transaction_step::CheckSecondaries {
                 id: Some(self.id.into()),
                 keys,
@@ -127,14 +137,10 @@ impl StatusCheck<'_> {
                 push_above: self.push_above.0,
             })
         };
-        let all = (0..keys.len()).collect();
-        let done = for_each_batch(self.dispatcher, &keys, all, self.deadline.into(), &step).await;
-        if let Some(failure) = done.failure {
-            return Err(failure);
-        }
+        let found = for_each_key_batch(self.dispatcher, &keys, self.deadline.into(), &step).await?;
         let mut version = Timestamp(primary.min_commit_version);
         let (mut committed_at, mut rolled_back, mut pending) = (None, false, false);
-        let states = done.results.into_iter().flat_map(|(_, result)| result.states);
+        let states = found.into_iter().flat_map(|(_, result)| result.states);
         for state in states.filter_map(|state| state.state) {
             match state {
                 State::RolledBack(_) => rolled_back = true,
@@ -183,8 +189,10 @@ impl StatusCheck<'_> {
     }
 
     async fn roll_back(&self) -> Result<TransactionOutcome, Failure> {
-        match roll_back_key(self.dispatcher, self.id, self.primary, self.deadline).await {
-            Ok(()) => Ok(TransactionOutcome::RolledBack),
+        let keys = vec![self.primary.clone()];
+        let step = Kind::Rollback(transaction_step::Rollback { id: Some(self.id.into()), keys });
+        match execute_at(self.dispatcher, self.primary, step, self.deadline).await {
+            Ok(_) => Ok(TransactionOutcome::RolledBack),
             Err(failure) => self.outcome_after(failure),
         }
     }

@@ -1,7 +1,7 @@
 //! Single steps of transactions, each in one range.
 
 use super::condensed_spans::CondensedSpans;
-use super::range_batches::{for_each_batch, for_each_range};
+use super::range_batches::{for_each_key_batch, for_each_range};
 use super::write::Write;
 use crate::dispatch::{
     Dispatcher, Execution, KeyBound, Operation, Resolution, StepError, TransactionStep,
@@ -10,11 +10,9 @@ use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::{Intent, TransactionStepResult};
 use rangedb_service::Budget;
 use rangedb_types::{Span, Timestamp, TransactionId};
-use std::sync::Arc;
 use tokio::time::Instant;
 use wire::transaction_step::{self, Kind};
 
@@ -45,17 +43,6 @@ pub(super) fn single_key_step(key: &Bytes, kind: Kind) -> TransactionStep {
     TransactionStep { first: key.clone(), upper: KeyBound::Included(key.clone()), kind }
 }
 
-/// Gets the status of a transaction from its primary.
-pub(super) async fn primary_status(
-    dispatcher: &Dispatcher,
-    primary: &Bytes,
-    query: transaction_step::CheckStatus,
-    deadline: Instant,
-) -> Result<State, Failure> {
-    let result = execute_at(dispatcher, primary, Kind::CheckStatus(query), deadline).await?;
-    result.state.and_then(|state| state.state).ok_or_else(Failure::unexpected_answer)
-}
-
 /// Commits a primary. Returns the commit timestamp, which may be from an earlier call. The transaction's other intents
 /// lie in `spans`; once they are resolved, [`mark_resolved`] must follow.
 pub(super) async fn commit_primary(
@@ -66,7 +53,7 @@ pub(super) async fn commit_primary(
     spans: &CondensedSpans,
     deadline: Instant,
 ) -> Result<Timestamp, StepError> {
-    let step = commit(id, (key, &[]), version, spans);
+    let step = commit_step(id, (key, &[]), version, spans);
     match execute_step(dispatcher, step.into(), deadline.into()).await {
         Ok(_) => Ok(version),
         Err(StepError::Failed(Failure::AlreadyCommitted { version })) => Ok(version),
@@ -74,33 +61,8 @@ pub(super) async fn commit_primary(
     }
 }
 
-/// As [`commit_primary`], for an async commit. The same step commits `secondaries`, which are sorted and follow the
-/// primary in its range. Returns how many secondaries were committed: all or none.
-pub(super) async fn commit_primary_with(
-    dispatcher: &Arc<Dispatcher>,
-    id: TransactionId,
-    (primary, secondaries): (&Bytes, &[Write]),
-    version: Timestamp,
-    spans: &CondensedSpans,
-    deadline: Instant,
-) -> Result<usize, Failure> {
-    let count = secondaries.len();
-    let step = || commit(id, (primary, secondaries), version, spans);
-    if dispatcher.try_resolve(step(), deadline).await {
-        return Ok(count);
-    }
-    match Box::pin(execute_step(dispatcher, step().into(), deadline.into())).await {
-        Ok(result) if result.secondaries_committed => Ok(count),
-        Ok(_) | Err(StepError::Failed(Failure::AlreadyCommitted { .. })) => Ok(0),
-        Err(StepError::SeveralRanges) => {
-            Box::pin(commit_primary(dispatcher, id, primary, version, spans, deadline)).await?;
-            Ok(0)
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn commit(
+/// The step that commits a primary, and the sorted `secondaries` that follow it in its range.
+pub(super) fn commit_step(
     id: TransactionId,
     (primary, secondaries): (&Bytes, &[Write]),
     version: Timestamp,
@@ -116,18 +78,6 @@ fn commit(
     });
     let last = secondaries.last().map_or(primary, |write| &write.key);
     Resolution { first: primary.clone(), last: last.clone(), kind }
-}
-
-/// Rolls back one key permanently. Fails with `AlreadyCommitted` if the transaction has committed.
-pub(super) async fn roll_back_key(
-    dispatcher: &Dispatcher,
-    id: TransactionId,
-    key: &Bytes,
-    deadline: Instant,
-) -> Result<(), Failure> {
-    let kind =
-        Kind::Rollback(transaction_step::Rollback { id: Some(id.into()), keys: vec![key.clone()] });
-    execute_at(dispatcher, key, kind, deadline).await.map(drop)
 }
 
 /// A transaction whose primary is resolved.
@@ -172,10 +122,8 @@ pub(super) async fn resolve_keys(
     keys: &[Bytes],
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let step =
-        |part: &[usize]| decided.keys_step(part.iter().map(|at| keys[*at].clone()).collect());
-    let all = (0..keys.len()).collect();
-    for_each_batch(dispatcher, keys, all, deadline.into(), &step).await.failure.map_or(Ok(()), Err)
+    let step = |keys| decided.keys_step(keys);
+    for_each_key_batch(dispatcher, keys, deadline.into(), &step).await.map(drop)
 }
 
 /// Resolves an intent of a transaction whose primary is resolved.
@@ -220,27 +168,11 @@ pub(super) async fn mark_resolved(
     execute_at(dispatcher, primary, mark(id, primary, version).kind, deadline).await.map(drop)
 }
 
-/// As [`mark_resolved`], but lets the range's resolver batch the step with those of other transactions.
-pub(super) async fn mark_in_background(
-    dispatcher: &Arc<Dispatcher>,
-    id: TransactionId,
-    primary: &Bytes,
-    version: Timestamp,
-    deadline: Instant,
-) -> Result<(), Failure> {
-    if dispatcher.try_resolve(mark(id, primary, version), deadline).await {
-        return Ok(());
-    }
-    Box::pin(mark_resolved(dispatcher, id, primary, version, deadline)).await
-}
-
 pub(super) fn mark(id: TransactionId, primary: &Bytes, version: Timestamp) -> Resolution {
-    let commit_version = version.0;
     let kind = Kind::MarkResolved(transaction_step::MarkResolved {
         id: Some(id.into()),
-        commit_version,
+        commit_version: version.0,
         primary: primary.clone(),
-        more: Vec::new(),
     });
     Resolution { first: primary.clone(), last: primary.clone(), kind }
 }

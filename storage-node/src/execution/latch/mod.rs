@@ -57,16 +57,7 @@ impl Latches {
     /// Adds a latch of several parts, which are granted together.
     pub fn enqueue_all(&self, parts: impl Into<Parts>) -> Result<Latch, RequestError> {
         let parts = parts.into();
-        let queued = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX);
-        let (ticket, granted) = queued.ok_or(TOO_MANY_WAITING)?;
-        Ok(Latch {
-            ticket,
-            parts,
-            granted,
-            sharing: None,
-            is_in_chain: false,
-            table: Arc::clone(&self.table),
-        })
+        self.add(&mut self.table.lock(), parts, None)
     }
 
     /// Adds a shared or chained latch for a request. While a copy of the request has one, it adds an exclusive latch
@@ -80,17 +71,19 @@ impl Latches {
         let mut table = self.table.lock();
         let is_alone = !table.sharing.contains(&id) || planted!("copies-share-a-latch");
         let mode = if is_alone { mode } else { Mode::Exclusive };
-        let (parts, sharing) = (Parts::from([Part { scope, mode }]), is_alone.then_some(id));
+        self.add(&mut table, Parts::from([Part { scope, mode }]), is_alone.then_some(id))
+    }
+
+    fn add(
+        &self,
+        table: &mut LatchTable,
+        parts: Parts,
+        sharing: Option<RequestId>,
+    ) -> Result<Latch, RequestError> {
         let (ticket, granted) = table.enqueue(&parts, WAITING_MAX).ok_or(TOO_MANY_WAITING)?;
         table.sharing.extend(sharing);
-        Ok(Latch {
-            ticket,
-            parts,
-            granted,
-            sharing,
-            is_in_chain: false,
-            table: Arc::clone(&self.table),
-        })
+        let table = Arc::clone(&self.table);
+        Ok(Latch { ticket, parts, granted, sharing, is_in_chain: false, table })
     }
 
     /// The requests that may be writing these keys now.

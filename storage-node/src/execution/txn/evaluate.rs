@@ -78,19 +78,6 @@ impl Evaluation {
             _ => true,
         }
     }
-
-    /// Checks that no value that the transaction has read has expired at the timestamp of its writes, and that the values
-    /// at this timestamp permit its increments.
-    fn check_at(&self, version: Timestamp) -> Result<(), ActionError> {
-        match self {
-            Self::Writes { writes, reads, .. } => {
-                writes.iter().try_for_each(|write| write.check_expiry(version))?;
-                reads.check_expiry(version)?;
-                writes.iter().try_for_each(|write| write.check_increment(version))
-            }
-            _ => Ok(()),
-        }
-    }
 }
 
 impl TransactionStep {
@@ -101,25 +88,13 @@ impl TransactionStep {
         evaluation: Result<Evaluation, RequestError>,
         version: Timestamp,
     ) -> StepDecision {
-        let (mutations, version, result) = match evaluation {
-            Err(error) => return StepDecision::Answer(Err(error)),
-            Ok(Evaluation::Ready { mutations, version, result }) => (mutations, version, result),
-            Ok(evaluation) => {
-                debug_assert!(
-                    !evaluation.needs_timestamp() || !version.is_zero(),
-                    "a step that writes has fetched a timestamp"
-                );
-                if let Err(refusal) = evaluation.check_at(version) {
-                    return StepDecision::Answer(Err(refusal.into()));
-                }
-                let (mutations, result) = self.with_timestamp(evaluation, version);
-                (mutations, version, result)
+        match evaluation.and_then(|it| self.with_timestamp(it, version)) {
+            Err(error) => StepDecision::Answer(Err(error)),
+            Ok((mutations, _, result)) if mutations.is_empty() => StepDecision::Answer(Ok(result)),
+            Ok((mutations, version, result)) => {
+                StepDecision::Propose { mutations, version, result }
             }
-        };
-        if mutations.is_empty() {
-            return StepDecision::Answer(Ok(result));
         }
-        StepDecision::Propose { mutations, version, result }
     }
 
     /// Evaluates the step on a snapshot. Blocks on the engine.
@@ -206,11 +181,8 @@ impl TransactionStep {
             }
             Self::RemoveValues { values } => removable(view, values).map(Evaluation::Removals),
             Self::Resolutions(_) => unreachable!("each of them is evaluated by itself"),
-            Self::MarkResolved { primaries } => {
-                let mut mutations = Vec::new();
-                for (primary, id, commit_ts) in primaries {
-                    mutations.extend(mark_resolved(snapshot, *id, primary, *commit_ts)?);
-                }
+            Self::MarkResolved { id, primary, commit_ts } => {
+                let mutations = mark_resolved(snapshot, *id, primary, *commit_ts)?;
                 ready(mutations, Timestamp::ZERO, StepResult::Done)
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
@@ -317,14 +289,25 @@ impl TransactionStep {
         }
     }
 
-    /// The mutations and the result of an evaluation that needs a timestamp.
+    /// The mutations of an evaluation, their timestamp, and the result.
     fn with_timestamp(
         &self,
         evaluation: Evaluation,
         version: Timestamp,
-    ) -> (Vec<Mutation>, StepResult) {
-        match (self, evaluation) {
-            (step, Evaluation::Writes { writes, resume, .. }) => {
+    ) -> Result<(Vec<Mutation>, Timestamp, StepResult), RequestError> {
+        debug_assert!(
+            !evaluation.needs_timestamp() || !version.is_zero(),
+            "a step that writes has fetched a timestamp"
+        );
+        let (mutations, result) = match (self, evaluation) {
+            (_, Evaluation::Ready { mutations, version, result }) => {
+                return Ok((mutations, version, result));
+            }
+            (step, Evaluation::Writes { writes, reads, resume }) => {
+                // No value that the transaction has read may have expired by now, and the values must permit its increments.
+                writes.iter().try_for_each(|write| write.check_expiry(version))?;
+                reads.check_expiry(version)?;
+                writes.iter().try_for_each(|write| write.check_increment(version))?;
                 step.timestamp_writes(writes, resume, version)
             }
             (
@@ -356,8 +339,9 @@ impl TransactionStep {
                 let removed = StepResult::Removed(keys.len());
                 (keys.iter().map(|key| expire(key, version)).collect(), removed)
             }
-            _ => unreachable!("the evaluation is one of this step, and is not ready"),
-        }
+            _ => unreachable!("the evaluation is one of this step"),
+        };
+        Ok((mutations, version, result))
     }
 
     /// The mutations of prepared writes at a timestamp.
@@ -370,27 +354,19 @@ impl TransactionStep {
         // A write of a link that loses against a local version is prepared as a `Check`, which changes no value. Links
         // send no checks themselves, so counting the checks gives the lost writes.
         let lost = self.link().map(|_| writes.iter().filter(|write| write.is_check()).count());
+        let min_commit_ts = writes.iter().map(|write| write.min_commit_ts_at(version)).max();
         match self {
             Self::Prewrite { transaction, secondaries, .. } => {
-                let min_commit_ts = writes
-                    .iter()
-                    .map(|write| write.min_commit_ts_at(version))
-                    .max()
-                    .unwrap_or(version);
                 let mutations = writes.into_iter().flat_map(|write| {
                     let others =
                         secondaries.as_ref().filter(|_| write.key() == transaction.primary);
                     write.into_intent(transaction, version, others.cloned())
                 });
-                let replicated = |lost| StepResult::Replicated { version: min_commit_ts, lost };
-                (
-                    mutations.collect(),
-                    lost.map_or(StepResult::Prewritten(min_commit_ts), replicated),
-                )
+                let version = min_commit_ts.unwrap_or(version);
+                let replicated = |lost| StepResult::Replicated { version, lost };
+                (mutations.collect(), lost.map_or(StepResult::Prewritten(version), replicated))
             }
             Self::PrewriteSpan { transaction, .. } => {
-                let min_commit_ts =
-                    writes.iter().map(|write| write.min_commit_ts_at(version)).max();
                 let mutations = writes
                     .into_iter()
                     .flat_map(|write| write.into_intent(transaction, version, None));

@@ -64,11 +64,10 @@ impl TransactionStep {
                     && recent.is_new(target.leadership, transaction.id.start_ts);
                 is_first.then(|| new_writes(writes))
             }
-            Self::OnePhaseCommit { transaction, writes, reads } if reads.is_empty() => {
-                are_unchanged(reader, target, transaction, writes, scope)
-                    .then(|| new_writes(writes))
-            }
-            Self::Prewrite { transaction, writes, commit_before: None, .. } => {
+            Self::OnePhaseCommit { transaction, writes, .. }
+            | Self::Prewrite { transaction, writes, commit_before: None, .. }
+                if self.reads().is_none() =>
+            {
                 are_unchanged(reader, target, transaction, writes, scope)
                     .then(|| new_writes(writes))
             }
@@ -87,10 +86,7 @@ impl TransactionStep {
                 let mutations = commit_intents(target, is_own, keys, version, None)?;
                 Some(Evaluation::Ready { mutations, version, result: StepResult::Done })
             }
-            Self::MarkResolved { primaries } => {
-                // Only a step with one primary is evaluated from memory. That is the usual case, because gateways send
-                // a separate step for each transaction.
-                let [(primary, id, commit_ts)] = &primaries[..] else { return None };
+            Self::MarkResolved { id, primary, commit_ts } => {
                 let mutations = vec![mark_cached(&*reader.engine, *id, primary, *commit_ts)?];
                 let result = StepResult::Done;
                 Some(Evaluation::Ready { mutations, version: Timestamp::ZERO, result })

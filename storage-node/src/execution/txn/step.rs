@@ -64,8 +64,9 @@ pub enum TransactionStep {
         unresolved: Option<Vec<Span>>,
     },
     MarkResolved {
-        /// Each primary key with its transaction and its commit timestamp.
-        primaries: Vec<(Bytes, TransactionId, Timestamp)>,
+        id: TransactionId,
+        primary: Bytes,
+        commit_ts: Timestamp,
     },
     /// Independent steps of decided transactions: `Commit`, `ResolveKeys` and `MarkResolved`. Not empty.
     Resolutions(Vec<Self>),
@@ -213,19 +214,21 @@ pub enum StepResult {
 }
 
 impl TransactionStep {
-    /// True if the step places new values. Steps that resolve intents do not.
-    pub fn adds_data(&self) -> bool {
+    fn writes(&self) -> &[(Bytes, WriteOp)] {
         match self {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. }
             | Self::TryAcquire { writes, .. }
             | Self::PrewriteSpan { writes, .. }
-            | Self::CommitSpan { writes, .. } => writes
-                .iter()
-                .any(|(_, write_op)| write_op.value().is_some() || write_op.is_increment()),
-            _ => false,
+            | Self::CommitSpan { writes, .. } => writes,
+            _ => &[],
         }
+    }
+
+    /// True if the step places new values. Steps that resolve intents do not.
+    pub fn adds_data(&self) -> bool {
+        self.writes().iter().any(|(_, it)| it.value().is_some() || it.is_increment())
     }
 
     pub(super) fn has_increments(&self) -> bool {
@@ -249,7 +252,7 @@ impl TransactionStep {
     }
 
     /// The reads of a one-phase commit, which no other request may write until the step is applied.
-    fn reads(&self) -> Option<&ReadSet> {
+    pub(super) fn reads(&self) -> Option<&ReadSet> {
         match self {
             Self::OnePhaseCommit { reads, .. } | Self::CommitSpan { reads, .. } => {
                 Some(reads).filter(|reads| !reads.is_empty())
@@ -297,9 +300,6 @@ impl TransactionStep {
 
     /// What the step latches; `None` if it writes nothing.
     pub(super) fn scope(&self) -> Option<Scope> {
-        let keys = |writes: &[(Bytes, WriteOp)]| {
-            Scope::keys(writes.iter().map(|(key, _)| key.clone()).collect())
-        };
         Some(match self {
             Self::OnePhaseCommit { writes, .. } if writes.len() > LATCHED_KEYS_MAX => {
                 Scope::Span(span_of_keys(writes.iter().map(|(key, _)| key)))
@@ -307,9 +307,8 @@ impl TransactionStep {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. }
-            | Self::TryAcquire { writes, .. } => keys(writes),
-            Self::PrewriteSpan { span, .. } | Self::CommitSpan { span, .. } => {
-                Scope::Span(span.clone())
+            | Self::TryAcquire { writes, .. } => {
+                Scope::keys(writes.iter().map(|(key, _)| key.clone()).collect())
             }
             Self::Commit { keys, .. }
             | Self::Rollback { keys, .. }
@@ -317,12 +316,15 @@ impl TransactionStep {
             | Self::CheckSecondaries { keys, .. } => Scope::keys(keys.clone()),
             Self::CheckStatus { query, .. } => Scope::Key(Bytes::copy_from_slice(&query.primary)),
             Self::Renew { primary, .. } => Scope::Key(primary.clone()),
-            Self::MarkResolved { primaries } => {
-                Scope::keys(primaries.iter().map(|(key, _, at)| mark_latch(key, *at)).collect())
+            Self::MarkResolved { primary, commit_ts, .. } => {
+                Scope::Key(mark_latch(primary, *commit_ts))
             }
             // Each of the inner steps takes its own latch.
             Self::Resolutions(_) => return None,
-            Self::Resolve { span, .. } | Self::DeleteSpan { span, .. } => Scope::Span(span.clone()),
+            Self::PrewriteSpan { span, .. }
+            | Self::CommitSpan { span, .. }
+            | Self::Resolve { span, .. }
+            | Self::DeleteSpan { span, .. } => Scope::Span(span.clone()),
             Self::RemoveValues { values } | Self::Unlock { locks: values, .. } => {
                 Scope::keys(values.iter().map(|(key, _)| key.clone()).collect())
             }
@@ -333,31 +335,18 @@ impl TransactionStep {
     /// The smallest span that contains all keys of the step.
     pub fn span(&self) -> Span {
         let written = match self {
-            Self::Resolve { span, .. }
-            | Self::PrewriteSpan { span, .. }
-            | Self::CommitSpan { span, .. }
-            | Self::CheckIntents { span, .. }
-            | Self::DeleteSpan { span, .. } => span.clone(),
-            Self::RemoveValues { values } | Self::Unlock { locks: values, .. } => {
-                span_of_keys(values.iter().map(|(key, _)| key))
-            }
-            Self::CheckStatus { query, .. } => Span::of_key(&query.primary),
             Self::Resolutions(steps) => {
                 steps.iter().map(Self::span).reduce(Span::hull).expect("there is a step")
             }
-            Self::Renew { primary, .. } => Span::of_key(primary),
-            Self::MarkResolved { primaries } => span_of_keys(primaries.iter().map(|(key, ..)| key)),
-            Self::Prewrite { writes, .. }
-            | Self::OnePhaseCommit { writes, .. }
-            | Self::Acquire { writes, .. }
-            | Self::TryAcquire { writes, .. } => span_of_keys(writes.iter().map(|(key, _)| key)),
-            Self::Commit { keys, .. }
-            | Self::Rollback { keys, .. }
-            | Self::ResolveKeys { keys, .. }
-            | Self::CheckSecondaries { keys, .. } => span_of_keys(keys.iter()),
+            Self::MarkResolved { primary, .. } => Span::of_key(primary),
+            Self::CheckIntents { span, .. } => span.clone(),
             Self::CheckReads { keys, spans, .. } => match spans.first() {
                 Some(span) => span.clone(),
                 None => span_of_keys(keys.iter()),
+            },
+            _ => match self.scope().expect("a step that writes has a scope") {
+                Scope::Span(span) => span,
+                keys => span_of_keys(keys.listed().iter()),
             },
         };
         let Some(reads) = self.reads() else { return written };
@@ -385,36 +374,19 @@ impl TransactionStep {
     pub fn record_work(&self, traffic: &Traffic) {
         let kind = match self {
             Self::Resolutions(steps) => return steps.iter().for_each(|it| it.record_work(traffic)),
-            Self::MarkResolved { primaries } => {
-                let spans = primaries.iter().map(|(key, ..)| Span::of_key(key));
-                return spans.for_each(|span| traffic.record_step(StepKind::Resolution, &span, 0));
-            }
-            Self::Commit { .. } | Self::Resolve { .. } | Self::ResolveKeys { .. } => {
-                StepKind::Resolution
-            }
+            Self::Commit { .. }
+            | Self::MarkResolved { .. }
+            | Self::Resolve { .. }
+            | Self::ResolveKeys { .. } => StepKind::Resolution,
             Self::Prewrite { .. }
             | Self::PrewriteSpan { .. }
             | Self::CheckReads { .. }
             | Self::CheckSecondaries { .. } => StepKind::Spanning,
             _ => StepKind::Local,
         };
-        traffic.record_step(kind, &self.span(), self.written_bytes());
-    }
-
-    /// The bytes of keys and values that the step writes.
-    pub fn written_bytes(&self) -> usize {
-        match self {
-            Self::Prewrite { writes, .. }
-            | Self::OnePhaseCommit { writes, .. }
-            | Self::Acquire { writes, .. }
-            | Self::TryAcquire { writes, .. }
-            | Self::PrewriteSpan { writes, .. }
-            | Self::CommitSpan { writes, .. } => writes
-                .iter()
-                .map(|(key, write_op)| key.len() + write_op.value().map_or(0, Bytes::len))
-                .sum(),
-            _ => 0,
-        }
+        let bytes =
+            self.writes().iter().map(|(key, it)| key.len() + it.value().map_or(0, Bytes::len));
+        traffic.record_step(kind, &self.span(), bytes.sum());
     }
 }
 

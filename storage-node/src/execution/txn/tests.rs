@@ -295,7 +295,7 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
         TransactionStep::Commit { id, commit_ts, keys: keys.clone(), unresolved: None },
         TransactionStep::CheckSecondaries { id, keys, rollback_if_absent: false, push_above: None },
         TransactionStep::CheckStatus { query, without_intent: false },
-        TransactionStep::MarkResolved { primaries: vec![(bytes("x"), id, commit_ts)] },
+        TransactionStep::MarkResolved { id, primary: bytes("x"), commit_ts },
         TransactionStep::Renew { id, primary: bytes("x"), lifetime_ms: 1, advance: None },
         // The replaced leader would report an intent that may have been removed.
         one_phase_commit(other, &["c"], ReadSet::default()),

@@ -75,32 +75,18 @@ impl WriteOperation {
 }
 
 /// What a write asks of the node besides its operation and its condition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WritePolicy {
-    /// The write gets an aligned timestamp, which no other write has.
-    pub aligns_version: bool,
-    /// The condition also fails if a span with the key may have been deleted since the write's `seen_version`.
-    pub checks_span: bool,
-    /// The check of the condition counts as a read for the version cache, as a get does.
-    pub fills_cache: bool,
+    /// `WriteCondition.aligned`, which the etcd API sets:
+    /// - The write gets an aligned timestamp, which no other write has, because versions become revisions.
+    /// - The condition also fails if a span with the key may have been deleted since the write's `seen_version`, because a
+    ///   late write must not outlive the removal of its store.
+    /// - The check of the condition counts as a read for the version cache, because keys are created without a get.
+    pub is_aligned: bool,
     /// Of a chained put, or of a deletion that ends a chain: the version of revision 0 of its etcd store.
     pub chain_base: Option<Timestamp>,
     /// The time to live is the caller's, so it is the same in all attempts. The default of a key space may change.
     pub has_own_ttl: bool,
-}
-
-impl WritePolicy {
-    pub const DEFAULT: Self = Self {
-        aligns_version: false,
-        checks_span: false,
-        fills_cache: false,
-        chain_base: None,
-        has_own_ttl: false,
-    };
-    /// The meaning of `WriteCondition.aligned`. The etcd API needs all three: it turns versions into revisions, a late
-    /// write must not outlive the removal of its store, and it creates keys without a preceding get.
-    pub const ALIGNED: Self =
-        Self { aligns_version: true, checks_span: true, fills_cache: true, ..Self::DEFAULT };
 }
 
 /// Identifies the logical write to which an attempt belongs.
@@ -120,8 +106,8 @@ pub struct WriteIdentity {
 
 impl WriteIdentity {
     /// The identity of a first attempt.
-    pub const fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
-        let policy = WritePolicy::DEFAULT;
+    pub fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
+        let policy = WritePolicy::default();
         Self { request_id, seen_version, retry: false, search_kept_only: false, policy }
     }
 
@@ -206,7 +192,7 @@ impl Write {
     ) -> Result<Proposal, RequestError> {
         let version = timestamped.version();
         self.identity.check_version(version)?;
-        if self.identity.policy.aligns_version {
+        if self.identity.policy.is_aligned {
             metrics::ALIGNED.inc();
         }
         self.target.state().recent_requests.add(self.identity.request_id, version);
@@ -226,7 +212,7 @@ impl Evaluated for Write {
     }
 
     fn is_aligned(&self) -> bool {
-        self.identity.policy.aligns_version && !planted!("etcd-write-not-aligned")
+        self.identity.policy.is_aligned && !planted!("etcd-write-not-aligned")
     }
 }
 

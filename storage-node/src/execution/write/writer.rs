@@ -156,7 +156,7 @@ impl Writer {
         }
         self.reader.load_intents(target, *deadline).await;
         let (operation, identity) = (operation.clone(), *identity);
-        let cache = identity.policy.fills_cache.then(|| (Arc::clone(&self.reader), target.clone()));
+        let cache = identity.policy.is_aligned.then(|| (Arc::clone(&self.reader), target.clone()));
         let evaluate = move |view: &RangeSnapshot| {
             if let Some((reader, target)) = &cache {
                 reader.report_check(target, &operation.first_key_and_size().0);
@@ -294,13 +294,13 @@ pub(super) fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool
     metadata.fences.get(request_id).is_some()
 }
 
-/// True if the write's policy checks its span, and a span with its key may have been deleted since `seen_version`.
+/// True if the write is aligned, and a span with its key may have been deleted since `seen_version`.
 fn fails_span_check(
     metadata: &RangeMetadata,
     operation: &WriteOperation,
     identity: &WriteIdentity,
 ) -> bool {
-    if !identity.policy.checks_span {
+    if !identity.policy.is_aligned {
         return false;
     }
     let (key, _) = operation.first_key_and_size();
@@ -469,13 +469,9 @@ fn evaluate_status(
 ) -> Result<CommitStatus, RequestError> {
     let (request_id, above) = (identity.request_id, identity.search_floor());
     let RangeSnapshot { snapshot, metadata, .. } = view;
-    let mut found = find_request(&**snapshot, key, request_id, above)?;
-    if found.is_none() {
-        let deleted =
-            find_delete_range(&metadata.tombstones, &Span::of_key(key), request_id, above);
-        found = deleted.map(|deleted| deleted.version);
-    }
-    if let Some(version) = found {
+    let deleted = || find_delete_range(&metadata.tombstones, &Span::of_key(key), request_id, above);
+    let written = find_request(&**snapshot, key, request_id, above)?;
+    if let Some(version) = written.or_else(|| Some(deleted()?.version)) {
         return Ok(CommitStatus::Committed(version));
     }
     if let Some(lock) = metadata.tombstones.intent_over(key) {

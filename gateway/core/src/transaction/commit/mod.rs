@@ -31,8 +31,7 @@ pub use plan::{CommitPlan, StepContent, StepHooks};
 
 use super::commit_window::CommitWindow;
 use super::loser::Loser;
-use super::range_batches::{first_batch, for_each_batch_paced, for_each_range, is_large};
-use super::read_set::ReadCheck;
+use super::range_batches::{first_batch, for_each_batch, for_each_range, is_large};
 use super::restarts::Setback;
 use super::steps::{commit_primary, execute_at, execute_step, undecided};
 use super::write::Write;
@@ -262,27 +261,16 @@ impl Committer {
                 })
             };
             let wanted = std::mem::take(&mut indexes);
-            let (dispatcher, is_paced) = (&self.dispatcher, self.plan.hooks.is_none());
-            let done = for_each_batch_paced(
-                dispatcher,
-                &self.plan.writes,
-                wanted,
-                is_paced,
-                self.budget,
-                &step,
-            )
-            .await;
-            if let Some(failure) = done.failure {
-                return Err(failure);
-            }
-            for (part, result) in done.results {
+            let Self { dispatcher, plan, budget } = self;
+            let is_paced = plan.hooks.is_none();
+            let (results, done) =
+                for_each_batch(dispatcher, &plan.writes, wanted, is_paced, *budget, &step).await;
+            done?;
+            for (part, result) in results {
                 window.start = window.start.max(Timestamp(result.version));
                 self.count_lost(result.lost_writes);
                 if result.expiry_version != 0 {
-                    window.add_expiry(
-                        Timestamp(result.expiry_version),
-                        &self.plan.writes[part[0]].key,
-                    );
+                    window.add_expiry(Timestamp(result.expiry_version), &plan.writes[part[0]].key);
                     indexes.extend(part);
                 }
             }
@@ -332,16 +320,14 @@ impl Committer {
             window.check(version)?;
             debug_assert!(version > id.start_ts, "the commit timestamp is fetched after the start");
             if let Some(reads) = &plan.reads {
-                let waits_for_older = self.waits_for_older();
-                let check = ReadCheck {
-                    dispatcher,
-                    id,
-                    snapshot,
-                    version,
-                    waits_for_older,
-                    budget: *budget,
+                let step = transaction_step::CheckReads {
+                    id: Some(id.into()),
+                    snapshot_version: snapshot.0,
+                    commit_version: version.0,
+                    waits_for_older: self.waits_for_older(),
+                    ..Default::default()
                 };
-                check.run(reads).await.map_err(undecided)?;
+                reads.check(dispatcher, &step, *budget).await.map_err(undecided)?;
             }
             fault_point!(task "before the primary is committed");
             let spans = plan.intent_spans();

@@ -4,12 +4,14 @@
 //! resolved. Each stage waits for the previous one, so the primary holds the outcome for as long as any intent is left.
 
 use super::{ASYNC_KEYS_MAX, CLEAN_UP_TIMEOUT, Committer};
-use crate::dispatch::Resolution;
+use crate::dispatch::{Resolution, StepError};
 use crate::errors::Failure;
 use crate::transaction::pessimistic::roll_back_in_background;
-use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch_paced, small_batches};
-use crate::transaction::status_check::TransactionOutcome;
-use crate::transaction::steps::{Decided, commit_primary_with, mark_in_background, resolve_spans};
+use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch, small_batches};
+use crate::transaction::status_check::{StatusCheck, TransactionOutcome};
+use crate::transaction::steps::{
+    Decided, commit_primary, commit_step, execute_step, mark, mark_resolved, resolve_spans,
+};
 use crate::transaction::write::Write;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -58,34 +60,50 @@ impl Committer {
 
     async fn resolve_intents(&self, state: CommitState) -> Result<(), Failure> {
         fault_point!(task "before intents are resolved");
-        let (Self { dispatcher, plan, .. }, deadline) = (self, self.budget.deadline);
+        let check = StatusCheck { without_intent: false, ..self.status_check(self.plan.id) };
         match state {
             CommitState::NothingPrewritten => Ok(()),
             // The primary must be resolved first. Garbage collection may remove the committed version of another key,
             // and then only the primary shows that the transaction was committed.
             CommitState::AllPrewritten(version) => {
-                let in_range = first_batch(dispatcher, &plan.writes, deadline).await?;
-                let (keys, spans) =
-                    ((plan.primary(), &plan.writes[1..in_range]), plan.intent_spans());
-                let with =
-                    commit_primary_with(dispatcher, plan.id, keys, version, &spans, deadline)
-                        .await?;
-                self.resolve_committed(1 + with, version).await
+                let resolved = self.commit_first_batch(version).await?;
+                self.resolve_committed(resolved, version).await
             }
             CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,
             CommitState::Overwritten(key) => {
-                let others = plan.writes.iter().filter(|write| write.key != key);
+                let others = self.plan.writes.iter().filter(|write| write.key != key);
                 self.resolve_writes(others.map(ResolvedWrite).collect(), None).await
             }
             CommitState::RolledBack => self.resolve_secondaries(1, None).await,
             CommitState::Undecided if planted!("resolver-assumes-rollback") => {
                 self.resolve_secondaries(1, None).await
             }
-            CommitState::Undecided => match Box::pin(self.status_check().run()).await? {
+            CommitState::Undecided => match Box::pin(check.run()).await? {
                 TransactionOutcome::Committed(version) => self.resolve_committed(1, version).await,
                 TransactionOutcome::RolledBack => self.resolve_secondaries(1, None).await,
                 TransactionOutcome::Pending { .. } => Ok(()),
             },
+        }
+    }
+
+    /// Commits the primary of an async commit. The same step commits the keys that follow it in its range: all or none.
+    /// Returns the number of resolved writes.
+    async fn commit_first_batch(&self, version: Timestamp) -> Result<usize, Failure> {
+        let (Self { dispatcher, plan, .. }, deadline) = (self, self.budget.deadline);
+        let count = first_batch(dispatcher, &plan.writes, deadline).await?;
+        let (id, primary, spans) = (plan.id, plan.primary(), &plan.intent_spans());
+        let step = || commit_step(id, (primary, &plan.writes[1..count]), version, spans);
+        if dispatcher.try_resolve(step(), deadline).await {
+            return Ok(count);
+        }
+        match Box::pin(execute_step(dispatcher, step().into(), deadline.into())).await {
+            Ok(result) if result.secondaries_committed => Ok(count),
+            Ok(_) | Err(StepError::Failed(Failure::AlreadyCommitted { .. })) => Ok(1),
+            Err(StepError::SeveralRanges) => {
+                Box::pin(commit_primary(dispatcher, id, primary, version, spans, deadline)).await?;
+                Ok(1)
+            }
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -94,7 +112,10 @@ impl Committer {
     async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
         self.resolve_secondaries(from, Some(version)).await?;
         let Self { dispatcher, plan, budget } = self;
-        mark_in_background(dispatcher, plan.id, plan.primary(), version, budget.deadline).await
+        if dispatcher.try_resolve(mark(plan.id, plan.primary(), version), budget.deadline).await {
+            return Ok(());
+        }
+        Box::pin(mark_resolved(dispatcher, plan.id, plan.primary(), version, budget.deadline)).await
     }
 
     async fn resolve_secondaries(
@@ -137,13 +158,13 @@ impl Committer {
         } else {
             (0..others.len()).collect()
         };
-        let done =
-            for_each_batch_paced(dispatcher, &others, left, is_paced, self.budget, &step).await;
+        let (_, done) =
+            for_each_batch(dispatcher, &others, left, is_paced, self.budget, &step).await;
         if let Some(deletion) = &self.plan.deletion {
             Box::pin(resolve_spans(dispatcher, decided, &deletion.spans, self.budget.deadline))
                 .await?;
         }
-        done.failure.map_or(Ok(()), Err)
+        done
     }
 }
 

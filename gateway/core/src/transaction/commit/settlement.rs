@@ -34,9 +34,10 @@ impl Committer {
             // A node without room has not looked for a copy's records. The same Commit may succeed later, so it is not
             // rolled back.
             (Failure::StorageFull { .. } | Failure::KeyspaceFull { .. }, _) => {
-                let never =
+                let rollback =
                     RollbackPolicy::IfExpired { now: Timestamp::ZERO, intent_expired: false };
-                return match self.check_status(id, never).await {
+                let check = StatusCheck { rollback, ..self.status_check(id) };
+                return match check.run().await {
                     Ok(TransactionOutcome::Committed(version)) => Ok(version),
                     Err(Failure::TransactionTooOld) => Err(self.unknown()),
                     _ => Err(failure),
@@ -69,32 +70,15 @@ impl Committer {
         if Instant::now() >= self.budget.deadline {
             return Err(self.unknown());
         }
-        match self.check_status(id, RollbackPolicy::Always).await {
+        match self.status_check(id).run().await {
             Ok(TransactionOutcome::Committed(version)) => Ok(Some(version)),
             Ok(TransactionOutcome::RolledBack) => Ok(None),
             Ok(TransactionOutcome::Pending { .. }) | Err(_) => Err(self.unknown()),
         }
     }
 
-    async fn check_status(
-        &self,
-        id: TransactionId,
-        rollback: RollbackPolicy,
-    ) -> Result<TransactionOutcome, Failure> {
-        StatusCheck { id, rollback, without_intent: true, ..self.status_check() }.run().await
-    }
-
-    /// A check that rolls the transaction back unless it has committed.
-    pub(super) fn status_check(&self) -> StatusCheck<'_> {
-        StatusCheck {
-            dispatcher: &self.dispatcher,
-            id: self.plan.id,
-            primary: self.plan.primary(),
-            push_above: Timestamp::ZERO,
-            rollback: RollbackPolicy::Always,
-            without_intent: false,
-            deadline: self.budget.deadline,
-        }
+    pub(super) fn status_check(&self, id: TransactionId) -> StatusCheck<'_> {
+        StatusCheck::deciding(&self.dispatcher, id, self.plan.primary(), self.budget.deadline)
     }
 
     fn unknown(&self) -> Failure {

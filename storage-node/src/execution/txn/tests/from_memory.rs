@@ -82,7 +82,7 @@ async fn plain_writes_check_for_an_intent_only_while_their_key_may_have_one() {
 }
 
 #[tokio::test]
-async fn one_step_marks_the_primaries_of_several_transactions() {
+async fn marks_resolve_the_primaries_of_several_transactions() {
     let node = warm_node().await;
     let mut primaries = Vec::new();
     for key in ["c", "c", "d"] {
@@ -98,8 +98,10 @@ async fn one_step_marks_the_primaries_of_several_transactions() {
         rangedb_mvcc::record::WriteRecord::decode(&record).unwrap().unresolved
     };
     assert!(primaries.iter().all(is_unresolved));
-    let step = TransactionStep::MarkResolved { primaries: primaries.clone() };
-    assert_eq!(node.execute(step).await, Ok(StepResult::Done));
+    for (primary, id, commit_ts) in primaries.clone() {
+        let step = TransactionStep::MarkResolved { id, primary, commit_ts };
+        assert_eq!(node.execute(step).await, Ok(StepResult::Done));
+    }
     assert!(!primaries.iter().any(is_unresolved));
 }
 
@@ -113,11 +115,10 @@ async fn the_mark_of_a_cached_version_needs_no_read_thread() {
     node.execute(prewrite(blind(id, "c"), &["c"], true)).await.unwrap();
     let (at, other) = (node.oracle.now(), node.oracle.now());
     node.execute(commit(id, &["c"], at)).await.unwrap();
-    let mark = |id, at| {
-        let primaries = vec![(bytes("c"), TransactionId::new(id), at)];
-        node.execute(TransactionStep::Resolutions(vec![TransactionStep::MarkResolved {
-            primaries,
-        }]))
+    let mark = |id, commit_ts| {
+        let (id, primary) = (TransactionId::new(id), bytes("c"));
+        let step = TransactionStep::MarkResolved { id, primary, commit_ts };
+        node.execute(TransactionStep::Resolutions(vec![step]))
     };
     assert!(mark(other, at).await.is_err(), "the mark of another transaction reads");
     assert!(mark(id, other).await.is_err(), "the mark of another version reads");
@@ -139,9 +140,9 @@ async fn resolutions_share_a_proposal_and_skip_what_would_wait_or_change_nothing
     node.execute(commit(ids[0], &["c"], at)).await.unwrap();
     let held = Scope::keys(vec![bytes("c"), bytes("d")]);
     let _latch = node.state().latches.enqueue(held, crate::execution::latch::Mode::Exclusive);
-    let primaries = vec![(bytes("c"), TransactionId::new(ids[0]), at)];
+    let id = TransactionId::new(ids[0]);
     let steps = vec![
-        TransactionStep::MarkResolved { primaries },
+        TransactionStep::MarkResolved { id, primary: bytes("c"), commit_ts: at },
         commit(ids[1], &["d"], at),
         commit(ids[2], &["e"], at),
         resolve(ids[3], &["f"], Some(at)),

@@ -4,7 +4,8 @@ use super::*;
 use rangedb_types::etcd::{KeyHeader, revision};
 
 fn aligned(request_id: u128, seen_version: Timestamp) -> WriteIdentity {
-    WriteIdentity { policy: WritePolicy::ALIGNED, ..first(request_id, seen_version) }
+    let policy = WritePolicy { is_aligned: true, ..WritePolicy::default() };
+    WriteIdentity { policy, ..first(request_id, seen_version) }
 }
 
 fn create(key: &str) -> WriteOperation {
@@ -59,7 +60,8 @@ async fn chained_puts_count_once_each_also_if_their_timestamps_arrive_out_of_ord
             Some(KeyHeader { version: 1, lease, ..KeyHeader::default() }.encode(&[0; 2000]));
         let put =
             WriteOperation::Put { key: "d".into(), value, ttl_ms: 0, condition: Condition::None };
-        let policy = WritePolicy { chain_base: Some(Timestamp::ZERO), ..WritePolicy::ALIGNED };
+        let policy =
+            WritePolicy { is_aligned: true, chain_base: Some(Timestamp::ZERO), has_own_ttl: false };
         node.work(put, WriteIdentity { policy, retry, ..first(request_id, seen) }, SOON)
     };
     let created = node.run(vec![chained(1, 0, false)]).await.remove(0).unwrap().unwrap();
