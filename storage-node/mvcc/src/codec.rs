@@ -53,12 +53,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8]> {
         let length = self.u32()? as usize;
-        if length > self.rest.len() {
-            return Err(self.damaged("a length exceeds the record"));
-        }
-        let (head, rest) = self.rest.split_at(length);
-        self.rest = rest;
-        Ok(head)
+        self.rest.split_off(..length).ok_or_else(|| self.damaged("a length exceeds the record"))
     }
 
     /// The number of bytes that are not read yet.

@@ -1,7 +1,7 @@
 //! Checks that precede a write: the condition of a conditional write, and the search for the first attempt of a
 //! retried one.
 
-use crate::key::{encode_key, encode_version, split_version, versioned_key};
+use crate::key::{split_version, versioned_key};
 use crate::record::{WriteKind, WriteRecord, decode_value};
 use crate::{MvccError, ReadContext, Result, TombstoneSet, Value, expiry, get};
 use rangedb_engine::{Family, Snapshot};
@@ -139,11 +139,8 @@ pub(crate) fn visit_records(
     above: Timestamp,
     mut visit: impl FnMut(Timestamp, &WriteRecord<'_>) -> bool,
 ) -> Result<()> {
-    let mut lower = encode_key(key);
-    let mut upper = lower.clone();
-    lower.extend_from_slice(&encode_version(Timestamp::MAX));
     // Versions are in descending order, so `above` itself is the exclusive upper bound.
-    upper.extend_from_slice(&encode_version(above));
+    let (lower, upper) = (versioned_key(key, Timestamp::MAX), versioned_key(key, above));
     let mut iter = snapshot.iterator(Family::Write, &lower, &upper)?;
     let mut valid = iter.seek_to_first()?;
     while valid {

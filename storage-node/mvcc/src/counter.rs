@@ -51,17 +51,11 @@ pub fn put(
     let (last, earlier) = increments.split_last()?;
     let (value, receipts) = (last.value.to_string(), encode_receipts(earlier));
     let record = WriteRecord {
-        kind: WriteKind::Put,
-        start_ts: commit_ts,
         request_id: last.request_id,
-        writes_digest: 0,
         expiry,
-        encryption_key_id: None,
-        unresolved: false,
-        intent_spans: &[],
         receipts: &receipts,
-        origin: Timestamp::ZERO,
         short_value: Some(value.as_bytes()),
+        ..WriteRecord::new(WriteKind::Put, commit_ts)
     };
     Some(Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode()))
 }

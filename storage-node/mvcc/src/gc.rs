@@ -23,7 +23,7 @@
 //!    If its version is garbage, a commit-only record without the value takes its place.
 
 use crate::expiry::entry_key;
-use crate::key::{bounds, decode_key, encode_key, split_version, versioned_key};
+use crate::key::{bounds, decode_key, encode_key, encode_version, split_version, versioned_key};
 use crate::record::{WriteKind, WriteRecord};
 use crate::{Mutation, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
@@ -186,9 +186,8 @@ fn visit(
     safe_point: Timestamp,
     page: &mut GarbagePage,
 ) -> Result<()> {
-    let mut key = progress.encoded.clone();
-    key.extend_from_slice(&crate::key::encode_version(version));
-    let removal = Mutation::remove(Family::Write, key);
+    let key_at = |version| [&progress.encoded[..], &encode_version(version)].concat();
+    let removal = Mutation::remove(Family::Write, key_at(version));
     let hidden = || -> Result<bool> {
         let key = decode_key(Family::Write, &progress.encoded)?;
         Ok(tombstones.hides(&key, version, safe_point))
@@ -214,8 +213,7 @@ fn visit(
         WriteKind::Put => {
             progress.found_visible = true;
             if record.short_value.is_none() {
-                let mut data_key = progress.encoded.clone();
-                data_key.extend_from_slice(&crate::key::encode_version(record.start_ts));
+                let data_key = key_at(record.start_ts);
                 let value = snapshot.get(Family::Data, &data_key)?;
                 page.bytes += value.map_or(0, |value| (data_key.len() + value.len()) as u64);
                 page.removals.push(Mutation::remove(Family::Data, data_key));

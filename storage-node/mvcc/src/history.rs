@@ -6,13 +6,13 @@
 //! return the same, because what the log names is read from the snapshot.
 
 use crate::dead_runs::{GapSkipper, PartsToRead, Skip};
-use crate::key::{decode_key, encode_key, encode_version, split_version};
+use crate::key::{decode_key, encode_version, split_version, versioned_key};
 use crate::read::{get_committed, long_value};
 use crate::record::{WriteKind, WriteRecord};
 use crate::scan::check_unblocked;
 use crate::{ReadContext, Result, TombstoneSet, Value};
 use bytes::Bytes;
-use rangedb_engine::{Family, Iter, Snapshot};
+use rangedb_engine::{Family, Iter, Snapshot, VERSION_BYTES};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
@@ -322,9 +322,8 @@ fn load(
         let kind = ChangeKind::DeleteRange { end: Bytes::copy_from_slice(end) };
         return Ok(Some(Change { key, version, kind, previous: None, origin: Timestamp::ZERO }));
     }
-    let mut write_key = encode_key(&key);
-    let encoded_len = write_key.len();
-    write_key.extend_from_slice(&encode_version(version));
+    let write_key = versioned_key(&key, version);
+    let encoded_len = write_key.len() - VERSION_BYTES;
     let Some(stored) = snapshot.get(Family::Write, &write_key)? else { return Ok(None) };
     let record = WriteRecord::decode(&stored)?;
     let kind = match record.kind {

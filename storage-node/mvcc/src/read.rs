@@ -137,8 +137,7 @@ pub(crate) fn get_committed(
     key: &[u8],
     read_ts: Timestamp,
 ) -> Result<Option<Value>> {
-    let mut seek = encode_key(key);
-    seek.extend_from_slice(&encode_version(read_ts));
+    let mut seek = versioned_key(key, read_ts);
     let found = snapshot.first_version(Family::Write, &seek)?;
     visible_value(snapshot, tombstones, key, read_ts, &mut seek, found)
 }
@@ -357,9 +356,7 @@ pub(crate) fn long_value(
     encoded: &[u8],
     start_ts: Timestamp,
 ) -> Result<Bytes> {
-    let mut data_key = Vec::with_capacity(encoded.len() + VERSION_BYTES);
-    data_key.extend_from_slice(encoded);
-    data_key.extend_from_slice(&encode_version(start_ts));
+    let data_key = [encoded, &encode_version(start_ts)].concat();
     let record = snapshot.get(Family::Data, &data_key)?.ok_or(MvccError::Damaged {
         family: Family::Data,
         detail: "the value of a write record is missing",

@@ -1,6 +1,6 @@
 //! The mutations of writes outside of transactions. Nothing here reads: an unconditional write needs no read.
 
-use crate::key::{encode_key, encode_version, versioned_key};
+use crate::key::versioned_key;
 use crate::record::{Origin, TombstoneRecord, WriteKind, WriteRecord, encode_value};
 use bytes::Bytes;
 use rangedb_engine::{Family, WriteBatch};
@@ -53,17 +53,10 @@ pub fn put(
 ) -> Vec<Mutation> {
     let short = value.len() <= SHORT_VALUE_BYTES_MAX;
     let record = WriteRecord {
-        kind: WriteKind::Put,
-        start_ts: commit_ts,
         request_id,
-        writes_digest: 0,
         expiry: expiry(commit_ts, ttl_ms),
-        encryption_key_id: None,
-        unresolved: false,
-        intent_spans: &[],
-        receipts: &[],
-        origin: Timestamp::ZERO,
         short_value: short.then_some(value),
+        ..WriteRecord::new(WriteKind::Put, commit_ts)
     };
     let key = Bytes::from(versioned_key(key, commit_ts));
     let write = Mutation::put(Family::Write, key.clone(), record.encode());
@@ -103,19 +96,7 @@ pub fn expire(key: &[u8], commit_ts: Timestamp) -> Mutation {
 }
 
 fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: RequestId) -> Mutation {
-    let record = WriteRecord {
-        kind,
-        start_ts: commit_ts,
-        request_id,
-        writes_digest: 0,
-        expiry: None,
-        encryption_key_id: None,
-        unresolved: false,
-        intent_spans: &[],
-        receipts: &[],
-        origin: Timestamp::ZERO,
-        short_value: None,
-    };
+    let record = WriteRecord { request_id, ..WriteRecord::new(kind, commit_ts) };
     Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode())
 }
 
@@ -123,8 +104,7 @@ fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: Reques
 /// with a commit timestamp below it.
 pub fn delete_range(span: &Span, commit_ts: Timestamp, request_id: RequestId) -> Vec<Mutation> {
     let record = TombstoneRecord { request_id, intent: None, end: &span.end };
-    let mut key = encode_key(&span.start);
-    key.extend_from_slice(&encode_version(commit_ts));
+    let key = versioned_key(&span.start, commit_ts);
     vec![Mutation::put(Family::RangeTombstone, key, record.encode())]
 }
 

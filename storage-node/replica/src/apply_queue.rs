@@ -74,10 +74,7 @@ impl ApplyQueue {
 
     /// Releases the budget of all batches up to the applied index.
     pub fn release_applied(&mut self, index: u64) {
-        while let Some((last, bytes)) = self.batches.front().copied()
-            && last <= index
-        {
-            self.batches.pop_front();
+        while let Some((_, bytes)) = self.batches.pop_front_if(|(last, _)| *last <= index) {
             self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
         }
     }

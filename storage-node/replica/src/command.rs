@@ -111,39 +111,28 @@ pub enum BoundaryChange {
 
 /// Encodes a change that was planned for `epoch`.
 pub fn encode_boundary(level: FeatureLevel, epoch: Epoch, change: &BoundaryChange) -> Vec<u8> {
-    let command = RaftCommand { epoch_version: epoch.version, ..RaftCommand::default() };
-    let command = match change {
-        BoundaryChange::Split(plan) => {
-            RaftCommand { split: Some(encode_split(epoch, plan)), ..command }
+    let mut command = RaftCommand { epoch_version: epoch.version, ..RaftCommand::default() };
+    match *change {
+        BoundaryChange::Split(ref plan) => command.split = Some(encode_split(epoch, plan)),
+        BoundaryChange::Freeze(MergeId { left_range_id: RangeId(left_range_id), left_version }) => {
+            let epoch = Some(epoch.into());
+            command.freeze = Some(RangeFreeze { epoch, left_range_id, left_version });
         }
-        BoundaryChange::Freeze(id) => RaftCommand {
-            freeze: Some(RangeFreeze {
-                epoch: Some(epoch.into()),
-                left_range_id: id.left_range_id.get(),
-                left_version: id.left_version,
-            }),
-            ..command
-        },
-        BoundaryChange::Thaw(id) => RaftCommand {
-            thaw: Some(RangeThaw {
-                left_range_id: id.left_range_id.get(),
-                left_version: id.left_version,
-            }),
-            ..command
-        },
-        BoundaryChange::Merge(plan) => RaftCommand {
-            merge: Some(RangeMerge {
+        BoundaryChange::Thaw(MergeId { left_range_id: RangeId(left_range_id), left_version }) => {
+            command.thaw = Some(RangeThaw { left_range_id, left_version });
+        }
+        BoundaryChange::Merge(ref plan) => {
+            command.merge = Some(RangeMerge {
                 epoch: Some(epoch.into()),
                 right: Some((&plan.right).into()),
                 freeze_index: plan.freeze.index,
                 freeze_term: plan.freeze.term,
-            }),
-            ..command
-        },
-        BoundaryChange::RaiseVersion(version) => {
-            RaftCommand { raise_version: Some(RaiseVersion { version: *version }), ..command }
+            });
         }
-    };
+        BoundaryChange::RaiseVersion(version) => {
+            command.raise_version = Some(RaiseVersion { version })
+        }
+    }
     encode(level, &command)
 }
 

@@ -103,11 +103,8 @@ impl LogSizer {
 
     /// Records a truncation of the entries up to `index`.
     pub fn record_truncation(&mut self, index: u64) {
-        while let Some((sample, total)) = self.samples.front().copied()
-            && sample <= index
-        {
+        while let Some((_, total)) = self.samples.pop_front_if(|(sample, _)| *sample <= index) {
             self.truncated_total = total;
-            self.samples.pop_front();
         }
     }
 }

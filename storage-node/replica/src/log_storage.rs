@@ -28,10 +28,11 @@ pub struct LogStorage {
     replica_id: ReplicaId,
     log: Arc<dyn RaftLog>,
     source: Box<dyn SnapshotSource>,
-    hard_state: HardState,
-    conf_state: ConfState,
-    truncated: LogPosition,
-    last: LogPosition,
+    pub(crate) hard_state: HardState,
+    pub(crate) conf_state: ConfState,
+    /// The bounds of the log. The core moves them after the log store was changed.
+    pub(crate) truncated: LogPosition,
+    pub(crate) last: LogPosition,
     /// The newest snapshot that Raft has requested. The host takes it when it sends the MsgSnapshot.
     prepared: Mutex<Option<SnapshotData>>,
 }
@@ -62,49 +63,9 @@ impl LogStorage {
         Ok(storage)
     }
 
-    pub fn hard_state(&self) -> &HardState {
-        &self.hard_state
-    }
-
-    pub fn truncated(&self) -> LogPosition {
-        self.truncated
-    }
-
-    /// Call after entries were written to the log store.
-    pub fn set_last(&mut self, last: LogPosition) {
-        self.last = last;
-    }
-
-    pub fn set_hard_state(&mut self, hard_state: HardState) {
-        self.hard_state = hard_state;
-    }
-
-    pub fn set_commit(&mut self, commit: u64) {
-        self.hard_state.commit = commit;
-    }
-
-    pub fn set_conf_state(&mut self, conf_state: ConfState) {
-        self.conf_state = conf_state;
-    }
-
-    /// Call after the log store was truncated up to this position.
-    pub fn set_truncated(&mut self, position: LogPosition) {
-        self.truncated = position;
-    }
-
-    /// Call after the log store was reset to the end of a snapshot.
-    pub fn reset_to(&mut self, position: LogPosition) {
-        self.truncated = position;
-        self.last = position;
-    }
-
     /// Takes the snapshot for the MsgSnapshot with this index.
     pub fn take_snapshot(&self, index: u64) -> Option<SnapshotData> {
-        let mut prepared = self.prepared.lock();
-        if prepared.as_ref().is_some_and(|snapshot| snapshot.position.index == index) {
-            return prepared.take();
-        }
-        None
+        self.prepared.lock().take_if(|snapshot| snapshot.position.index == index)
     }
 
     fn read_term(&self, index: u64) -> Result<u64, LogError> {
@@ -180,16 +141,10 @@ impl Storage for LogStorage {
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<RaftSnapshot> {
-        let data = self
-            .source
-            .take()
-            .map_err(|text| raft::Error::Store(StorageError::Other(text.into())))?;
-        let Some(data) = data else {
-            return Err(StorageError::SnapshotTemporarilyUnavailable.into());
-        };
-        if data.position.index < request_index.max(self.truncated.index) {
-            return Err(StorageError::SnapshotTemporarilyUnavailable.into());
-        }
+        let data = self.source.take().map_err(|text| StorageError::Other(text.into()))?;
+        let data = data
+            .filter(|data| data.position.index >= request_index.max(self.truncated.index))
+            .ok_or(StorageError::SnapshotTemporarilyUnavailable)?;
         let mut snapshot = RaftSnapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = data.position.index;

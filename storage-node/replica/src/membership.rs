@@ -205,18 +205,12 @@ fn role_must_be(
     }
 }
 
-fn single(kind: ConfChangeType, replica: &Replica) -> ConfChangeSingle {
-    let mut step = ConfChangeSingle::default();
-    step.set_change_type(kind);
-    step.node_id = replica.replica_id.get();
-    step
+fn single(change_type: ConfChangeType, replica: &Replica) -> ConfChangeSingle {
+    ConfChangeSingle { change_type, node_id: replica.replica_id.get(), ..Default::default() }
 }
 
 fn steps(changes: Vec<ConfChangeSingle>, transition: ConfChangeTransition) -> ConfChangeV2 {
-    let mut change = ConfChangeV2::default();
-    change.set_transition(transition);
-    change.set_changes(changes.into());
-    change
+    ConfChangeV2 { transition, changes: changes.into(), ..Default::default() }
 }
 
 #[cfg(test)]

@@ -100,11 +100,7 @@ impl ProposalQueue {
     /// Takes the replies of a committed entry. Entries that were replaced by those of another term are answered as
     /// unknown.
     pub fn take_replies(&mut self, index: u64, term: u64) -> EntryReplies {
-        while let Some(entry) = self.entries.front() {
-            if entry.index > index {
-                break;
-            }
-            let entry = self.entries.pop_front().expect("the queue is not empty");
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
             if entry.index == index && entry.term == term {
                 return entry.replies;
             }

@@ -77,8 +77,7 @@ impl ReadIndexQueue {
 
     /// Answers the confirmed reads whose index is applied.
     pub fn answer_applied(&mut self, applied: u64) {
-        while self.confirmed.front().is_some_and(|confirmed| confirmed.index <= applied) {
-            let confirmed = self.confirmed.pop_front().expect("the queue is not empty");
+        while let Some(confirmed) = self.confirmed.pop_front_if(|it| it.index <= applied) {
             self.waiting -= confirmed.reads.len();
             for reply in confirmed.reads {
                 reply(Ok(()));

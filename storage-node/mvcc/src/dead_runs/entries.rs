@@ -12,10 +12,11 @@
 use super::table::{DeadRun, RunTable};
 use super::{Deaths, RUNS_MAX, RunUpdate};
 use crate::key::SpanBounds;
+use parking_lot::Mutex;
 use rangedb_types::key::next_key;
 use rangedb_types::{Timestamp, planted};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The memory of all [`EntryRuns`] of a node. It has the limits of the dead runs of keys, counted separately.
 #[derive(Clone, Debug, Default)]
@@ -39,7 +40,7 @@ impl EntryRuns {
     /// Stages the entry of a put. All pieces of its run stay: rows with random keys enter a state all over the run, and
     /// soon leave it again.
     pub fn stage(&self, entry: &[u8], version: Timestamp) {
-        let mut update = RunUpdate::new(self.table(), &self.memory.0);
+        let mut update = RunUpdate::new(self.table.lock(), &self.memory.0);
         update.table.staged_index = update.table.staged_index.max(version.0);
         if let Some(at) = update.table.position_of(entry)
             && !planted!("index-run-hides-put")
@@ -57,7 +58,7 @@ impl EntryRuns {
         dead_from: Timestamp,
         complete: Timestamp,
     ) {
-        let mut update = RunUpdate::new(self.table(), &self.memory.0);
+        let mut update = RunUpdate::new(self.table.lock(), &self.memory.0);
         let deaths = Deaths { dead_from, ..Deaths::default() };
         let index = complete.0.min(update.table.staged_index);
         update.table.add(bounds, deaths, entries, index);
@@ -67,7 +68,7 @@ impl EntryRuns {
     /// If a read at this version may skip the entry: the far bound of the runs that it may skip with it, and their last
     /// death.
     pub fn skip(&self, entry: &[u8], reverse: bool, at: Timestamp) -> Option<(Vec<u8>, Timestamp)> {
-        let table = self.table();
+        let table = self.table.lock();
         let mut position = table.position_of(entry);
         let mut reached: Option<(&Vec<u8>, Timestamp)> = None;
         while let Some(run) = position.and_then(|it| table.get(it)).filter(|run| holds_at(run, at))
@@ -86,7 +87,7 @@ impl EntryRuns {
 
     /// True if a read at this version may skip the runs within `bounds`, and none was dropped since that version.
     pub fn keeps(&self, bounds: &SpanBounds, at: Timestamp) -> bool {
-        self.table().overlapping(bounds).iter().all(|run| holds_at(run, at))
+        self.table.lock().overlapping(bounds).iter().all(|run| holds_at(run, at))
             && self.overflowed_at.load(Ordering::Relaxed) < at.0
     }
 
@@ -96,17 +97,11 @@ impl EntryRuns {
             self.overflowed_at.fetch_max(newest, Ordering::Relaxed);
         }
     }
-
-    fn table(&self) -> MutexGuard<'_, RunTable> {
-        self.table.lock().expect("no holder of the lock panics")
-    }
 }
 
 impl Drop for EntryRuns {
     fn drop(&mut self) {
-        if let Ok(table) = self.table.get_mut() {
-            self.memory.0.fetch_sub(table.bytes(), Ordering::Relaxed);
-        }
+        self.memory.0.fetch_sub(self.table.get_mut().bytes(), Ordering::Relaxed);
     }
 }
 

@@ -44,7 +44,7 @@ impl<'a> GapSkipper<'a> {
     pub(crate) fn gap_end(&mut self, write_key: &[u8]) -> Result<Option<Vec<u8>>> {
         let Some(runs) = self.runs else { return Ok(None) };
         // The lock is released before the engine is read.
-        let known = runs.gaps().confirmed_end(write_key);
+        let known = runs.gaps.lock().confirmed_end(write_key);
         if let Some((end, indexes)) = known
             && indexes.contains(&applied_index(self.snapshot, runs.range_id)?)
         {

@@ -38,10 +38,11 @@ use crate::Result;
 use crate::key::{SpanBounds, bounds, encode_version, split_version};
 use crate::record::{WriteKind, WriteRecord};
 use crate::state::{AppliedState, RangeRecord as _};
+use parking_lot::{Mutex, MutexGuard};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{RangeId, Span, Timestamp, planted};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use table::RunTable;
 
 /// The default of the consecutive dead keys that make a run, and of the records that make a version gap. Skipping one
@@ -104,34 +105,22 @@ impl DeadRuns {
 
     /// True if a run has keys within these bounds.
     pub(crate) fn overlaps(&self, bounds: &SpanBounds) -> bool {
-        !self.table().overlapping(bounds).is_empty()
+        !self.table.lock().overlapping(bounds).is_empty()
     }
 
     fn update(&self) -> RunUpdate<'_> {
-        RunUpdate::new(self.table(), &self.pool.bytes)
+        RunUpdate::new(self.table.lock(), &self.pool.bytes)
     }
 
     fn update_gaps(&self) -> RunUpdate<'_> {
-        RunUpdate::new(self.gaps(), &self.pool.gap_bytes)
-    }
-
-    fn gaps(&self) -> MutexGuard<'_, RunTable> {
-        self.gaps.lock().expect("no holder of the lock panics")
-    }
-
-    fn table(&self) -> MutexGuard<'_, RunTable> {
-        self.table.lock().expect("no holder of the lock panics")
+        RunUpdate::new(self.gaps.lock(), &self.pool.gap_bytes)
     }
 }
 
 impl Drop for DeadRuns {
     fn drop(&mut self) {
-        if let Ok(table) = self.table.get_mut() {
-            self.pool.bytes.fetch_sub(table.bytes(), Ordering::Relaxed);
-        }
-        if let Ok(gaps) = self.gaps.get_mut() {
-            self.pool.gap_bytes.fetch_sub(gaps.bytes(), Ordering::Relaxed);
-        }
+        self.pool.bytes.fetch_sub(self.table.get_mut().bytes(), Ordering::Relaxed);
+        self.pool.gap_bytes.fetch_sub(self.gaps.get_mut().bytes(), Ordering::Relaxed);
     }
 }
 
@@ -221,7 +210,7 @@ mod tests {
     }
 
     fn count(runs: &DeadRuns) -> usize {
-        runs.table().overlapping(&bounds(&Span::all())).len()
+        runs.table.lock().overlapping(&bounds(&Span::all())).len()
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl<'a> PartsToRead<'a> {
     pub(crate) fn take_part(&mut self, reverse: bool) -> Option<SpanBounds> {
         let mut part = self.rest.take()?;
         if let Some((runs, index)) = self.runs {
-            let (table, skip) = (runs.table(), self.skip);
+            let (table, skip) = (runs.table.lock(), self.skip);
             let is_usable = |run: &&DeadRun| {
                 run.is_confirmed
                     && (run.index..=table.staged_index).contains(&index)

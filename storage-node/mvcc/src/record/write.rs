@@ -88,6 +88,23 @@ pub struct WriteRecord<'a> {
 }
 
 impl<'a> WriteRecord<'a> {
+    /// A record without any optional field.
+    pub(crate) const fn new(kind: WriteKind, start_ts: Timestamp) -> Self {
+        Self {
+            kind,
+            start_ts,
+            request_id: RequestId(0),
+            writes_digest: 0,
+            expiry: None,
+            encryption_key_id: None,
+            unresolved: false,
+            intent_spans: &[],
+            receipts: &[],
+            origin: Timestamp::ZERO,
+            short_value: None,
+        }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let short = self.short_value.unwrap_or_default();
         let variable = self.intent_spans.len() + self.receipts.len() + short.len();

@@ -90,12 +90,6 @@ pub fn fence_bounds(range_id: RangeId) -> SpanBounds {
     SpanBounds { lower: range_key(range_id, FENCE), upper: range_key(range_id, FENCE + 1) }
 }
 
-/// The records of the meta family that are identical on all replicas of a range: the fences and everything behind
-/// them.
-pub fn replicated_meta_bounds(range_id: RangeId) -> SpanBounds {
-    SpanBounds { lower: range_key(range_id, FENCE), upper: range_key(range_id, u8::MAX) }
-}
-
 /// Every part of the engine that is identical on all replicas of a range: the contents of a snapshot, what
 /// installing one clears first, and what the checksum covers. In the order in which a snapshot sends it.
 pub fn replicated_spans(range: &RangeDescriptor) -> Vec<FamilySpan> {
@@ -104,8 +98,9 @@ pub fn replicated_spans(range: &RangeDescriptor) -> Vec<FamilySpan> {
         .into_iter()
         .map(|family| FamilySpan { family, lower: lower.clone(), upper: upper.clone() })
         .collect();
-    let meta = replicated_meta_bounds(range.range_id);
-    spans.push(FamilySpan { family: Family::Meta, lower: meta.lower, upper: meta.upper });
+    // Of the meta family, the fences and everything behind them are replicated.
+    let (lower, upper) = (range_key(range.range_id, FENCE), range_key(range.range_id, u8::MAX));
+    spans.push(FamilySpan { family: Family::Meta, lower, upper });
     spans
 }
 

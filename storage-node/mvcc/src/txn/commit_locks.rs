@@ -12,7 +12,7 @@
 use super::acquire::{COMMIT_PRIMARY_SEQUENCE, COMMIT_SEQUENCE, has_content};
 use super::key_status::{KeyOutcome, load_key_history};
 use super::prewrite::{prewrite_lock, value_mutations};
-use super::{ActionError, PreparedWrite, Result, Transaction, WriteOp, transaction_intents};
+use super::{ActionError, PreparedWrite, Result, Transaction, WriteOp, scan_intents};
 use crate::TombstoneSet;
 use crate::record::LockRecord;
 use bytes::Bytes;
@@ -35,7 +35,8 @@ pub fn prepare_locks(
     writes: &[(Bytes, WriteOp)],
     limit: usize,
 ) -> Result<PreparedLocks> {
-    let page = transaction_intents(snapshot, TransactionId::new(txn.id.start_ts), span, limit)?;
+    let any_attempt = TransactionId::new(txn.id.start_ts);
+    let page = scan_intents(snapshot, span, limit, |lock| lock.id().matches(any_attempt))?;
     let lacks_intent = |key: &[u8]| {
         let is_in_page = span.contains(key) && page.resume.as_deref().is_none_or(|end| key < end);
         is_in_page && page.intents.binary_search_by(|(own, _)| own[..].cmp(key)).is_err()

@@ -5,10 +5,10 @@
 
 use super::key_status::{KeyStatus, key_status};
 use super::resolve::{rollback_record, scan_intents};
-use super::{ActionError, Result, Transaction};
+use super::{ActionError, Result, Transaction, WriteOp};
 use crate::condition::find_delete_range;
 use crate::key::versioned_key;
-use crate::record::{LockKind, LockRecord, TombstoneRecord};
+use crate::record::{LockRecord, TombstoneRecord};
 use crate::{Mutation, MvccError, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{RequestId, Span, Timestamp};
@@ -76,23 +76,7 @@ impl SpanDeletion {
         if let Some(own) = self.own {
             return (Vec::new(), own.min_commit_ts);
         }
-        let lock = LockRecord {
-            kind: LockKind::Delete,
-            pessimistic: false,
-            start_ts: transaction.id.start_ts,
-            writes_digest: transaction.id.writes_digest,
-            min_commit_ts,
-            lifetime_ms: transaction.lifetime_ms,
-            sequence: transaction.sequence,
-            primary: transaction.primary.clone(),
-            short_value: None,
-            secondaries: None,
-            ttl_ms: 0,
-            origin: None,
-            sum: None,
-            span: None,
-        };
-        let intent = lock.encode();
+        let intent = transaction.lock(&WriteOp::Delete, min_commit_ts, false, None).encode();
         let record = TombstoneRecord {
             request_id: self.request_id,
             intent: Some(&intent),

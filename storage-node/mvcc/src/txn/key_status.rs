@@ -1,7 +1,8 @@
 //! The status of a transaction on one key, derived from the key's intent and write records.
 
-use crate::key::{encode_key, encode_version, split_version};
-use crate::record::{LockRecord, WriteKind, WriteRecord};
+use crate::condition::visit_records;
+use crate::key::encode_key;
+use crate::record::{LockRecord, WriteKind};
 use crate::{Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Timestamp, TransactionId};
@@ -67,7 +68,7 @@ pub(super) fn load_key_history(
     let lock = load_intent(snapshot, key)?.or_else(|| tombstones.intent_over(key).cloned());
     let mut newest_foreign = tombstones.newest(key, Timestamp::MAX).unwrap_or_default();
     let (mut newest_commit, mut outcome) = (newest_foreign, None);
-    for_each_write_record(snapshot, key, id.start_ts, |version, record| {
+    visit_records(snapshot, key, id.start_ts.prev(), |version, record| {
         // A version of another attempt of the same transaction counts as foreign.
         if record.kind.is_version() && !record.id().matches(id) {
             newest_foreign = newest_foreign.max(version);
@@ -87,6 +88,7 @@ pub(super) fn load_key_history(
                 }
             });
         }
+        true
     })?;
     Ok(KeyHistory { lock, outcome, newest_foreign, newest_commit })
 }
@@ -95,26 +97,4 @@ pub(super) fn load_key_history(
 pub fn load_intent(snapshot: &dyn Snapshot, key: &[u8]) -> Result<Option<LockRecord>> {
     let lock = snapshot.get(Family::Lock, &encode_key(key))?;
     lock.map(|lock| LockRecord::decode(&lock)).transpose()
-}
-
-/// Visits the write records of a key at or above the timestamp `down_to`, newest first.
-fn for_each_write_record(
-    snapshot: &dyn Snapshot,
-    key: &[u8],
-    down_to: Timestamp,
-    mut visit: impl FnMut(Timestamp, &WriteRecord<'_>),
-) -> Result<()> {
-    let mut lower = encode_key(key);
-    let mut upper = lower.clone();
-    lower.extend_from_slice(&encode_version(Timestamp::MAX));
-    // Versions are in descending order, and the upper bound is exclusive.
-    upper.extend_from_slice(&encode_version(down_to.prev()));
-    let mut iter = snapshot.iterator(Family::Write, &lower, &upper)?;
-    let mut valid = iter.seek_to_first()?;
-    while valid {
-        let (_, version) = split_version(Family::Write, iter.key())?;
-        visit(version, &WriteRecord::decode(iter.value())?);
-        valid = iter.next()?;
-    }
-    Ok(())
 }

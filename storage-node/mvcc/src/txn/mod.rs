@@ -29,7 +29,7 @@ pub use key_status::load_intent;
 pub use prewrite::{PreparedWrite, WriteOp, commit_intent, prepare_checked_write, prepare_write};
 pub use resolve::{
     FinalOutcome, IntentPage, commit, intents_below, mark_cached, mark_resolved, resolve,
-    resolve_keys, roll_back, scan_intents, transaction_intents,
+    resolve_keys, roll_back, scan_intents,
 };
 pub use run::untouched_keys;
 pub use status::{

@@ -16,7 +16,7 @@ use crate::write::{SHORT_VALUE_BYTES_MAX, expiry_and_origin};
 use crate::{Mutation, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// What a transaction does to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -292,7 +292,7 @@ impl PreparedWrite {
         secondaries: Option<Vec<Vec<u8>>>,
     ) -> Vec<Mutation> {
         let encoded = encode_key(&self.key);
-        let (lock, values) = match (self.content, self.own) {
+        let (lock, mut mutations) = match (self.content, self.own) {
             (Content::Existing(_), Some(own)) if !own.pessimistic => return Vec::new(),
             (Content::Existing(values), own) => {
                 let own = own.expect("existing content has an intent");
@@ -308,7 +308,6 @@ impl PreparedWrite {
                 (LockRecord { sum: self.addition.and_then(|it| it.sum()), ..lock }, values)
             }
         };
-        let mut mutations = values;
         mutations.push(Mutation::put(Family::Lock, encoded, lock.encode()));
         mutations
     }
@@ -376,17 +375,12 @@ pub(super) fn value_mutations(
     write_op: &WriteOp,
     own: Option<&LockRecord>,
 ) -> Vec<Mutation> {
-    if let Some(value) = write_op.long_value() {
-        return vec![Mutation::put(
-            Family::Data,
-            versioned_key(key, start_ts),
-            encode_value(value),
-        )];
+    let data_key = || versioned_key(key, start_ts);
+    match write_op.long_value() {
+        Some(value) => vec![Mutation::put(Family::Data, data_key(), encode_value(value))],
+        None if own.is_some_and(has_long_value) => vec![Mutation::remove(Family::Data, data_key())],
+        None => Vec::new(),
     }
-    if own.is_some_and(has_long_value) {
-        return vec![Mutation::remove(Family::Data, versioned_key(key, start_ts))];
-    }
-    Vec::new()
 }
 
 /// True if the intent's value is in the data family.
@@ -422,30 +416,11 @@ fn put_record(key: &[u8], record: &WriteRecord<'_>, commit_ts: Timestamp) -> Mut
 }
 
 fn commit_record(kind: LockKind, id: TransactionId, short_value: Option<&[u8]>) -> WriteRecord<'_> {
-    match kind {
-        LockKind::Put => write_record(WriteKind::Put, id, short_value),
-        LockKind::Delete => write_record(WriteKind::Delete, id, None),
-        LockKind::Check => write_record(WriteKind::CommitOnly, id, None),
-    }
-}
-
-/// A write record of a transaction.
-pub(super) fn write_record(
-    kind: WriteKind,
-    id: TransactionId,
-    short_value: Option<&[u8]>,
-) -> WriteRecord<'_> {
-    WriteRecord {
-        kind,
-        start_ts: id.start_ts,
-        request_id: RequestId::default(),
-        writes_digest: id.writes_digest,
-        expiry: None,
-        encryption_key_id: None,
-        unresolved: false,
-        intent_spans: &[],
-        receipts: &[],
-        origin: Timestamp::ZERO,
-        short_value,
-    }
+    let (kind, short_value) = match kind {
+        LockKind::Put => (WriteKind::Put, short_value),
+        LockKind::Delete => (WriteKind::Delete, None),
+        LockKind::Check => (WriteKind::CommitOnly, None),
+    };
+    let record = WriteRecord::new(kind, id.start_ts);
+    WriteRecord { writes_digest: id.writes_digest, short_value, ..record }
 }

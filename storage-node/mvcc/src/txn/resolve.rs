@@ -2,7 +2,7 @@
 
 use super::delete_span::resolve_deletion;
 use super::key_status::{KeyStatus, key_status};
-use super::prewrite::{commit_intent, has_long_value, write_record};
+use super::prewrite::{commit_intent, has_long_value};
 use super::{ActionError, Result};
 use crate::key::{bounds, decode_key, decode_version, encode_key, versioned_key};
 use crate::lock_family::find_intent;
@@ -138,16 +138,6 @@ fn resolve_intent(key: &[u8], lock: &LockRecord, commit_ts: Option<Timestamp>) -
     }
 }
 
-/// The intents of one transaction in a span, at most `limit` a page.
-pub fn transaction_intents(
-    snapshot: &dyn Snapshot,
-    id: TransactionId,
-    span: &Span,
-    limit: usize,
-) -> Result<IntentPage> {
-    scan_intents(snapshot, span, limit, |lock| lock.id().matches(id))
-}
-
 /// The intents of a span whose transactions started at or below `start_ts_max`, at most `limit` a page.
 pub fn intents_below(
     snapshot: &dyn Snapshot,
@@ -232,6 +222,6 @@ fn mark_record(key: Vec<u8>, stored: &[u8], id: TransactionId) -> Result<Option<
 
 /// The record that keeps every attempt of a transaction from writing the key, whatever its writes are.
 pub(super) fn rollback_record(key: &[u8], start_ts: Timestamp) -> Mutation {
-    let record = write_record(WriteKind::Rollback, TransactionId::new(start_ts), None);
+    let record = WriteRecord::new(WriteKind::Rollback, start_ts);
     Mutation::put(Family::Write, versioned_key(key, start_ts), record.encode())
 }

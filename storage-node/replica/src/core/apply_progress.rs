@@ -193,7 +193,7 @@ impl Replica {
         );
         for change in changes {
             match self.node.apply_conf_change(change) {
-                Ok(state) => self.node.mut_store().set_conf_state(state),
+                Ok(state) => self.node.mut_store().conf_state = state,
                 Err(error) => panic!(
                     "replica {}: raft refuses a committed configuration change: {error}",
                     self.replica_id

@@ -38,7 +38,7 @@ impl Replica {
         if self.is_busy() || !self.is_initialised() {
             return None;
         }
-        let truncated = self.node.store().truncated();
+        let truncated = self.node.store().truncated;
         let mut limit = durable.min(self.apply.applied.index);
         if let Some(index) = self.log_retention.snapshots_sending.values().min() {
             limit = limit.min(*index);
@@ -72,7 +72,7 @@ impl Replica {
 
     /// The size of the log, if it is at least `LARGE_LOG_BYTES`.
     pub fn large_log_bytes(&self) -> Option<u64> {
-        let bytes = self.log_retention.sizer.bytes_after(self.node.store().truncated().index);
+        let bytes = self.log_retention.sizer.bytes_after(self.node.store().truncated.index);
         (bytes >= LARGE_LOG_BYTES).then_some(bytes)
     }
 
@@ -93,7 +93,7 @@ impl Replica {
             "only applied entries are truncated"
         );
         self.log_retention.sizer.record_truncation(position.index);
-        self.node.mut_store().set_truncated(position);
+        self.node.mut_store().truncated = position;
     }
 
     /// The size of the log that is only needed by lagging followers; 0 unless this replica leads.
@@ -105,7 +105,7 @@ impl Replica {
     /// The smallest acknowledged index of all followers that the log can still serve. Followers that need truncated
     /// entries get a snapshot in any case.
     fn min_matched_in_log(&self) -> Option<u64> {
-        let truncated = self.node.store().truncated().index;
+        let truncated = self.node.store().truncated.index;
         let followers = self.node.raft.prs().iter().filter(|_| self.is_leader());
         followers.map(|(_, progress)| progress.matched).filter(|index| *index >= truncated).min()
     }

@@ -17,6 +17,7 @@ const SYNCS_PER_ELECTION: u32 = 3;
 ///
 /// Invariant: the replica does not help to elect another leader as long as it may have promised a leader not to, and it
 /// neither campaigns nor votes for a candidate without its lost entries until it has recovered them.
+#[derive(Default)]
 pub(super) struct ElectionState {
     /// When the replica was started in this process.
     pub started: MonotonicTime,
@@ -42,17 +43,7 @@ pub(super) struct ElectionState {
 
 impl ElectionState {
     pub fn new(now: MonotonicTime) -> Self {
-        Self {
-            started: now,
-            has_no_earlier_promises: false,
-            started_without_log: false,
-            binding: None,
-            released_term: 0,
-            last_leader_contact: now,
-            lost_entries: None,
-            rejoining: None,
-            timer_advanced: now,
-        }
+        Self { started: now, last_leader_contact: now, timer_advanced: now, ..Self::default() }
     }
 }
 

@@ -7,6 +7,7 @@
 
 use super::Replica;
 use raft::eraftpb::{Message, MessageType};
+use strum::VariantNames;
 
 /// The maximum term and index. It is far from the end of the type, because raft-rs adds to these numbers.
 const NUMBER_MAX: u64 = u64::MAX / 2;
@@ -15,7 +16,8 @@ const NUMBER_MAX: u64 = u64::MAX / 2;
 const TERM_INCREASE_MAX: u64 = 1 << 32;
 
 /// Why a message was dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum InvalidMessage {
     /// The sender is missing, is this replica itself, or is not the leader as required.
     Sender,
@@ -28,30 +30,19 @@ pub enum InvalidMessage {
 }
 
 impl InvalidMessage {
-    const ALL: [Self; 4] = [Self::Sender, Self::Term, Self::Index, Self::Entries];
-
     /// Registers the metric, so that it is exported with zeros from the start.
     pub fn register() {
         register();
     }
 
-    const fn label(self) -> &'static str {
-        match self {
-            Self::Sender => "sender",
-            Self::Term => "term",
-            Self::Index => "index",
-            Self::Entries => "entries",
-        }
-    }
-
     pub fn count(self) {
-        DROPPED.with_label_values(&[self.label()]).inc();
+        DROPPED.with_label_values(&[Self::VARIANTS[self as usize]]).inc();
     }
 }
 
 rangedb_types::metrics! {
     static DROPPED: IntCounterVec("rangedb_raft_messages_refused_total", &["reason"])
-        for InvalidMessage::ALL.map(InvalidMessage::label),
+        for InvalidMessage::VARIANTS,
         "Invalid Raft messages that were dropped, by reason";
 }
 

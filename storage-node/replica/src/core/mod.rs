@@ -97,7 +97,8 @@ impl Replica {
     ) -> Result<Self, raft::Error> {
         let options = *support.options();
         let config = options.raft_config(replica_id, applied.index);
-        let persistence = PersistenceState::new(storage.hard_state().clone());
+        let persistence =
+            PersistenceState { in_flight: None, stored_hard_state: storage.hard_state.clone() };
         // Batched appends stay off: raft-rs 0.7 adds entries to a queued append without entries without checking its
         // previous index, so that followers acknowledge entries that they do not have.
         let mut node = RawNode::new(&config, storage, logger)?;

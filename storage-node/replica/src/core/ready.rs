@@ -41,13 +41,7 @@ pub struct Persisted {
 pub(super) struct PersistenceState {
     pub in_flight: Option<InFlight>,
     /// The hard state in the log store. Raft's commit index may be ahead of it.
-    stored_hard_state: HardState,
-}
-
-impl PersistenceState {
-    pub fn new(stored_hard_state: HardState) -> Self {
-        Self { in_flight: None, stored_hard_state }
-    }
+    pub stored_hard_state: HardState,
 }
 
 /// A Ready whose log changes are being written.
@@ -101,7 +95,7 @@ impl Replica {
         let was_vote_stored = self.is_vote_stored();
         let mut ready = self.node.ready();
         self.confirm_rounds(&mut ready);
-        let stored = self.node.store().hard_state();
+        let stored = &self.node.store().hard_state;
         let has_new_vote =
             ready.hs().is_some_and(|state| state.term != stored.term || state.vote != stored.vote);
         let mut effects = Effects { must_sync: ready.must_sync(), ..Effects::default() };
@@ -135,8 +129,7 @@ impl Replica {
             // A new commit index alone is not written: after a restart, the applied index and the leader provide
             // it. But it is written with the next entries: an entry that changes the replicas is only safe in a log
             // that shows that the previous change is committed.
-            let state =
-                in_flight.hard_state.as_ref().unwrap_or_else(|| self.node.store().hard_state());
+            let state = in_flight.hard_state.as_ref().unwrap_or(&self.node.store().hard_state);
             let is_changed = *state != self.persistence.stored_hard_state;
             let state = (effects.must_sync && is_changed).then(|| state.clone());
             if effects.must_sync && !has_new_vote && self.may_defer_sync(&entries) {
@@ -212,7 +205,7 @@ impl Replica {
             "a snapshot undoes no applied entry"
         );
         let mut state =
-            in_flight.hard_state.clone().unwrap_or_else(|| self.node.store().hard_state().clone());
+            in_flight.hard_state.clone().unwrap_or_else(|| self.node.store().hard_state.clone());
         state.commit = state.commit.max(position.index);
         in_flight.hard_state = Some(state.clone());
         self.persistence.stored_hard_state = state.clone();
@@ -236,19 +229,19 @@ impl Replica {
         invariant!(self.is_vote_stored(), "the log has the term and vote of the deferred messages");
         let store = self.node.mut_store();
         if let Some(position) = in_flight.snapshot {
-            store.reset_to(position);
-            store.set_conf_state(membership::conf_state(&self.descriptor.replicas));
+            (store.truncated, store.last) = (position, position);
+            store.conf_state = membership::conf_state(&self.descriptor.replicas);
         }
         if let Some(last) = in_flight.last {
-            store.set_last(last);
+            store.last = last;
         }
         if let Some(state) = in_flight.hard_state {
-            store.set_hard_state(state);
+            store.hard_state = state;
         }
         let mut send = in_flight.deferred;
         let mut light = self.node.advance_append(in_flight.ready);
         if let Some(commit) = light.commit_index() {
-            self.node.mut_store().set_commit(commit);
+            self.node.mut_store().hard_state.commit = commit;
         }
         if in_flight.snapshot.is_some() {
             self.node.advance_apply_to(self.apply.applied.index);
