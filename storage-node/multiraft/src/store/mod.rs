@@ -48,7 +48,7 @@ pub use start::StoreOptions;
 pub use work::StoreWork;
 
 use crate::snapshot::{DeliveryDone, SnapshotReceiver, StagedSnapshot};
-use raft_task::{RaftTask, RaftTaskSender};
+use raft_task::RaftTask;
 use rangedb_replica::Input;
 use rangedb_replica::command::{BoundaryChange, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
@@ -66,20 +66,10 @@ type Result<T, E = StoreError> = std::result::Result<T, E>;
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
-    raft_threads: Arc<Vec<RaftTaskSender>>,
     threads: Arc<Threads>,
 }
 
 impl Store {
-    /// Loads all replicas and starts the threads.
-    pub fn start(options: StoreOptions) -> Result<Self, StoreError> {
-        start::start(options)
-    }
-
-    fn raft_thread(&self, range_id: RangeId) -> &RaftTaskSender {
-        &self.raft_threads[thread_index(range_id, self.raft_threads.len())]
-    }
-
     /// The clock that leases are measured by.
     pub fn now(&self) -> MonotonicTime {
         self.shared.clock.now()
@@ -130,7 +120,7 @@ impl Store {
     /// first key. The replica is removed if `newer` proves that it is no longer a member.
     pub fn confirm_removal(&self, range_id: RangeId, newer: RangeDescriptor) {
         let newer = Box::new(newer);
-        self.raft_thread(range_id).send(RaftTask::RemovalConfirmed { range_id, newer });
+        self.shared.send(range_id, RaftTask::RemovalConfirmed { range_id, newer });
     }
 
     /// Notified when a change should be reported to placement.
@@ -145,7 +135,7 @@ impl Store {
             // The caller may have timed out; bootstrapping is idempotent, so the send error is ignored.
             let _ = reply.send(result);
         });
-        self.raft_thread(descriptor.range_id).send(RaftTask::Bootstrap { descriptor, done });
+        self.shared.send(descriptor.range_id, RaftTask::Bootstrap { descriptor, done });
         let created = answer.await.map_err(|_| StoreError::Stopping)?;
         created.map_err(|error| StoreError::Bootstrap(Box::new(error)))
     }
@@ -242,7 +232,7 @@ impl Store {
 
     /// Stops the threads and waits for them. Waiting requests are answered with an error.
     pub async fn stop(&self) {
-        for raft_thread in self.raft_threads.iter() {
+        for raft_thread in &self.shared.raft_threads {
             raft_thread.send(RaftTask::Stop);
         }
         let threads = Arc::clone(&self.threads);
@@ -269,7 +259,7 @@ impl Store {
 
 impl SnapshotReceiver for Store {
     fn deliver_snapshot(&self, staged: StagedSnapshot, done: DeliveryDone) {
-        let raft_thread = self.raft_thread(staged.descriptor.range_id);
+        let raft_thread = self.shared.raft_thread(staged.descriptor.range_id);
         raft_thread.send(RaftTask::Staged { staged: Box::new(staged), done });
     }
 }

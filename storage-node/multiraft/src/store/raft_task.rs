@@ -14,7 +14,7 @@ use rangedb_replica::apply::Applier;
 use rangedb_service::memory::{ByteBudget, Reservation};
 use rangedb_types::{RangeDescriptor, RangeId, ReplicaId};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicBool;
 
 /// Maximum number of tasks that may wait for one thread before tasks from outside the store are rejected.
 const INBOX_TASKS_MAX: usize = 100_000;
@@ -142,7 +142,6 @@ impl RaftTask {
 #[derive(Clone)]
 pub struct RaftTaskSender {
     sender: TaskSender<RaftTask>,
-    waiting: Arc<AtomicUsize>,
     /// The budget for messages from other nodes.
     inbox: ByteBudget,
     /// The thread has taken no step for longer than an election timeout.
@@ -154,11 +153,9 @@ pub struct RaftTaskSender {
 
 impl RaftTaskSender {
     pub fn new(sender: TaskSender<RaftTask>, inbox_bytes: u64) -> Self {
-        let inbox = ByteBudget::new(inbox_bytes);
         Self {
             sender,
-            waiting: Arc::new(AtomicUsize::new(0)),
-            inbox,
+            inbox: ByteBudget::new(inbox_bytes),
             is_stalled: Arc::default(),
             steps: Default::default(),
             has_apply_ended: Arc::default(),
@@ -171,10 +168,8 @@ impl RaftTaskSender {
         let memory = if bytes <= SMALL_MESSAGE_BYTES {
             Reservation::default()
         } else {
-            match self.inbox.try_reserve_most(bytes) {
-                Some(memory) => memory,
-                None => return false,
-            }
+            let Some(memory) = self.inbox.try_reserve_most(bytes) else { return false };
+            memory
         };
         self.has_room() && self.enqueue(RaftTask::Inbound { inbound: Box::new(inbound), memory })
     }
@@ -185,7 +180,7 @@ impl RaftTaskSender {
     }
 
     fn has_room(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) < INBOX_TASKS_MAX
+        self.sender.waiting_count() < INBOX_TASKS_MAX
     }
 
     /// Sends a task from the store's own threads: never rejected while the thread runs.
@@ -197,15 +192,10 @@ impl RaftTaskSender {
 
     /// As [`Self::send`], but the task waits until the thread is woken, or until its next tick.
     pub(super) fn enqueue(&self, task: RaftTask) -> bool {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        self.sender.enqueue(task).is_ok()
+        self.sender.enqueue(task)
     }
 
     pub(super) fn wake(&self) {
         self.sender.wake();
-    }
-
-    pub(super) fn count_taken(&self) {
-        self.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -28,8 +28,8 @@ use rangedb_replica::ApplyBudget;
 use rangedb_replica::command::MergePlan;
 use rangedb_replica::support::SupportTable;
 use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, broadcast, watch};
 
 /// Shared by all threads of one store.
@@ -62,10 +62,8 @@ pub struct Shared {
     pub read_rounds: Arc<ReadRounds>,
     pub closed_lists: ClosedLists,
     pub logger: slog::Logger,
-    /// The queues of all Raft threads. Set before the threads start.
-    pub raft_threads: OnceLock<Arc<Vec<RaftTaskSender>>>,
-    /// The queues of all apply threads. Set before the threads start.
-    pub apply_threads: OnceLock<Vec<TaskSender<ApplyTask>>>,
+    pub raft_threads: Vec<RaftTaskSender>,
+    pub apply_threads: Vec<TaskSender<ApplyTask>>,
     pub halted: HaltedReplicas,
     pub damaged: DamagedReplicas,
     pub checksums: broadcast::Sender<ComputedChecksum>,
@@ -93,23 +91,23 @@ impl Shared {
 
     /// Sends a task to the apply thread of a range.
     pub fn apply(&self, range_id: RangeId, task: ApplyTask) {
-        let apply_threads = self.apply_threads.get().expect("set before the threads start");
-        // The apply thread has ended only if the process is stopping or failing; the send error is ignored.
-        let _ = apply_threads[thread_index(range_id, apply_threads.len())].send(task);
+        self.apply_threads[thread_index(range_id, self.apply_threads.len())].send(task);
     }
 
     /// Sends a task to the Raft thread of a range.
     pub fn send(&self, range_id: RangeId, task: RaftTask) {
-        let raft_threads = self.raft_threads.get().expect("set before the threads start");
-        raft_threads[thread_index(range_id, raft_threads.len())].send(task);
+        self.raft_thread(range_id).send(task);
+    }
+
+    pub fn raft_thread(&self, range_id: RangeId) -> &RaftTaskSender {
+        &self.raft_threads[thread_index(range_id, self.raft_threads.len())]
     }
 
     /// Passes the replicas that a split has created to their Raft threads: one task for each thread.
     pub fn adopt(&self, mut created: Vec<SplitReplica>, campaign: bool) {
-        let raft_threads = self.raft_threads.get().expect("set before the threads start");
-        for (index, raft_thread) in raft_threads.iter().enumerate() {
+        for (index, raft_thread) in self.raft_threads.iter().enumerate() {
             let is_own = |SplitReplica { applier, .. }: &mut _| {
-                thread_index(applier.descriptor.range_id, raft_threads.len()) == index
+                thread_index(applier.descriptor.range_id, self.raft_threads.len()) == index
             };
             let created: Vec<_> = created.extract_if(.., is_own).collect();
             if !created.is_empty() {

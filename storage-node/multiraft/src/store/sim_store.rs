@@ -22,7 +22,7 @@ use rangedb_types::{RangeDescriptor, RangeId};
 use std::sync::Arc;
 
 pub(crate) use super::disk::load::load_all as load_replicas;
-pub(crate) use super::disk::range_state::{checksum, load_all as load_states};
+pub(crate) use super::disk::range_state::load_all as load_states;
 
 /// A store that does nothing until one of its steps is executed.
 pub(crate) struct SimStore {
@@ -51,7 +51,6 @@ impl SimStore {
         let mut worked = !raft_thread.check_ready.is_empty();
         for _ in 0..tasks_max {
             let Some(task) = raft_thread.inbox.take() else { break };
-            raft_thread.sender.count_taken();
             raft_thread.handle(task)?;
             worked = true;
         }
@@ -80,8 +79,7 @@ impl SimStore {
 
     /// Runs one round of log compaction.
     pub fn compact_logs(&self) -> Result<()> {
-        let raft_threads = self.shared.raft_threads.get().expect("made with the store");
-        log_compaction::compact_logs(&self.shared, raft_threads)
+        log_compaction::compact_logs(&self.shared)
     }
 
     /// The ranges that the next round of log compaction visits.

@@ -33,8 +33,8 @@ use rangedb_replica::{ApplyBudget, InvalidMessage};
 use rangedb_service::panics;
 use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, broadcast, watch};
 
 /// The parts and settings of a store.
@@ -88,7 +88,13 @@ pub(super) struct StoreParts {
 pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> {
     InvalidMessage::register();
     metrics::register();
+    let count = options.settings.raft_threads.max(1);
+    let (raft_threads, inboxes): (Vec<_>, Vec<_>) = (0..count).map(|_| task_queue()).unzip();
+    let limited = |sender| RaftTaskSender::new(sender, options.settings.inbox_bytes);
+    let (apply_threads, apply_tasks): (_, Vec<_>) = (0..count).map(|_| task_queue()).unzip();
     let shared = Arc::new(Shared {
+        raft_threads: raft_threads.into_iter().map(limited).collect(),
+        apply_threads,
         node_id: options.node_id,
         engine: options.engine,
         log: options.log,
@@ -113,8 +119,6 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         support: options.support,
         closed_lists: ClosedLists::default(),
         logger: raft_logger::logger(),
-        raft_threads: OnceLock::new(),
-        apply_threads: OnceLock::new(),
         halted: HaltedReplicas::default(),
         damaged: DamagedReplicas::default(),
         checksums: broadcast::Sender::new(UNCOMPARED_MAX),
@@ -128,21 +132,11 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
     let supported = shared.levels.supported();
     let loaded = load::load_all(&*shared.engine, &*shared.log, supported, &options.installed)?;
     shared.damaged.load(&*shared.engine, &loaded)?;
-    let count = shared.settings.raft_threads.max(1);
     let mut parts: Vec<Vec<LoadedReplica>> = (0..count).map(|_| Vec::new()).collect();
     for replica in loaded {
         let index = thread_index(replica.applier.descriptor.range_id, count);
         parts[index].push(replica);
     }
-    let (raft_threads, inboxes): (Vec<_>, Vec<_>) = (0..count)
-        .map(|_| {
-            let (sender, inbox) = task_queue();
-            (RaftTaskSender::new(sender, shared.settings.inbox_bytes), inbox)
-        })
-        .unzip();
-    shared.raft_threads.get_or_init(|| Arc::new(raft_threads));
-    let (apply_threads, apply_tasks): (Vec<_>, Vec<_>) = (0..count).map(|_| task_queue()).unzip();
-    shared.apply_threads.get_or_init(|| apply_threads);
     let tasks = inboxes.into_iter().zip(apply_tasks);
     let pairs = parts.into_iter().zip(tasks).enumerate();
     let pairs = pairs.map(|(index, (part, tasks))| pair(&shared, index, tasks, part));
@@ -150,23 +144,25 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
     Ok(StoreParts { shared, pairs })
 }
 
-pub fn start(options: StoreOptions) -> Result<Store, StoreError> {
-    let StoreParts { shared, pairs } = assemble(options)?;
-    let raft_threads = Arc::clone(shared.raft_threads.get().expect("set by `assemble`"));
-    let steps =
-        pairs.iter().map(|(raft, apply)| (raft.steps.clone(), apply.steps.clone())).collect();
-    let mut handles = Vec::with_capacity(2 * pairs.len());
-    for (index, (raft_thread, apply)) in pairs.into_iter().enumerate() {
-        handles.push(spawn(&shared, format!("apply-{index}"), move || apply.run())?);
-        handles.push(spawn(&shared, format!("raft-{index}"), move || raft_thread.run())?);
+impl Store {
+    /// Loads all replicas and starts the threads.
+    pub fn start(options: StoreOptions) -> Result<Self, StoreError> {
+        let StoreParts { shared, pairs } = assemble(options)?;
+        let steps =
+            pairs.iter().map(|(raft, apply)| (raft.steps.clone(), apply.steps.clone())).collect();
+        let mut handles = Vec::with_capacity(2 * pairs.len());
+        for (index, (raft_thread, apply)) in pairs.into_iter().enumerate() {
+            handles.push(spawn(&shared, format!("apply-{index}"), move || apply.run())?);
+            handles.push(spawn(&shared, format!("raft-{index}"), move || raft_thread.run())?);
+        }
+        let log_compaction = LogCompaction::start(Arc::clone(&shared))?;
+        let threads = Threads {
+            handles: Mutex::new(handles),
+            log_compaction: Mutex::new(Some(log_compaction)),
+            steps,
+        };
+        Ok(Self { shared, threads: Arc::new(threads) })
     }
-    let log_compaction = LogCompaction::start(Arc::clone(&shared), Arc::clone(&raft_threads))?;
-    let threads = Threads {
-        handles: Mutex::new(handles),
-        log_compaction: Mutex::new(Some(log_compaction)),
-        steps,
-    };
-    Ok(Store { shared, raft_threads, threads: Arc::new(threads) })
 }
 
 /// Creates a Raft thread and its apply thread.
@@ -176,10 +172,8 @@ fn pair(
     (inbox, apply_tasks): (TaskReceiver<RaftTask>, TaskReceiver<ApplyTask>),
     loaded: Vec<LoadedReplica>,
 ) -> Result<(RaftThread, ApplyThread), StoreError> {
-    let apply_threads = shared.apply_threads.get().expect("set before the threads are created");
-    let apply_thread = apply_threads[index].clone();
-    let raft_threads = shared.raft_threads.get().expect("set before the threads are created");
-    let sender = raft_threads[index].clone();
+    let apply_thread = shared.apply_threads[index].clone();
+    let sender = shared.raft_threads[index].clone();
     let mut raft_thread = RaftThread::new(Arc::clone(shared), inbox, sender.clone(), apply_thread);
     let now = shared.clock.now();
     for LoadedReplica { applier, state, rejoining_nonce } in loaded {
@@ -200,17 +194,15 @@ fn spawn(
     run: impl FnOnce() -> Result<(), StoreError> + Send + 'static,
 ) -> Result<JoinHandle<()>, StoreError> {
     let shared = Arc::clone(shared);
-    let thread_name = name.clone();
-    let body = move || match panics::catch(run) {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => shared.fail(error.to_string()),
-        Err(panic) => {
-            shared.panicked.store(true, Ordering::Release);
-            shared.fail(format!("thread {name} panicked: {panic}"));
+    Ok(rangedb_host::spawn_thread(name.clone(), move || {
+        rangedb_host::load::measure_thread(&name);
+        match panics::catch(run) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => shared.fail(error.to_string()),
+            Err(panic) => {
+                shared.panicked.store(true, Ordering::Release);
+                shared.fail(format!("thread {name} panicked: {panic}"));
+            }
         }
-    };
-    Ok(rangedb_host::spawn_thread(thread_name.clone(), move || {
-        rangedb_host::load::measure_thread(&thread_name);
-        body();
     })?)
 }

@@ -17,23 +17,27 @@ pub struct TaskReceiver<T> {
     wakeup: Arc<Wakeup>,
 }
 
-/// A task could not be queued, because its thread has dropped the receiver.
-#[derive(Debug)]
-pub struct ThreadEnded;
-
 pub fn task_queue<T>() -> (TaskSender<T>, TaskReceiver<T>) {
     let ((sender, tasks), wakeup) = (unbounded(), Arc::default());
     (TaskSender { tasks: sender, wakeup: Arc::clone(&wakeup) }, TaskReceiver { tasks, wakeup })
 }
 
 impl<T> TaskSender<T> {
-    pub fn send(&self, task: T) -> Result<(), ThreadEnded> {
-        self.enqueue(task).inspect(|()| self.wake())
+    /// Adds a task and wakes the thread. The task is dropped if the thread has ended, which it has only if the process is
+    /// stopping or failing.
+    pub fn send(&self, task: T) {
+        if self.enqueue(task) {
+            self.wake();
+        }
     }
 
-    /// Adds a task, and does not wake the thread.
-    pub fn enqueue(&self, task: T) -> Result<(), ThreadEnded> {
-        self.tasks.send(task).map_err(|_| ThreadEnded)
+    /// Adds a task, and does not wake the thread. False if the thread has ended.
+    pub fn enqueue(&self, task: T) -> bool {
+        self.tasks.send(task).is_ok()
+    }
+
+    pub fn waiting_count(&self) -> usize {
+        self.tasks.len()
     }
 
     pub fn wake(&self) {
@@ -77,16 +81,16 @@ mod tests {
         let ((request, requests), (response, responses)) = (task_queue(), task_queue());
         let add = move || {
             for _ in 0..500 {
-                response.send(next(&requests) + next(&requests)).unwrap();
+                response.send(next(&requests) + next(&requests));
             }
         };
         let thread = rangedb_host::spawn_thread("adder", add).unwrap();
         for number in 0..500 {
-            request.enqueue(number).unwrap();
-            request.send(1).unwrap();
+            assert!(request.enqueue(number));
+            request.send(1);
             assert_eq!(next(&responses), number + 1);
         }
         thread.join().unwrap();
-        assert!(request.send(0).is_err());
+        assert!(!request.enqueue(0));
     }
 }

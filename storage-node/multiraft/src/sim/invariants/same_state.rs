@@ -1,9 +1,8 @@
 //! Replicas of a range that have applied the same entries have the same contents.
 
-use crate::store::sim_store::checksum;
 use rangedb_engine::Snapshot;
-use rangedb_mvcc::replicated_spans;
 use rangedb_mvcc::state::DamageMark;
+use rangedb_mvcc::{RangeChecksum, checksum, replicated_spans};
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::Applier;
 use rangedb_types::{NodeId, RangeId};
@@ -36,7 +35,7 @@ impl SameState {
             self.last.remove(&(node_id, range_id));
             return Ok(());
         }
-        let (checksum, entries) =
+        let RangeChecksum { checksum, entries, .. } =
             checksum(data, &applier.descriptor).map_err(|error| error.to_string())?;
         let LogPosition { index, term } = applier.applied;
         let range = &applier.descriptor;

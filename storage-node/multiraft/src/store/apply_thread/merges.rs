@@ -47,7 +47,7 @@ pub(super) struct StalledMerges {
     /// Stalled left ranges and their entries, the merge entry first. Bounded by the apply lag of their leaders.
     stalled: IdMap<RangeId, VecDeque<CommittedEntry>>,
     /// The handovers that left ranges are waiting for, by the id of the right range.
-    requests: IdMap<RangeId, MergeRequest>,
+    pub(super) requests: IdMap<RangeId, MergeRequest>,
     /// Left ranges whose merge can never be applied: only a snapshot moves them on.
     impossible: IdSet<RangeId>,
 }
@@ -59,10 +59,6 @@ impl StalledMerges {
 
     pub(super) fn stall(&mut self, left: RangeId, entries: impl Iterator<Item = CommittedEntry>) {
         self.stalled.entry(left).or_default().extend(entries);
-    }
-
-    pub(super) fn add_request(&mut self, right: RangeId, request: MergeRequest) {
-        self.requests.insert(right, request);
     }
 }
 

@@ -22,7 +22,7 @@ use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
 use rangedb_engine::{Durability, Engine, WriteBatch};
 use rangedb_host::fault_point;
-use rangedb_raft_log::LogPosition;
+use rangedb_mvcc::RangeChecksum;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
 use rangedb_replica::{Halt, ProposeError};
@@ -159,11 +159,7 @@ impl ApplyThread {
                 self.write()?;
                 let pool = &self.shared.dead_runs;
                 handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor, pool);
-                handle.publish_applied(
-                    applier.applied.index,
-                    applier.largest_commit,
-                    &applier.descriptor,
-                );
+                handle.publish_applied(&applier);
                 // An installed snapshot may contain other fences and range tombstones, so cached ones are invalidated.
                 // Two increments leave the generation even, which means that no write is in progress.
                 handle.bump_metadata_generation();
@@ -184,7 +180,7 @@ impl ApplyThread {
                 self.hand_over_frozen_ranges()?;
             }
             ApplyTask::HandOver { range_id, request } => {
-                self.merges.add_request(range_id, request);
+                self.merges.requests.insert(range_id, request);
                 self.hand_over_frozen_ranges()?;
                 self.reject_impossible_request(range_id)?;
             }
@@ -413,11 +409,7 @@ impl ApplyThread {
         for (range_id, effects) in self.effects.drain() {
             let Some(range) = self.ranges.get(&range_id) else { continue };
             let applier = &range.applier;
-            range.handle.publish_applied(
-                applier.applied.index,
-                applier.largest_commit,
-                &applier.descriptor,
-            );
+            range.handle.publish_applied(applier);
             if effects.metadata {
                 range.handle.indexes.publish();
                 range.handle.bump_metadata_generation();
@@ -482,10 +474,10 @@ impl ApplyThread {
         handle.checks().begin(check_id, applier.applied.index);
         let checksums = self.shared.checksums.clone();
         let compute = move || {
-            let LogPosition { index, .. } = applier.applied;
-            match range_state::checksum(snapshot.as_ref(), &applier.descriptor) {
-                Ok((checksum, entries)) => {
-                    let result = ChecksumResult { applied_index: index, checksum, entries };
+            let applied_index = applier.applied.index;
+            match rangedb_mvcc::checksum(snapshot.as_ref(), &applier.descriptor) {
+                Ok(RangeChecksum { checksum, entries, .. }) => {
+                    let result = ChecksumResult { applied_index, checksum, entries };
                     handle.checks().add(check_id, result);
                     let (replica_id, range) = (applier.replica_id, applier.descriptor);
                     // There is no receiver while the node starts or stops; the send error is ignored.

@@ -17,7 +17,7 @@ use rangedb_mvcc::state::{
     DamageMark, GcState, HistoryFloor, RangeRecord as _, ReplicaTombstone, SealedReplica,
     range_bounds,
 };
-use rangedb_mvcc::{MvccError, replicated_spans, tombstones_for_split};
+use rangedb_mvcc::{MvccError, tombstones_for_split};
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::{Applier, Outcome};
 use rangedb_replica::command::BOUNDARY;
@@ -124,9 +124,7 @@ impl ApplyThread {
         let (snapshot, mut batch) = (self.engine.snapshot(), WriteBatch::new());
         let kept: Vec<Span> = successors.iter().map(|it| it.span.clone()).collect();
         for span in range.span.clone().without(&kept) {
-            for span in replicated_spans(&RangeDescriptor { span, ..range.clone() }) {
-                batch.delete_span(span.family, &span.lower, &span.upper);
-            }
+            range_state::delete_data(&mut batch, &RangeDescriptor { span, ..range.clone() });
         }
         let own = range_bounds(old_id);
         batch.delete_span(Family::Meta, &own.lower, &own.upper);

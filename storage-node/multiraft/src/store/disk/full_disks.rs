@@ -58,12 +58,9 @@ impl Store {
             return false;
         }
         let Some(replica) = self.replica(inbound.range_id) else { return false };
-        let (now, limit) =
-            (self.shared.clock.now(), self.shared.settings.replica.election_timeout());
-        let activity = self.shared.peers.activity();
+        let active = self.nodes_active_within(self.election_timeout());
         is_quorum_without(&replica.descriptor(), self.shared.node_id, |node_id| {
-            self.disk_of(node_id) < DiskState::Full
-                && activity.iter().any(|it| it.node_id == node_id && now.since(it.at) < limit)
+            self.disk_of(node_id) < DiskState::Full && active.contains(&node_id)
         })
     }
 }

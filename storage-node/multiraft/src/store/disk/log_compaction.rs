@@ -9,7 +9,7 @@
 //! are. To avoid writing bulk data twice, large logs are truncated before such a purge.
 
 use super::retention;
-use crate::store::raft_task::{RaftTask, RaftTaskSender};
+use crate::store::raft_task::RaftTask;
 use crate::store::shared::Shared;
 use crate::store::{IdMap, IdSet, Result, StoreError, thread_index};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
@@ -37,10 +37,7 @@ pub struct LogCompaction {
 }
 
 impl LogCompaction {
-    pub fn start(
-        shared: Arc<Shared>,
-        raft_threads: Arc<Vec<RaftTaskSender>>,
-    ) -> Result<Self, std::io::Error> {
+    pub fn start(shared: Arc<Shared>) -> Result<Self, std::io::Error> {
         let (stop, stopped) = bounded::<()>(1);
         let thread = rangedb_host::spawn_thread("log-compaction", move || {
             let (mut took, mut bytes_after_purge) = (Duration::ZERO, 0);
@@ -48,7 +45,7 @@ impl LogCompaction {
                 == Err(RecvTimeoutError::Timeout)
             {
                 let began = shared.clock.now();
-                if let Err(error) = run_round(&shared, &raft_threads, &mut bytes_after_purge) {
+                if let Err(error) = run_round(&shared, &mut bytes_after_purge) {
                     shared.fail(error.to_string());
                     return;
                 }
@@ -79,35 +76,31 @@ fn interval(shared: &Shared, took: Duration) -> Duration {
 
 /// Runs one round of compaction. `bytes_after_purge` is the size of the log files after the last purge. Large logs are
 /// truncated first only if the files have grown since, because otherwise the purge has nothing new to rewrite.
-fn run_round(
-    shared: &Shared,
-    raft_threads: &[RaftTaskSender],
-    bytes_after_purge: &mut u64,
-) -> Result<()> {
+fn run_round(shared: &Shared, bytes_after_purge: &mut u64) -> Result<()> {
     let files_bytes = shared.log.size_bytes();
     if files_bytes > shared.settings.log_purge_bytes.max(*bytes_after_purge) {
-        let (reply, replies) = bounded(raft_threads.len());
-        request_truncations(shared, raft_threads, Vec::new(), Some(reply))?;
-        let sizes = raft_threads.iter().map_while(|_| receive_within(&replies, CUT_WAIT_MAX).ok());
+        let (reply, replies) = bounded(shared.raft_threads.len());
+        request_truncations(shared, Vec::new(), Some(reply))?;
+        let sizes =
+            shared.raft_threads.iter().map_while(|_| receive_within(&replies, CUT_WAIT_MAX).ok());
         let live_bytes: u64 = sizes.sum();
         let disk = shared.peers.own_disk().state();
         if retention::postpones_purge(&shared.settings, disk, files_bytes, live_bytes) {
             return Ok(());
         }
     }
-    compact_logs(shared, raft_threads)?;
+    compact_logs(shared)?;
     *bytes_after_purge = shared.log.size_bytes().min(files_bytes);
     Ok(())
 }
 
-pub(crate) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<()> {
+pub(crate) fn compact_logs(shared: &Shared) -> Result<()> {
     let purged = shared.use_log(|| shared.log.purge())?;
-    request_truncations(shared, raft_threads, purged, None)
+    request_truncations(shared, purged, None)
 }
 
 fn request_truncations(
     shared: &Shared,
-    raft_threads: &[RaftTaskSender],
     force: Vec<ReplicaId>,
     before_purge: Option<Sender<u64>>,
 ) -> Result<()> {
@@ -126,14 +119,13 @@ fn request_truncations(
     };
     let disk = shared.peers.own_disk().state();
     let keep_bytes = retention::retained_bytes_max(&shared.settings, disk, shared.log.size_bytes());
-    let keep_bytes = keep_bytes / raft_threads.len() as u64;
+    let keep_bytes = keep_bytes / shared.raft_threads.len() as u64;
     shared.engine.sync_wal().map_err(StoreError::Sync)?;
-    let mut parts: Vec<IdMap<RangeId, u64>> =
-        raft_threads.iter().map(|_| IdMap::default()).collect();
+    let mut parts = vec![IdMap::default(); shared.raft_threads.len()];
     for (range_id, index) in &applied {
-        parts[thread_index(*range_id, raft_threads.len())].insert(*range_id, *index);
+        parts[thread_index(*range_id, shared.raft_threads.len())].insert(*range_id, *index);
     }
-    for (raft_thread, durable) in raft_threads.iter().zip(parts) {
+    for (raft_thread, durable) in shared.raft_threads.iter().zip(parts) {
         let (force, before_purge) = (Arc::clone(&force), before_purge.clone());
         raft_thread.send(RaftTask::CompactLogs { durable, force, keep_bytes, before_purge });
     }

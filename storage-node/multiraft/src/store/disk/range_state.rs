@@ -85,6 +85,13 @@ pub fn tombstone(engine: &dyn Engine, range_id: RangeId) -> Result<Option<Replic
     Ok(tombstone.map(|tombstone| tombstone.replica_id))
 }
 
+/// Adds the deletion of a range's replicated records to a batch.
+pub fn delete_data(batch: &mut WriteBatch, range: &RangeDescriptor) {
+    for span in rangedb_mvcc::replicated_spans(range) {
+        batch.delete_span(span.family, &span.lower, &span.upper);
+    }
+}
+
 /// Removes a replica's data and writes a tombstone, in one durable batch.
 pub fn destroy(
     engine: &dyn Engine,
@@ -92,9 +99,7 @@ pub fn destroy(
     replica_id: ReplicaId,
 ) -> Result<(), EngineError> {
     let mut batch = WriteBatch::new();
-    for span in rangedb_mvcc::replicated_spans(range) {
-        batch.delete_span(span.family, &span.lower, &span.upper);
-    }
+    delete_data(&mut batch, range);
     let own = range_bounds(range.range_id);
     batch.delete_span(Family::Meta, &own.lower, &own.upper);
     DamageMark::remove(&mut batch, range.range_id);
@@ -122,9 +127,7 @@ pub fn split_off(
     for CreatedRange { descriptor, replica_id, bytes } in split.created {
         let range_id = descriptor.range_id;
         if tombstone(engine, range_id)?.is_some_and(|removed| removed >= replica_id) {
-            for span in rangedb_mvcc::replicated_spans(&descriptor) {
-                batch.delete_span(span.family, &span.lower, &span.upper);
-            }
+            delete_data(batch, &descriptor);
             continue;
         }
         if !planted!("split-drops-fences") {
@@ -195,12 +198,6 @@ fn inherit_history_floor(
         floor.put(batch, to);
     }
     Ok(())
-}
-
-/// Checksum and number of entries of a range's contents.
-pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<(u64, u64)> {
-    let sum = rangedb_mvcc::checksum(snapshot, range)?;
-    Ok((sum.checksum, sum.entries))
 }
 
 /// The state of an uninitialised replica.

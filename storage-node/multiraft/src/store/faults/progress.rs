@@ -55,8 +55,7 @@ impl Shared {
         let began = self.clock.now();
         let result = work();
         if self.clock.now().since(began) >= SLOW_SYNC {
-            let threads = self.raft_threads.get().into_iter().flat_map(|threads| threads.iter());
-            threads.for_each(|thread| thread.steps.record_other_sync());
+            self.raft_threads.iter().for_each(|thread| thread.steps.record_other_sync());
         }
         result
     }
@@ -80,15 +79,13 @@ impl Store {
 
     /// Records whether a Raft thread is stalled, for [`crate::store::ReplicaHandle::is_stalled`].
     pub fn set_raft_thread_stalled(&self, index: usize, is_stalled: bool) {
-        self.raft_threads[index].is_stalled.store(is_stalled, Ordering::Relaxed);
+        self.shared.raft_threads[index].is_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
     /// Transfers leaderships to nodes that are not stalled.
     pub fn transfer_leaders_from_stalled_node(&self) {
         let (now, limit) = (self.now(), self.election_timeout());
-        let peers = self.shared.peers.activity().into_iter();
-        let working = peers.filter(|peer| now.since(peer.at) <= limit);
-        self.transfer_leaders_to(&working.map(|peer| peer.node_id).collect::<Vec<_>>());
+        self.transfer_leaders_to(&self.shared.peers.last_heard(|at| now.since(at) <= limit));
     }
 
     /// How much of the memory for committed entries that wait to be applied is in use. It may exceed 100.
@@ -113,7 +110,7 @@ impl Store {
     pub fn transfer_leaders_to(&self, nodes: &[NodeId]) {
         for status in self.statuses().iter().filter(|status| status.is_leader) {
             let range = &status.descriptor;
-            if self.raft_thread(range.range_id).is_stalled.load(Ordering::Relaxed) {
+            if self.shared.raft_thread(range.range_id).is_stalled.load(Ordering::Relaxed) {
                 continue;
             }
             let candidates = range.replicas.iter().filter(|member| {

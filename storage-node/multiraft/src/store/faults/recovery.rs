@@ -41,7 +41,7 @@ impl Store {
     /// Takes replicas out of their Raft groups, so that their logs stop changing. Does not wait: the next
     /// [`Self::survey`] shows the result.
     pub fn seal(&self, replicas: &[(RangeId, ReplicaId)]) {
-        for thread in self.raft_threads.iter() {
+        for thread in &self.shared.raft_threads {
             thread.send(RaftTask::Recovery(RecoveryTask::Seal(replicas.to_vec())));
         }
     }
@@ -49,7 +49,7 @@ impl Store {
     /// Replaces a sealed replica, if that is possible now. The next survey shows the result.
     pub async fn replace(&self, replacement: Replacement) {
         let (done, answer) = oneshot::channel();
-        let thread = self.raft_thread(replacement.range_id);
+        let thread = self.shared.raft_thread(replacement.range_id);
         thread.send(RaftTask::Recovery(RecoveryTask::Replace(replacement, done)));
         let _refused = answer.await;
     }
@@ -57,7 +57,7 @@ impl Store {
     /// The Raft state of all initialised replicas.
     pub async fn survey(&self) -> Result<HashMap<ReplicaId, RaftSurvey>, StoreError> {
         let mut replicas = HashMap::new();
-        for thread in self.raft_threads.iter() {
+        for thread in &self.shared.raft_threads {
             let (reply, answer) = oneshot::channel();
             thread.send(RaftTask::Recovery(RecoveryTask::Survey(reply)));
             replicas.extend(answer.await.map_err(|_| StoreError::Stopping)?);
@@ -67,8 +67,8 @@ impl Store {
 
     /// The nodes that have sent a frame within this time.
     pub fn nodes_active_within(&self, time: Duration) -> Vec<NodeId> {
-        let (now, peers) = (self.now(), self.shared.peers.activity());
-        peers.iter().filter(|peer| now.since(peer.at) < time).map(|peer| peer.node_id).collect()
+        let now = self.now();
+        self.shared.peers.last_heard(|at| now.since(at) < time)
     }
 
     /// The round trip to the farthest node that is in contact with this one.

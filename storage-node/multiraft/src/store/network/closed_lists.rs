@@ -89,18 +89,12 @@ impl Store {
             mark(&handle);
         }
         for range in &update.unlisted_ranges {
-            self.add_closed_timestamp(RangeId(range.range_id), timestamp, range.index);
+            let Some(handle) = replica(range.range_id) else { continue };
+            let closed = ClosedTimestamp { timestamp, index: range.index };
+            handle.closed_timestamps().add(closed, handle.applied_index());
+            lists.count_change();
         }
         floor.raise(timestamp);
-    }
-
-    /// Adds a timestamp that is closed in one range.
-    fn add_closed_timestamp(&self, range_id: RangeId, timestamp: Timestamp, index: u64) {
-        if let Some(handle) = self.replica(range_id) {
-            let closed = ClosedTimestamp { timestamp, index };
-            handle.closed_timestamps().add(closed, handle.applied_index());
-            self.shared.closed_lists.count_change();
-        }
     }
 
     /// A counter that stays the same while closed timestamps advance only by floors, each of which a node closes for a

@@ -46,10 +46,11 @@ impl RaftReceiver for Store {
     /// entries share one sync.
     fn deliver(&self, mut messages: Vec<Inbound>) {
         messages.retain(|message| !self.must_drop_entries(message));
-        for (index, thread) in self.raft_threads.iter().enumerate() {
+        for (index, thread) in self.shared.raft_threads.iter().enumerate() {
             let count = messages.len();
-            let is_ours =
-                |it: &mut Inbound| thread_index(it.range_id, self.raft_threads.len()) == index;
+            let is_ours = |it: &mut Inbound| {
+                thread_index(it.range_id, self.shared.raft_threads.len()) == index
+            };
             for message in messages.extract_if(.., is_ours) {
                 // A message that does not fit is dropped; Raft sends it again.
                 if !thread.enqueue_message(message) {
@@ -126,7 +127,7 @@ impl Shared {
     /// are full. The backlog stays bounded: a node with a stalled Raft thread soon stops its support rounds, and
     /// leaders then send it only releases.
     pub(crate) fn receive_notices(&self, mut notices: Vec<RangeNotice>) {
-        let threads = self.raft_threads.get().expect("set before the threads start");
+        let threads = &self.raft_threads;
         for (index, thread) in threads.iter().enumerate() {
             let is_ours =
                 |it: &mut RangeNotice| thread_index(RangeId(it.range_id), threads.len()) == index;

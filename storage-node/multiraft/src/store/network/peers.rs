@@ -17,13 +17,6 @@ struct PeerRecord {
     reaches_placement: AtomicBool,
 }
 
-/// When the last frame of a node arrived, not counting frames in which it reported a stall.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerActivity {
-    pub node_id: NodeId,
-    pub at: MonotonicTime,
-}
-
 /// The last reported state of every node of this cluster that has sent a frame, and this node's own disk state.
 #[derive(Default)]
 pub struct PeerStates {
@@ -68,9 +61,7 @@ impl PeerStates {
 
     /// The nodes whose last frame reported that they reach placement's leader.
     pub fn reaching_placement(&self) -> Vec<NodeId> {
-        let peers = self.peers.read();
-        let reaching = peers.iter().filter(|(_, it)| it.reaches_placement.load(Ordering::Relaxed));
-        reaching.map(|(node_id, _)| *node_id).collect()
+        self.nodes_with(|peer| peer.reaches_placement.load(Ordering::Relaxed))
     }
 
     /// The disk state of this node.
@@ -95,14 +86,16 @@ impl PeerStates {
         last.is_some_and(|last| last != timeout_ms)
     }
 
-    pub fn activity(&self) -> Vec<PeerActivity> {
-        let activity = |(node_id, peer): (&NodeId, &PeerRecord)| PeerActivity {
-            node_id: *node_id,
-            at: MonotonicTime(Duration::from_micros(
-                peer.last_frame_micros.load(Ordering::Relaxed),
-            )),
-        };
-        self.peers.read().iter().map(activity).collect()
+    /// The nodes whose last frame arrived at a time that `is_recent` accepts. Frames that report a stall do not count.
+    pub fn last_heard(&self, is_recent: impl Fn(MonotonicTime) -> bool) -> Vec<NodeId> {
+        self.nodes_with(|peer| {
+            let micros = peer.last_frame_micros.load(Ordering::Relaxed);
+            is_recent(MonotonicTime(Duration::from_micros(micros)))
+        })
+    }
+
+    fn nodes_with(&self, holds: impl Fn(&PeerRecord) -> bool) -> Vec<NodeId> {
+        self.peers.read().iter().filter(|(_, peer)| holds(peer)).map(|(id, _)| *id).collect()
     }
 }
 

@@ -37,11 +37,10 @@ use crate::store::apply_task::ApplyTask;
 use crate::store::disk::load::log_reset;
 use crate::store::disk::range_state;
 use crate::store::placeholders::Placeholder;
-use crate::store::raft_task::{RaftTask, RaftTaskSender};
+use crate::store::raft_task::RaftTask;
 use crate::store::replicas::changed_ranges::ChangeMarker;
 use crate::store::replicas::handle::ReplicaHandle;
 use crate::store::replicas::removal_candidates::proves_removal;
-use crate::store::shared::Shared;
 use crate::store::{Result, StoreError};
 use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite};
 use rangedb_replica::apply::Applier;
@@ -109,14 +108,9 @@ impl RaftThread {
     /// and to its apply thread.
     pub fn adopt(&mut self, applier: Applier, state: LogState, now: MonotonicTime) -> Result<()> {
         let range_id = applier.descriptor.range_id;
-        let handle = new_handle(
-            &self.shared,
-            &self.sender,
-            applier.replica_id,
-            Arc::clone(&applier.descriptor),
-        );
+        let handle = self.new_handle(&applier);
         handle.set_frozen(applier.frozen);
-        handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);
+        handle.publish_applied(&applier);
         let mut core = self.new_core(&applier, state, now)?;
         core.set_frozen(applier.frozen.is_some());
         if self.shared.damaged.contains(range_id) {
@@ -150,8 +144,16 @@ impl RaftThread {
         placeholder: Option<Placeholder>,
     ) {
         let reset = handle.indexes.reset();
-        // The apply thread ends before this one only if the process is failing; the send error is ignored.
-        let _ = self.apply_thread.send(ApplyTask::Register { applier, handle, reset, placeholder });
+        self.apply_thread.send(ApplyTask::Register { applier, handle, reset, placeholder });
+    }
+
+    fn new_handle(&self, applier: &Applier) -> Arc<ReplicaHandle> {
+        let (shared, descriptor) = (&self.shared, Arc::clone(&applier.descriptor));
+        let marker = ChangeMarker::new(Arc::clone(&shared.changed_ranges), descriptor.range_id);
+        let (clock, log) = (Arc::clone(&shared.clock), Some(Arc::clone(&shared.log)));
+        let (thread, rounds) = (self.sender.clone(), Arc::clone(&shared.read_rounds));
+        let replica_id = applier.replica_id;
+        Arc::new(ReplicaHandle::new(replica_id, descriptor, thread, clock, rounds, marker, log))
     }
 
     fn new_core(&self, applier: &Applier, state: LogState, now: MonotonicTime) -> Result<Replica> {
@@ -243,7 +245,7 @@ impl RaftThread {
         driver.begin_removal(&self.shared);
         self.check_ready.insert(range_id);
         if driver.core.is_initialised() {
-            let _ = self.apply_thread.send(ApplyTask::Destroy { range_id });
+            self.apply_thread.send(ApplyTask::Destroy { range_id });
         } else {
             let replica_id = driver.core.replica_id;
             self.sender.send(RaftTask::RemoveUninitialised { range_id, replica_id });
@@ -370,17 +372,4 @@ impl RaftThread {
             self.begin_removal(range_id);
         }
     }
-}
-
-fn new_handle(
-    shared: &Shared,
-    sender: &RaftTaskSender,
-    replica_id: ReplicaId,
-    descriptor: Arc<RangeDescriptor>,
-) -> Arc<ReplicaHandle> {
-    let change_marker = ChangeMarker::new(Arc::clone(&shared.changed_ranges), descriptor.range_id);
-    let clock = Arc::clone(&shared.clock);
-    let log = Some(Arc::clone(&shared.log));
-    let (thread, rounds) = (sender.clone(), Arc::clone(&shared.read_rounds));
-    Arc::new(ReplicaHandle::new(replica_id, descriptor, thread, clock, rounds, change_marker, log))
 }

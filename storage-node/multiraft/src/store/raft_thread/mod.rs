@@ -44,7 +44,7 @@ const GATHER_YIELDS: u32 = 3;
 pub struct RaftThread {
     shared: Arc<Shared>,
     pub(super) inbox: TaskReceiver<RaftTask>,
-    pub(super) sender: RaftTaskSender,
+    sender: RaftTaskSender,
     apply_thread: TaskSender<ApplyTask>,
     pub(super) replicas: IdMap<RangeId, ReplicaDriver>,
     /// Ranges whose replicas may be ready.
@@ -134,7 +134,6 @@ impl RaftThread {
         let mut next = self.inbox.take_within(wait);
         let (mut taken, mut gathered, mut with_entries) = (0, 0, 0);
         while let Some(task) = next {
-            self.sender.count_taken();
             if matches!(task, RaftTask::Stop) {
                 return Ok(false);
             }
@@ -380,8 +379,7 @@ impl RaftThread {
     fn flush(&mut self) {
         if !self.to_apply.is_empty() {
             for task in self.to_apply.drain(..) {
-                // The apply thread ends before this one only if the process is failing; the send error is ignored.
-                let _ = self.apply_thread.enqueue(task);
+                self.apply_thread.enqueue(task);
             }
             self.apply_thread.wake();
         }
@@ -446,7 +444,6 @@ impl RaftThread {
 impl Drop for RaftThread {
     /// Stops the apply thread too, however this thread ends.
     fn drop(&mut self) {
-        // The apply thread may have ended already; the send error is ignored.
-        let _ = self.apply_thread.send(ApplyTask::Stop);
+        self.apply_thread.send(ApplyTask::Stop);
     }
 }

@@ -19,8 +19,7 @@ impl RaftThread {
             RecoveryTask::Seal(replicas) => self.seal(&replicas, now)?,
             RecoveryTask::Replace(replacement, done) => {
                 if self.may_replace(&replacement) {
-                    // The apply thread has ended only if the process is failing; the send error is ignored.
-                    let _ = self.apply_thread.send(ApplyTask::Replace(replacement, done));
+                    self.apply_thread.send(ApplyTask::Replace(replacement, done));
                 }
             }
             RecoveryTask::Adopt(applier, placeholder) => {

@@ -51,7 +51,7 @@ pub struct ReplicaDriver {
     stale_checks: u8,
     pending: Option<PendingSnapshot>,
     /// The snapshot that is being installed: its reserved span, its closed timestamp, and its callback.
-    installing: Option<(Placeholder, Timestamp, DeliveryDone)>,
+    pub installing: Option<(Placeholder, Timestamp, DeliveryDone)>,
     peer_nodes: IdMap<u64, NodeId>,
     /// A copy of the handle's `awaits_applied`, to skip atomic stores that change nothing: each is a memory barrier.
     awaits_applied: Option<bool>,
@@ -429,11 +429,6 @@ impl ReplicaDriver {
         });
         self.handle.indexes.reset();
         shared.snapshots.install(pending.snapshot, done);
-    }
-
-    /// Returns the placeholder, the closed timestamp and the callback of the completed installation.
-    pub fn take_installing(&mut self) -> Option<(Placeholder, Timestamp, DeliveryDone)> {
-        self.installing.take()
     }
 
     /// True from when a snapshot's message is passed to raft-rs until the snapshot is installed or discarded.

@@ -125,7 +125,7 @@ impl RaftThread {
         // the installation.
         let data_bytes = result.map_err(|error| StoreError::Install(range_id, error))?;
         let Some(driver) = self.replicas.get_mut(&range_id) else { return Ok(()) };
-        let Some((placeholder, timestamp, done)) = driver.take_installing() else { return Ok(()) };
+        let Some((placeholder, timestamp, done)) = driver.installing.take() else { return Ok(()) };
         let replica_id = driver.core.replica_id;
         let loaded = range_state::load(self.shared.engine.snapshot().as_ref(), range_id)?;
         let applier = loaded.ok_or(StoreError::LostState(range_id))?;
@@ -141,7 +141,7 @@ impl RaftThread {
         // start.
         self.shared.snapshots.finish(range_id);
         self.shared.damaged.remove(range_id);
-        handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);
+        handle.publish_applied(&applier);
         self.shared.registry.write().insert(Arc::clone(&handle));
         handle.mark_changed();
         let closed = ClosedTimestamp { timestamp, index: applier.applied.index };

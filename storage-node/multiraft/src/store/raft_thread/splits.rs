@@ -56,8 +56,7 @@ impl PendingVotes {
 
     fn take(&mut self, range_id: RangeId, to: ReplicaId) -> Vec<Inbound> {
         let of_range = (range_id, ReplicaId(0))..=(range_id, ReplicaId(u64::MAX));
-        let keys: Vec<_> = self.waiting.range(of_range).map(|(key, _)| *key).collect();
-        let taken = keys.iter().filter_map(|key| self.waiting.remove(key));
+        let taken = self.waiting.extract_if(of_range, |_, _| true).map(|(_, inbound)| inbound);
         taken.filter(|inbound| inbound.to_replica == to).collect()
     }
 }

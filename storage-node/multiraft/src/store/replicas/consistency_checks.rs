@@ -74,8 +74,6 @@ impl ConsistencyChecks {
         let deadline = tokio::time::Instant::now() + limit;
         loop {
             let added = self.added.notified();
-            tokio::pin!(added);
-            added.as_mut().enable();
             if let Some(result) = self.find(check_id) {
                 return Some(result);
             }

@@ -14,7 +14,7 @@ use prost::Message as _;
 use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_raft_log::RaftLog;
-use rangedb_replica::apply::Freeze;
+use rangedb_replica::apply::{Applier, Freeze};
 use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::proposals::{CommitReply, Sequence, WriteProposal};
@@ -528,17 +528,13 @@ impl ReplicaHandle {
     }
 
     /// Publishes that applied entries are visible in the engine. Must be called before the proposals are settled.
-    pub(crate) fn publish_applied(
-        &self,
-        index: u64,
-        largest_commit: Timestamp,
-        descriptor: &Arc<RangeDescriptor>,
-    ) {
+    pub(crate) fn publish_applied(&self, applier: &Applier) {
+        let Applier { descriptor, applied, largest_commit, .. } = applier;
         if !Arc::ptr_eq(&self.published.read().descriptor, descriptor) {
             self.published.write().descriptor = Arc::clone(descriptor);
         }
         self.largest_commit.fetch_max(largest_commit.0, Ordering::AcqRel);
-        self.applied_index.store(index, Ordering::Release);
+        self.applied_index.store(applied.index, Ordering::Release);
         self.change_marker.mark();
     }
 
