@@ -7,6 +7,7 @@ use rangedb_multiraft::transport::Outbox;
 use rangedb_raft_log::RaftLog;
 use rangedb_service::disk::{self, DiskGuard, Reserve};
 use rangedb_types::{DiskSpace, DiskState};
+use std::cmp::Reverse;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -84,7 +85,8 @@ impl DiskMonitor {
             size_bytes: memory.size_bytes,
             free_bytes: memory.size_bytes.saturating_sub(memory.used_bytes),
         });
-        let Some(space) = spaces.chain(memory).reduce(worse) else { return };
+        let worst_first = |space: &DiskSpace| (Reverse(DiskState::of(*space)), space.free_bytes);
+        let Some(space) = spaces.chain(memory).min_by_key(worst_first) else { return };
         // Free pages are of no use to other files.
         let has_only_pages = disks.iter().flatten().any(|&(disk, reusable_bytes)| {
             reusable_bytes > 0 && DiskState::of(disk) >= DiskState::Tight
@@ -127,12 +129,6 @@ fn with_reusable(disk: DiskSpace, reusable_bytes: u64) -> DiskSpace {
         return disk;
     }
     DiskSpace { free_bytes: disk.free_bytes + reusable_bytes, ..disk }
-}
-
-/// The disk in the worse state, or with less free space.
-fn worse(one: DiskSpace, other: DiskSpace) -> DiskSpace {
-    let severity = |space: DiskSpace| (DiskState::of(space), u64::MAX - space.free_bytes);
-    if severity(other) > severity(one) { other } else { one }
 }
 
 #[cfg(test)]

@@ -55,6 +55,8 @@ struct Removal {
 /// Evicts the keys of one key space.
 #[derive(Default)]
 pub(super) struct Evictor {
+    /// The kind of the sampled ranks.
+    eviction: Eviction,
     sampler: EvictionSampler,
     cursors: HashMap<RangeId, Cursor>,
 }
@@ -68,6 +70,13 @@ struct Block {
 }
 
 impl Evictor {
+    /// Starts anew if the kind of eviction has changed, because the ranks of two kinds cannot be compared.
+    pub(super) fn set_eviction(&mut self, eviction: Eviction) {
+        if self.eviction != eviction {
+            *self = Self { eviction, ..Self::default() };
+        }
+    }
+
     /// Removes keys of the measured parts, which are ordered by range id, until `excess_bytes` are free. False if none
     /// of the keys can be evicted.
     pub(super) async fn evict(
@@ -208,34 +217,19 @@ fn rank(keyspace: &Keyspace, entry: &LiveEntry) -> Option<u64> {
 /// Removes the chosen entries. Returns how many bytes were removed.
 async fn remove(context: &KeyRemover, visited: &[Visited], chosen: &[usize]) -> u64 {
     let removals = stream::iter(removals(visited, chosen)).map(|it| propose(context, it));
-    let mut removals = std::pin::pin!(removals.buffer_unordered(PROPOSALS_MAX));
-    let mut removed_bytes = 0;
-    while let Some(bytes) = removals.next().await {
-        removed_bytes += bytes;
-    }
-    removed_bytes
+    removals.buffer_unordered(PROPOSALS_MAX).collect::<Vec<u64>>().await.into_iter().sum()
 }
 
 /// Divides the chosen entries by range, and into proposals.
 fn removals(visited: &[Visited], chosen: &[usize]) -> Vec<Removal> {
-    let mut removals: Vec<Removal> = Vec::new();
-    for entry in chosen.iter().map(|at| &visited[*at]) {
-        let belongs = |last: &&mut Removal| {
-            last.range.range_id == entry.range.range_id && last.values.len() < KEYS_PER_PROPOSAL
-        };
-        let value = (Bytes::copy_from_slice(&entry.key), entry.version);
-        match removals.last_mut().filter(belongs) {
-            Some(last) => {
-                last.values.push(value);
-                last.bytes += entry.candidate.bytes;
-            }
-            None => {
-                let (range, bytes) = (Arc::clone(&entry.range), entry.candidate.bytes);
-                removals.push(Removal { range, values: vec![value], bytes });
-            }
-        }
-    }
-    removals
+    let chosen: Vec<&Visited> = chosen.iter().map(|at| &visited[*at]).collect();
+    let by_range = chosen.chunk_by(|a, b| a.range.range_id == b.range.range_id);
+    let removal = |entries: &[&Visited]| Removal {
+        range: Arc::clone(&entries[0].range),
+        values: entries.iter().map(|it| (Bytes::copy_from_slice(&it.key), it.version)).collect(),
+        bytes: entries.iter().map(|it| it.candidate.bytes).sum(),
+    };
+    by_range.flat_map(|entries| entries.chunks(KEYS_PER_PROPOSAL)).map(removal).collect()
 }
 
 /// Returns how many bytes were removed.

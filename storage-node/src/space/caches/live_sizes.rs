@@ -114,8 +114,13 @@ impl LiveSizes {
             let led = LedRange { range_id, version: leadership.epoch.version, term };
             let mut old = known.remove(&range_id).filter(|old| old.led_range() == led);
             match (&mut old, &before) {
+                (Some(range), Some(_)) if range.is_outdated => {}
                 (Some(range), Some(before)) => {
-                    range.update((handle, &cursor), (&**before, &*after), keyspaces)
+                    let updated = range.update((handle, &cursor), (&**before, &*after), keyspaces);
+                    range.is_outdated = !updated.unwrap_or_else(|error| {
+                        tracing::debug!(%range_id, %error, "could not measure changes");
+                        false
+                    });
                 }
                 // Another range may begin where this one ends now.
                 _ => self.listed_at = None,
@@ -220,24 +225,8 @@ impl MeasuredRange {
         Ok(Some(Self { range, parts, term, applied_index, tombstones, is_outdated: false }))
     }
 
-    /// Adds what the log says was written between two snapshots. Marks the range as outdated if the log does not tell.
+    /// Adds what the log says was written between two snapshots. False if the log does not tell.
     fn update(
-        &mut self,
-        replica: (&ReplicaHandle, &IndexCursor),
-        states: (&dyn Snapshot, &dyn Snapshot),
-        keyspaces: &[Arc<Keyspace>],
-    ) {
-        if self.is_outdated {
-            return;
-        }
-        let is_updated = self.try_update(replica, states, keyspaces).unwrap_or_else(|error| {
-            tracing::debug!(range_id = %self.range.range_id, %error, "could not measure changes");
-            false
-        });
-        self.is_outdated = !is_updated;
-    }
-
-    fn try_update(
         &mut self,
         (handle, cursor): (&ReplicaHandle, &IndexCursor),
         (before, after): (&dyn Snapshot, &dyn Snapshot),

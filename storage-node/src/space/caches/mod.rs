@@ -38,13 +38,6 @@ pub struct KeyspaceManager {
     pub known_rules: KnownRules,
 }
 
-/// What is known about one key space from earlier rounds.
-#[derive(Default)]
-struct KeyspaceProgress {
-    eviction: Eviction,
-    evictor: Evictor,
-}
-
 /// The time of the oracle. It also advances while this process fetches no timestamps.
 #[derive(Default)]
 struct OracleTime {
@@ -69,7 +62,7 @@ impl KeyspaceManager {
         let mut ticks = poll_interval(INTERVAL);
         let sizes = LiveSizes::new(self.store.clone(), Arc::clone(&self.remover.engine));
         let sizes = Arc::new(Mutex::new(sizes));
-        let mut progress: HashMap<Vec<u8>, KeyspaceProgress> = HashMap::new();
+        let mut evictors: HashMap<Vec<u8>, Evictor> = HashMap::new();
         let mut time = OracleTime::default();
         let table = Arc::clone(&self.remover.states.keyspaces);
         loop {
@@ -89,12 +82,12 @@ impl KeyspaceManager {
                 self.store.changed().notify_waiters();
             }
             let evictions = limited.iter().zip(&parts).map(|(keyspace, parts)| {
-                let known = progress.remove(&keyspace.rule.prefix).unwrap_or_default();
+                let known = evictors.remove(&keyspace.rule.prefix).unwrap_or_default();
                 evict_excess(&self.remover, keyspace, parts, known)
             });
             // At the same time: one that is hard to evict from must not delay the others.
             let evictions: Vec<_> = evictions.collect();
-            progress = join_all(evictions).await.into_iter().collect();
+            evictors = join_all(evictions).await.into_iter().collect();
         }
     }
 }
@@ -149,23 +142,19 @@ async fn measure(
     Some(all_parts)
 }
 
-/// Evicts what exceeds the allowance of this node. Returns the prefix, and the progress for the next call.
+/// Evicts what exceeds the allowance of this node. Returns the prefix, and the evictor for the next call.
 async fn evict_excess(
     context: &KeyRemover,
     keyspace: &Arc<Keyspace>,
     parts: &CurrentParts,
-    mut progress: KeyspaceProgress,
-) -> (Vec<u8>, KeyspaceProgress) {
-    let eviction = keyspace.rule.eviction;
-    if progress.eviction != eviction {
-        // The ranks of the two kinds cannot be compared.
-        progress = KeyspaceProgress { eviction, evictor: Evictor::default() };
-    }
+    mut evictor: Evictor,
+) -> (Vec<u8>, Evictor) {
+    evictor.set_eviction(keyspace.rule.eviction);
     let excess_bytes = keyspace.excess_bytes();
     keyspace.set_cannot_evict(
-        excess_bytes > 0 && !progress.evictor.evict(context, keyspace, parts, excess_bytes).await,
+        excess_bytes > 0 && !evictor.evict(context, keyspace, parts, excess_bytes).await,
     );
-    (keyspace.rule.prefix.clone(), progress)
+    (keyspace.rule.prefix.clone(), evictor)
 }
 
 #[cfg(test)]

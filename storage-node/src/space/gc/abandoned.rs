@@ -59,19 +59,13 @@ impl Abandoned {
 
     /// Removes and returns a part of the list.
     pub fn take(&self) -> AbandonedBatch {
-        let mut found = self.found.lock();
-        let mut taken = AbandonedBatch::default();
-        while taken.intents.len() < BATCH_MAX
-            && let Some(((key, _), lock)) = found.intents.pop_first()
-        {
-            taken.intents.push((key, lock));
+        let Lists { intents, primaries } = &mut *self.found.lock();
+        let intents = std::iter::from_fn(|| intents.pop_first()).take(BATCH_MAX);
+        let primaries = std::iter::from_fn(|| primaries.pop_first()).take(BATCH_MAX);
+        AbandonedBatch {
+            intents: intents.map(|((key, _), lock)| (key, lock)).collect(),
+            primaries: primaries.map(|(_, primary)| primary).collect(),
         }
-        while taken.primaries.len() < BATCH_MAX
-            && let Some((_, primary)) = found.primaries.pop_first()
-        {
-            taken.primaries.push(primary);
-        }
-        taken
     }
 }
 

@@ -180,12 +180,7 @@ impl GarbageCollector {
     async fn safe_point(&self) -> Option<SafePointResponse> {
         let fetch =
             |mut rpc: PlacementRpc| async move { rpc.safe_point(SafePointRequest {}).await };
-        match self.placement.call(fetch, Instant::now() + TIMEOUT).await {
-            Ok(response) => Some(response),
-            Err(error) => {
-                tracing::debug!(%error, "could not fetch the safe point");
-                None
-            }
-        }
+        let fetched = self.placement.call(fetch, Instant::now() + TIMEOUT).await;
+        fetched.inspect_err(|error| tracing::debug!(%error, "could not fetch the safe point")).ok()
     }
 }
