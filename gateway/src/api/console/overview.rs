@@ -41,7 +41,6 @@ pub fn overview_json(survey: &Survey) -> Value {
 fn server_json(server: &SurveyedServer, survey: &Survey) -> Value {
     let parts = survey.processes.iter().enumerate().filter(|(_, it)| server.contains(it));
     json!({
-        "address": server.address(),
         "is_combined": server.is_combined,
         "responds": server.responds(),
         "parts": parts.map(|(index, _)| index).collect::<Value>(),
@@ -60,9 +59,7 @@ fn cluster_json(cluster: &ClusterFacts) -> Value {
         "id": status.cluster_id,
         "members": members.collect::<Value>(),
         "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
-        "gateways": cluster.upgrade.processes.iter().filter(|it| it.kind == "gateway").count(),
         "ranges": cluster.ranges.len(),
-        "under_replicated": status.under_replicated,
         "size_bytes": sizes().reduce(|sum, size| sum + size),
         "measured_ranges": sizes().count(),
         "moves": moves.collect::<Value>(),
@@ -81,7 +78,6 @@ fn node_json(node: &NodeStatus) -> Value {
         "id": node.node_id,
         "locality": [node.region, node.zone, node.rack],
         "state": node.state,
-        "problem": node.problem,
         "replicas": node.replicas,
         "leaders": node.leaders,
         "disk": disk,
