@@ -57,7 +57,7 @@ pub fn commit_transaction<'a>(
         if !may_run_again || token.pessimistic.is_some() {
             return Err(failure);
         }
-        let lost = token.lost.and(token.id, now.since(token.lost.first_id));
+        let lost = token.lost.and(token.id, received_at.elapsed(), budget);
         let retry_token = RetryToken::new(lost, move || plan.spans(), may_write).encode();
         // The time may have ended while a conflict was confirmed. The attempt then counts if it turns out to be lost.
         if let Failure::Unknown(UnknownOutcome::Transaction { id, primary, .. }) = failure {

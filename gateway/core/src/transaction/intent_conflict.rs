@@ -68,9 +68,6 @@ impl IntentConflicts {
         if intent.has_earlier_waiters {
             return self.wait(intent).await;
         }
-        if self.is_overtaken_too_often(dispatcher, operation, intent) {
-            return Err(Failure::key_locked(intent));
-        }
         let read_ts = match operation.read_options_mut() {
             Some(at) => {
                 if at.version.is_zero() {
@@ -92,7 +89,8 @@ impl IntentConflicts {
                 return Ok(());
             }
             TransactionOutcome::Pending { .. }
-                if self.must_yield(dispatcher, operation, intent) =>
+                if self.must_yield(dispatcher, operation, intent)
+                    || self.is_overtaken_too_often(dispatcher, operation, intent) =>
             {
                 return Err(Failure::key_locked(intent));
             }

@@ -11,6 +11,8 @@ use tokio::time::{Instant, sleep_until};
 /// The pauses of a transaction that cannot wait for its turn in a queue.
 const PAUSE_FIRST: Duration = Duration::from_millis(4);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// A wait for a turn costs this much less than a lost attempt. In a long queue, all would reserve otherwise.
+const TURN_DISCOUNT: u32 = 3;
 
 /// The failure of one attempt of a transaction.
 pub struct Setback {
@@ -38,22 +40,23 @@ pub async fn restart_after_conflicts<T, F: Future<Output = Result<T, Setback>>>(
     mut attempt: impl FnMut(u32) -> F,
 ) -> Result<T, Failure> {
     let (mut lost, mut last_holder) = (LostAttempts::default(), None);
-    let (mut backoff, first_began) = (Backoff::new(PAUSE_FIRST, PAUSE_MAX), Instant::now());
+    let (mut backoff, mut cost) = (Backoff::new(PAUSE_FIRST, PAUSE_MAX), Duration::ZERO);
     loop {
         let began = Instant::now();
         let Setback { failure, loser } = match attempt(lost.count).await {
             Err(setback) if setback.failure.is_conflict() => setback,
             done => return done.map_err(Failure::from),
         };
+        cost += began.elapsed();
         // Losses to the same transaction count once: a reservation would not end that transaction, and would only
         // make other writers wait for it too.
         let holder = if let Failure::KeyLocked { id, .. } = failure { Some(id) } else { None };
         if holder.is_none() || holder != last_holder {
-            lost =
-                lost.and(loser.as_ref().map(Loser::id).unwrap_or_default(), first_began.elapsed());
+            lost = lost.and(loser.as_ref().map(Loser::id).unwrap_or_default(), cost, budget);
         }
         last_holder = holder;
-        let resume = budget.waits_end.min(Instant::now() + backoff.pause());
+        let lost_at = Instant::now();
+        let resume = budget.waits_end.min(lost_at + backoff.pause());
         let is_queued = match loser {
             Some(loser) => loser.wait_for_turn(lost, began.elapsed(), budget.waits_end).await,
             None => false,
@@ -61,6 +64,7 @@ pub async fn restart_after_conflicts<T, F: Future<Output = Result<T, Setback>>>(
         if !is_queued {
             sleep_until(resume).await;
         }
+        cost += lost_at.elapsed() / if is_queued { TURN_DISCOUNT } else { 1 };
         if !budget.may_wait() {
             return Err(failure);
         }

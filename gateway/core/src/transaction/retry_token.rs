@@ -9,13 +9,15 @@ use bytes::Bytes;
 use prost::Message as _;
 use rangedb_proto::error::RETRY_TOKEN_BYTES_MAX;
 use rangedb_proto::internal::v1::{self as wire, TokenSpan};
+use rangedb_service::Budget;
 use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 
 /// The size of a token without spans, at most.
 const NUMBERS_BYTES: usize = 17;
-/// From this age on, a second lost attempt counts as enough for a reservation. More might not fit into the time of a call.
-const LOSING_TIME_MAX: Duration = Duration::from_secs(1);
+/// A transaction reserves at once if its lost attempts have taken this many times the end of its budget in which it may
+/// not wait: 0.8 s of a call of five seconds. That measure grows with the distance, as the cost of a reservation does.
+const SLOW_ATTEMPTS: u32 = 2;
 
 /// The attempts of a transaction that have ended in a conflict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,10 +28,11 @@ pub struct LostAttempts {
 }
 
 impl LostAttempts {
-    /// The same with the attempt `id`, which was lost `time` after the first one began.
-    pub(super) fn and(self, id: Timestamp, time: Duration) -> Self {
+    /// The same with the attempt `id`. The lost attempts of this call have taken `cost`.
+    pub(super) fn and(self, id: Timestamp, cost: Duration, budget: Budget) -> Self {
         let first_id = if self.first_id.is_zero() { id } else { self.first_id };
-        let least = if self.count > 0 && time >= LOSING_TIME_MAX { SMALL_LOSSES_MIN } else { 0 };
+        let is_slow = cost >= SLOW_ATTEMPTS * (budget.deadline - budget.waits_end);
+        let least = if is_slow { SMALL_LOSSES_MIN } else { 0 };
         Self { first_id, count: self.count.saturating_add(1).max(least) }
     }
 }
@@ -102,12 +105,14 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_transaction_keeps_the_age_of_its_first_attempt() {
-        let once = LostAttempts::default().and(Timestamp(7), LOSING_TIME_MAX);
-        let lost = once.and(Timestamp(9), Duration::ZERO);
+    #[tokio::test(start_paused = true)]
+    async fn a_transaction_keeps_its_age_and_reserves_early_if_its_attempts_are_slow() {
+        let (second, quick) = (Duration::from_secs(1), Duration::ZERO);
+        let budget = Budget::from(tokio::time::Instant::now() + 4 * second);
+        let once = LostAttempts::default().and(Timestamp(7), quick, budget);
+        let lost = once.and(Timestamp(9), quick, budget);
         assert_eq!(lost, LostAttempts { first_id: Timestamp(7), count: 2 });
-        assert_eq!(once.and(Timestamp(9), LOSING_TIME_MAX).count, SMALL_LOSSES_MIN);
+        assert_eq!(once.and(Timestamp(9), second, budget).count, SMALL_LOSSES_MIN);
     }
 
     #[test]

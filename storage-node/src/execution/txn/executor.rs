@@ -49,7 +49,7 @@ use std::time::Duration;
 use std::{iter, slice};
 use tokio::time::{Instant, timeout_at};
 
-/// How often the head of a queue checks whether the holder of the lock has expired. The others sleep until their turn.
+/// How often the head of a queue checks whether a lock or a reservation has expired. The others sleep until their turn.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// [`HANDOVER_TIME`] behind the head of the queue, where the place delays no others yet.
 const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 22 };
@@ -223,7 +223,9 @@ impl TransactionExecutor {
             place.holder(&key, found);
             if !is_expired {
                 let check_at = Instant::now() + HOLDER_CHECK_INTERVAL;
-                place.wait(if is_head { waits_end.min(check_at) } else { waits_end }).await;
+                place
+                    .wait(if place.ahead().is_none() { waits_end.min(check_at) } else { waits_end })
+                    .await;
             }
             if let Some(cycle) = place.deadlock() {
                 return Err(RequestError::Deadlock { cycle });

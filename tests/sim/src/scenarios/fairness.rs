@@ -5,12 +5,13 @@ use super::{conclude, setup};
 use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 use rangedb_client::proto::conditional_operation::Operation;
+use rangedb_client::proto::key_condition::{Absent, Predicate};
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::{
-    BatchRequest, ConditionalOperation, ConditionalRequest, TransactionWrite,
+    BatchRequest, ConditionalOperation, ConditionalRequest, KeyCondition, TransactionWrite,
 };
-use rangedb_client::{Client, Error, TransactionOptions};
-use rangedb_sim_world::random;
+use rangedb_client::{Client, Error, Isolation, TransactionOptions, TransactionScope};
+use rangedb_sim_world::{now, random};
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -62,7 +63,7 @@ const RIVALS: [(Call, usize); 6] = [
     (Call::Pessimistic(APART, 400), 3),
     (Call::SomeLocks(50), 8),
     (Call::Batch(APART), 16),
-    (Call::Optimistic(APART, 50), 8),
+    (Call::Optimistic(APART, 50), 16),
     (Call::Puts(1), 4),
 ];
 
@@ -128,15 +129,15 @@ impl Call {
             }
             Self::Conditional(keys) => {
                 let write = |it| ConditionalOperation { operation: Some(Operation::Write(it)) };
-                let request = ConditionalRequest {
-                    then: puts(keys).map(write).collect(),
-                    ..Default::default()
-                };
+                let (key, predicate) = ("k/absent".into(), Some(Predicate::Absent(Absent {})));
+                let (conditions, then) =
+                    (vec![KeyCondition { key, predicate }], puts(keys).map(write).collect());
+                let request = ConditionalRequest { conditions, then, otherwise: Vec::new() };
                 client.key_value().conditional(request).await?;
             }
             Self::DeleteRange(end) => drop(client.delete_range(KEYS[0], end).await?),
             Self::Optimistic(keys, millis) => {
-                let attempt = |txn: rangedb_client::TransactionScope| async move {
+                let attempt = |txn: TransactionScope| async move {
                     txn.get_many(keys.iter().copied()).await?;
                     sleep(Duration::from_millis(millis)).await;
                     keys.iter().for_each(|key| txn.put(*key, "0"));
@@ -164,19 +165,34 @@ fn puts(keys: &[&'static str]) -> impl Iterator<Item = TransactionWrite> {
     })
 }
 
-/// Locks the keys in these calls, and holds them for `millis` after each. With read committed, a wait is no conflict.
+/// Runs the transaction again if it is the victim of a deadlock with a commit, for as long as one call may take.
 async fn lock_and_write(client: &Client, calls: &[&[&'static str]], millis: u64) -> Result<()> {
+    let deadline = now() + client.options().timeout;
+    loop {
+        match try_locks(client, calls, Duration::from_millis(millis)).await {
+            Err(Error::Conflict { .. }) if now() < deadline => {}
+            done => return Ok(done?),
+        }
+    }
+}
+
+/// Locks the keys in these calls, and pauses after each. With read committed, a wait is no conflict.
+async fn try_locks(
+    client: &Client,
+    calls: &[&[&'static str]],
+    pause: Duration,
+) -> Result<(), Error> {
     let options = TransactionOptions {
-        isolation: rangedb_client::Isolation::ReadCommitted,
+        isolation: Isolation::ReadCommitted,
         timeout: client.options().timeout,
     };
     let txn = client.begin_pessimistic(options).await?;
     for keys in calls {
         txn.get_many_for_update(keys.iter().copied()).await?;
-        sleep(Duration::from_millis(millis)).await;
+        sleep(pause).await;
     }
     for key in calls.concat() {
         txn.put(key, "0").await?;
     }
-    Ok(txn.commit().await.map(drop)?)
+    txn.commit().await.map(drop)
 }

@@ -101,6 +101,15 @@ impl WaitTable {
         }
     }
 
+    /// True if a waiter of these kinds can take the key. None can while it is reserved.
+    pub fn is_awaited(&self, key: &Bytes, kinds: &[WaitKind]) -> bool {
+        let keys = slice::from_ref(key);
+        self.if_used(|it| {
+            kinds.iter().any(|kind| it.queues.heads(*kind, keys).next().is_some())
+                && it.owners.holder_of(keys, Instant::now()).is_none()
+        })
+    }
+
     /// The write must have queued for its latch, so that the waiters that this wakes come after it.
     pub fn end_claim(&self, write: RequestId) {
         self.if_used(|it| it.queues.leave(WaitKind::Claim, claim_id(write)));
