@@ -25,7 +25,7 @@ current_work() {
     local objects
     { ps -e -o args= 2>/dev/null || true; } | sed -n 's/^[^ ]*rustc.* --crate-name \([^ ]*\) .*/\1/p' |
         grep -v '^build_script' | sort -u | paste -sd ' '
-    if ps -e -o args= 2>/dev/null | grep -q '[c]c1plus.* rocksdb/'; then
+    if pgrep -f 'cc1plus.* rocksdb/' >/dev/null 2>&1; then
         objects=$(find "$objects_dir" -path '*/librocksdb-sys/*' -name '*.o' -newer "$started" 2>/dev/null | wc -l)
         echo "RocksDB (C++, $objects of about 340 files)"
     fi

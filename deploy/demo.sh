@@ -10,7 +10,7 @@ here=$(dirname "${BASH_SOURCE[0]}")
 work=${RANGEDB_DEMO_DIR:-$repository/data/demo}
 index=$work/packages.deb822
 state=$work/import-state
-node=node-2
+node="node-2"
 
 command -v apt-cache >/dev/null || die "this demo needs apt-cache: the data set is Debian's package index"
 mkdir -p "$work"

@@ -9,6 +9,7 @@ target_dir=${CARGO_TARGET_DIR:-${CARGO_BUILD_TARGET_DIR:-$repository/target}}
 binaries=${RANGEDB_BIN_DIR:-$target_dir/release}
 servers=(rangedb-placement rangedb-storage-node rangedb-gateway)
 # The commit of the previous release, whose programs, manual and chart the tests use.
+# shellcheck disable=SC2034 # Other scripts read it.
 previous_release=3b87a897
 
 say() { echo "$*" >&2; }
@@ -138,6 +139,7 @@ replicated() { # GATEWAY
 json_field() { sed -n "s/.*\"$1\":\"\{0,1\}\([^\",}]*\).*/\1/p" | head -n 1; }
 
 # Replaces each link to a file by the file's path in the repository, for a client's README that is packaged alone.
+# shellcheck disable=SC2016 # The backticks are Markdown.
 replace_links() { # README FOLDER_IN_THE_REPOSITORY
     sed -E -z -i \
         -e "s|\]\(([a-z][^:)]*)\)|](../../$2/\1)|g" \

@@ -6,15 +6,9 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 cd "$repository"
 
-# Scripts that are older than this check. The Python files are listed in ruff.toml.
-unchecked=(
-    .ci/run deploy/build.sh deploy/cluster.sh deploy/compose/cluster.sh deploy/compose/test.sh
-    deploy/cxx.sh deploy/demo.sh deploy/image.sh deploy/lib.sh deploy/setup.sh deploy/systemd/test.sh
-    tests/ecosystem/python/run.sh
-)
 scripts=()
 while IFS= read -r -d '' file; do
-    [[ -f $file && " ${unchecked[*]} " != *" $file "* ]] || continue
+    [ -f "$file" ] || continue
     first_line=
     [ ! -x "$file" ] && [[ $file == *.* ]] || read -r first_line <"$file" || true
     if [[ $file == *.sh || $first_line == '#!'*sh ]]; then scripts+=("$file"); fi
@@ -55,3 +49,4 @@ cd "$repository"
 tools=$(deploy/node-tools.sh)
 "$tools/.bin/biome" ci --error-on-warnings --colors off
 git ls-files -z --cached --others --exclude-standard -- '*/tsconfig.json' | xargs -0 -n 1 "$tools/.bin/tsc" --project
+"$tools/.bin/tsc" --project client/typescript/tsconfig.node.json --typeRoots "$tools/@types"

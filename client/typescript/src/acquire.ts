@@ -1,6 +1,6 @@
 // Waits for a lock, and decides when to attempt its acquisition again.
 
-import { checkOptions, type Data, randomId, toMs, toValue } from "./data.js";
+import { checkOptions, type Data, toMs, toValue } from "./data.js";
 import { InvalidArgumentError, LockTimeoutError, RangeDBError } from "./errors.js";
 import { CALL_OPTIONS, type Gateways, type StepOptions } from "./gateways.js";
 import { Lease, type LockKeys, type Standing } from "./lease.js";
@@ -38,18 +38,13 @@ class Claim {
   /** The last attempt failed, and may have been applied. */
   #isUnsure = false;
 
-  private constructor(lease: Lease, value: Uint8Array, signal: AbortSignal | undefined) {
-    this.#lease = lease;
-    this.#value = value;
-    this.#signal = signal;
-  }
-
-  static async of(gateways: Gateways, keys: LockKeys, options: TryLockOptions): Promise<Claim> {
+  constructor(gateways: Gateways, keys: LockKeys, options: TryLockOptions) {
     const { ttlMs = DEFAULT_TTL_MS, value = "", signal } = options;
     if (ttlMs < TTL_MS_MIN) throw new InvalidArgumentError(`ttlMs of a lock must be at least ${TTL_MS_MIN}`, "ttlMs");
-    const bytes = toValue(value);
+    this.#value = toValue(value);
     signal?.throwIfAborted();
-    return new Claim(new Lease(gateways, keys, toMs(ttlMs, "ttlMs"), randomId()), bytes, signal);
+    this.#signal = signal;
+    this.#lease = new Lease(gateways, keys, toMs(ttlMs, "ttlMs"));
   }
 
   /** Returns the lock, or the version at which it was not to be had. */
@@ -76,7 +71,7 @@ export async function tryLock(
   options: TryLockOptions,
 ): Promise<HeldLock | undefined> {
   checkOptions(options, LOCK_OPTIONS);
-  const claim = await Claim.of(gateways, keys, options);
+  const claim = new Claim(gateways, keys, options);
   const outcome = await claim.attempt({ timeoutMs: options.timeoutMs }).finally(() => claim.finish());
   return typeof outcome === "string" ? undefined : outcome;
 }
@@ -85,7 +80,7 @@ export async function waitForLock(gateways: Gateways, keys: LockKeys, options: L
   checkOptions(options, LOCK_OPTIONS);
   const { timeoutMs = Number.POSITIVE_INFINITY, signal } = options;
   const deadline = now() + (timeoutMs === 0 ? 0 : toMs(timeoutMs, "timeoutMs", Number.POSITIVE_INFINITY));
-  const claim = await Claim.of(gateways, keys, options);
+  const claim = new Claim(gateways, keys, options);
   const line = new Line(gateways, keys.lease, { deadline, signal });
   const pauseUpTo = (ms: number): Promise<void> =>
     pause(Math.min(between(ms / 2, ms), deadline - now()), [signal, gateways.closed]);

@@ -3,7 +3,7 @@
 // Invariants: a client uses only the first cluster that it has accepted; while gateways of two clusters answer, it expects
 // none, so both refuse all its requests.
 
-import type { Allowance, Choice, Probes } from "./distance.js";
+import type { Allowance, Choice } from "./distance.js";
 import { InvalidArgumentError, UnavailableError } from "./errors.js";
 import { FailedAnswer } from "./failure.js";
 import type { Settings } from "./settings.js";
@@ -27,7 +27,7 @@ function refusingCluster(response: Response): string | null {
   return response.status === 503 ? response.headers.get(ID_HEADER) : null;
 }
 
-export class Cluster implements Probes {
+export class Cluster {
   readonly #settings: Settings;
   readonly #choice: Choice;
   readonly #allowance: Allowance;

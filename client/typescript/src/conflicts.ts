@@ -11,40 +11,22 @@ import { warnOnce } from "./warnings.js";
 /** A key in base64, or a span. */
 export type Written = string | Span;
 
-/** One call of the function of `transact`. */
-interface Run {
-  gateways: Gateways;
-  conflictsWith: (write: Written) => boolean;
-  /** Aborted after the call, which timers and sockets that were created in it may outlive. */
-  ended: AbortSignal;
-  /** What the function has written outside the transaction, which may use these keys later. */
-  outsideWrites: Written[];
-  /** The error of the first write that was refused. The function may have caught it. */
-  refusal?: InvalidArgumentError;
-}
-
 /** Node's `AsyncLocalStorage`. */
 interface RunStorage {
   getStore(): Run[] | undefined;
   run<Result>(runs: Run[], call: () => Result): Result;
 }
+type Process = { getBuiltinModule?: (name: string) => { AsyncLocalStorage: new () => RunStorage } | undefined };
 
 /** A run with more writes through the client is not repeated, because one of them may have caused its conflict. */
 const OUTSIDE_WRITES_MAX = 10_000;
 const REMEDY = "write through `txn`, and pass `txn` to helpers";
 
+const hooks = (globalThis as { process?: Process }).process?.getBuiltinModule?.("node:async_hooks");
 /** The runs that have called the present code. Browsers cannot tell them from concurrent ones. */
-let enclosing: RunStorage | undefined;
-let loading: Promise<void> | undefined;
+const enclosing = hooks && new hooks.AsyncLocalStorage();
 /** Without `enclosing`: all runs whose functions have not ended. */
 const untracked = new Set<Run>();
-
-async function loadStorage(): Promise<void> {
-  if (!(globalThis as { process?: { versions?: { node?: string } } }).process?.versions?.node) return;
-  // Bundlers must not look for the module.
-  const module = "node:async_hooks";
-  enclosing = new (await import(/* webpackIgnore: true */ /* @vite-ignore */ module)).AsyncLocalStorage();
-}
 
 function enclosingRuns(): Run[] {
   return enclosing?.getStore()?.filter((run) => !run.ended.aborted) ?? [];
@@ -60,58 +42,63 @@ function selfConflict(what: string): InvalidArgumentError {
   return new InvalidArgumentError(message, "transaction");
 }
 
-function checkRun({ refusal, outsideWrites, conflictsWith }: Run): void {
-  if (refusal) throw refusal;
-  const write = outsideWrites.find(conflictsWith);
-  if (write === undefined) return;
-  throw selfConflict(
-    `uses ${labelOf(write)} after it has written that key through the client; that write is not undone`,
-  );
-}
+/** One call of the function of `transact`. */
+export class Run {
+  readonly gateways: Gateways;
+  readonly transaction: TransactionRun;
+  readonly #ending = new AbortController();
+  /** Aborted after the call, which timers and sockets that were created in it may outlive. */
+  readonly ended = this.#ending.signal;
+  /** What the function has written outside the transaction, which may use these keys later. */
+  readonly outsideWrites: Written[] = [];
+  /** The error of the first write that was refused. The function may have caught it. */
+  #refusal: InvalidArgumentError | undefined;
 
-/** Observes all runs of one `transact`. */
-export class SelfConflicts {
-  readonly #gateways: Gateways;
-  readonly #isSerializable: boolean;
-  #outsideWrites: Written[] = [];
-
-  constructor(gateways: Gateways, isSerializable: boolean) {
-    this.#gateways = gateways;
-    this.#isSerializable = isSerializable;
+  constructor(gateways: Gateways, transaction: TransactionRun) {
+    this.gateways = gateways;
+    this.transaction = transaction;
   }
 
-  /** Calls the function of a transaction, and checks its writes through the client. */
-  async observe<Result>(transaction: TransactionRun, call: () => Promise<Result>): Promise<Result> {
-    // Without the module, writes are checked as in a browser.
-    loading ??= loadStorage().catch(() => {});
-    await loading;
-    const ending = new AbortController();
-    const conflictsWith = (write: Written): boolean => transaction.conflictsWith(write, this.#isSerializable);
-    const run: Run = { gateways: this.#gateways, conflictsWith, ended: ending.signal, outsideWrites: [] };
-    this.#outsideWrites = run.outsideWrites;
-    if (!enclosing) untracked.add(run);
+  /** Calls the function, and checks its writes through the client. */
+  async observe<Result>(call: () => Promise<Result>): Promise<Result> {
+    if (!enclosing) untracked.add(this);
     try {
-      const result = await (enclosing ? enclosing.run([...enclosingRuns(), run], call) : call());
-      checkRun(run);
+      const result = await (enclosing ? enclosing.run([...enclosingRuns(), this], call) : call());
+      this.#check();
       return result;
     } catch (error) {
-      if (error instanceof ConflictError) checkRun(run);
+      if (error instanceof ConflictError) this.#check();
       throw error;
     } finally {
-      untracked.delete(run);
-      ending.abort(null);
+      untracked.delete(this);
+      this.#ending.abort(null);
     }
   }
 
+  refuse(write: Written): never {
+    const error = selfConflict(`writes its key ${labelOf(write)} through the client; that write was not sent`);
+    this.#refusal ??= error;
+    throw error;
+  }
+
+  #check(): void {
+    if (this.#refusal) throw this.#refusal;
+    const write = this.outsideWrites.find((write) => this.transaction.conflictsWith(write));
+    if (write === undefined) return;
+    throw selfConflict(
+      `uses ${labelOf(write)} after it has written that key through the client; that write is not undone`,
+    );
+  }
+
   /** Call it after a conflict. Throws if the function must not run again. */
-  checkLoss(transaction: TransactionRun | undefined): void {
-    if (this.#outsideWrites.length > OUTSIDE_WRITES_MAX) {
+  checkLoss(): void {
+    if (this.outsideWrites.length > OUTSIDE_WRITES_MAX) {
       const message =
         "the transaction has a conflict, and does not run again, because its function has written more than " +
         `${OUTSIDE_WRITES_MAX} keys through the client; those writes are not undone: ${REMEDY}`;
       throw new InvalidArgumentError(message, "transaction");
     }
-    if (!this.#isSerializable || !transaction?.hasReadLease()) return;
+    if (!this.transaction.hasReadLease()) return;
     warnOnce(
       "a transaction has read the key NAME/.lock/lease of a lock, and conflicts with each renewal; name the lock " +
         "outside the prefix that is read, for example below `locks/`",
@@ -127,21 +114,15 @@ export async function admitWrites(gateways: Gateways, written: () => Written[], 
   const runs = [...enclosingRuns(), ...untracked].filter((run) => run.gateways === gateways);
   const writes = runs.length > 0 ? written() : [];
   for (const run of runs) {
-    const write = writes.find(run.conflictsWith);
+    const write = writes.find((write) => run.transaction.conflictsWith(write));
     if (write === undefined) continue;
-    if (enclosing) refuse(run, write);
+    if (enclosing) run.refuse(write);
     await outwait(run, write, limit);
   }
   if (!enclosing) return;
   for (const { outsideWrites } of runs) {
     outsideWrites.push(...writes.slice(0, OUTSIDE_WRITES_MAX + 1 - outsideWrites.length));
   }
-}
-
-function refuse(run: Run, write: Written): never {
-  const error = selfConflict(`writes its key ${labelOf(write)} through the client; that write was not sent`);
-  run.refusal ??= error;
-  throw error;
 }
 
 /** A concurrent write only waits for the function to end. A function that awaits the write does not end. */

@@ -100,14 +100,10 @@ export function checkOptions(options: object, known: readonly string[]): void {
   throw new InvalidArgumentError(`${problem}; use { ${known.join(", ")} }`, unknown ?? "options");
 }
 
-export function toSpan({ prefix, start, end }: Bounds): Span {
-  if (prefix === undefined) {
-    return {
-      start: toBytes(start === undefined ? "" : start, "start"),
-      end: toBytes(end === undefined ? "" : end, "end"),
-    };
-  }
-  if (start !== undefined || end !== undefined) {
+export function toSpan(bounds: Bounds): Span {
+  const { prefix, start = "", end = "" } = bounds;
+  if (prefix === undefined) return { start: toBytes(start, "start"), end: toBytes(end, "end") };
+  if (bounds.start !== undefined || bounds.end !== undefined) {
     throw new InvalidArgumentError("use either prefix, or start and end", "prefix");
   }
   const first = toBytes(prefix, "prefix");
@@ -150,8 +146,7 @@ export function overlaps(a: Span, b: Span): boolean {
 export function spanAfter(span: Span, key: Data | undefined, reverse: boolean | undefined): Span | undefined {
   const last = toBytes(key ?? "", "after");
   if (last.length === 0) return span;
-  const next = new Uint8Array(last.length + 1);
-  next.set(last);
+  const next = append(last, "\0");
   let { start, end } = span;
   if (reverse && (end.length === 0 || compare(last, end) < 0)) end = last;
   if (!reverse && compare(next, start) > 0) start = next;
@@ -165,7 +160,7 @@ export function compare(a: Uint8Array, b: Uint8Array): number {
 }
 
 export function append(key: Uint8Array, suffix: string): Uint8Array {
-  return Uint8Array.of(...key, ...encoder.encode(suffix));
+  return new Uint8Array([...key, ...encoder.encode(suffix)]);
 }
 
 export function toBase64(bytes: Uint8Array): string {

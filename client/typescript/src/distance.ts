@@ -2,6 +2,7 @@
 // Invariants: a survey takes about two round trips to the gateway in use, whatever the others do; its requests need no
 // identity. The first one follows a refusal for the cluster, so there is none with gateways that would execute them.
 
+import type { Cluster } from "./cluster.js";
 import { between, now } from "./waiting.js";
 
 /** Smaller differences between round trips are noise, or not worth an uneven load. */
@@ -32,12 +33,6 @@ export class Allowance {
     const needed = tookMs < SLOW_CALL_MS ? 0 : Math.min(Math.ceil(tookMs * ROUND_TRIPS), ALLOWANCE_MS_MAX);
     if (needed >= this.ms || now() > this.#keptUntil) [this.ms, this.#keptUntil] = [needed, now() + KEPT_FOR_MS];
   }
-}
-
-/** The requests of a survey. They throw if there is no answer. */
-export interface Probes {
-  clusterOf(gateway: string, signal: AbortSignal): Promise<string | null>;
-  isReady(gateway: string, signal: AbortSignal): Promise<boolean>;
 }
 
 interface Gateway {
@@ -83,7 +78,7 @@ export class Choice {
   }
 
   /** Leaves the gateway in use, unless it is about as near as the nearest. */
-  async survey(probes: Probes): Promise<void> {
+  async survey(probes: Cluster): Promise<void> {
     if (this.#gateways.length < 2) return;
     const [current, began] = [this.#current, now()];
     this.#surveyDue = began + SURVEY_INTERVAL_MS;

@@ -1,6 +1,7 @@
 // The errors of this package, with their classes and codes.
 
 import { type CallbackArgument, optionsAmong } from "./callbacks.js";
+import type { CallOptions } from "./gateways.js";
 
 /** A call failed. */
 export class RangeDBError extends Error {
@@ -123,22 +124,19 @@ export class VersionTooOldError extends RangeDBError {
   }
 }
 
-/** The members of `CallOptions`. */
-type ResolveOptions = { timeoutMs?: number | undefined; signal?: AbortSignal | undefined };
-
 /** A write may have been applied, or may still be. Calling the method again could apply it twice; `resolve` cannot. */
 export class OutcomeUnknownError<Result = unknown> extends RangeDBError {
   override readonly name = "OutcomeUnknownError";
-  readonly #repeat: (options: ResolveOptions) => Promise<Result>;
+  readonly #repeat: (options: CallOptions) => Promise<Result>;
 
-  constructor(cause: unknown, repeat: (options: ResolveOptions) => Promise<Result>) {
+  constructor(cause: unknown, repeat: (options: CallOptions) => Promise<Result>) {
     const reason = cause instanceof Error ? ` (${cause.message})` : "";
     super("outcome_unknown", `the write may have been applied${reason}; resolve() completes it once`, { cause });
     this.#repeat = repeat;
   }
 
   /** Sends the same write again. It is applied once in all, and has the result of the original call. */
-  resolve(options?: ResolveOptions): Promise<Result>;
+  resolve(options?: CallOptions): Promise<Result>;
   /** As a callback, it ignores its argument. */
   resolve(ignored?: CallbackArgument): Promise<Result>;
   resolve(argument?: unknown): Promise<Result> {

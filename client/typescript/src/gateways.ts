@@ -34,8 +34,8 @@ export interface Call<Result> {
   headers?: () => Record<string, string>;
   /** Text is JSON. */
   body?: Uint8Array | string | undefined;
-  /** Reads an answer with status 200. Throws a `SyntaxError` if it is not that of a gateway. */
-  read: (response: Response, gateway: string) => Promise<Result>;
+  /** Reads an answer with status 200, by default as JSON. Throws a `SyntaxError` if it is not that of a gateway. */
+  read?: (response: Response, gateway: string) => Promise<Result>;
   /** The result if the key does not exist. */
   ifAbsent?: () => Result;
   /** For writes: determines the result if the call fails after an attempt that may have been applied. */
@@ -81,7 +81,9 @@ export class Gateways {
   readonly #choice: Choice;
   readonly #allowance = new Allowance();
   #login: Promise<string> | undefined;
-  #bearer: string | undefined;
+  /** The key or token of the last request. Transactions that began with another one may be refused. */
+  bearer: string | undefined;
+  readonly closed = this.#closing.signal;
 
   constructor(settings: Settings) {
     this.#settings = settings;
@@ -92,15 +94,6 @@ export class Gateways {
   /** The time of eight round trips, if recent calls were slow. */
   get allowanceMs(): number {
     return this.#allowance.ms;
-  }
-
-  /** The key or token of the last request. Transactions that began with another one may be refused. */
-  get bearer(): string | undefined {
-    return this.#bearer;
-  }
-
-  get closed(): AbortSignal {
-    return this.#closing.signal;
   }
 
   get timeoutMs(): number {
@@ -138,6 +131,10 @@ export class Gateways {
     const call: Call<string> = { method: "GET", path: "/auth/whoami", read: (response) => response.text() };
     const outcome = await this.#exchange(call, gateway, undefined, limit);
     return "result" in outcome || !(outcome.maybeApplied || outcome.unreachable);
+  }
+
+  async post<Answer>(path: string, body: object, options: StepOptions): Promise<Answer> {
+    return this.call({ method: "POST", path, body: JSON.stringify(body) }, this.limit(options));
   }
 
   /** Sends a request until it succeeds, fails for good, or reaches its limit. */
@@ -183,7 +180,7 @@ export class Gateways {
     const start = { deadline: lastStart, signal: limit.signal };
     const asked = call.path === LOGIN_PATH ? undefined : this.#token(limit);
     const token = asked && (await within(asked, start, "the credentials"));
-    this.#bearer = token ?? this.#bearer;
+    this.bearer = token ?? this.bearer;
     const slots = call.isStream ? this.#streamSlots : this.#requestSlots;
     if (!call.isUrgent) await slots.take(start);
     try {
@@ -228,7 +225,8 @@ export class Gateways {
       // A redirect could turn a write into a GET that succeeds.
       const init = { ...request, signal: controller.signal, redirect: "manual", cache: "no-store" } as const;
       response = await this.#cluster.fetch(gateway, call.path, init, timeoutMs / 2);
-      if (response.status === 200) return { result: await call.read(response, gateway) };
+      if (response.status === 200)
+        return { result: await (call.read?.(response, gateway) ?? (response.json() as Promise<Result>)) };
       const failure = await failureOfResponse(response, gateway);
       const isAbsent = response.status === 404 && failure.error.code === "condition_failed";
       return isAbsent && call.ifAbsent ? { result: call.ifAbsent() } : failure;

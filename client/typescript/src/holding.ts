@@ -14,6 +14,7 @@ const RETRY_PAUSE_MS = 100;
 export class Holding {
   readonly lease: Lease;
   readonly #ending = new AbortController();
+  readonly signal = this.#ending.signal;
   #grant: Grant;
   #isLost = false;
 
@@ -27,10 +28,6 @@ export class Holding {
   get held(): boolean {
     if (now() >= this.#grant.validUntil) this.lose("it could not be renewed in time");
     return !this.signal.aborted;
-  }
-
-  get signal(): AbortSignal {
-    return this.#ending.signal;
   }
 
   lose(reason: string): void {

@@ -24,10 +24,6 @@ export function entryAfter({ key, by, ttlMs }: OwnIncrement, stored: Entry | und
   return record<Entry>({ key: key.slice(), value }, { version: 0n, ttlMs: stored ? stored.ttlMs : ttlMs });
 }
 
-export function withIncrement(stored: Entry | undefined, own: OwnIncrement | undefined): Entry | undefined {
-  return own ? entryAfter(own, stored) : stored;
-}
-
 export function addToValue(key: Uint8Array, value: Uint8Array | undefined, by: bigint): Uint8Array {
   const text = toText(value ?? "0") ?? "";
   if (!NUMBER.test(text) || !fits(BigInt(text))) {

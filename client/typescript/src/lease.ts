@@ -1,10 +1,10 @@
 // The two keys of a lock (docs/develop/locks.md), and the requests that acquire, renew and release it.
 // Invariant: each request can be repeated blindly, so none has an unknown outcome.
 
-import { append, type Data, pathOf, toBase64, toKey, toText } from "./data.js";
+import { append, type Data, pathOf, randomId, toBase64, toKey, toText } from "./data.js";
 import type { EntryJson } from "./entry.js";
 import { ConditionFailedError, UnavailableError } from "./errors.js";
-import { type Call, type Gateways, readVersion } from "./gateways.js";
+import { type Gateways, readVersion } from "./gateways.js";
 import { getCall } from "./reads.js";
 import { type Limit, now } from "./waiting.js";
 
@@ -51,24 +51,17 @@ export function lockKeysOf(name: Data): LockKeys {
   return { label: JSON.stringify(toText(bytes) ?? toBase64(bytes)), prefix, lease, token };
 }
 
-function conditional(conditions: object[], operations: object[], otherwise: object[]): Call<ConditionalJson> {
-  // biome-ignore lint/suspicious/noThenProperty: a member of the request, which is serialised at once
-  const body = JSON.stringify({ conditions, then: operations, otherwise });
-  return { method: "POST", path: "/batch", body, read: (response) => response.json(), isUrgent: true };
-}
-
 /** One caller's claim to a lock. */
 export class Lease {
   readonly gateways: Gateways;
   readonly keys: LockKeys;
   readonly ttlMs: number;
-  readonly #id: string;
+  readonly #id = randomId();
 
-  constructor(gateways: Gateways, keys: LockKeys, ttlMs: number, id: string) {
+  constructor(gateways: Gateways, keys: LockKeys, ttlMs: number) {
     this.gateways = gateways;
     this.keys = keys;
     this.ttlMs = ttlMs;
-    this.#id = id;
   }
 
   /** Returns the grant, or the version at which the lock had another holder or was left to a waiter. */
@@ -80,16 +73,8 @@ export class Lease {
       { op: "put", ...token, value: this.#id },
       ...removes.map((key_base64) => ({ op: "delete", key_base64 })),
     ];
-    let sent = now();
-    const headers = (): Record<string, string> => {
-      sent = now();
-      return {};
-    };
-    const call = conditional(absent, writes, [{ op: "get", ...token }]);
-    const { succeeded, version, current, values } = await this.gateways.call(
-      { ...call, headers, isUrgent: false },
-      limit,
-    );
+    const answer = await this.#conditional(absent, writes, [{ op: "get", ...token }], limit, false);
+    const { succeeded, version, current, values, sent } = answer;
     const leftMs = succeeded ? this.ttlMs : (current[0]?.expires_in_ms ?? this.ttlMs);
     // With this id, an earlier attempt was applied, and its answer was lost.
     if (!succeeded && !(current[0] && values[0]?.value === this.#id)) return version;
@@ -127,14 +112,22 @@ export class Lease {
   /** Deletes the keys, if they are still this caller's. Returns false if they certainly were not. */
   async release(limit: Limit): Promise<boolean> {
     const deletes = [this.keys.lease, this.keys.token].map((key) => ({ op: "delete", key_base64: toBase64(key) }));
-    const call = conditional([{ key_base64: toBase64(this.keys.token), value: this.#id }], deletes, []);
-    let attempts = 0;
-    const headers = (): Record<string, string> => {
-      attempts++;
-      return {};
-    };
-    const { succeeded } = await this.gateways.call({ ...call, headers }, limit);
+    const isOwn = { key_base64: toBase64(this.keys.token), value: this.#id };
+    const { succeeded, attempts } = await this.#conditional([isOwn], deletes, [], limit, true);
     // An earlier attempt may have deleted them.
     return succeeded || attempts > 1;
+  }
+
+  /** Also returns the number of attempts, and when the last one was sent. */
+  async #conditional(conditions: object[], operations: object[], otherwise: object[], limit: Limit, isUrgent: boolean) {
+    // biome-ignore lint/suspicious/noThenProperty: a member of the request, which is serialised at once
+    const body = JSON.stringify({ conditions, then: operations, otherwise });
+    let [attempts, sent] = [0, now()];
+    const headers = (): Record<string, string> => {
+      [attempts, sent] = [attempts + 1, now()];
+      return {};
+    };
+    const call = { method: "POST", path: "/batch", body, headers, isUrgent } as const;
+    return { ...(await this.gateways.call<ConditionalJson>(call, limit)), attempts, sent };
   }
 }

@@ -4,10 +4,10 @@
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { existsSync, readFileSync, statSync } from "node:fs";
-import { Agent, type IncomingMessage, request } from "node:https";
+import type { IncomingMessage } from "node:http";
+import { Agent, type RequestOptions, request } from "node:https";
 import { resolve } from "node:path";
 import { env } from "node:process";
-import { setTimeout } from "node:timers";
 import { createSecureContext } from "node:tls";
 import { checkOptions } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";
@@ -74,9 +74,10 @@ class Connections {
       const { agent, validUntil } = this.#loaded;
       this.#checkExpiry(validUntil);
       const answer = await new Promise<IncomingMessage>((answered, failed) => {
-        request(url, { agent, method, headers, signal }, answered).on("error", failed).end(body);
+        const options = { agent, method, headers, signal } as RequestOptions;
+        request(url, options, answered).on("error", failed).end(body);
       });
-      return new Response(this.#bodyOf(answer), { status: answer.statusCode, headers: answer.headers });
+      return new Response(this.#bodyOf(answer), { status: answer.statusCode, headers: answer.headers } as ResponseInit);
     } catch (thrown) {
       const cause = thrown as Error & { code?: unknown };
       // The alert of a gateway that refuses a certificate may be lost with its connection.

@@ -95,12 +95,11 @@ export async function readKeys(
   limit?: Limit,
 ): Promise<(Entry | undefined)[]> {
   const send = <Result>(call: Call<Result>): Promise<Result> => gateways.call(call, limit ?? gateways.limit(options));
-  if (options.at !== undefined || keys.length === 0) return readEach(keys, (key) => send(getCall(key, options)));
+  if (options.at !== undefined || keys.length <= 1) return readEach(keys, (key) => send(getCall(key, options)));
   // The answer has the entry of each condition, whether it holds or not.
   const body = JSON.stringify({ conditions: keys.map((key) => ({ key_base64: toBase64(key), exists: true })) });
-  const read = async (response: Response): Promise<(EntryJson | null)[]> => (await response.json()).current;
-  const values = await send({ method: "POST", path: "/batch", body, read });
-  return values.map((value, index) => (value ? entryOf(value, keys[index]) : undefined));
+  const { current } = await send<{ current: (EntryJson | null)[] }>({ method: "POST", path: "/batch", body });
+  return current.map((value, index) => (value ? entryOf(value, keys[index]) : undefined));
 }
 
 async function readEach(
@@ -119,10 +118,9 @@ async function readEach(
   return entries;
 }
 
-export function readCount(gateways: Gateways, span: Span, options: ReadOptions): Promise<number> {
+export async function readCount(gateways: Gateways, span: Span, options: ReadOptions): Promise<number> {
   const path = pathOf("/keys", undefined, { ...span, count: true, ...momentOf(options) });
-  const read = async (response: Response): Promise<number> => (await response.json()).count;
-  return gateways.call({ method: "GET", path, read }, gateways.limit(options));
+  return (await gateways.call<{ count: number }>({ method: "GET", path }, gateways.limit(options))).count;
 }
 
 export function toLimit(limit: number | undefined): number {
@@ -147,8 +145,10 @@ export async function* readRange(
     // A read without entries still has a version.
     const limit = Math.max(Math.min(left, PAGE_ENTRIES_MAX), 1);
     const path = pathOf("/keys", undefined, { ...query, ...position, limit });
-    const read = (response: Response): Promise<PageJson> => response.json();
-    const { entries, cursor, version } = await gateways.call({ method: "GET", path, read }, gateways.limit(options));
+    const { entries, cursor, version } = await gateways.call<PageJson>(
+      { method: "GET", path },
+      gateways.limit(options),
+    );
     onVersion?.(BigInt(version));
     for (const entry of entries.slice(0, left)) {
       options.signal?.throwIfAborted();
@@ -161,19 +161,15 @@ export async function* readRange(
 
 export function versionedEntries(gateways: Gateways, span: Span, options: RangeQuery & ReadOptions): VersionedEntries {
   let last: bigint | undefined;
-  const iterate = (onVersion?: (version: bigint) => void): AsyncGenerator<Entry> =>
+  const iterate = (read = { version: 0n }): AsyncGenerator<Entry> =>
     readRange(gateways, span, options, (version) => {
-      last = version;
-      onVersion?.(version);
+      last = read.version = version;
     });
   const entries: Entries = {
     [Symbol.asyncIterator]: () => iterate(),
     async toArray(): Promise<Entry[]> {
-      let value = 0n;
-      const keep = (version: bigint): void => {
-        value = version;
-      };
-      return Object.defineProperty(await entriesOf(() => iterate(keep)).toArray(), "version", { value });
+      const read = { version: 0n };
+      return Object.defineProperty(await Array.fromAsync(iterate(read)), "version", { value: read.version });
     },
   };
   const get = (): bigint => {
@@ -183,15 +179,4 @@ export function versionedEntries(gateways: Gateways, span: Span, options: RangeQ
   };
   // It is not enumerable, so that logging and copying the object never throw.
   return Object.defineProperty(entries, "version", { get }) as VersionedEntries;
-}
-
-export function entriesOf(iterate: () => AsyncGenerator<Entry>): Entries {
-  return {
-    [Symbol.asyncIterator]: iterate,
-    async toArray(): Promise<Entry[]> {
-      const all: Entry[] = [];
-      for await (const entry of iterate()) all.push(entry);
-      return all;
-    },
-  };
 }

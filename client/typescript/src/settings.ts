@@ -45,12 +45,8 @@ export function settingsOf(endpoints: Endpoints | undefined, options: ClientOpti
 /** `HOST:PORT` means HTTPS if there are credentials. In a page, `/path` is relative to its origin. */
 function toUrl(text: string, page: string | undefined, hasCredentials: boolean): string {
   const isComplete = text.includes("://") || text.startsWith("/");
-  let url: URL | undefined;
-  try {
-    url = new URL(isComplete ? text : `${hasCredentials ? "https" : "http"}://${text}`, page);
-  } catch {
-    // Reported below.
-  }
+  const complete = isComplete ? text : `${hasCredentials ? "https" : "http"}://${text}`;
+  const url = URL.canParse(complete, page) ? new URL(complete, page) : undefined;
   if (url?.username || url?.password) {
     throw new InvalidArgumentError("pass the user and the password as the option login, not in the URL", "endpoints");
   }

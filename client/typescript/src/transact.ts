@@ -1,15 +1,14 @@
 // Runs transactions until they commit, and determines the outcome of a commit whose answer was lost.
 // Invariant: a function runs again only if its last run can never commit.
 
-import { type Begun, begin, release } from "./begin.js";
 import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
-import { admitWrites, SelfConflicts } from "./conflicts.js";
+import { admitWrites, Run } from "./conflicts.js";
 import { toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { conflictAdvice } from "./failure.js";
 import { type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import { withExactDeltas } from "./increments.js";
-import { type Commit, type Content, type Transaction, TransactionRun, type TransactionScope } from "./transaction.js";
+import { type Content, type Transaction, TransactionRun, type TransactionScope } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
 
 /** docs/develop/consistency.md describes the guarantees of each level. */
@@ -30,6 +29,12 @@ export interface OpenTransaction extends Transaction {
   commit(ignored?: CallbackArgument): Promise<bigint>;
   /** Ends the transaction in this process, and returns its state for `Client.resume`. */
   save(): string;
+}
+
+interface Begun {
+  token: string;
+  id: string;
+  reserved?: boolean;
 }
 
 interface Saved extends Content {
@@ -75,6 +80,26 @@ function planOf(
   return { isolation, deadline, options, settings };
 }
 
+/** `retryToken` is the newest one of the transaction's conflicts. */
+function begin(gateways: Gateways, settings: object, options: StepOptions, retryToken?: string): Promise<Begun> {
+  return gateways.post<Begun>("/transactions", { ...settings, retry_token: retryToken }, options).catch((error) => {
+    // A gateway of 0.4.0 refuses the member, which one of a later release has given during an upgrade.
+    if (retryToken && error instanceof InvalidArgumentError) return begin(gateways, settings, options);
+    throw error;
+  });
+}
+
+/**
+ * Ends the reservation (docs/internals/contention.md) of a run that may have sent no commit, by one without writes. After a
+ * failure it expires.
+ */
+async function release(gateways: Gateways, begun: Begun | undefined): Promise<void> {
+  if (!begun?.reserved) return;
+  await gateways.cleanUp((options) =>
+    gateways.post("/transactions/commit", { token: begun.token, reads: [] }, options),
+  );
+}
+
 export async function openTransaction(
   gateways: Gateways,
   given: TransactOptions,
@@ -100,7 +125,7 @@ export function resumeTransaction(
 
 function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenTransaction & TransactionScope {
   const { token, id, isolation } = saved;
-  const transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
+  const transaction = new TransactionRun(gateways, id, isolation, options);
   transaction.restore(saved);
   const save = (): string => {
     transaction.close();
@@ -110,8 +135,8 @@ function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenT
     const { timeoutMs = options.timeoutMs, signal = options.signal } = optionsUnlessForeign(argument);
     const steps = { timeoutMs, ...gateways.limit({ timeoutMs, signal }) };
     transaction.close();
-    const content = transaction.toCommit(isolation === "serializable");
-    return content ? commit(gateways, token, content, (version) => version, steps) : BigInt(id);
+    const content = transaction.content();
+    return content.writes.length > 0 ? commit(gateways, token, content, (version) => version, steps) : BigInt(id);
   };
   return Object.assign(transaction, { commit: end, save });
 }
@@ -124,24 +149,31 @@ export async function transact<Returned, Result>(
   const { isolation, deadline, settings, ...plan } = planOf(gateways, given);
   // Only a timeout of the caller shortens the steps: a function may take longer than the default.
   const options = { ...plan.options, deadline: given.timeoutMs === undefined ? undefined : deadline };
-  let transaction: TransactionRun | undefined;
   let retryToken: string | undefined;
-  const conflicts = new SelfConflicts(gateways, isolation === "serializable");
   for (let losses = 0; ; losses++) {
     let begun: Begun | undefined;
+    let run: Run | undefined;
     const { bearer } = gateways;
     try {
       begun = await begin(gateways, settings, options, retryToken);
       const { token, id } = begun;
-      transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
-      const returned = await runOnce(conflicts, work, transaction, isolation);
-      const content = transaction.toCommit(isolation === "serializable");
+      const transaction = new TransactionRun(gateways, id, isolation, options);
+      const call = async (): Promise<Returned> => {
+        try {
+          return await work.run(transaction);
+        } finally {
+          transaction.close();
+        }
+      };
+      if (work.isForeign && isolation !== "read_committed") run = new Run(gateways, transaction);
+      const returned = await (run ? run.observe(call) : call());
+      const content = transaction.content();
       const result = (version: bigint): Result => work.result(returned, version);
-      if (!content) return await release(gateways, begun).then(() => result(BigInt(id)));
+      if (content.writes.length === 0) return await release(gateways, begun).then(() => result(BigInt(id)));
       return await commit(gateways, token, content, result, options);
     } catch (error) {
       await release(gateways, begun);
-      if (error instanceof ConflictError) conflicts.checkLoss(transaction);
+      if (error instanceof ConflictError) run?.checkLoss();
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
       // A transaction belongs to the credentials with which it began.
       const isOrphan = error instanceof InvalidArgumentError && error.field === "token" && bearer !== gateways.bearer;
@@ -154,28 +186,11 @@ export async function transact<Returned, Result>(
   }
 }
 
-async function runOnce<Returned, Result>(
-  conflicts: SelfConflicts,
-  work: Work<Returned, Result>,
-  transaction: TransactionRun,
-  isolation: Isolation,
-): Promise<Returned> {
-  const run = async (): Promise<Returned> => {
-    try {
-      return await work.run(transaction);
-    } finally {
-      transaction.close();
-    }
-  };
-  if (!work.isForeign || isolation === "read_committed") return run();
-  return conflicts.observe(transaction, run);
-}
-
 /** All attempts have the same token and writes, so the commit is applied once. */
 async function commit<Result>(
   gateways: Gateways,
   token: string,
-  { writes, reads, primary }: Commit,
+  { writes, reads }: Content,
   result: (version: bigint) => Result,
   options: StepOptions,
 ): Promise<Result> {
@@ -186,11 +201,17 @@ async function commit<Result>(
   const body = writes.some(({ by }) => by) ? withExactDeltas(json) : json;
   const read = async (response: Response): Promise<Result> => result(await readVersion(response));
 
+  /** Makes sure that the transaction never commits, unless it has. The smallest key is its primary. */
+  const rollBack = (steps: StepOptions): Promise<"rolled_back" | "committed" | "unknown"> =>
+    gateways.post("/transactions/rollback", { token, key_base64: writes[0]?.key_base64 }, steps).then(
+      () => "rolled_back",
+      (error) => (error instanceof RangeDBError && error.code === "transaction_committed" ? "committed" : "unknown"),
+    );
   const send = (steps: StepOptions, isRepeated: boolean): Promise<Result> => {
     const ifUnknown = async (cause: unknown): Promise<Result> => {
       // The gateway reports a conflict only after it has rolled the transaction back.
       if (cause instanceof ConflictError) throw cause;
-      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, steps);
+      const outcome = isRepeated ? "unknown" : await rollBack(steps);
       if (outcome === "committed") return send(steps, true);
       if (outcome === "unknown") throw new OutcomeUnknownError(cause, async (again) => send(again, true));
       if (!(cause instanceof RangeDBError && cause.retryable)) throw cause;
@@ -205,22 +226,4 @@ async function commit<Result>(
     return gateways.call({ method: "POST", path, body, read, isRepeated, ifUnknown }, limit);
   };
   return send(options, false);
-}
-
-/** Makes sure that a transaction never commits, unless it has. */
-async function rollBack(
-  gateways: Gateways,
-  token: string,
-  primary: string,
-  options: StepOptions,
-): Promise<"rolled_back" | "committed" | "unknown"> {
-  const body = JSON.stringify({ token, key_base64: primary });
-  const read = (response: Response): Promise<unknown> => response.json();
-  try {
-    const path = "/transactions/rollback";
-    await gateways.call({ method: "POST", path, body, read }, gateways.limit(options));
-    return "rolled_back";
-  } catch (error) {
-    return error instanceof RangeDBError && error.code === "transaction_committed" ? "committed" : "unknown";
-  }
 }

@@ -21,11 +21,9 @@ import {
 import { type Entry, record } from "./entry.js";
 import { ConflictError, InvalidArgumentError, VersionTooOldError } from "./errors.js";
 import type { Gateways, StepOptions } from "./gateways.js";
-import { add, addToValue, entryAfter, type OwnIncrement, toDelta, withIncrement } from "./increments.js";
+import { add, addToValue, entryAfter, type OwnIncrement, toDelta } from "./increments.js";
 import {
   type Entries,
-  entriesOf,
-  getCall,
   RANGE_QUERY,
   type RangeQuery,
   type ReadOptions,
@@ -34,6 +32,7 @@ import {
   toKeys,
   toLimit,
 } from "./reads.js";
+import type { Isolation } from "./transact.js";
 
 /** The reads of a transaction. They include its own writes. */
 export interface TransactionReads {
@@ -89,17 +88,13 @@ export interface Content {
   reads: ({ key_base64: string } | { start_base64: string; end_base64: string })[];
 }
 
-export interface Commit extends Content {
-  /** The smallest written key, in base64. */
-  primary: string;
-}
-
 /** The end of the key that the holder of a lock renews. */
 const LEASE_SUFFIX = new TextEncoder().encode("/.lock/lease");
 
 export class TransactionRun implements TransactionScope {
   readonly #gateways: Gateways;
   readonly #options: ReadOptions & StepOptions;
+  readonly #isSerializable: boolean;
   /** Keys are in base64 here. */
   readonly #writes = new Map<string, OwnWrite>();
   /** No key is also in `#writes`. */
@@ -112,9 +107,10 @@ export class TransactionRun implements TransactionScope {
   #hasReadLease = false;
 
   /** `options` are those of all its reads. */
-  constructor(gateways: Gateways, options: ReadOptions & StepOptions) {
+  constructor(gateways: Gateways, id: string, isolation: Isolation, options: StepOptions) {
     this.#gateways = gateways;
-    this.#options = options;
+    this.#options = { ...options, at: isolation === "read_committed" ? undefined : id };
+    this.#isSerializable = isolation === "serializable";
   }
 
   withoutConflict(): TransactionReads {
@@ -141,16 +137,7 @@ export class TransactionRun implements TransactionScope {
   }
 
   async #getEntry(key: Data, conflicts: boolean): Promise<Entry | undefined> {
-    const bytes = toKey(key);
-    const name = toBase64(bytes);
-    return this.#read(async () => {
-      const own = this.#writes.get(name);
-      if (own) return entryOfOwn(own, false);
-      if (conflicts) this.#keysRead.add(name);
-      const increment = this.#increments.get(name);
-      const stored = await this.#gateways.call(getCall(bytes, this.#options), this.#gateways.limit(this.#options));
-      return withIncrement(stored, increment);
-    });
+    return (await this.#getEntries([key], conflicts))[0];
   }
 
   async getMany(keys: readonly Data[]): Promise<(string | undefined)[]> {
@@ -170,7 +157,10 @@ export class TransactionRun implements TransactionScope {
       const others = all.filter((_, at) => !own[at]);
       if (conflicts) for (const key of others) this.#keysRead.add(toBase64(key));
       const stored = (await readKeys(this.#gateways, others, this.#options)).reverse();
-      return own.map((write, at) => (write ? entryOfOwn(write, false) : withIncrement(stored.pop(), increments[at])));
+      return own.map((write, at) => {
+        if (write) return entryOfOwn(write, false);
+        return increments[at] ? entryAfter(increments[at], stored.pop()) : stored.pop();
+      });
     });
   }
 
@@ -181,10 +171,11 @@ export class TransactionRun implements TransactionScope {
   #range(query: RangeQuery, conflicts: boolean): Entries {
     checkOptions(query, RANGE_QUERY);
     const span = spanAfter(toSpanToRead(query), query.after, query.reverse);
-    const read = (): Promise<Entry[]> => this.#read(() => this.#readRange(span, query, conflicts));
-    return entriesOf(async function* () {
-      yield* await read();
-    });
+    const toArray = (): Promise<Entry[]> => this.#read(() => this.#readRange(span, query, conflicts));
+    async function* iterate(): AsyncGenerator<Entry> {
+      yield* await toArray();
+    }
+    return { [Symbol.asyncIterator]: iterate, toArray };
   }
 
   put(key: Data, value: Data, options: { ttlMs?: number | undefined } = {}): void {
@@ -222,13 +213,8 @@ export class TransactionRun implements TransactionScope {
     this.#isOpen = false;
   }
 
-  /** Returns `undefined` if there is nothing to commit. */
-  toCommit(withReads: boolean): Commit | undefined {
-    const content = this.content(withReads);
-    return content.writes[0] && { ...content, primary: content.writes[0].key_base64 };
-  }
-
-  content(withReads: boolean): Content {
+  /** The writes are in the order of their keys. */
+  content(withReads = this.#isSerializable): Content {
     if (this.#pendingReads > 0) {
       // As in `keys.forEach(async …)`: the writes that depend on these reads would be missing.
       throw new InvalidArgumentError("the function of transact must await its reads; nothing was written", "run");
@@ -265,21 +251,19 @@ export class TransactionRun implements TransactionScope {
     }
   }
 
-  /** The spans in which the run could have a conflict. */
-  #spans(withReads: boolean): Span[] {
-    const committed = [...this.#writes.keys(), ...this.#increments.keys(), ...this.#checks.keys()];
-    const keys = [...new Set([...committed, ...(withReads ? this.#keysRead : [])])].map(fromBase64);
-    return [...keys.map((key) => ({ start: key, end: append(key, "\0") })), ...(withReads ? this.#spansRead : [])];
-  }
-
   /** Whether another write of a key in base64, or of a span, makes the commit fail. */
-  conflictsWith(write: string | Span, withReads: boolean): boolean {
-    if (typeof write !== "string") return this.#spans(withReads).some((span) => overlaps(span, write));
-    return this.#writes.has(write) || this.#checks.has(write) || (withReads && this.#hasRead(fromBase64(write)));
+  conflictsWith(write: string | Span): boolean {
+    const withReads = this.#isSerializable;
+    if (typeof write === "string") {
+      return this.#writes.has(write) || this.#checks.has(write) || (withReads && this.#hasRead(fromBase64(write)));
+    }
+    const keys = [this.#writes, this.#increments, this.#checks, withReads ? this.#keysRead : new Set<string>()];
+    if (keys.some((them) => [...them.keys()].some((key) => contains(write, fromBase64(key))))) return true;
+    return withReads && this.#spansRead.some((span) => overlaps(span, write));
   }
 
   hasReadLease(): boolean {
-    return this.#hasReadLease;
+    return this.#isSerializable && this.#hasReadLease;
   }
 
   #checkOpen(): void {

@@ -5,7 +5,7 @@
 import { append, compare, contains, KEY_BYTES_MAX, type Span, toBase64, toKey, toSpan, toText } from "./data.js";
 import { ALLOWANCE_MS_MAX } from "./distance.js";
 import type { Change, Entry } from "./entry.js";
-import { type Gateways, readVersion, type StepOptions } from "./gateways.js";
+import type { Gateways, StepOptions } from "./gateways.js";
 import type { Standing } from "./lease.js";
 import { versionedEntries } from "./reads.js";
 import { type Limit, now } from "./waiting.js";
@@ -114,11 +114,7 @@ export class Line {
   }
 
   async #write(keys: string[], write: object, options: StepOptions): Promise<void> {
-    const body = JSON.stringify({ writes: keys.map((key_base64) => ({ ...write, key_base64 })) });
-    await this.#gateways.call(
-      { method: "POST", path: "/batch", body, read: readVersion },
-      this.#gateways.limit(options),
-    );
+    await this.#gateways.post("/batch", { writes: keys.map((key_base64) => ({ ...write, key_base64 })) }, options);
   }
 
   async #read(span: Span): Promise<View> {

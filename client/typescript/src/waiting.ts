@@ -52,32 +52,20 @@ function listenersOf(signal: AbortSignal): Set<() => void> {
 
 /** Waits until the time is over or a signal is aborted. In the `background`, it does not keep Node running. */
 export async function pause(ms: number, signals: (AbortSignal | undefined)[], background = false): Promise<void> {
-  let timer: ReturnType<typeof setTimeout> | undefined;
-  let stopListening: (() => void) | undefined;
-  await new Promise((resolve) => {
-    timer = setTimeout(resolve, Math.min(Math.max(ms, 0), TIMER_MS_MAX));
-    if (background) (timer as { unref?: () => void }).unref?.();
-    stopListening = onAbort(signals, resolve);
-  });
+  const { promise, resolve } = Promise.withResolvers<unknown>();
+  const timer = setTimeout(resolve, Math.min(Math.max(ms, 0), TIMER_MS_MAX));
+  if (background) (timer as { unref?: () => void }).unref?.();
+  await promise.finally(onAbort(signals, resolve));
   clearTimeout(timer);
-  stopListening?.();
 }
 
 /** Waits for work that goes on if the wait ends. `what` names it in the error at the deadline. */
-export async function within<Result>(work: Promise<Result>, limit: Limit, what: string): Promise<Result> {
-  let timer: ReturnType<typeof setTimeout> | undefined;
-  let stopListening: (() => void) | undefined;
-  try {
-    return await new Promise((resolve, reject) => {
-      const timeOut = (): void => reject(new UnavailableError("unavailable", `timed out while waiting for ${what}`));
-      timer = setTimeout(timeOut, Math.max(limit.deadline - now(), 0));
-      stopListening = onAbort([limit.signal], reject);
-      work.then(resolve, reject);
-    });
-  } finally {
-    clearTimeout(timer);
-    stopListening?.();
-  }
+export function within<Result>(work: Promise<Result>, limit: Limit, what: string): Promise<Result> {
+  const { promise, resolve, reject } = Promise.withResolvers<Result>();
+  const timeOut = (): void => reject(new UnavailableError("unavailable", `timed out while waiting for ${what}`));
+  const timer = setTimeout(timeOut, Math.max(limit.deadline - now(), 0));
+  work.then(resolve, reject);
+  return promise.finally(onAbort([limit.signal], reject)).finally(() => clearTimeout(timer));
 }
 
 /** Limits the requests in flight: `fetch` opens a connection for each. Callers get their turn in order. */
@@ -95,10 +83,7 @@ export class Slots {
     if (this.#waiting.size >= Slots.#WAITING_MAX) {
       throw new OverloadedError("overloaded", `${Slots.#WAITING_MAX} calls of this client are waiting already`, 0);
     }
-    let wake = (): void => {};
-    const turn = new Promise<void>((resolve) => {
-      wake = resolve;
-    });
+    const { promise: turn, resolve: wake } = Promise.withResolvers<void>();
     this.#waiting.add(wake);
     try {
       await within(turn, limit, "earlier calls of this client; make fewer at once, or use batch");

@@ -19,9 +19,9 @@ import {
 } from "./data.js";
 import { type Change, changeOf } from "./entry.js";
 import { InvalidArgumentError, NotAuthenticatedError, OverloadedError, RangeDBError } from "./errors.js";
-import { EventStream, type ServerEvent } from "./events.js";
 import { failureOfProblem } from "./failure.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
+import { LineStream } from "./lines.js";
 import { between, onAbort, pause, TIMER_MS_MAX } from "./waiting.js";
 
 export interface WatchOptions extends Bounds, CallOptions {
@@ -54,9 +54,15 @@ export interface Watch extends AsyncIterableIterator<Change>, AsyncDisposable {
   close(): void;
 }
 
+interface ServerEvent {
+  event?: string;
+  id?: string;
+  data?: string;
+}
+
 interface Connection {
   gateway: string;
-  events: EventStream;
+  events: LineStream;
   first: ServerEvent;
 }
 
@@ -69,6 +75,8 @@ interface Pending {
 
 const PAUSE_MS_MIN = 20;
 const PAUSE_MS_MAX = 200;
+/** A gateway sends something at least every 15 s. */
+const SILENCE_MS_MAX = 20_000;
 
 function spanOf(options: WatchOptions): Span {
   const hasBounds = [options.prefix, options.start, options.end].some((bound) => bound !== undefined);
@@ -187,7 +195,7 @@ export class ResumingWatch implements Watch {
   /** Ends when the stream does. Only an event with an id completes a transaction. */
   async *#changesOf({ events, first }: Connection): AsyncGenerator<Change> {
     let incomplete: Change[] = [];
-    for (let event: ServerEvent | undefined = first; event && this.#isOpen; event = await events.next()) {
+    for (let event: ServerEvent | undefined = first; event && this.#isOpen; event = await nextEvent(events)) {
       const data = JSON.parse(event.data ?? "");
       if (event.event === "error") {
         const { error, final } = failureOfProblem(data);
@@ -238,13 +246,31 @@ export class ResumingWatch implements Watch {
       ...(this.#clusterId ? { "Cluster-Id": this.#clusterId } : {}),
     });
     const read = async (response: Response, gateway: string): Promise<Connection> => {
-      const events = new EventStream(response);
-      const first = await events.next();
+      if (!response.headers.get("Content-Type")?.startsWith("text/event-stream")) {
+        throw new SyntaxError("the answer is no stream of events");
+      }
+      const events = new LineStream(response, SILENCE_MS_MAX);
+      const first = await nextEvent(events);
       if (!first) throw new Error("the stream ended before its first event");
       this.#clusterId ??= response.headers.get("Cluster-Id") ?? undefined;
       return { gateway, events, first };
     };
     const call = { method: "GET", path: pathOf("/watch", undefined, query), headers, read, isStream: true } as const;
     this.#connection = await this.#gateways.call(call, this.#gateways.limit({ timeoutMs, signal }));
+  }
+}
+
+/**
+ * Returns `undefined` once the stream has ended, broken or fallen silent. An incomplete event is dropped. `EventSource`
+ * cannot send credentials, and hides errors.
+ */
+async function nextEvent(lines: LineStream): Promise<ServerEvent | undefined> {
+  const event: ServerEvent = {};
+  for (;;) {
+    const line = lines.take()?.trimEnd();
+    if (line === undefined && !(await lines.receive())) return undefined;
+    if (line === "" && event.data !== undefined) return event;
+    const field = line && /^(event|id|data): ?/.exec(line);
+    if (field) event[field[1] as keyof ServerEvent] = line.slice(field[0].length);
   }
 }
