@@ -50,14 +50,14 @@ func detailOf(err error) *pb.ErrorDetail {
 }
 
 // repeat retries a call that may safely arrive several times.
-func repeat(call func(context.Context) error) error {
+func repeat[Answer any](call func(context.Context) (Answer, error)) (Answer, error) {
 	for attempt := 1; ; attempt++ {
 		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
-		err := call(ctx)
+		answer, err := call(ctx)
 		cancel()
 		detail := detailOf(err)
 		if err == nil || detail.Retry == pb.RetryAdvice_RETRY_ADVICE_NEVER || attempt == attemptsMax {
-			return err
+			return answer, err
 		}
 		asked := detail.GetOverloaded().GetRetryAfterMs() + detail.GetQuotaExceeded().GetRetryAfterMs()
 		time.Sleep(pause*time.Duration(attempt) + time.Duration(asked)*time.Millisecond)
@@ -65,29 +65,26 @@ func repeat(call func(context.Context) error) error {
 }
 
 // begin takes the newest retry token of the transaction's conflicts, or nil.
-func (db database) begin(retryToken []byte) (begun *pb.BeginResponse, err error) {
-	err = repeat(func(ctx context.Context) error {
-		begun, err = db.Begin(ctx, &pb.BeginRequest{Isolation: pb.Isolation_ISOLATION_SERIALIZABLE, RetryToken: retryToken})
-		return err
+func (db database) begin(retryToken []byte) (*pb.BeginResponse, error) {
+	return repeat(func(ctx context.Context) (*pb.BeginResponse, error) {
+		return db.Begin(ctx, &pb.BeginRequest{Isolation: pb.Isolation_ISOLATION_SERIALIZABLE, RetryToken: retryToken})
 	})
-	return begun, err
 }
 
 // write applies a write at most once. If its attempts run out, it may have been applied.
-func (db database) write(send func(context.Context, *pb.RequestContext) error) error {
+func (db database) write(send func(context.Context, *pb.RequestContext) (any, error)) error {
 	begun, err := db.begin(nil)
 	if err != nil {
 		return err
 	}
 	id := &pb.RequestContext{RequestId: make([]byte, 16), SeenVersion: begun.Id}
-	if _, err := rand.Read(id.RequestId); err != nil {
-		return err
-	}
-	return repeat(func(ctx context.Context) error {
-		err := send(ctx, id)
+	rand.Read(id.RequestId)
+	_, err = repeat(func(ctx context.Context) (any, error) {
+		answer, err := send(ctx, id)
 		id.Retry = true
-		return err
+		return answer, err
 	})
+	return err
 }
 
 // commit returns false if the transaction should run again, and renews its retry token. The writes are in the order of
@@ -106,12 +103,10 @@ func (db database) commit(id uint64, request *pb.CommitRequest, retryToken *[]by
 	case err == nil || detail.GetTransactionCommitted() != nil:
 		return true, nil
 	case detail.Retry == pb.RetryAdvice_RETRY_ADVICE_OUTCOME_UNKNOWN:
-		err = repeat(func(ctx context.Context) error {
-			outcome, err := db.CommitStatus(ctx, &pb.CommitStatusRequest{TransactionId: id, Key: request.Writes[0].Key})
-			committed = outcome.GetCommitted()
-			return err
+		outcome, err := repeat(func(ctx context.Context) (*pb.CommitStatusResponse, error) {
+			return db.CommitStatus(ctx, &pb.CommitStatusRequest{TransactionId: id, Key: request.Writes[0].Key})
 		})
-		return committed, err
+		return outcome.GetCommitted(), err
 	case detail.Retry == pb.RetryAdvice_RETRY_ADVICE_SAFE || status.Code(err) == codes.Aborted:
 		if len(detail.RetryToken) > 0 {
 			*retryToken = detail.RetryToken
@@ -153,11 +148,10 @@ func (db database) transact(run func(token []byte) (*pb.CommitRequest, error)) e
 // sell takes one item from the stock and records its buyer, in one transaction.
 func (db database) sell(stock []byte, buyer string) error {
 	return db.transact(func(token []byte) (*pb.CommitRequest, error) {
-		var read *pb.GetResponse
-		if err := repeat(func(ctx context.Context) (err error) {
-			read, err = db.Get(ctx, &pb.GetRequest{Key: stock, Context: &pb.RequestContext{Transaction: token}})
-			return err
-		}); err != nil {
+		read, err := repeat(func(ctx context.Context) (*pb.GetResponse, error) {
+			return db.Get(ctx, &pb.GetRequest{Key: stock, Context: &pb.RequestContext{Transaction: token}})
+		})
+		if err != nil {
 			return nil, err
 		}
 		left, err := strconv.Atoi(string(read.Value))
@@ -174,9 +168,8 @@ func (db database) sell(stock []byte, buyer string) error {
 	})
 }
 
-func (db database) list(prefix []byte) (entries []*pb.KeyValueEntry, err error) {
-	err = repeat(func(ctx context.Context) error {
-		entries = nil
+func (db database) list(prefix []byte) ([]*pb.KeyValueEntry, error) {
+	return repeat(func(ctx context.Context) (entries []*pb.KeyValueEntry, err error) {
 		pages, err := db.Range(ctx, &pb.RangeRequest{Start: prefix, End: prefixEnd(prefix)})
 		for err == nil {
 			var page *pb.RangeResponse
@@ -184,11 +177,10 @@ func (db database) list(prefix []byte) (entries []*pb.KeyValueEntry, err error) 
 			entries = append(entries, page.GetEntries()...)
 		}
 		if err == io.EOF {
-			return nil
+			return entries, nil
 		}
-		return err
+		return nil, err
 	})
-	return entries, err
 }
 
 func check(err error) {
@@ -207,18 +199,15 @@ func main() {
 	db := database{pb.NewKeyValueClient(connection), pb.NewTransactionsClient(connection)}
 	prefix, stock, delivered := []byte("example/"), []byte("example/stock"), int64(10)
 
-	check(db.write(func(ctx context.Context, id *pb.RequestContext) error {
-		_, err := db.DeleteRange(ctx, &pb.DeleteRangeRequest{Start: prefix, End: prefixEnd(prefix), Context: id})
-		return err
+	check(db.write(func(ctx context.Context, id *pb.RequestContext) (any, error) {
+		return db.DeleteRange(ctx, &pb.DeleteRangeRequest{Start: prefix, End: prefixEnd(prefix), Context: id})
 	}))
-	check(db.write(func(ctx context.Context, id *pb.RequestContext) error {
-		_, err := db.Increment(ctx, &pb.IncrementRequest{Key: stock, Delta: &delivered, Context: id})
-		return err
+	check(db.write(func(ctx context.Context, id *pb.RequestContext) (any, error) {
+		return db.Increment(ctx, &pb.IncrementRequest{Key: stock, Delta: &delivered, Context: id})
 	}))
-	err = db.write(func(ctx context.Context, id *pb.RequestContext) error {
+	err = db.write(func(ctx context.Context, id *pb.RequestContext) (any, error) {
 		absent := &pb.Condition{Predicate: &pb.Condition_Absent_{Absent: &pb.Condition_Absent{}}}
-		_, err := db.Put(ctx, &pb.PutRequest{Key: stock, Value: []byte("0"), Condition: absent, Context: id})
-		return err
+		return db.Put(ctx, &pb.PutRequest{Key: stock, Value: []byte("0"), Condition: absent, Context: id})
 	})
 	if failed := detailOf(err).GetConditionFailed(); failed != nil {
 		fmt.Printf("the stock is already %s\n", failed.Value)
