@@ -27,29 +27,23 @@ port() { # NAME
 }
 http_port() { echo $(($(port "$1") - 1)); }
 address() { echo "127.0.0.1:$(port "$1")"; }
-
-placement_addresses=$(address placement-1),$(address placement-2),$(address placement-3)
+of_kind() { printf '%s\n' "${names[@]}" | grep -e "^$1-"; }
+addresses() { for name in $(of_kind "$1"); do address "$name"; done | paste -sd ,; }
 
 run() { # NAME
     local name=$1 kind=${1%-*} number=${1##*-}
-    local common=(--listen "$(address "$name")" --http-listen "127.0.0.1:$(http_port "$name")" --log-format json)
-    # The variables of this script must not reach the servers.
-    local clean=(env -u RANGEDB_BIN_DIR -u RANGEDB_CLUSTER_DIR -u RANGEDB_CLUSTER_PORT_OFFSET)
+    local command=(rangedb-gateway --placement "$(addresses placement)")
     case $kind in
         placement)
-            launch "$folder" "$name" "${clean[@]}" "$binaries/rangedb-placement" --id "$number" \
-                --data-dir "$folder/$name" "${common[@]}" \
-                --peers "1=$(address placement-1),2=$(address placement-2),3=$(address placement-3)"
+            command=(rangedb-placement --id "$number" --data-dir "$folder/$name"
+                --peers "1=$(address placement-1),2=$(address placement-2),3=$(address placement-3)")
             ;;
-        node)
-            launch "$folder" "$name" "${clean[@]}" "$binaries/rangedb-storage-node" \
-                --data-dir "$folder/$name" "${common[@]}" --placement "$placement_addresses"
-            ;;
-        gateway)
-            launch "$folder" "$name" "${clean[@]}" "$binaries/rangedb-gateway" \
-                "${common[@]}" --placement "$placement_addresses"
-            ;;
+        node) command=(rangedb-storage-node --data-dir "$folder/$name" --placement "$(addresses placement)") ;;
     esac
+    # The variables of this script must not reach the servers.
+    launch "$folder" "$name" env -u RANGEDB_BIN_DIR -u RANGEDB_CLUSTER_DIR -u RANGEDB_CLUSTER_PORT_OFFSET \
+        "$binaries/${command[0]}" "${command[@]:1}" \
+        --listen "$(address "$name")" --http-listen "127.0.0.1:$(http_port "$name")" --log-format json
 }
 
 check_name() { # NAME
@@ -95,12 +89,10 @@ stop() {
     local name
     # Gateways first, then nodes, then placement; all processes of a kind at once.
     for kind in gateway node placement; do
-        for name in "${names[@]}"; do
-            [ "${name%-*}" = "$kind" ] || continue
+        for name in $(of_kind "$kind"); do
             if pid=$(pid_of "$folder" "$name"); then kill -TERM "$pid" 2>/dev/null || true; fi
         done
-        for name in "${names[@]}"; do
-            [ "${name%-*}" = "$kind" ] || continue
+        for name in $(of_kind "$kind"); do
             wait_for 12 gone "$folder" "$name" || {
                 say "$name did not stop within 12 s; killing it"
                 end_process "$folder" "$name" KILL 5
@@ -124,17 +116,8 @@ case ${1:-start} in
         run "$2"
         wait_until_ready "$2"
         ;;
-    pids) # of one kind, for measurements
-        for name in "${names[@]}"; do
-            if [ "${name%-*}" = "${2:-}" ]; then pid_of "$folder" "$name"; fi
-        done
-        ;;
-    addresses) # of one kind
-        list=()
-        for name in "${names[@]}"; do
-            if [ "${name%-*}" = "${2:-}" ]; then list+=("$(address "$name")"); fi
-        done
-        (IFS=, && echo "${list[*]}")
-        ;;
+    # Of one kind, for tests and scripts.
+    pids) for name in $(of_kind "${2:-}"); do pid_of "$folder" "$name"; done ;;
+    addresses) addresses "${2:-}" ;;
     *) die "unknown command $1; use start, stop, status, kill NAME or restart NAME" ;;
 esac

@@ -41,11 +41,7 @@ def read(system: System) -> dict[str, Counters]:
 
 
 def metric(system: System, series: str) -> Counters:
-    def of_server(name: str) -> float:
-        found = re.search(rf"^{re.escape(series)} (\S+)", system.get(name, "/metrics").decode(), re.MULTILINE)
-        return float(found[1]) if found else 0
-
-    return now({name: of_server(name) for name in system.processes.running})
+    return now({name: system.metrics(name).get(series, 0) for name in system.processes.running})
 
 
 def idle_ticks() -> Counters:

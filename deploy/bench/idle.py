@@ -18,18 +18,16 @@ from costs import wakeups
 from processes import Processes
 from results import Results
 from settings import BenchError, Settings, say
-from systems import address, etcd_program, wait_until_ready
+from systems import MEMBERS, start_etcd, start_server
 
 PART = "idle"
 COLUMNS = {"server": "RangeDB", "etcd": "etcd"}
-SERVERS = 3
-PORT = 8600
+SERVERS = len(MEMBERS)
 SECONDS = 60
 DEVICE_BYTES = 8 << 30
 SECTOR_BYTES = 512
 # Longer than the kernel keeps the dirty pages of the start.
 SETTLING_SECONDS = 40
-FIRST = "server-0"
 
 
 @contextmanager
@@ -47,38 +45,21 @@ def journalled_disk(folder: Path) -> Iterator[Path]:
         subprocess.run(["umount", mounted], check=True)
 
 
-def start(processes: Processes, settings: Settings, disk: Path, is_etcd: bool) -> None:
-    peers, clients, pages = ([address(settings, PORT + 3 * it + kind) for it in range(SERVERS)] for kind in range(3))
-    program = etcd_program(settings) if is_etcd else settings.programs / "rangedb-cli"
-    for number, (peer, client, page) in enumerate(zip(peers, clients, pages)):
-        name = f"server-{number}"
-        if is_etcd:
-            cluster = ",".join(f"server-{at}=http://{it}" for at, it in enumerate(peers))
-            flags = ["--name", name, "--initial-cluster", cluster]
-            flags += ["--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"]
-            flags += ["--listen-peer-urls", f"http://{peer}", "--initial-advertise-peer-urls", f"http://{peer}"]
-        else:
-            flags = ["server", *(["--join"] if number else ["--cluster-init", "--peers"]), ",".join(peers)]
-            flags += ["--peer-address", peer, "--client-address", client, "--http-listen", page]
-        processes.start(name, program, *flags, "--data-dir", (disk if name == FIRST else processes.data) / name)
-    wait_until_ready(processes, clients if is_etcd else pages, "/health" if is_etcd else "/health/ready")
-
-
 def written_bytes(disk: Path) -> int:
     device = disk.stat().st_dev
     fields = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()
     return int(fields[6]) * SECTOR_BYTES
 
 
-def syncs_by_file(pid: int, seconds: float) -> Counter[str]:
+def syncs_by_file(pid: int, disk: Path, seconds: float) -> Counter[str]:
     command = ["timeout", str(seconds), "strace", "-fy", "-e", "trace=fsync,fdatasync", "-p", str(pid)]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode != 124:
         raise BenchError(f"strace has ended early: {done.stderr[-500:]}")
-    return Counter(it.rpartition(f"{FIRST}/")[2] for it in re.findall(r"sync\(\d+<([^>]*)>", done.stderr))
+    return Counter(it.removeprefix(f"{disk}/data/") for it in re.findall(r"sync\(\d+<([^>]*)>", done.stderr))
 
 
-def measure(processes: Processes, disk: Path, seconds: float) -> dict[str, float]:
+def measure(processes: Processes, first: str, disk: Path, seconds: float) -> dict[str, float]:
     written, used, woken = written_bytes(disk), sum(processes.cpu_seconds().values()), wakeups(processes)
     time.sleep(seconds)
     processes.check_running()
@@ -87,7 +68,7 @@ def measure(processes: Processes, disk: Path, seconds: float) -> dict[str, float
         "% of a processor": 100 * (sum(processes.cpu_seconds().values()) - used) / seconds / SERVERS,
         "wake-ups a second": sum(wakeups(processes).rates_since(woken).values()) / SERVERS,
     }
-    syncs = syncs_by_file(processes.running[FIRST].pid, seconds)
+    syncs = syncs_by_file(processes.running[first].pid, disk, seconds)
     for file, count in syncs.most_common():
         say(f"{count / seconds:.2f} syncs a second: {file}")
     return figures | {"syncs a second": sum(syncs.values()) / seconds}
@@ -103,7 +84,10 @@ def run(settings: Settings, results: Results) -> None:
             journalled_disk(Path(path)) as disk,
             Processes(settings.folder / f"{PART}-{name}") as processes,
         ):
-            start(processes, settings, disk, is_etcd=name == "etcd")
+            first = f"{name}-1"
+            (disk / "data").mkdir(0o700)
+            (processes.data / first).symlink_to(disk / "data")
+            (start_etcd if name == "etcd" else start_server)(settings, processes)
             time.sleep(min(SETTLING_SECONDS, settings.settle_seconds_max))
-            for title, figure in measure(processes, disk, settings.seconds or SECONDS).items():
+            for title, figure in measure(processes, first, disk, settings.seconds or SECONDS).items():
                 results.add_figure(PART, title, COLUMNS[name], figure)

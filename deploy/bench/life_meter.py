@@ -124,7 +124,7 @@ def wait_until_settled(system: System) -> float:
 
     def is_settled() -> bool:
         nonlocal busy
-        every = [metrics(system, name) for name in system.processes.running]
+        every = [system.metrics(name) for name in system.processes.running]
         if any(it[gauge] for it in every for gauge in BACKGROUND_WORK):
             busy = time.monotonic()
         return time.monotonic() >= busy + SETTLED_SECONDS
@@ -136,9 +136,8 @@ def wait_until_settled(system: System) -> float:
 def usages(system: System) -> dict[str, Usage]:
     found = {}
     for name, cpu_seconds in system.processes.cpu_seconds().items():
-        values = metrics(system, name)
-        # Older releases lack this counter.
-        ingested = values.get("rangedb_engine_ingested_run_bytes_total", 0)
+        values = system.metrics(name)
+        ingested = values["rangedb_engine_ingested_run_bytes_total"]
         written = written_bytes(system.processes.running[name].pid)
         found[name] = Usage(cpu_seconds, values["rangedb_engine_stalled_seconds_total"], ingested, written)
     return found
@@ -156,9 +155,3 @@ def written_bytes(pid: int) -> dict[str, int]:
             for start in filter(name.startswith, WRITERS):
                 written[WRITERS[start]] += counter(thread)
     return {**written, OTHER_THREADS: counter(process) - sum(written.values())}
-
-
-def metrics(system: System, server: str) -> dict[str, float]:
-    lines = system.get(server, "/metrics").decode().splitlines()
-    samples = (line.rpartition(" ") for line in lines if line.startswith("rangedb_engine_"))
-    return {name: float(value) for name, _, value in samples}

@@ -203,7 +203,7 @@ class Cluster:
             **{name: spent[name] / report["ops_per_second"] for name in ("client_frames", "peer_frames", "wakeups")},
             "servers_cpu_us": spent["cpu"] * 1e6 / report["ops_per_second"],
             "syncs": syncs / (report["operations"] + report["unmeasured_operations"]),
-            "each_second": report.get("ops_in_each_second"),
+            "each_second": report["ops_in_each_second"],
             "p99_ms": report["latency_us"]["p99"] / 1000,
             "uses": self.uses(before["cpu"], after["cpu"]),
             "load_processors": report["client_cpu_seconds"] / seconds,
@@ -287,8 +287,7 @@ def measure_rounds(cluster: Cluster, work: Work, state: Record, clients: int) ->
     rounds, seconds = settings.rounds or ROUNDS, math.ceil(settings.seconds or work.round_seconds)
     # The rounds follow each other in one load, so that they share its warm-up.
     figures = cluster.measure(work, clients, rounds * seconds)
-    if not (each := figures.pop("each_second")):
-        raise BenchError("the load's program is too old; RANGEDB_BENCH_LOAD can name another")
+    each = figures.pop("each_second")
     rates = [round(statistics.mean(each[it : it + seconds])) for it in range(0, len(each), seconds)]
     say(f"{name}, {summary(figures)}; rounds {rates}")
     if (later := cluster.placement()).ranges != state["ranges"]:

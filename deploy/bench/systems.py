@@ -38,6 +38,10 @@ class System:
     def get(self, server: str, path: str) -> bytes:
         return get(server_addresses(self.settings, server).http, path)
 
+    def metrics(self, server: str) -> dict[str, float]:
+        samples = (line.rpartition(" ") for line in self.get(server, "/metrics").decode().splitlines())
+        return {name: float(value) for name, _, value in samples if name[:1].isalpha()}
+
     def bench(self, *arguments: object) -> Record:
         return self.cli("bench", *arguments, *(["--target", "etcd"] if self.speaks_etcd else []))
 
