@@ -1,6 +1,7 @@
 //! Runs a transaction of the gateway's own, such as a batch, again after conflicts (`docs/internals/contention.md`).
 
 use super::loser::Loser;
+use super::reservation::SMALL_LOSSES_MIN;
 use super::retry_token::LostAttempts;
 use crate::backoff::Backoff;
 use crate::errors::Failure;
@@ -57,7 +58,8 @@ pub async fn restart_after_conflicts<T, F: Future<Output = Result<T, Setback>>>(
         last_holder = holder;
         let lost_at = Instant::now();
         let resume = budget.waits_end.min(lost_at + backoff.pause());
-        let is_queued = match loser {
+        // A reservation has a queue of its own, and the call has no time for both.
+        let is_queued = match loser.filter(|_| lost.count < SMALL_LOSSES_MIN) {
             Some(loser) => loser.wait_for_turn(lost, began.elapsed(), budget.waits_end).await,
             None => false,
         };
