@@ -48,5 +48,5 @@ done
 cd "$repository"
 tools=$(deploy/node-tools.sh)
 "$tools/.bin/biome" ci --error-on-warnings --colors off
-git ls-files -z --cached --others --exclude-standard -- '*/tsconfig.json' | xargs -0 -n 1 "$tools/.bin/tsc" --project
-"$tools/.bin/tsc" --project client/typescript/tsconfig.node.json --typeRoots "$tools/@types"
+git ls-files -z --cached --others --exclude-standard -- '*/tsconfig*.json' |
+    xargs -0 -n 1 "$tools/.bin/tsc" --typeRoots "$tools/@types" --project

@@ -9,11 +9,11 @@ tools=$("$repository/deploy/node-tools.sh")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-cp -r "$repository"/client/typescript/{package.json,README.md,src,tsconfig*.json} "$repository/LICENSE" "$work/"
+cp -r "$repository"/client/typescript/{package.json,README.md,src,tsconfig.json} "$repository/LICENSE" "$work/"
 replace_links "$work/README.md" client/typescript
 mkdir -p "$out"
 cd "$work"
-tsc=("$tools/.bin/tsc" --project tsconfig.node.json --typeRoots "$tools/@types" --noEmit false)
+tsc=("$tools/.bin/tsc" --project . --typeRoots "$tools/@types" --noEmit false)
 "${tsc[@]}" >&2
 "${tsc[@]}" --module commonjs --verbatimModuleSyntax false --outDir dist/commonjs >&2
 echo '{"type": "commonjs", "sideEffects": false}' >dist/commonjs/package.json

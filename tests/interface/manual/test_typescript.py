@@ -24,7 +24,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder in which the client is installed."""
     folder = tmp_path_factory.mktemp("typescript")
     package = shutil.copytree(CLIENTS / "client/typescript", folder / "node_modules/rangedb")
-    run(TSC, "--project", package, "--noEmit", "false", "--noCheck", cwd=folder)
+    run(TSC, "--project", package, "--typeRoots", TOOLS / "@types", "--noEmit", "false", "--noCheck", cwd=folder)
     return folder
 
 
