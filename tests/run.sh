@@ -364,7 +364,8 @@ case $part in
         for flags in --contended-gateways=3 --one-range --transact; do
             simulate run 1 --scenario=contention "$flags"
         done
-        simulate run 1 --scenario=contention --contenders=256 --transact
+        simulate run 1 --scenario=contention --contenders=256 --contended-gateways=3 --transact
+        simulate batch --jobs "$(nproc)" --seeds 4 --scenario fairness
         simulate planted --jobs "$(nproc)" --control
         simulate batch --jobs "$(nproc)" --seeds 20 --twice
         ;;

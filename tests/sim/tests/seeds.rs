@@ -136,9 +136,10 @@ fn hot_keys_cost_few_lost_attempts_and_starve_nobody() {
     trace_of("1 --scenario=contention");
 }
 
+/// The long tests run all kinds of rivals.
 #[test]
-fn no_kind_of_write_is_overtaken_until_its_deadline() {
-    trace_of("1 --scenario=fairness");
+fn no_kind_of_write_is_overtaken_by_locks_until_its_deadline() {
+    trace_of("1 --scenario=fairness --only-locks");
 }
 
 #[test]

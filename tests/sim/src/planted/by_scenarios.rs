@@ -184,7 +184,7 @@ pub(super) const BUGS: &[Bug] = &[
         description: "a queue of locks takes a key again and again, ahead of a write that waits for it",
         workload: Workload::Transactions,
         checkers: &["scenario"],
-        flags: "--scenario=fairness",
+        flags: "--scenario=fairness --only-locks",
     },
     Bug {
         name: "owner-refuses-nothing",

@@ -67,13 +67,14 @@ const RIVALS: [(Call, usize); 6] = [
     (Call::Puts(1), 4),
 ];
 
-pub async fn run() -> Result<()> {
+pub async fn run(only_locks: bool) -> Result<()> {
     let cluster = setup::start(&setup::plan()).await?;
     let client = &cluster.client();
     setup::split(client, "k/m").await?;
     setup::delay_links(|_, _| Duration::from_millis(1));
     let (mut findings, mut longest) = (Vec::new(), Duration::ZERO);
-    for (rival, count) in RIVALS {
+    let locks = |rival: &Call| matches!(rival, Call::Pessimistic(..) | Call::SomeLocks(_));
+    for (rival, count) in RIVALS.into_iter().filter(|(rival, _)| !only_locks || locks(rival)) {
         for call in CALLS {
             match beside(client, call, rival, count).await {
                 Ok(time) => {

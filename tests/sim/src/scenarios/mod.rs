@@ -115,6 +115,9 @@ pub struct Parameters {
     /// For slow-disks and hung-disk: run separate services instead of whole servers
     #[arg(long, requires = "scenario")]
     separate: bool,
+    /// For fairness: only the rivals that take pessimistic locks
+    #[arg(long, requires = "scenario")]
+    only_locks: bool,
     /// For any scenario: set `lease_reads`
     #[arg(long, requires = "scenario")]
     leases: bool,
@@ -171,7 +174,7 @@ impl Scenario {
             Self::Far => distance::far::run(distances).await,
             Self::Contention => contention::run(parameters.contenders, sync_time).await,
             Self::FarContention => distance::contention::run(distances).await,
-            Self::Fairness => Box::pin(fairness::run()).await,
+            Self::Fairness => Box::pin(fairness::run(parameters.only_locks)).await,
             Self::Packing => load::packing().await,
             Self::Saturation => load::saturation().await,
             Self::Regions => regions::run().await,

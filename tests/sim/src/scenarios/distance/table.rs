@@ -47,8 +47,11 @@ pub async fn run(distances: &Distances, selection: &Selection) -> Result<()> {
     let home = cluster.servers().iter().position(|server| Some(server.machine) == leader);
     let home = home.context("placement has no leader")?;
     rows::prepare(&cluster, &cluster.client_of(home), ranges).await?;
-    // Balancing spares only the leaders that an administrator has really moved.
-    move_leaders(&cluster, (home + 1) % 3).await?;
+    // Balancing spares only the leaders that an administrator has really moved. One that the first call finds in its
+    // place is moved by the second, unless balancing is quicker again.
+    for other in [2, 1] {
+        move_leaders(&cluster, (home + other) % 3).await?;
+    }
 
     let (mut table, mut findings) = (vec![Vec::new(); rows.len()], Vec::new());
     for &(column, leading, calling) in &COLUMNS[..COLUMNS.len() - usize::from(selection.no_apart)] {
