@@ -15,7 +15,6 @@ pub mod api;
 pub mod control;
 pub mod execution;
 mod health;
-mod memory;
 mod process;
 mod program;
 pub mod settings;

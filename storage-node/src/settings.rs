@@ -1,6 +1,9 @@
 //! The settings of a storage node.
 
-use crate::memory::{MemoryPlan, MemoryPlanError};
+mod memory;
+
+pub use memory::{MemoryPlan, MemoryPlanError};
+
 use crate::sync_mode::SyncMode;
 use rangedb_engine::{EngineError, EngineKind, EngineSettings};
 use rangedb_multiraft::snapshot::{SnapshotSettings, SnapshotSettingsError};

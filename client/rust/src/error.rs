@@ -297,9 +297,8 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
     }
     let message = status.message().to_owned();
     let (message, breakage) = if let Some(alert) = tls_alert(&status) {
-        let advice = "check the certificate client.crt";
-        let message = format!("the gateway has refused the connection ({alert}); {advice}");
-        (message, Some(Breakage::RefusedByTls))
+        let why = format!("({alert}); check the certificate client.crt");
+        (format!("the gateway has refused the connection {why}"), Some(Breakage::RefusedByTls))
     } else if is_connection_broken(&status) {
         (format!("the connection broke: {message}"), Some(Breakage::Closed))
     } else {

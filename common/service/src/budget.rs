@@ -47,6 +47,12 @@ impl Budget {
     pub fn may_wait(self) -> bool {
         Instant::now() < self.waits_end
     }
+
+    /// How much time a call may spend on lost attempts before it reserves its keys: 0.8 s of five seconds. It grows with
+    /// the distance, as the cost of a reservation does.
+    pub fn patience(self) -> Duration {
+        2 * (self.deadline - self.waits_end)
+    }
 }
 
 /// The budget of work that begins now and was only given a deadline, such as a read or a step of a job.

@@ -6,7 +6,7 @@
 use super::credit::CreditController;
 use super::metrics::REFUSED;
 use crate::execution::backlog::WriteBacklog;
-use crate::memory::MemoryPlan;
+use crate::settings::MemoryPlan;
 use parking_lot::Mutex;
 use prost::Message as _;
 use rangedb_proto::internal::v1::DataRequest;

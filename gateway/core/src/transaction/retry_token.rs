@@ -15,9 +15,6 @@ use std::time::Duration;
 
 /// The size of a token without spans, at most.
 const NUMBERS_BYTES: usize = 17;
-/// A transaction reserves at once if its lost attempts have taken this many times the end of its budget in which it may
-/// not wait: 0.8 s of a call of five seconds. That measure grows with the distance, as the cost of a reservation does.
-const SLOW_ATTEMPTS: u32 = 2;
 
 /// The attempts of a transaction that have ended in a conflict.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,11 +25,11 @@ pub struct LostAttempts {
 }
 
 impl LostAttempts {
-    /// The same with the attempt `id`. The lost attempts of this call have taken `cost`.
+    /// The same with the attempt `id`. The lost attempts of this call have taken `cost`. If that is much, they
+    /// count as enough for a reservation.
     pub(super) fn and(self, id: Timestamp, cost: Duration, budget: Budget) -> Self {
         let first_id = if self.first_id.is_zero() { id } else { self.first_id };
-        let is_slow = cost >= SLOW_ATTEMPTS * (budget.deadline - budget.waits_end);
-        let least = if is_slow { SMALL_LOSSES_MIN } else { 0 };
+        let least = if cost >= budget.patience() { SMALL_LOSSES_MIN } else { 0 };
         Self { first_id, count: self.count.saturating_add(1).max(least) }
     }
 }

@@ -167,6 +167,7 @@ impl TransactionExecutor {
     }
 
     /// Places pessimistic intents. Waits while other transactions hold the keys.
+    // tidy: long because every outcome of an attempt decides what becomes of the place in the queue.
     async fn acquire(
         &self,
         mut target: Target,
@@ -222,10 +223,8 @@ impl TransactionExecutor {
             let edges = self.add_edges(&target, &key, id, found.as_ref().map(|lock| lock.start_ts));
             place.holder(&key, found);
             if !is_expired {
-                let check_at = Instant::now() + HOLDER_CHECK_INTERVAL;
-                place
-                    .wait(if place.ahead().is_none() { waits_end.min(check_at) } else { waits_end })
-                    .await;
+                let check_at = waits_end.min(Instant::now() + HOLDER_CHECK_INTERVAL);
+                place.wait(if place.ahead().is_none() { check_at } else { waits_end }).await;
             }
             if let Some(cycle) = place.deadlock() {
                 return Err(RequestError::Deadlock { cycle });

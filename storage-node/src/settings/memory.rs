@@ -3,7 +3,7 @@
 //! All shares are derived from `memory_limit`. Invariant: the shares leave a fifth of the limit for memory that is not
 //! counted (copies in flight, compactions, the allocator).
 
-use crate::Settings;
+use super::Settings;
 use rangedb_engine::EngineKind;
 use rangedb_service::Bytes;
 use rangedb_service::memory::{MemoryLimit, TooSmall};
