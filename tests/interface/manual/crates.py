@@ -3,6 +3,7 @@
 Cargo would compile all of them again for a program outside the workspace, or for the client of another tree.
 """
 
+import os
 import re
 from pathlib import Path
 
@@ -14,9 +15,12 @@ from launcher import program
 Libraries = dict[str, Path]
 # The client and our crates that it needs, each after its dependencies.
 FOLDERS = ("common/types", "common/host", "proto", "common/grpc", "client/rust")
+# A released client has other versions of its dependencies, so it comes from the build of its release.
+RELEASED_BUILD = os.environ.get("RANGEDB_TEST_CLIENT_BUILD")
 # Cargo gives each library a folder of its own.
-BUILT: list[Path] = list(program("build").glob("*/*/out/lib*.rlib"))
-FOLDERS_OF_CARGO = {it.parent for kind in ("rlib", "so") for it in program("build").glob(f"*/*/out/lib*.{kind}")}
+BUILD, PLACES = (Path(RELEASED_BUILD), "**") if RELEASED_BUILD else (program("build"), "*/*/out")
+BUILT: list[Path] = list(BUILD.glob(f"{PLACES}/lib*.rlib"))
+FOLDERS_OF_CARGO = {it.parent for kind in ("rlib", "so") for it in BUILD.glob(f"{PLACES}/lib*.{kind}")}
 
 
 def built_with(crate: str) -> Libraries:
@@ -30,7 +34,7 @@ def built_with(crate: str) -> Libraries:
 def rustc(root: Path, out: Path, libraries: Libraries, *flags: str, **variables: str) -> Path:
     externs = [f"--extern={name}={path}" for name, path in libraries.items()]
     common = ("--edition=2024", "--cap-lints=allow", *(f"-Ldependency={it}" for it in [*FOLDERS_OF_CARGO, out.parent]))
-    # The repository chooses the toolchain.
+    # The repository chooses the toolchain, unless RUSTUP_TOOLCHAIN does.
     run("rustc", *common, *externs, *flags, "-o", out, root, cwd=REPOSITORY, **variables)
     return out
 
@@ -38,7 +42,7 @@ def rustc(root: Path, out: Path, libraries: Libraries, *flags: str, **variables:
 def client_libraries(out: Path) -> Libraries:
     """The client of `CLIENTS` with its dependencies. Crates from the first that differs are compiled into `out`."""
     libraries, differs = built_with("rangedb_client"), False
-    for folder in FOLDERS:
+    for folder in () if RELEASED_BUILD else FOLDERS:
         differs = differs or files(CLIENTS / folder) != files(REPOSITORY / folder)
         if differs:
             [name] = re.findall(r'^\[package\]\nname = "(.*)"', (CLIENTS / folder / "Cargo.toml").read_text())

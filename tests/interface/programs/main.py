@@ -6,6 +6,7 @@ import re
 import sys
 import tempfile
 import time
+import tomllib
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -38,7 +39,14 @@ def released_clients() -> Checks:
     """No break is applied: a program that keeps its client must work unchanged. REST has no client."""
     tree, command_line = release.extract(release.new_folder()), os.environ["RANGEDB_PREVIOUS_BIN_DIR"]
     suites = [it for it in SUITES if it != "rest"]
-    yield "released clients", partial(run_suites, suites, tree, tree, RANGEDB_TEST_COMMAND_LINE=command_line)
+    toolchain = tomllib.loads(release.run("git", "show", f"{release.COMMIT}:rust-toolchain.toml"))["toolchain"]
+    variables = {
+        "RANGEDB_TEST_COMMAND_LINE": command_line,
+        # deploy/build-commit.sh has built there.
+        "RANGEDB_TEST_CLIENT_BUILD": str(Path(command_line).with_name("target")),
+        "RUSTUP_TOOLCHAIN": toolchain["channel"],
+    }
+    yield "released clients", partial(run_suites, suites, tree, tree, **variables)
 
 
 STEPS = {"today": todays_manual, "released": released_manual, "clients": released_clients, "planted": planted.checks}

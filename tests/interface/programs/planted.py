@@ -27,6 +27,7 @@ class Break(NamedTuple):
 
 
 PROGRAM = "rangedb-cli"
+SHORT_TTL = r"set_ttl = lambda self, key, ttl: \1(self, key, 59)"
 PUBLIC = "proto/rangedb/v1/key_value.proto"
 STORED, IMPORTED = "proto/rangedb/internal/v1/raft_command.proto", "proto/rangedb/internal/v1/range.proto"
 BREAKS = (
@@ -36,7 +37,7 @@ BREAKS = (
     Break("names", PUBLIC, r"(message GetRequest \{[^}]*?bytes key = )1", r"\g<1>999", "GetRequest.key = 1"),
     Break("names", STORED, "uint64 check_id = 1;", "", "check_id = 1"),
     Break("names", IMPORTED, "uint64 replica_id = 1;", "uint32 replica_id = 1;", "replica_id = 1"),
-    Break("python", "client/python/src/rangedb/client.py", r"set_ttl\(key, ttl", "set_ttl(key, 59", "was not extended"),
+    Break("python", "client/python/src/rangedb/client.py", "set_ttl = (.*)", SHORT_TTL, "was not extended"),
     Break("typescript", "client/typescript/src/client.ts", r"\bsetTtl\(", "expire(", "'setTtl' does not exist"),
     Break("rust", "client/rust/src/read.rs", "pub (async fn get_at)", r"pub(crate) \1", "`get_at` is private"),
     Break("terminal", PROGRAM, "infer-types", "infer-kinds", "unexpected argument '--infer-types'"),
