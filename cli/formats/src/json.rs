@@ -5,6 +5,7 @@
 use super::lines::too_long;
 use super::object::Extent;
 use super::{Lines, Object, RECORD_BYTES_MAX, ReadError, excerpt};
+use serde::de::IgnoredAny;
 
 /// The members of a range response of etcd, as they are written.
 const RESPONSE_MEMBERS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
@@ -110,7 +111,7 @@ impl Objects {
             return Ok(());
         }
         self.read_value()?;
-        if serde_json::from_slice::<serde::de::IgnoredAny>(&self.buffer).is_err() {
+        if serde_json::from_slice::<IgnoredAny>(&self.buffer).is_err() {
             return Err(ReadError::bad(line, format!("invalid JSON: `{}`", excerpt(&self.buffer))));
         }
         if name == b"\"more\"" && self.buffer == b"true" {
@@ -127,16 +128,13 @@ impl Objects {
         }
         let line = self.lines.line();
         self.read_value()?;
-        let object = Object::parse(line, &self.buffer);
-        match object {
-            // A line that lacks its closing brace is the likelier cause.
-            Err(ReadError::Bad { ref why, .. })
-                if self.buffer.len() > RECORD_BYTES_MAX && why.contains("EOF") =>
-            {
-                Err(too_long(line))
-            }
-            _ => object,
+        // A line that lacks its closing brace is the likelier cause, and gives another error before the end.
+        if self.buffer.len() > RECORD_BYTES_MAX
+            && serde_json::from_slice::<IgnoredAny>(&self.buffer).is_err_and(|it| it.is_eof())
+        {
+            return Err(too_long(line));
         }
+        Object::parse(line, &self.buffer)
     }
 
     /// Reads one value into the buffer. Stops early at the end of the file and beyond the limit.

@@ -43,6 +43,13 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
+#[test]
+fn an_object_beyond_the_limit_is_too_long_and_not_malformed() {
+    let text = format!(r#"{{"key":"k","value":"{}"}}"#, "v".repeat(RECORD_BYTES_MAX + (4 << 20)));
+    let found = found("a.json", text);
+    assert!(found.len() == 1 && found[0].contains("longer than 64 MiB"), "{:.200}", found.concat());
+}
+
 /// Each has the same two records.
 const USERS: &[(&str, &str)] = &[
     ("a.tsv", "user/1\tAda\nuser/2\tGrace\n"),

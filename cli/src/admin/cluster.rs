@@ -154,6 +154,7 @@ mod tests {
             pending: vec![PendingWork { reason: "too few nodes".into() }],
             damage: vec!["d".into()],
             damage_states: Vec::new(),
+            damage_node_ids: Vec::new(),
             waits_after_power_failure: None,
             power_failures: vec!["p".into()],
             misplaced_ranges: 2,

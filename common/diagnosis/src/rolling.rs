@@ -246,10 +246,16 @@ fn node_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String
 
 /// Another node with damage may restart at any moment to repair it.
 fn damage_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String> {
-    let own = format!("node {}: ", node.id);
-    damage_with_states(&cluster.status.damage, &cluster.status.damage_states)
-        .find(|(state, text)| *state != DamageState::Repaired && !text.starts_with(&own))
-        .map(|(_, text)| text.clone())
+    let status = &cluster.status;
+    let is_own = |at: usize| match status.damage_node_ids.get(at) {
+        Some(id) => *id == node.id,
+        // Placement of 0.4.0 names the node only in the sentence.
+        None => status.damage[at].starts_with(&format!("node {}: ", node.id)),
+    };
+    damage_with_states(&status.damage, &status.damage_states)
+        .enumerate()
+        .find(|(at, (state, _))| *state != DamageState::Repaired && !is_own(*at))
+        .map(|(_, (_, text))| text.clone())
 }
 
 fn gateway_blocker(

@@ -303,6 +303,18 @@ fn a_process_that_is_needed_may_not_be_stopped() {
 }
 
 #[test]
+fn damage_keeps_only_the_other_nodes_from_stopping() {
+    for (text, node_ids) in [("a file is damaged", vec![2]), ("node 2: a file is damaged", vec![])]
+    {
+        let mut survey = healthy();
+        survey.facts().status.damage.push(text.into());
+        survey.facts().status.damage_node_ids = node_ids;
+        assert!(survey.blockers("node/1").contains(text));
+        assert_eq!(survey.blockers("node/2"), "");
+    }
+}
+
+#[test]
 fn a_node_with_halted_replicas_is_upgraded_first() {
     let mut survey = healthy();
     survey.release("n1").level_max = 2;

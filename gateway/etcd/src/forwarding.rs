@@ -14,6 +14,8 @@ use prost::Message;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::{CallStep, FORWARDED_BYTES_MAX, Forwarded, Forwarder};
 use rangedb_proto::internal::v1::{ForwardedCall, ForwardedStore};
+use rangedb_proto::v1::error_detail::Kind;
+use rangedb_proto::v1::{self, ErrorDetail, PipelineError};
 
 /// A longer list is read here, so that only one gateway has it in memory. A write would also lose its outcome if this
 /// gateway lacked the memory for its answer.
@@ -174,9 +176,33 @@ impl Store {
     }
 }
 
-/// The error of another gateway. Those that locks and streams tell apart get their variant back.
+/// The detail that names an error between gateways, if locks and streams tell it apart.
+fn kind_of(error: &Error) -> Option<Kind> {
+    let invalid = |field: &str| Kind::InvalidRequest(v1::InvalidRequest { field: field.into() });
+    Some(match error {
+        Error::EmptyKey => invalid("key"),
+        Error::LeaseNotFound | Error::LeaseRevoking(_) => invalid("lease"),
+        Error::RequestTooLarge => invalid("request"),
+        Error::Compacted | Error::VersionTooOld { .. } => {
+            Kind::VersionTooOld(v1::VersionTooOld::default())
+        }
+        Error::TooManyRequests => Kind::Overloaded(v1::Overloaded::default()),
+        Error::NoLeader => Kind::PlacementUnavailable(v1::PlacementUnavailable {}),
+        Error::Timeout | Error::Conflict => Kind::OutcomeUnknown(v1::OutcomeUnknown::default()),
+        _ => return None,
+    })
+}
+
+/// The form in which an error returns to the gateway that has forwarded the call.
+pub(crate) fn to_relayed(error: Error) -> Failure {
+    let (code, message) = (error.code().into(), error.to_string());
+    let detail = Some(ErrorDetail { kind: kind_of(&error), ..ErrorDetail::default() });
+    Failure::relayed(PipelineError { code, message, detail, queued: false }, false)
+}
+
+/// The error of another gateway. One of 0.4.0 names it only by its text.
 fn restored(failure: &Failure) -> Error {
-    let (code, message) = (failure.code(), failure.to_string());
+    let (code, message, kind) = (failure.code(), failure.to_string(), failure.detail().kind);
     let known = [
         Error::EmptyKey,
         Error::LeaseNotFound,
@@ -186,7 +212,9 @@ fn restored(failure: &Failure) -> Error {
         Error::NoLeader,
         Error::Timeout,
     ];
-    known.into_iter().find(|it| it.to_string() == message).unwrap_or(Error::Other { code, message })
+    let is_named =
+        |it: &Error| if kind.is_some() { kind_of(it) == kind } else { it.to_string() == message };
+    known.into_iter().find(is_named).unwrap_or(Error::Other { code, message })
 }
 
 #[cfg(test)]
@@ -198,6 +226,27 @@ mod tests {
         let [success, failure] =
             [put, request].map(|it| vec![wire::RequestOp { request: Some(it) }]);
         wire::TxnRequest { compare: Vec::new(), success, failure }
+    }
+
+    #[test]
+    fn an_error_is_restored_by_its_detail_or_by_the_text_of_an_old_gateway() {
+        let full =
+            Error::Other { code: Error::NoSpace.code(), message: Error::NoSpace.to_string() };
+        let same =
+            [Error::EmptyKey, Error::RequestTooLarge, Error::TooManyRequests, Error::NoLeader];
+        let others = [
+            (Error::LeaseRevoking(LeaseId(1)), Error::LeaseNotFound),
+            (Error::VersionTooOld { oldest: rangedb_types::Timestamp(1) }, Error::Compacted),
+            (Error::Conflict, Error::Timeout),
+        ];
+        for (sent, expected) in same.map(|it| (it.clone(), it)).into_iter().chain(others) {
+            let error = to_relayed(sent).to_pipeline();
+            let reworded = PipelineError { message: "other words".to_owned(), ..error.clone() };
+            for error in [reworded, PipelineError { detail: None, ..error }] {
+                assert_eq!(restored(&Failure::relayed(error, false)), expected);
+            }
+        }
+        assert_eq!(restored(&to_relayed(Error::NoSpace)), full);
     }
 
     #[test]

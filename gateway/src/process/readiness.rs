@@ -44,8 +44,6 @@ const LOOKUPS_MAX: usize = 16;
 /// Ranges that are read in parallel to become ready; one answer is enough.
 const READS_MAX: usize = 4;
 
-const NO_LEADER: &str = "no range has a leader that can be reached";
-
 /// Updates `health` until cancelled, and then reports that the gateway does not serve.
 pub async fn watch(
     dispatcher: Arc<Dispatcher>,
@@ -121,13 +119,13 @@ impl Probe {
             self.expect_timestamps()?;
         }
         self.check_unreached_leaders()?;
-        let routes = match self.reachable_routes(deadline()).await {
-            Ok(_) if !reads => return Ok(()),
-            Err(reason) if !reads && reason == NO_LEADER => {
-                return self.read_any(deadline()).await.map_err(|_| reason);
-            }
-            routes => routes?,
-        };
+        let routes = self.reachable_routes(deadline()).await?;
+        if !reads && (!routes.is_empty() || self.can_read_any(deadline()).await) {
+            return Ok(());
+        }
+        if routes.is_empty() {
+            return Err("no range has a leader that can be reached".to_owned());
+        }
         let reads = routes.iter().map(|route| self.read(route, deadline()));
         select_ok(reads).await?;
         if !self.dispatcher.cluster.closed.is_known() {
@@ -157,7 +155,7 @@ impl Probe {
         })
     }
 
-    /// At least one range whose leader can be reached.
+    /// Some of the ranges whose leaders can be reached; empty if there are none.
     async fn reachable_routes(&mut self, deadline: Instant) -> Result<Vec<Route>, String> {
         let begin = self.from.clone();
         let (mut has_ranges, mut passed_end) = (false, begin.is_empty());
@@ -185,18 +183,16 @@ impl Probe {
             }
             passed_end |= is_end;
         }
-        Err(if has_ranges { NO_LEADER } else { "the cluster has no range yet" }.to_owned())
+        if has_ranges { Ok(Vec::new()) } else { Err("the cluster has no range yet".to_owned()) }
     }
 
     /// Reads from one of the first ranges, whichever replica leads it.
-    async fn read_any(&self, deadline: Instant) -> Result<(), String> {
+    async fn can_read_any(&self, deadline: Instant) -> bool {
         let routes =
             self.dispatcher.routes.lookup_uncached(Bytes::new(), READS_MAX as u32, deadline);
-        let routes = routes.await.map_err(|error| error.to_string())?;
-        if routes.is_empty() {
-            return Err(NO_LEADER.to_owned());
-        }
-        select_ok(routes.iter().map(|route| self.read(route, deadline))).await.map(drop)
+        let routes = routes.await.unwrap_or_default();
+        !routes.is_empty()
+            && select_ok(routes.iter().map(|route| self.read(route, deadline))).await.is_ok()
     }
 
     /// Reads a key that is hardly ever written: the one just after the range's start.

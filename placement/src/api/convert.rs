@@ -188,10 +188,12 @@ pub(super) fn operators(leader: &LeaderState) -> (Vec<wire::OperatorStatus>, Vec
     (operators, pending)
 }
 
-pub(super) fn damage(leader: &LeaderState) -> Vec<(wire::DamageState, String)> {
+pub(super) fn damage(leader: &LeaderState) -> Vec<(NodeId, wire::DamageState, String)> {
     leader.with_state(|state, view, _| {
         let of_node = |id| {
-            view.damage(id).iter().map(move |(state, text)| (*state, format!("node {id}: {text}")))
+            view.damage(id)
+                .iter()
+                .map(move |(state, text)| (id, *state, format!("node {id}: {text}")))
         };
         state.present_nodes().map(|node| node.node_id).flat_map(of_node).collect()
     })

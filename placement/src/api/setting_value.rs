@@ -33,9 +33,10 @@ pub(super) fn check_safe(leader: &LeaderState, name: &str, value: &str) -> Resul
     if factor.is_none_or(|factor| factor >= present) {
         return Ok(());
     }
-    match convert::damage(leader).into_iter().find(|(state, _)| *state != DamageState::Repaired) {
+    match convert::damage(leader).into_iter().find(|(_, state, _)| *state != DamageState::Repaired)
+    {
         None => Ok(()),
-        Some((_, damage)) => Err(Status::failed_precondition(format!(
+        Some((.., damage)) => Err(Status::failed_precondition(format!(
             "fewer replicas might leave only a damaged one; wait for the repair, or replace that node first ({damage})"
         ))),
     }

@@ -384,6 +384,8 @@ async fn replicas_are_not_reduced_while_a_node_reports_damage() {
             status(&client).await.damage.iter().any(|it| it.ends_with(damage))
         })
         .await;
+        let status = status(&client).await;
+        assert_eq!(status.damage_node_ids, [status.nodes[0].node_id]);
         set_factor("5").await.unwrap();
         let refusal = set_factor("1").await.err().map(|error| error.to_string());
         assert_eq!(refusal.is_some_and(|it| it.contains("wait for the repair")), is_refused);

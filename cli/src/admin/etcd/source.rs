@@ -17,9 +17,12 @@ use rangedb_etcd::wire::{
     WatchRequest, WatchResponse,
 };
 use rangedb_service::grpc::text_file;
+use std::error::Error;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::timeout;
+use tokio_rustls::rustls::{self, CertificateError};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -117,13 +120,20 @@ fn check_version(text: &str, path: &Path, key: &Path) -> Result<(), Failure> {
 }
 
 /// Why the certificate of the etcd itself was refused, if Go's clients accept that form.
-fn unusual_certificate(why: &str) -> Option<&'static str> {
-    if why.contains("CaUsedAsEndEntity") {
-        Some("is marked as an authority (CA:TRUE)")
-    } else if why.contains("extended key usage") {
-        Some("does not name serverAuth among its purposes")
-    } else {
-        None
+fn unusual_certificate(failure: &(dyn Error + 'static)) -> Option<&'static str> {
+    let mut causes = std::iter::successors(Some(failure), |error| (*error).source());
+    let refusal = causes
+        .find_map(|it| it.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref::<rustls::Error>());
+    let Some(rustls::Error::InvalidCertificate(refusal)) = refusal else { return None };
+    match refusal {
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            Some("does not name serverAuth among its purposes")
+        }
+        // rustls has no variant for this error, and does not export its type.
+        CertificateError::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
+            Some("is marked as an authority (CA:TRUE)")
+        }
+        _ => None,
     }
 }
 
@@ -190,14 +200,15 @@ impl Source {
     }
 
     fn failure(&self, status: &Status) -> Failure {
-        let has_source = std::error::Error::source(status).is_some();
+        let has_source = status.source().is_some();
         let why = if has_source { cause(status) } else { status.message().to_owned() };
-        if let Some(form) = unusual_certificate(&why) {
+        if let Some(form) = unusual_certificate(status) {
             return Failure::usage(format!(
                 "the certificate of the etcd at {} {form}; issue one with basicConstraints=CA:FALSE and extendedKeyUsage=serverAuth, {SNAPSHOT_ADVICE}",
                 self.url
             ));
         }
+        // etcd's errors of logins share their codes with others; its own client knows them by their texts too.
         let (exit, hint) = match status.code() {
             _ if why.contains("user name is empty") => (Exit::Refused, "; log in with --from-user"),
             _ if why.contains("authentication") => (Exit::Refused, ""),
@@ -307,5 +318,20 @@ impl Changes<'_> {
                 Err(status) => return Err(self.source.failure(&status)),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_for_another_purpose_is_found_among_the_causes() {
+        let form = |refusal: CertificateError| {
+            let cause = io::Error::other(rustls::Error::InvalidCertificate(refusal));
+            unusual_certificate(&tonic::ConnectError(Box::new(cause)))
+        };
+        assert!(form(CertificateError::InvalidPurpose).is_some_and(|it| it.contains("serverAuth")));
+        assert_eq!(form(CertificateError::Expired), None);
     }
 }

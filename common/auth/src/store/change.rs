@@ -75,7 +75,7 @@ pub enum StoreChange {
     },
 }
 
-/// Why a change was refused. Clients recognise etcd's texts.
+/// Why a change was refused. Clients of etcd get these texts unchanged, and recognise etcd's own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum StoreRejection {
@@ -104,12 +104,12 @@ pub enum StoreRejection {
     InvalidManagement,
     #[error("the caller has lost its permission during this call; log in again")]
     Superseded,
-    #[error("a name has at most {NAME_BYTES_MAX} bytes, and no control characters")]
+    #[error("rangedb: a name has at most {NAME_BYTES_MAX} bytes, and no control characters")]
     InvalidName,
-    #[error("a user has at most {ROLES_OF_ONE_MAX} roles")]
+    #[error("rangedb: a user has at most {ROLES_OF_ONE_MAX} roles")]
     TooManyRoles,
     #[error(
-        "a role has at most {GRANTS_MAX} permissions, whose keys have at most {PREFIX_BYTES_MAX} bytes"
+        "rangedb: a role has at most {GRANTS_MAX} permissions, whose keys have at most {PREFIX_BYTES_MAX} bytes"
     )]
     RoleTooLarge,
 }

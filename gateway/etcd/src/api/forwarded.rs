@@ -3,10 +3,12 @@
 use super::Port;
 use super::calls::Answer;
 use crate::encoding::{Method, PREFIX_BYTES};
+use crate::forwarding::to_relayed;
 use crate::{Call, Error};
 use axum::http::Extensions;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::internal::v1::{ForwardedCall, ForwardedStore};
 use rangedb_service::Budget;
 use rangedb_service::calls::CallReservation;
@@ -14,7 +16,7 @@ use std::sync::Arc;
 use tonic::Code;
 
 /// An encoded response with its memory, or the error of the call.
-type Answering<'a> = BoxFuture<'a, Result<(Bytes, CallReservation), Error>>;
+type Answering<'a> = BoxFuture<'a, Result<(Bytes, CallReservation), Failure>>;
 
 /// The etcd port, as the service for forwarded calls sees it.
 pub struct ForwardedPort(pub(super) Arc<Port>);
@@ -37,9 +39,12 @@ impl ForwardedPort {
         let request = call.request.clone();
         Some(Box::pin(async move {
             let call = Call::new(Some(caller.clone()), budget);
-            match self.0.answer_in_store(method, (&caller, &call), request).await? {
+            let answer = self.0.answer_in_store(method, (&caller, &call), request).await;
+            match answer.map_err(to_relayed)? {
                 Answer::One { frame, memory, .. } => Ok((frame.slice(PREFIX_BYTES..), memory)),
-                Answer::Many(..) => Err(Error::other(Code::Internal, "a stream was forwarded")),
+                Answer::Many(..) => {
+                    Err(to_relayed(Error::other(Code::Internal, "a stream was forwarded")))
+                }
             }
         }))
     }

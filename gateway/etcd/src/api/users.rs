@@ -252,11 +252,31 @@ fn missing(rejection: &StoreRejection) -> Error {
 
 fn to_refusal(failure: Failure) -> Error {
     match failure {
-        Failure::ChangeRefused { code, message } if message.starts_with("etcdserver: ") => {
-            Error::Other { code, message }
-        }
+        // The codes of a `StoreRejection`, whose text is made for etcd's clients.
+        Failure::ChangeRefused {
+            code: code @ (Code::InvalidArgument | Code::FailedPrecondition),
+            message,
+        } => Error::Other { code, message },
         // The change may have been made.
         Failure::PlacementUnavailable { .. } => Error::Timeout,
         failure => failure.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_begins_with_the_name_of_the_system_whose_rule_it_is() {
+        for (code, message, start) in [
+            (Code::FailedPrecondition, StoreRejection::UserExists.to_string(), "etcdserver: user"),
+            (Code::InvalidArgument, StoreRejection::RoleEmpty.to_string(), "etcdserver: role"),
+            (Code::InvalidArgument, StoreRejection::InvalidName.to_string(), "rangedb: a name"),
+            (Code::ResourceExhausted, "too many users".to_owned(), "rangedb: too many"),
+        ] {
+            let refusal = to_refusal(Failure::ChangeRefused { code, message });
+            assert!(refusal.code() == code && refusal.to_string().starts_with(start), "{refusal}");
+        }
     }
 }

@@ -17,9 +17,7 @@ use rangedb_host::fault_point;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::forwarding_server::{Forwarding, ForwardingServer};
 use rangedb_proto::internal::v1::{ForwardedAnswer, ForwardedCall, OfferRequest, OfferResponse};
-use rangedb_proto::v1::{
-    AcquireRequest, CommitRequest, ConditionalRequest, DeleteRangeRequest, PipelineError,
-};
+use rangedb_proto::v1::{AcquireRequest, CommitRequest, ConditionalRequest, DeleteRangeRequest};
 use rangedb_service::Health;
 use rangedb_service::calls::{self, CALL_BYTES, CallLimits, CallReservation, ResponseReservation};
 use rangedb_service::server::declined;
@@ -72,11 +70,7 @@ impl ForwardingService {
     async fn answer(&self, call: &ForwardedCall, head: Request<()>) -> Option<Answered> {
         let budget = self.dispatcher.budget(head.metadata(), Duration::ZERO).ok()?;
         if call.store.is_some() {
-            let answering = self.etcd.as_ref()?.answer(call, head.extensions(), budget)?;
-            return Some(answering.await.map_err(|error| {
-                let (code, message) = (error.code().into(), error.to_string());
-                Failure::relayed(PipelineError { code, message, detail: None }, false)
-            }));
+            return Some(self.etcd.as_ref()?.answer(call, head.extensions(), budget)?.await);
         }
         Some(match call.method.as_str() {
             ConditionalRequest::NAME => {
