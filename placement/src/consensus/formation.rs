@@ -387,7 +387,9 @@ mod tests {
     fn an_emptied_folder_under_a_known_id_is_refused() {
         let answers = [in_cluster(2, 7, Some(99))];
         let text = refusal(decision(1, None, false, &answers));
-        assert!(text.contains("wiped") && text.contains("placement remove 1"), "{text}");
+        // The Kubernetes operator replaces the member for these words.
+        let (_, remedy) = text.split_once(" was wiped or replaced").unwrap_or_default();
+        assert!(remedy.contains("admin placement remove 1`"), "{text}");
         // Also if the peer belongs to no quorum, and other peers do not answer.
         assert!(matches!(
             decision(3, None, false, &[in_cluster(1, 7, Some(99))]),
