@@ -10,7 +10,7 @@ use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
 use rangedb_tests::workload::Profile;
 use rangedb_tests::{Workload, admin, child, http, seed, wait};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(150);
 const REMOVED: &str = "was removed from the cluster";
@@ -99,7 +99,7 @@ async fn all_founders_are_replaced_under_load_and_the_successors_restart() -> Re
     let all = [endpoints(&founders), endpoints(&new)].concat();
     Client::connect(&all).await?.put("key", "kept").await?;
     let workload = Workload::start(&all, Profile::new(seed())).await?;
-    let first = format!("servers remove {}", founders[0].peer);
+    let (begun, first) = (Instant::now(), format!("servers remove {}", founders[0].peer));
     expect_refusal(&founders[0], &first, "server --join").await?;
 
     for (index, founder) in founders.iter_mut().enumerate() {
@@ -123,6 +123,7 @@ async fn all_founders_are_replaced_under_load_and_the_successors_restart() -> Re
     let client = Client::connect(endpoints(&new)).await?;
     ensure!(member_ids(&client).await? == [4, 5, 6]);
     expect_seats(&client, &Vec::from_iter(&new)).await?;
+    println!("longest pause: {:?}", workload.longest_pause(begun, Instant::now()));
     let finished = workload.stop().await?;
     let summary = finished.verify(&client).await?;
     println!("{summary:?}");
