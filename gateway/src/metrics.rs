@@ -10,12 +10,14 @@ rangedb_types::metrics! {
         "1 while the audit log cannot be written; changes of the cluster are refused.";
     pub static RANGE_PAGES: IntCounter("rangedb_gateway_range_pages_total"),
         "Pages of range reads sent.";
+    pub static SHARE_REQUESTS: IntCounter("rangedb_gateway_share_requests_total"),
+        "Requests that carry several calls.";
     pub static PIPELINE_STREAMS: IntGauge("rangedb_gateway_pipeline_streams"),
         "Open Pipeline streams.";
     pub static PIPELINE_OPERATIONS: IntCounter("rangedb_gateway_pipeline_operations_total"),
-        "Operations received on Pipeline streams.";
+        "Calls received in shared requests and on Pipeline streams.";
     static PIPELINE_MESSAGES: IntCounterVec("rangedb_gateway_pipeline_messages_total", &["direction"]) for ["in", "out"],
-        "Messages on Pipeline streams.";
+        "Messages of shared requests and Pipeline streams.";
     pub static QUERIES: IntGauge("rangedb_gateway_queries"),
         "Queries in progress.";
     pub static QUERY_BYTES: IntCounter("rangedb_gateway_query_received_bytes_total"),
@@ -89,6 +91,7 @@ mod tests {
             "rangedb_gateway_route_misses_total",
             "rangedb_gateway_route_updates_total",
             "rangedb_gateway_routes_cached",
+            "rangedb_gateway_share_requests_total",
             "rangedb_gateway_span_reservations_total",
             "rangedb_gateway_watch_changes_total",
             "rangedb_gateway_watch_feeds",

@@ -109,9 +109,9 @@ pub struct Settings {
     pub stall_timeout: Period,
     /// Number of streams to each storage node, besides two for large requests and answers.
     pub links_per_node: usize,
-    /// Operations in progress on one Pipeline stream; further ones wait in the client's stream.
+    /// Operations in progress in one shared request or Pipeline stream; further ones wait.
     pub pipeline_operations_max: usize,
-    /// Bytes of operations and results that one Pipeline stream may hold before the gateway stops reading from it.
+    /// Memory of the operations in progress in one shared request or Pipeline stream. Each counts 16 KiB and its size.
     pub pipeline_bytes_max: Bytes,
     /// Limit of the process's resident memory. The default is a quarter of the memory of the machine or container.
     pub memory_limit: Option<Bytes>,

@@ -16,13 +16,13 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 struct ListLimits {
     /// Maximum number of fields in the message itself.
     fields_max: usize,
-    /// The field numbers that lead to a nested list.
-    path: &'static [u32],
-    /// Maximum number of fields in all messages on that path.
+    /// The field numbers that lead to nested lists.
+    paths: &'static [&'static [u32]],
+    /// Maximum number of fields in all messages on those paths.
     nested_max: usize,
 }
 
-/// Maximum number of operations in one message of a Pipeline.
+/// Maximum number of operations in one list of a Share or Pipeline.
 pub const PIPELINE_OPERATIONS_MAX: usize = 16_384;
 /// Slightly more than the limit of a transaction, so that a request just above that limit gets the more specific error.
 const TRANSACTION_FIELDS_MAX: usize = 1_000_100;
@@ -30,18 +30,19 @@ const CALL_FIELDS_MAX: usize = 20_000;
 
 /// The limits for the request with this name, if it has any.
 fn list_limits(message: &str) -> Option<ListLimits> {
-    let flat = |fields_max| ListLimits { fields_max, path: &[], nested_max: 0 };
+    let flat = |fields_max| ListLimits { fields_max, paths: &[], nested_max: 0 };
     Some(match message {
         "PipelineRequest" => {
-            // The keys of the BatchGet in each operation.
-            ListLimits { path: &[1, 6], nested_max: 500_000, ..flat(PIPELINE_OPERATIONS_MAX) }
+            // The BatchGet, Batch, Conditional or Commit of each operation, and the reads of that Commit.
+            let paths: &[&[u32]] = &[&[1, 6], &[1, 9], &[1, 10], &[1, 11, 3]];
+            ListLimits { paths, nested_max: 500_000, ..flat(PIPELINE_OPERATIONS_MAX) }
         }
         "BatchGetRequest" | "ConditionalRequest" | "QueryRequest" | "CreateLinkRequest" => {
             flat(CALL_FIELDS_MAX)
         }
         "ExecuteRequest" => {
             // The parameters of the query.
-            ListLimits { path: &[1], nested_max: CALL_FIELDS_MAX, ..flat(CALL_FIELDS_MAX) }
+            ListLimits { paths: &[&[1]], nested_max: CALL_FIELDS_MAX, ..flat(CALL_FIELDS_MAX) }
         }
         "PutUserRequest" | "PutRoleRequest" | "CreateApiKeyRequest" => flat(CALL_FIELDS_MAX),
         "SplitAtKeysRequest" | "BeginAgainRequest" | "LocateRequest" => flat(CALL_FIELDS_MAX),
@@ -49,7 +50,7 @@ fn list_limits(message: &str) -> Option<ListLimits> {
         "CommitRequest" => ListLimits {
             fields_max: TRANSACTION_FIELDS_MAX,
             // The reads.
-            path: &[3],
+            paths: &[&[3]],
             nested_max: TRANSACTION_FIELDS_MAX,
         },
         _ => return None,
@@ -149,11 +150,7 @@ impl ListLimits {
         let (mut own, mut nested) = (0, 0);
         for (number, content) in fields(message) {
             own += 1;
-            if let Some((first, rest)) = self.path.split_first()
-                && number == *first
-            {
-                nested += count_fields(content, rest);
-            }
+            nested += count_nested(number, content, self.paths, 0);
             for (found, max) in [(own, self.fields_max), (nested, self.nested_max)] {
                 if found > max {
                     let text = format!("the request has more than {max} elements in a list");
@@ -165,13 +162,13 @@ impl ListLimits {
     }
 }
 
-/// Counts the fields of a message and of the nested messages on the path.
-fn count_fields(message: &[u8], path: &[u32]) -> usize {
-    let inside = |(number, content)| match path.split_first() {
-        Some((first, rest)) if number == *first => 1 + count_fields(content, rest),
-        _ => 1,
-    };
-    fields(message).map(inside).sum()
+/// Counts the fields in a field that lies on one of the paths at this depth, and in those of them that do, too. The
+/// paths of a message differ only in their second step, so the steps need not be matched as a whole.
+fn count_nested(number: u32, content: &[u8], paths: &[&[u32]], depth: usize) -> usize {
+    if !paths.iter().any(|path| path.get(depth) == Some(&number)) {
+        return 0;
+    }
+    fields(content).map(|(number, it)| 1 + count_nested(number, it, paths, depth + 1)).sum()
 }
 
 /// The number and content of each field. Stops at malformed data, which the decoder reports later.
@@ -215,13 +212,17 @@ mod tests {
     fn elements_of_nested_lists_are_counted() {
         let keys = vec![Default::default(); 10_000];
         let batch = Operation::BatchGet(BatchGetRequest { keys, context: None });
-        let operation = PipelineOperation { tag: 1, timeout_ms: 0, operation: Some(batch) };
+        let operation = PipelineOperation { operation: Some(batch), ..Default::default() };
         let pipeline = |count| PipelineRequest { operations: vec![operation.clone(); count] };
         check(&pipeline(49)).unwrap();
         check(&pipeline(50)).unwrap_err();
         let keys = vec![Default::default(); TRANSACTION_FIELDS_MAX + 1];
         let reads = Some(TransactionReads { keys, spans: Vec::new() });
-        check(&CommitRequest { reads, ..Default::default() }).unwrap_err();
+        let commit = CommitRequest { reads, ..Default::default() };
+        check(&commit).unwrap_err();
+        let operation = Some(Operation::Commit(commit));
+        let operations = vec![PipelineOperation { operation, ..Default::default() }];
+        check(&PipelineRequest { operations }).unwrap_err();
     }
 
     #[test]

@@ -113,8 +113,8 @@ async fn bad_contexts(client: &Client) -> Result<()> {
 async fn bad_operations_fail_alone(client: &Client) -> Result<()> {
     let operation = |tag, key: &'static str| PipelineOperation {
         tag,
-        timeout_ms: 0,
         operation: Some(pipeline_operation::Operation::Put(put(key, b"v".to_vec()))),
+        ..Default::default()
     };
     let operations = vec![operation(1, ""), operation(2, "good"), operation(3, "_/bad")];
     let requests = futures::stream::iter([PipelineRequest { operations }]);

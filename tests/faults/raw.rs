@@ -79,6 +79,7 @@ pub fn gets(key: &'static str, count: u64) -> Bytes {
             tag,
             timeout_ms: u32::MAX,
             operation: Some(Operation::Get(get.clone())),
+            ..Default::default()
         })
         .collect();
     PipelineRequest { operations }.encode_to_vec().into()

@@ -11,7 +11,7 @@ use tonic::{Code, Response, Status};
 
 rangedb_types::metrics! {
     static REQUESTS: IntCounterVec("rangedb_gateway_requests_total", &["method", "code"]),
-        "Finished calls and Pipeline operations.";
+        "Finished calls, also those of shared requests and Pipelines.";
     static DURATIONS: HistogramVec("rangedb_gateway_request_seconds", &["method"], duration_buckets()),
         "From receipt to answer; a Range counts until its last page.";
     pub static RESOLVER_STEPS: IntCounter("rangedb_gateway_resolver_steps_total"),
@@ -120,7 +120,7 @@ impl Method {
     }
 }
 
-/// Records a finished call or Pipeline operation.
+/// Records a finished call.
 pub fn record_request(method: Method, code: Code, took: Duration) {
     METHODS[method as usize].record(code, took);
 }

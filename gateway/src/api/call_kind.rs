@@ -7,7 +7,7 @@ use axum::http::{Method as HttpMethod, Uri, header};
 use bytes::Bytes;
 use prost::Message as _;
 use rangedb_etcd::encoding::{Method, next_field};
-use rangedb_gateway_core::admission::{CallQueue, OpenCalls};
+use rangedb_gateway_core::admission::{CallQueue, CountedCall, OpenCalls};
 use rangedb_proto::v1::{PutRequest, RequestContext};
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub enum CallKind {
     /// Passes both queues, on behalf of the later steps of its transaction.
     Begin,
     Commit,
-    /// Administers, waits for other callers, keeps or releases something, or is a stream with limits of its own.
+    /// Administers, waits for other callers, keeps or releases something, or holds a list of calls, which queue one by one.
     #[default]
     Unqueued,
 }
@@ -34,6 +34,17 @@ pub(super) enum Treatment {
     Renewal,
 }
 
+impl Treatment {
+    pub(super) fn of_read(context: Option<&RequestContext>) -> Self {
+        let is_later = context.is_some_and(|it| !it.transaction.is_empty() || it.at_version != 0);
+        if is_later { Self::LaterStep } else { Self::NewWork }
+    }
+
+    pub(super) const fn of_put(put: &PutRequest) -> Self {
+        if put.keep_value && put.condition.is_some() { Self::Renewal } else { Self::NewWork }
+    }
+}
+
 impl CallKind {
     /// `None` if there is no such call.
     pub fn of_grpc(path: &str) -> Option<Self> {
@@ -47,7 +58,7 @@ impl CallKind {
             ) => Self::Write,
             ("Transactions", "Begin" | "BeginAgain") => Self::Begin,
             ("Transactions", "Commit") => Self::Commit,
-            ("KeyValue", "Watch" | "Pipeline" | "CommitStatus")
+            ("KeyValue", "Watch" | "Share" | "Pipeline" | "CommitStatus")
             | ("Transactions", "Acquire" | "TakeSnapshot" | "Renew" | "Rollback")
             | ("Admin" | "Auth" | "Backups" | "Diagnostics" | "Locations", _)
             | ("Replication" | "ReplicationSource", _) => Self::Unqueued,
@@ -65,7 +76,9 @@ impl CallKind {
             ("POST", _, "/transactions") => Self::Begin,
             ("POST", _, "/transactions/commit") => Self::Commit,
             (_, "auth" | "console", _)
-            | (_, _, "/transactions/rollback" | "/watch" | "/openapi.json") => Self::Unqueued,
+            | (_, _, "/transactions/rollback" | "/share" | "/watch" | "/openapi.json") => {
+                Self::Unqueued
+            }
             _ => return None,
         })
     }
@@ -96,6 +109,12 @@ impl CallKind {
         ]
     }
 
+    /// What a call keeps of its place in a queue. A Begin keeps it only under overload, where that limits how many
+    /// transactions begin before the Commit of the first one arrives.
+    pub(super) fn keep_place(self, place: CountedCall, queue: &CallQueue) -> CountedCall {
+        if self == Self::Begin && !queue.is_overloaded() { CountedCall::default() } else { place }
+    }
+
     /// `message` is that of a gRPC call, without its prefix. REST has no token in its reads, so every read at a given
     /// version counts as a later step.
     pub(super) fn treatment(self, request: &Request, message: Option<Bytes>) -> Treatment {
@@ -103,15 +122,13 @@ impl CallKind {
         let (applies, treatment) = match (self, call) {
             (Self::Commit, _) => (true, Treatment::LaterStep),
             (Self::Read, Some((call, message))) => {
-                let context = context_of(call, message).unwrap_or_default();
-                (!context.transaction.is_empty() || context.at_version != 0, Treatment::LaterStep)
+                return Treatment::of_read(context_of(call, message).as_ref());
             }
             (Self::Read, None) => {
                 (parameter(request.uri(), "at").is_some_and(|it| it != "0"), Treatment::LaterStep)
             }
             (Self::Write, Some(("KeyValue/Put", message))) => {
-                let put = PutRequest::decode(message).unwrap_or_default();
-                (put.keep_value && put.condition.is_some(), Treatment::Renewal)
+                return Treatment::of_put(&PutRequest::decode(message).unwrap_or_default());
             }
             _ => {
                 let has_condition = request.headers().contains_key(header::IF_MATCH);

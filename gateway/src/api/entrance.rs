@@ -66,7 +66,7 @@ impl Entrance {
         };
         Self {
             auth,
-            cluster: Arc::new(OwnCluster::new(Arc::clone(&dispatcher.cluster.placement))),
+            cluster: Arc::new(OwnCluster::new(dispatcher)),
             store: None,
             limits,
             identified,
@@ -121,12 +121,7 @@ impl Entrance {
                 }
             };
             counted = match started {
-                // A Begin keeps its place only under overload, where that limits how many transactions begin before
-                // the Commit of the first one arrives.
-                Ok(_) if kind == CallKind::Begin && !queue.is_overloaded() => {
-                    CountedCall::default()
-                }
-                Ok(counted) => counted,
+                Ok(counted) => kind.keep_place(counted, queue),
                 Err(status) => {
                     let delay_max = waiting_call::delay_max(&request);
                     let has_connection = request.version() < Version::HTTP_2;

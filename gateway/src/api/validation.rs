@@ -43,19 +43,6 @@ pub fn is_linearizable(context: &RequestContext) -> bool {
     matches!(context.consistency.and_then(|it| it.level), None | Some(Level::Linearizable(_)))
 }
 
-/// Refuses what Pipeline does not support in a context: transactions, versions, and weaker consistency levels.
-pub fn plain_context(context: Option<&RequestContext>) -> Result<(), Failure> {
-    let plain = |it: &RequestContext| {
-        it.transaction.is_empty() && it.at_version == 0 && is_linearizable(it)
-    };
-    if !context.is_none_or(plain) {
-        let message = "Pipeline supports only linearizable reads of the latest version; use a unary call for \
-                     others";
-        return Err(Failure::invalid("context", message));
-    }
-    Ok(())
-}
-
 /// The identity of a write. `recent` is a timestamp that the gateway has already received from the oracle.
 ///
 /// The identity is fixed before the first attempt: by the caller, who sends the same one with every attempt, or here,
@@ -290,7 +277,6 @@ mod tests {
             v1::Consistency { level: Some(Level::Stale(v1::consistency::Stale { max_age_ms: 1 })) };
         let stale = RequestContext { consistency: Some(stale), ..context() };
         assert_eq!(write_identity(Some(&stale), RECENT).unwrap_err().code(), Code::InvalidArgument);
-        assert_eq!(plain_context(Some(&stale)).unwrap_err().code(), Code::InvalidArgument);
         let short = RequestContext { request_id: Bytes::from_static(b"short"), ..context() };
         assert_eq!(write_identity(Some(&short), RECENT).unwrap_err().code(), Code::InvalidArgument);
         let no_id = RequestContext { retry: true, seen_version: 1, ..context() };

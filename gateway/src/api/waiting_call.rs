@@ -44,17 +44,10 @@ pub(super) async fn wait(
     let whole = whole.map_err(|it| Status::from_error(it.into()))?;
     let is_whole = whole.is_some();
     let message = whole.filter(|it| protocol != Protocol::Http && it.len() >= PREFIX_BYTES);
-    let counted = match kind.treatment(request, message.map(|it| it.slice(PREFIX_BYTES..))) {
-        Treatment::Renewal => CountedCall::default(),
-        // The rest of a long Commit would block its connection during a wait.
-        Treatment::LaterStep => {
-            queue.wait_without_refusal(requester, if is_whole { until } else { began }).await
-        }
-        Treatment::NewWork => queue.wait(requester, until).await.map_err(|_| {
-            REFUSED[requester.priority as usize].inc();
-            REFUSAL.clone()
-        })?,
-    };
+    let treatment = kind.treatment(request, message.map(|it| it.slice(PREFIX_BYTES..)));
+    // The rest of a long Commit would block its connection during a wait.
+    let until = if treatment == Treatment::LaterStep && !is_whole { began } else { until };
+    let counted = take_turn(queue, requester, treatment, until).await?;
     if let Some(timeout) = timeout {
         // The header has at most eight digits.
         let millis = timeout.saturating_sub(began.elapsed()).as_millis().min(99_999_999);
@@ -63,6 +56,39 @@ pub(super) async fn wait(
             .insert(TIMEOUT_HEADER, format!("{millis}m").parse().expect("it is ASCII"));
     }
     Ok(counted)
+}
+
+/// As [`wait`], for an operation of a list. A refusal is delayed like that of a call.
+pub(super) async fn wait_in_list(
+    queue: &Arc<CallQueue>,
+    requester: Requester,
+    treatment: Treatment,
+    deadline: Instant,
+) -> Result<CountedCall, Status> {
+    let until = || wait_end(Some(deadline - Instant::now()));
+    let started = take_turn(queue, requester, treatment, until()).await;
+    if started.is_err()
+        && let Some(delay) = queue.delay_refusal(halfway(until()) - Instant::now(), false)
+    {
+        delay.await;
+    }
+    started
+}
+
+async fn take_turn(
+    queue: &Arc<CallQueue>,
+    requester: Requester,
+    treatment: Treatment,
+    until: Instant,
+) -> Result<CountedCall, Status> {
+    match treatment {
+        Treatment::Renewal => Ok(CountedCall::default()),
+        Treatment::LaterStep => Ok(queue.wait_without_refusal(requester, until).await),
+        Treatment::NewWork => queue.wait(requester, until).await.map_err(|_| {
+            REFUSED[requester.priority as usize].inc();
+            REFUSAL.clone()
+        }),
+    }
 }
 
 /// The longest delay of a refusal. It leaves the client time to try again.

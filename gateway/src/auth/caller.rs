@@ -269,11 +269,7 @@ impl Caller {
 
     /// Checks that the caller may do what the request asks for, and charges its rate limit.
     pub fn authorize<T: Protected>(&self, request: &T) -> Result<(), Failure> {
-        self.authorize_as(self.call, request)
-    }
-
-    fn authorize_as<T: Protected>(&self, call: &str, request: &T) -> Result<(), Failure> {
-        self.check_as(call, request)?;
+        self.check(request)?;
         if matches!(self.session.identity(), Identity::Anonymous) {
             return Ok(());
         }
@@ -289,36 +285,23 @@ impl Caller {
 
     /// Checks that the caller may do what the request asks for.
     pub fn check<T: Protected>(&self, request: &T) -> Result<(), Failure> {
-        self.check_as(self.call, request)
-    }
-
-    fn check_as<T: Protected>(&self, call: &str, request: &T) -> Result<(), Failure> {
         let is_anonymous = matches!(self.session.identity(), Identity::Anonymous);
         if is_anonymous && self.auth.cluster.closed.is_empty() {
             return Ok(());
         }
-        request.check(self).inspect_err(|failure| self.record_refusal_as(call, failure))
+        request.check(self).inspect_err(|failure| self.record_refusal(failure))
     }
 
     /// Writes the failure of a check to the audit log, unless it only asks the caller to try again.
     pub fn record_refusal(&self, failure: &Failure) {
-        self.record_refusal_as(self.call, failure);
-    }
-
-    fn record_refusal_as(&self, call: &str, failure: &Failure) {
         if let Some(origin) = &self.origin {
             origin.has_refusal.store(true, Relaxed);
         } else if !matches!(
             failure,
             Failure::PrefixClosed { .. } | Failure::PlacementUnavailable { .. }
         ) {
-            self.auth.audit.record(self.event(call, Outcome::Refused, &failure.to_string()));
+            self.auth.audit.record(self.event(self.call, Outcome::Refused, &failure.to_string()));
         }
-    }
-
-    /// Like [`Self::authorize`], for an operation of a Pipeline, which is audited under its own name.
-    pub fn authorize_operation<T: Protected>(&self, operation: &T) -> Result<(), Failure> {
-        self.authorize_as(T::NAME, operation)
     }
 
     /// Like [`Self::authorize`], but waits while the rate limit is used up. For the parts of a call that has begun.

@@ -109,7 +109,7 @@ pub struct Server {
     /// What calls depend on; stopped after all calls have ended.
     background: Tasks,
     timestamps: Arc<TimestampClient>,
-    /// Background work of calls, such as Pipeline operations that need more than one attempt.
+    /// Background work of calls, such as commits whose callers have disconnected.
     operations: TaskTracker,
     grpc: JoinHandle<()>,
     http: Option<JoinHandle<()>>,
@@ -417,14 +417,12 @@ fn call_limits(memory: CallMemory) -> CallLimits {
 }
 
 fn service_limits(settings: &Settings) -> ServiceLimits {
-    let request_timeout = settings.request_timeout.get();
     ServiceLimits {
-        request_timeout,
+        request_timeout: settings.request_timeout.get(),
         page_bytes: settings.page_bytes.get(),
         pipeline: PipelineLimits {
             operations_max: settings.pipeline_operations_max,
-            bytes_max: settings.pipeline_bytes_max.as_usize(),
-            request_timeout,
+            bytes_max: settings.pipeline_bytes_max.get(),
         },
     }
 }

@@ -1,19 +1,105 @@
-//! The Pipeline stream.
+//! Lists of operations: Share, and the Pipeline stream.
 
 use crate::fake::{Fake, Fault, client, until};
 use futures::future::join_all;
 use rangedb_client::proto::pipeline_operation::Operation;
 use rangedb_client::proto::pipeline_result::Result as Answer;
 use rangedb_client::proto::{
-    GetRequest, PipelineOperation, PipelineRequest, PutRequest, RequestContext,
+    BeginRequest, GetRequest, PipelineOperation, PipelineRequest, PipelineResult, PutRequest,
+    RangeRequest, RequestContext,
 };
-use rangedb_client::{Condition, Error};
+use rangedb_client::{Client, Condition, Error};
+use rangedb_proto::internal::v1::data_request::Operation as NodeOperation;
 use rangedb_proto::internal::v1::node_error::{Kind, NotReady, StorageFull};
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+
+/// The results of one Share, in the order of their arrival. An operation's tag is its index.
+async fn share(
+    client: &Client,
+    operations: impl IntoIterator<Item = (Option<BeginRequest>, Option<Operation>)>,
+) -> Vec<PipelineResult> {
+    let tagged = |(tag, (begin, operation))| PipelineOperation {
+        tag,
+        begin,
+        operation,
+        ..Default::default()
+    };
+    let list = PipelineRequest { operations: (0..).zip(operations).map(tagged).collect() };
+    let mut answers = client.key_value().share(list).await.unwrap().into_inner();
+    let mut results = Vec::new();
+    while let Some(message) = answers.message().await.unwrap() {
+        results.extend(message.results);
+    }
+    results
+}
+
+fn get(key: &'static str) -> Option<Operation> {
+    Some(Operation::Get(GetRequest { key: key.into(), context: None }))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_read_without_a_token_carries_a_begin() {
+    let fake = Fake::start(1).await;
+    let server = fake.gateway(fake.settings()).await;
+    let client = client(&server).await;
+    client.put("k", "v").await.unwrap();
+    let context = Some(RequestContext { transaction: "token".into(), ..Default::default() });
+    let operations = [
+        None,
+        get("k"),
+        get(""),
+        Some(Operation::Get(GetRequest { key: "k".into(), context })),
+        Some(Operation::Put(PutRequest { key: "k".into(), ..Default::default() })),
+    ];
+    let mut results =
+        share(&client, operations.map(|it| (Some(BeginRequest::default()), it))).await;
+    results.sort_by_key(|it| it.tag);
+    let summary =
+        |it: &PipelineResult| (it.begun.is_some(), matches!(it.result, Some(Answer::Error(_))));
+    let expected = [(true, false), (true, false), (true, true), (false, true), (false, true)];
+    assert_eq!(results.iter().map(summary).collect::<Vec<_>>(), expected);
+    assert_eq!(results[1].read_version, results[1].begun.as_ref().unwrap().id);
+    assert!(matches!(&results[1].result, Some(Answer::Get(get)) if get.value == "v"));
+    assert_eq!(client.get("k").await.unwrap().unwrap().value, "v");
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gets_share_a_request_to_their_node_and_a_range_returns_one_page() {
+    let fake = Fake::start(1).await;
+    let server = fake.gateway(fake.settings()).await;
+    let client = client(&server).await;
+    for (key, length) in [("a", 1), ("b", 1 << 20), ("c", 1)] {
+        client.put(key, vec![7; length]).await.unwrap();
+    }
+    fake.store.take_requests();
+    assert_eq!(share(&client, vec![(None, get("a")); 64]).await.len(), 64);
+    let requests = fake.store.take_requests();
+    let sizes = requests.iter().filter_map(|(_, request)| match &request.operation {
+        Some(NodeOperation::Get(get)) if get.keys[0] == "a" => Some(get.keys.len()),
+        _ => None,
+    });
+    assert_eq!(sizes.collect::<Vec<_>>(), [64]);
+    let range = |start: &'static str| {
+        (
+            None,
+            Some(Operation::Range(RangeRequest {
+                start: start.into(),
+                limit: 9,
+                ..Default::default()
+            })),
+        )
+    };
+    let mut pages = share(&client, [range("a"), range("c")]).await;
+    pages.sort_by_key(|it| it.tag);
+    assert!(pages.iter().all(|it| matches!(it.result, Some(Answer::Range(_)))), "{pages:?}");
+    assert_eq!([pages[0].more, pages[1].more], [true, false]);
+    server.shutdown().await.unwrap();
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ten_thousand_operations() {
@@ -36,7 +122,7 @@ async fn ten_thousand_operations() {
     server.shutdown().await.unwrap();
 }
 
-/// The values are larger than the stream expects, and together larger than it may hold.
+/// The values are too large for the answer to a group of gets.
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_of_unexpectedly_large_values_start_again() {
     const LENGTHS: [usize; 5] = [10, 300 << 10, 0, 5 << 10, 70 << 10];
@@ -67,7 +153,7 @@ async fn a_failing_operation_fails_alone() {
         tokio::join!(pipeline.put("k", "v"), pipeline.put("_/cluster", "v"), pipeline.get(""),);
     good.unwrap();
     assert!(matches!(system, Err(Error::Refused { .. })));
-    assert!(matches!(empty, Err(Error::Invalid { field, .. }) if field == "get.key"));
+    assert!(matches!(empty, Err(Error::Invalid { field, .. }) if field == "key"));
     server.shutdown().await.unwrap();
 }
 
@@ -112,7 +198,7 @@ async fn a_repeated_write_that_is_refused_has_an_unknown_outcome() {
         };
         let put = PutRequest { key: "k".into(), context: Some(context), ..Default::default() };
         let operation = Some(Operation::Put(put));
-        let operations = vec![PipelineOperation { tag: 1, timeout_ms: 0, operation }];
+        let operations = vec![PipelineOperation { tag: 1, operation, ..Default::default() }];
         let requests = tokio_stream::iter([PipelineRequest { operations }]);
         let answers = client.key_value().pipeline(requests).await.unwrap();
         let message = answers.into_inner().message().await.unwrap().unwrap();
@@ -161,7 +247,7 @@ async fn a_full_stream_is_held_back_and_loses_nothing() {
             } else {
                 Operation::Get(GetRequest { key: format!("{tag}").into(), context: None })
             };
-            PipelineOperation { tag, timeout_ms: 0, operation: Some(operation) }
+            PipelineOperation { tag, operation: Some(operation), ..Default::default() }
         })
         .collect();
     requests.send(PipelineRequest { operations }).await.unwrap();
@@ -204,6 +290,7 @@ async fn operations_end_with_their_stream() {
         tag,
         timeout_ms: u32::MAX,
         operation: Some(Operation::Get(get.clone())),
+        ..Default::default()
     };
     let mut raw = client(&server).await.key_value();
     let (requests, received) = mpsc::channel(4);

@@ -3,6 +3,8 @@
 use super::LIMIT;
 use super::collector::{APPLICATION_SPAN, Collector};
 use anyhow::{Result, ensure};
+use rangedb_client::proto::pipeline_operation::Operation;
+use rangedb_client::proto::{IncrementRequest, PipelineOperation, PipelineRequest};
 use rangedb_client::{Client, Condition, with_traceparent};
 use rangedb_tests::{ProcessCluster, Topology, admin, http, logs, ports, wait};
 
@@ -93,9 +95,12 @@ async fn a_gateway_begins_traces_and_serves_while_its_collector_is_away() -> Res
     let collector = Collector::start(&address).await?;
     with_traceparent(&traceparent(1, false), client.delete(KEY)).await?;
     client.put(KEY, VALUE).await?;
-    client.pipeline().put(KEY, VALUE).await?;
+    let operation =
+        Some(Operation::Increment(IncrementRequest { key: "sum".into(), ..Default::default() }));
+    let operations = vec![PipelineOperation { operation, ..Default::default() }];
+    client.key_value().share(PipelineRequest { operations }).await?.into_inner().message().await?;
     collector.expect(None, &["gateway:rangedb.v1.KeyValue/Put", ATTEMPT, TIMESTAMP]).await?;
-    collector.expect(None, &["gateway:Pipeline put", ATTEMPT, TIMESTAMP]).await?;
+    collector.expect(None, &["gateway:rangedb.v1.KeyValue/Increment", ATTEMPT]).await?;
 
     cluster.finish(&[logs::PEER_LOST, EXPORT_FAILED].concat()).await?;
     let deletion = collector.spans().into_iter().find(|it| it.name.ends_with("/Delete"));

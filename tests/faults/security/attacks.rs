@@ -264,8 +264,8 @@ async fn pipeline(caller: &Caller) -> Result<()> {
     let expected: Vec<bool> = operations.iter().map(|(_, is_permitted)| *is_permitted).collect();
     let operations = (0..).zip(operations).map(|(tag, (operation, _))| PipelineOperation {
         tag,
-        timeout_ms: 0,
         operation: Some(operation),
+        ..Default::default()
     });
     let message = PipelineRequest { operations: operations.collect() };
     let request = caller.request(stream::iter([message]));

@@ -34,6 +34,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("KeyValue/Range", Read),
     ("KeyValue/Watch", Read),
     ("KeyValue/CommitStatus", Write),
+    ("KeyValue/Share", Identity),
     ("KeyValue/Pipeline", Identity),
     ("Locations/Locate", Identity),
     ("Queries/Query", Identity),

@@ -59,7 +59,7 @@ async fn pipeline(admin: &Caller) -> Result<()> {
     let caller = admin.with(&key);
     let get = GetRequest { key: "stream/0".into(), context: None };
     let operation =
-        PipelineOperation { tag: 1, timeout_ms: 0, operation: Some(Operation::Get(get)) };
+        PipelineOperation { tag: 1, operation: Some(Operation::Get(get)), ..Default::default() };
     let message = PipelineRequest { operations: vec![operation] };
     // The stream stays open, and the client sends nothing more.
     let messages = stream::iter([message]).chain(stream::pending());

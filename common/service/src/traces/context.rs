@@ -68,7 +68,8 @@ impl CallerTrace {
         }
     }
 
-    fn parse(header: &str) -> Option<Self> {
+    /// The value of a `traceparent`; `None` if it is malformed.
+    pub fn parse(header: &str) -> Option<Self> {
         let mut fields = header.split('-');
         let mut field = |digits| hex(fields.next()?, digits);
         let (version, trace_id, span_id, flags) = (field(2)?, field(32)?, field(16)?, field(2)?);

@@ -16,8 +16,6 @@ const LONG_CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum timeout of a call whose work grows with the data. It can be this long because each stage of such a call has
 /// its own time limit.
 const STEPS_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 86_400);
-/// Maximum timeout of one Pipeline operation, which occupies a slot of its stream.
-pub const OPERATION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The deadline of a call that arrives now.
 pub fn for_call(metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {

@@ -5,26 +5,10 @@ use std::collections::{HashMap, VecDeque};
 /// The waiting callers share this many places, so that a queue leaves memory for other calls.
 const WAITING_MAX: usize = 1_024;
 
-/// The unit of fairness in a [`FairQueue`]: requests with the same id share one turn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum CallerId {
-    /// All calls of one caller. See [`crate::admission::Requester::caller`].
-    Call(u64),
-    /// A Pipeline stream.
-    Stream(u64),
-}
-
-impl Default for CallerId {
-    fn default() -> Self {
-        Self::Call(0)
-    }
-}
-
-impl CallerId {
-    pub const fn is_stream(self) -> bool {
-        matches!(self, Self::Stream(_))
-    }
-}
+/// The unit of fairness in a [`FairQueue`]: requests with the same id share one turn. See
+/// [`crate::admission::Requester::caller`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct CallerId(pub u64);
 
 /// A fair queue of requests, given by their tags. A caller's turn has up to `TURN_REQUESTS` of them.
 #[derive(Default)]
@@ -127,7 +111,7 @@ mod tests {
     #[test]
     fn a_flood_of_one_caller_does_not_hold_up_another() {
         let mut queue = FairQueue::<32>::default();
-        let [first, second, third] = [1, 2, 3].map(CallerId::Call);
+        let [first, second, third] = [1, 2, 3].map(CallerId);
         (0..1_000).for_each(|tag| queue.push(first, tag));
         (1_000..1_003).for_each(|tag| queue.push(second, tag));
         assert_eq!(queue.of_caller(second), (3, Some(1_000)));
@@ -145,7 +129,7 @@ mod tests {
     #[test]
     fn removed_requests_leave_no_empty_turn() {
         let mut queue = FairQueue::<32>::default();
-        (0..10).for_each(|tag| queue.push(CallerId::Call(tag % 2), tag));
+        (0..10).for_each(|tag| queue.push(CallerId(tag % 2), tag));
         queue.compact(2, |tag| tag == 3 || tag == 5);
         assert_eq!((queue.len(), queue.turns.len()), (2, 0));
         assert_eq!((queue.pop(), queue.pop(), queue.pop()), (Some(3), Some(5), None));

@@ -5,7 +5,7 @@
 
 use super::Dispatcher;
 use crate::admission::Requester;
-use crate::nodes::{CallerId, RequestOutcome, Submission, oneshot_waiter};
+use crate::nodes::{CallerId, RequestOutcome, Submission};
 use crate::routing::Route;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
@@ -68,16 +68,14 @@ impl Dispatcher {
             ..DataRequest::default()
         };
         let submission = Submission {
-            caller: CallerId::Call(caller),
+            caller: CallerId(caller),
             priority,
             cost_bytes: request.encoded_len(),
             request,
             expires: now + self.attempt_timeout,
             deadline: now + self.attempt_timeout,
         };
-        let (waiter, outcome) = oneshot_waiter();
-        self.nodes.submit(node, [(submission, waiter)], now);
-        match outcome.await {
+        match self.nodes.submit(node, submission, now).await {
             Ok(RequestOutcome::Answered(Some(Answer::CloseRanges(closed)))) => closed.log_indexes,
             _ => Vec::new(),
         }

@@ -3,9 +3,8 @@
 //! Invariants: no attempt exceeds its own time limit; a write is retried only with the same request id, and is marked
 //! as a retry once an earlier attempt may have been applied.
 //!
-//! The fast path is the same for calls and Pipelines: `submission` builds the request, `Nodes::submit` queues it, and
-//! `interpret` classifies the answer. Every other wait (for memory, a route, a retry or an intent) is in `resume`,
-//! whose future is allocated only when it is needed.
+//! The fast path is one attempt on a cached route. Every other wait (for memory, a route, a retry or an intent) is in
+//! `repeat_attempts`, whose future is allocated only when it is needed.
 
 mod close_ranges;
 mod execution;
@@ -29,7 +28,7 @@ use crate::admission::{CountedCall, OpenCalls, Requester, deadline};
 use crate::cluster::Cluster;
 use crate::errors::Failure;
 use crate::metrics;
-use crate::nodes::{Nodes, RequestOutcome, oneshot_waiter};
+use crate::nodes::{Nodes, RequestOutcome};
 use crate::routing::{KeyPosition, Route, Routes};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
@@ -140,12 +139,8 @@ fn timestamp_failure(error: PlacementError) -> Failure {
 impl Dispatcher {
     /// The budget of a call on keys that arrives now.
     pub fn budget(&self, metadata: &MetadataMap, default: Duration) -> Result<Budget, Failure> {
-        Ok(self.budget_from(Instant::now(), deadline::for_call(metadata, default)?))
-    }
-
-    /// The budget of a call that arrived at `began`, at the distances of this cluster.
-    pub fn budget_from(&self, began: Instant, deadline: Instant) -> Budget {
-        Budget::new(began, deadline, self.nodes.longest_round_trip())
+        let (now, deadline) = (Instant::now(), deadline::for_call(metadata, default)?);
+        Ok(Budget::new(now, deadline, self.nodes.longest_round_trip()))
     }
 
     /// Runs work in the background, until it is done or the gateway stops.
@@ -233,15 +228,6 @@ impl Dispatcher {
 
     /// The slow path of [`Self::execute`]: makes attempts until the operation ends. `failed` is the result of the first
     /// attempt, or `None` if there was none yet.
-    pub async fn resume(
-        &self,
-        operation: &Operation,
-        execution: Execution,
-        failed: Option<AttemptResult>,
-    ) -> Result<OperationAnswer, Failure> {
-        Ok(self.attempt_until_answered(operation, execution, failed).await?)
-    }
-
     #[inline(never)]
     fn attempt_until_answered<'a>(
         &'a self,
@@ -291,7 +277,7 @@ impl Dispatcher {
                     self.prepare_retry(&operation, &mut execution, retry).await?;
                 }
                 AttemptResult::KeyLocked(intent) => {
-                    execution.record_intent(&intent);
+                    execution.record_intent(&operation, &intent)?;
                     metrics::RETRIES.with_label_values(&["locked"]).inc();
                     let resolver = resolver.get_or_insert_with(|| {
                         (self.new_intent_resolver)(execution.budget.waits_end)
@@ -424,9 +410,7 @@ impl Dispatcher {
         let now = Instant::now();
         let mut submission = self.submission(operation, route, execution, now);
         (submission.request.trace, submission.request.replica) = (span.encoded_context(), replica);
-        let (waiter, outcome) = oneshot_waiter();
-        self.nodes.submit(node, [(submission, waiter)], now);
-        outcome
+        self.nodes.submit(node, submission, now)
     }
 
     /// The end key of the range that `position` selects. The route comes from the cache, or else from placement.

@@ -174,12 +174,13 @@ impl Failure {
         ErrorDetail { retry: self.class().1.into(), kind: self.kind(), retry_token }
     }
 
-    /// The error of one operation of a Pipeline stream.
+    /// The error of an operation of a list, or of a forwarded call.
     pub fn to_pipeline(&self) -> PipelineError {
         PipelineError {
             code: self.code().into(),
             message: shortened(&self.to_string(), MESSAGE_BYTES_MAX).into_owned(),
             detail: Some(self.detail()),
+            queued: self.is_queued(),
         }
     }
 }

@@ -17,7 +17,7 @@ pub use connection::Connection;
 pub(crate) use pending::ATTEMPT_ROUND_TRIPS;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use round_trip::is_as_near;
-pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_waiter};
+pub use waiter::RequestOutcome;
 
 use connection::ConnectionTarget;
 use large::LargeConnections;
@@ -32,6 +32,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
@@ -96,40 +97,33 @@ impl Nodes {
         self.by_id.read().get(&node).cloned()
     }
 
-    /// Queues requests for a node. They end with `NotSent` if placement does not list it.
+    /// Queues a request for a node. It ends with `NotSent` if placement does not list that.
     pub fn submit(
         &self,
         node: NodeId,
-        batch: impl IntoIterator<Item = (Submission, RequestWaiter)>,
+        mut submission: Submission,
         now: Instant,
-    ) {
-        if let Some(listed) = self.get(node) {
-            // Requests are spread over the node's connections round robin.
-            let connection = match listed.connections.as_slice() {
-                [only] => only,
-                many => &many[listed.next.fetch_add(1, Ordering::Relaxed) % many.len()],
-            };
-            let Some(large) = &listed.large else { return connection.submit(batch, now) };
+    ) -> oneshot::Receiver<RequestOutcome> {
+        let (waiter, outcome) = oneshot::channel();
+        let Some(listed) = self.get(node) else {
+            waiter::complete_all([(waiter, RequestOutcome::NotSent)]);
+            return outcome;
+        };
+        // Requests are spread over the node's connections round robin.
+        let mut connection = match listed.connections.as_slice() {
+            [only] => only,
+            many => &many[listed.next.fetch_add(1, Ordering::Relaxed) % many.len()],
+        };
+        if let Some(large) = &listed.large {
             let round_trip = listed.round_trip.lock().filter(|it| !is_as_near(*it, Duration::ZERO));
-            let mut transfers = Vec::new();
-            let small = batch.into_iter().filter_map(|(mut submission, waiter)| {
-                if let Some(round_trip) = round_trip {
-                    submission.allow_for(round_trip, now);
-                }
-                let Some(transfer) = submission.large_transfer() else {
-                    return Some((submission, waiter));
-                };
-                transfers.push((transfer, (submission, waiter)));
-                None
-            });
-            connection.submit(small, now);
-            for (transfer, request) in transfers {
-                large.get(transfer, connection).unwrap_or(connection).submit([request], now);
+            if let Some(round_trip) = round_trip {
+                submission.allow_for(round_trip, now);
             }
-            return;
+            let own = submission.large_transfer().and_then(|it| large.get(it, connection));
+            connection = own.unwrap_or(connection);
         }
-        let ended = batch.into_iter().map(|(_, waiter)| (waiter, RequestOutcome::NotSent));
-        waiter::complete_all(ended, now);
+        connection.submit(submission, waiter, now);
+        outcome
     }
 
     /// All nodes, in no particular order.

@@ -273,20 +273,19 @@ impl PendingTable {
 
 #[cfg(test)]
 mod tests {
-    use super::super::waiter::oneshot_waiter;
     use super::*;
     use rangedb_proto::internal::v1::TransactionStep;
 
     fn insert(table: &mut PendingTable, expires: Instant) -> u64 {
         let submission = Submission {
-            caller: CallerId::Stream(1),
+            caller: CallerId(1),
             priority: Priority::Batch,
             request: DataRequest::default(),
             expires,
             deadline: expires,
             cost_bytes: 1,
         };
-        table.insert(submission, oneshot_waiter().0, expires)
+        table.insert(submission, tokio::sync::oneshot::channel().0, expires)
     }
 
     fn in_flight(table: &PendingTable) -> (usize, usize) {

@@ -28,7 +28,7 @@ const CONCURRENT_GROUPS_MAX: usize = 128;
 const VALUE_OVERHEAD_BYTES: usize = 16;
 
 /// Memory reserved for the answers of the first round: per key, and at least in total.
-pub const KEY_ANSWER_BYTES: u64 = 1 << 10;
+const KEY_ANSWER_BYTES: u64 = 1 << 10;
 const ROUND_BYTES_MIN: u64 = SMALL_BYTES_MAX;
 /// If values did not fit into the memory that was reserved for one round of requests, the reservation of the next round
 /// grows by this factor.
@@ -57,8 +57,7 @@ impl Progress {
     }
 }
 
-/// Reads keys at one version: at the given one, or at one that shows the latest state. The caller has reserved
-/// `lent_bytes` for the first round of answers.
+/// Reads keys at one version: at the given one, or at one that shows the latest state.
 /// Fails with `TooLarge` if the values do not fit in one answer.
 pub fn batch_get<'a>(
     dispatcher: &'a Dispatcher,
@@ -66,9 +65,8 @@ pub fn batch_get<'a>(
     at: ReadOptions,
     deadline: Instant,
     retry_overload: bool,
-    lent_bytes: u64,
 ) -> BoxFuture<'a, Result<(Vec<NodeValue>, CallReservation), Failure>> {
-    batch_get_within(dispatcher, keys, at, deadline, retry_overload, lent_bytes, MESSAGE_BYTES_MAX)
+    batch_get_within(dispatcher, keys, at, deadline, retry_overload, MESSAGE_BYTES_MAX)
 }
 
 /// As [`batch_get`], for an answer of at most `bytes_max`.
@@ -79,16 +77,12 @@ pub(crate) fn batch_get_within<'a>(
     mut at: ReadOptions,
     deadline: Instant,
     retry_overload: bool,
-    lent_bytes: u64,
     bytes_max: usize,
 ) -> BoxFuture<'a, Result<(Vec<NodeValue>, CallReservation), Failure>> {
     Box::pin(async move {
         let (mut found, mut reservation) =
             (Progress::nothing(keys.len()), CallReservation::default());
-        let mut round_bytes = match lent_bytes {
-            0 => ROUND_BYTES_MIN.max(keys.len() as u64 * KEY_ANSWER_BYTES),
-            lent_bytes => lent_bytes,
-        };
+        let mut round_bytes = ROUND_BYTES_MIN.max(keys.len() as u64 * KEY_ANSWER_BYTES);
         // True if the last round of requests returned no value because too little memory was reserved. The next round then
         // sends only one request.
         let mut is_too_small = false;
@@ -97,8 +91,7 @@ pub(crate) fn batch_get_within<'a>(
         let mut resolver = None;
         while !found.missing.is_empty() {
             let needed = found.bytes as u64 + round_bytes;
-            if needed > lent_bytes && dispatcher.memory.try_grow(&mut reservation, needed).is_err()
-            {
+            if dispatcher.memory.try_grow(&mut reservation, needed).is_err() {
                 // Drop the values and read them again later: calls that hold memory while they wait for more could
                 // deadlock.
                 found = Progress::nothing(keys.len());
@@ -116,7 +109,7 @@ pub(crate) fn batch_get_within<'a>(
             if is_too_small {
                 groups.truncate(1);
             }
-            let free_bytes = reservation.bytes().max(lent_bytes).saturating_sub(found.bytes as u64);
+            let free_bytes = reservation.bytes().saturating_sub(found.bytes as u64);
             let share = free_bytes / groups.len().max(1) as u64;
             let attempts = groups.into_iter().map(|group| async {
                 let keys = group.iter().map(|i| keys[*i].clone()).collect();

@@ -8,10 +8,10 @@ mod read_ahead;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use batch_get::batch_get;
 pub(crate) use batch_get::batch_get_within;
-pub use batch_get::{KEY_ANSWER_BYTES, batch_get};
 pub use kept_version::{NewerVersions, read_at_kept_version};
-pub use range_read::{PageDeadline, RangeQuery, RangeReader};
+pub use range_read::{PageDeadline, RangePage, RangeQuery, RangeReader};
 pub use range_window::{RangeWindow, bound_after};
 
 use rangedb_types::Timestamp;

@@ -86,7 +86,7 @@ impl PageDeadline {
 
 /// A page and its reserved memory. The page has the version of the whole read, and either entries in the order of the
 /// read or only their count.
-type RangePage = (NodeScanResult, CallReservation);
+pub type RangePage = (NodeScanResult, CallReservation);
 
 /// Reads a span page by page, at one version.
 pub struct RangeReader {

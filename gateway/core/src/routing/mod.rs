@@ -98,6 +98,14 @@ impl Routes {
         routes
     }
 
+    /// True if the node leads more than half of a sample of the cached ranges.
+    pub fn are_mostly_led_by(&self, node: NodeId) -> bool {
+        const SAMPLE_MAX: usize = 64;
+        let (cache, all) = (self.cache.read(), Span::all());
+        let votes = cache.overlapping(&all).take(SAMPLE_MAX);
+        votes.map(|route| if route.leader() == Some(node) { 1 } else { -1 }).sum::<i32>() > 0
+    }
+
     fn count(found: Option<&Arc<Route>>) -> Option<Arc<Route>> {
         found.map_or(&metrics::ROUTE_MISSES, |_| &metrics::ROUTE_HITS).inc();
         found.cloned()

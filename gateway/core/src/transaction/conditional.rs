@@ -147,7 +147,7 @@ impl Conditional {
         keys.sort_unstable();
         keys.dedup();
         let at = ReadOptions { version, ..ReadOptions::default() };
-        let (values, reservation) = batch_get(dispatcher, &keys, at, deadline, false, 0).await?;
+        let (values, reservation) = batch_get(dispatcher, &keys, at, deadline, false).await?;
         Ok((keys.into_iter().zip(values).collect(), reservation))
     }
 

@@ -103,7 +103,6 @@ impl<'a> Locking<'a> {
             at,
             self.budget.deadline,
             false,
-            0,
             ANSWER_BYTES_MAX,
         );
         let (found, reservation) = match reading.await {

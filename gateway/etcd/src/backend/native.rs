@@ -78,8 +78,7 @@ impl NativeBackend {
         let mut values = Vec::new();
         while values.len() < keys.len() {
             let part = &keys[values.len()..keys.len().min(values.len() + part_keys)];
-            match batch_get(&self.dispatcher, part, self.at(version), call.deadline, false, 0).await
-            {
+            match batch_get(&self.dispatcher, part, self.at(version), call.deadline, false).await {
                 Ok((mut found, reservation)) => {
                     call.hold(reservation);
                     values.append(&mut found);

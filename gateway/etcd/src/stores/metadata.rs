@@ -18,7 +18,7 @@ pub(super) async fn value(
 ) -> Result<Option<Bytes>, Failure> {
     // A restore or a rewind reads the record of a store that it has closed.
     let at = ReadOptions { version, background: true, ..ReadOptions::default() };
-    let (mut values, _memory) = batch_get(dispatcher, &[key], at, deadline, true, 0).await?;
+    let (mut values, _memory) = batch_get(dispatcher, &[key], at, deadline, true).await?;
     Ok(values.pop().filter(|it| it.found).map(|it| it.value))
 }
 

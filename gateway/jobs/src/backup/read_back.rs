@@ -73,7 +73,7 @@ pub(super) async fn compare_keys(
 ) -> Result<(), Failure> {
     let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
     let at = ReadOptions { version, background: true, ..ReadOptions::default() };
-    let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true, 0).await {
+    let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true).await {
         // A cache keeps versions only for seconds. The batch is written again.
         Err(Failure::VersionTooOld { .. }) => return Err(Failure::TransactionTooOld),
         read => read?,

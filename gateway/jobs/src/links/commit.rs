@@ -27,7 +27,7 @@ pub(super) async fn position_at(
     deadline: Instant,
 ) -> Result<Option<(Bytes, Timestamp)>, Failure> {
     let (keys, at) = ([position_key(link_id)], ReadOptions { version, ..ReadOptions::default() });
-    let (mut values, _memory) = batch_get(dispatcher, &keys, at, deadline, true, 0).await?;
+    let (mut values, _memory) = batch_get(dispatcher, &keys, at, deadline, true).await?;
     let found = values.pop().filter(|value| value.found);
     Ok(found.map(|value| (value.value, Timestamp(value.version))))
 }

@@ -2,7 +2,7 @@
 //!
 //! Each call has the same steps: deadline, validation, execution, response.
 
-use super::pipeline::{PipelineLimits, PipelineStream};
+use super::pipeline::{self, ListedCall, PipelineLimits, ResultStream};
 use super::request_memory::RequestMemory;
 use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
@@ -14,7 +14,7 @@ use crate::api::read_options::{outside_copies, read_options, scan_outside_copies
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
-use crate::auth::{Authorized, Caller, OpenCall, Protected, caller_of};
+use crate::auth::{Authorized, Caller, OpenCall, Protected};
 use crate::metrics;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
 use rangedb_gateway_core::admission::deadline;
@@ -25,7 +25,7 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::metrics::{CallTimer, Method};
 use rangedb_gateway_core::reads::{
-    PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version,
+    PageDeadline, RangePage, RangeQuery, RangeReader, batch_get, read_at_kept_version,
 };
 use rangedb_gateway_core::transaction::{
     Batches, TokenSigner, decide_outcome, delete_range, write_all,
@@ -38,8 +38,8 @@ use rangedb_proto::v1::{
     BatchGetRequest, BatchGetResponse, BatchRequest, BatchResponse, CommitStatusRequest,
     CommitStatusResponse, ConditionalRequest, ConditionalResponse, DeleteRangeRequest,
     DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, IncrementRequest,
-    IncrementResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestContext, WatchRequest, WatchResponse,
+    IncrementResponse, PipelineRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RequestContext, WatchRequest, WatchResponse,
 };
 use rangedb_service::Budget;
 use rangedb_service::calls::ResponseReservation;
@@ -65,6 +65,7 @@ pub struct ServiceLimits {
 }
 
 /// Serves the calls of applications: `KeyValue`, `Transactions` and `Queries`.
+#[derive(Clone)]
 pub struct KeyValueService {
     pub dispatcher: Arc<Dispatcher>,
     pub tokens: Arc<TokenSigner>,
@@ -149,11 +150,19 @@ impl KeyValueService {
         self.dispatcher.execute(operation, execution).await
     }
 
-    async fn write(&self, operation: &Operation, budget: Budget) -> Result<u64, Failure> {
-        match self.dispatch(operation, budget).await?.answer {
-            Answer::Write(written) => Ok(written.version),
-            _ => Err(Failure::unexpected_answer()),
-        }
+    /// Executes a put, delete or increment.
+    async fn write<T>(
+        &self,
+        request: &Request<T>,
+        context: Option<&RequestContext>,
+        budget: Budget,
+        operation: impl FnOnce(WriteIdentity) -> Operation,
+    ) -> Result<Answer, Failure> {
+        let operation = operation(self.identity(context, budget.deadline).await?);
+        let mut execution = Execution::new(Instant::now(), budget, false);
+        execution.waits_for_locks =
+            request.extensions().get::<ListedCall>().is_none_or(|it| it.waits_for_locks);
+        Ok(self.dispatcher.execute(&operation, execution).await?.answer)
     }
 
     pub(super) async fn handle_delete_range(
@@ -212,10 +221,26 @@ impl KeyValueService {
         Cursors { tokens, levels, timeout: self.limits.request_timeout, scope: Vec::new() }
     }
 
+    /// The first page of a range, and whether further ones may follow.
+    pub(super) async fn range_page(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<(RangeResponse, bool)>, Status> {
+        let call = CallTimer::start(Method::Range);
+        let read = self.open_range(request).await.map(|((page, reservation), reader, _)| {
+            metrics::RANGE_PAGES.inc();
+            let answer = (range_response(page), !reader.is_finished());
+            ReadAnswer { answer, version: Timestamp::ZERO, reservation }
+        });
+        call.finish(read).map(ReadAnswer::response)
+    }
+
+    /// Checks a read of a range, and reads its first page.
     async fn open_range(
         &self,
-        request: Authorized<RangeRequest>,
-    ) -> Result<(RangeReader, OpenCall<RangeRequest>), Failure> {
+        request: Request<RangeRequest>,
+    ) -> Result<(RangePage, RangeReader, OpenCall<RangeRequest>), Failure> {
+        let request = Authorized::check(request)?;
         let page_deadline = self.page_deadline(request.metadata())?;
         let (caller, request) = request.into_parts();
         let open = OpenCall::new(caller.clone(), request.clone());
@@ -237,7 +262,9 @@ impl KeyValueService {
         let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
         let at = scan_outside_copies(&self.dispatcher, &caller, at, keys, deadline).await?;
         let reader = RangeReader::new(Arc::clone(&self.dispatcher), query, at, page_deadline);
-        Ok((reader.counting_no_locks(), open))
+        let mut reader = reader.counting_no_locks();
+        let first = reader.first_page().await.map_err(|it| reader.explain_failure(it))?;
+        Ok((first.ok_or_else(Failure::unexpected_answer)?, reader, open))
     }
 
     async fn open_watch(&self, request: Request<WatchRequest>) -> Result<OpenWatch, Failure> {
@@ -273,10 +300,18 @@ impl KeyValueService {
     }
 }
 
+fn version_of(answer: &Answer) -> Result<u64, Failure> {
+    match answer {
+        Answer::Write(written) => Ok(written.version),
+        _ => Err(Failure::unexpected_answer()),
+    }
+}
+
 impl KeyValue for KeyValueService {
     type RangeStream = BoxStream<'static, Result<RangeResponse, Status>>;
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
-    type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
+    type ShareStream = ResultStream;
+    type PipelineStream = ResultStream;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         self.unary(Method::Get, request, |request, Budget { deadline, .. }| async move {
@@ -314,7 +349,7 @@ impl KeyValue for KeyValueService {
                 let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
                 let reads = |span: &Span| request.keys.iter().any(|key| span.contains(key));
                 let at = outside_copies(&caller, at, reads)?;
-                let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false, 0);
+                let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false);
                 let ((values, reservation), version) =
                     read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
                 let values = get_responses(values, &self.dispatcher.timestamps);
@@ -329,11 +364,11 @@ impl KeyValue for KeyValueService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         self.unary(Method::Put, request, |request, budget| async move {
-            let request = request.into_inner();
-            let put = validation::put("key", &request)?;
-            let identity = self.identity(request.context.as_ref(), budget.deadline).await?;
-            let operation = Operation::Put(put, identity);
-            Ok(PutResponse { version: self.write(&operation, budget).await? })
+            let (put, context) =
+                (validation::put("key", request.get_ref())?, &request.get_ref().context);
+            let written =
+                self.write(&request, context.as_ref(), budget, |id| Operation::Put(put, id));
+            Ok(PutResponse { version: version_of(&written.await?)? })
         })
         .await
     }
@@ -343,11 +378,11 @@ impl KeyValue for KeyValueService {
         request: Request<DeleteRequest>,
     ) -> Result<Response<DeleteResponse>, Status> {
         self.unary(Method::Delete, request, |request, budget| async move {
-            let request = request.into_inner();
-            let delete = validation::delete("key", &request)?;
-            let identity = self.identity(request.context.as_ref(), budget.deadline).await?;
-            let operation = Operation::Delete(delete, identity);
-            Ok(DeleteResponse { version: self.write(&operation, budget).await? })
+            let (delete, context) =
+                (validation::delete("key", request.get_ref())?, &request.get_ref().context);
+            let written =
+                self.write(&request, context.as_ref(), budget, |id| Operation::Delete(delete, id));
+            Ok(DeleteResponse { version: version_of(&written.await?)? })
         })
         .await
     }
@@ -357,11 +392,12 @@ impl KeyValue for KeyValueService {
         request: Request<IncrementRequest>,
     ) -> Result<Response<IncrementResponse>, Status> {
         self.unary(Method::Increment, request, |request, budget| async move {
-            let request = request.into_inner();
-            let increment = validation::increment("key", &request)?;
-            let identity = self.identity(request.context.as_ref(), budget.deadline).await?;
-            let operation = Operation::Increment(increment, identity);
-            match self.dispatch(&operation, budget).await?.answer {
+            let (add, context) =
+                (validation::increment("key", request.get_ref())?, &request.get_ref().context);
+            match self
+                .write(&request, context.as_ref(), budget, |id| Operation::Increment(add, id))
+                .await?
+            {
                 Answer::Increment(sum) => {
                     Ok(IncrementResponse { value: sum.value, version: sum.version })
                 }
@@ -416,13 +452,7 @@ impl KeyValue for KeyValueService {
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStream>, Status> {
         let call = CallTimer::start(Method::Range);
-        let opened = async {
-            let (mut reader, open) = self.open_range(Authorized::check(request)?).await?;
-            let first = reader.first_page().await.map_err(|it| reader.explain_failure(it))?;
-            let first = first.ok_or_else(Failure::unexpected_answer)?;
-            Ok((first, reader, open))
-        };
-        let (first, reader, open) = match opened.await {
+        let (first, reader, open) = match self.open_range(request).await {
             Ok(opened) => opened,
             Err(failure) => return call.finish(Err(failure)),
         };
@@ -528,15 +558,17 @@ impl KeyValue for KeyValueService {
         .await
     }
 
+    async fn share(
+        &self,
+        request: Request<PipelineRequest>,
+    ) -> Result<Response<ResultStream>, Status> {
+        Ok(pipeline::share(self, request)?)
+    }
+
     async fn pipeline(
         &self,
         request: Request<Streaming<PipelineRequest>>,
-    ) -> Result<Response<Self::PipelineStream>, Status> {
-        let caller = caller_of(&request, "Pipeline")?;
-        let stream = PipelineStream::new(request, caller, self);
-        let response_reservation = stream.response_reservation.clone();
-        let mut response = Response::new(stream.boxed());
-        response.extensions_mut().insert(response_reservation);
-        Ok(response)
+    ) -> Result<Response<ResultStream>, Status> {
+        Ok(pipeline::pipeline(self, request)?)
     }
 }

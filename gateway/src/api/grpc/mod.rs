@@ -26,6 +26,6 @@ pub use key_value::{KeyValueService, ServiceLimits};
 pub use locations::LocationsService;
 pub use pipeline::PipelineLimits;
 pub use replication::ReplicationService;
-pub use responses::{CLUSTER_ID_METADATA, SEEN_VERSION_METADATA};
+pub use responses::{CLUSTER_ID_METADATA, LEADS_METADATA, SEEN_VERSION_METADATA};
 pub use router::GrpcRouter;
 pub use watch::{REQUIRE_PLACEMENT_METADATA, flag_of};

@@ -1,7 +1,10 @@
 //! Accounts for the memory of a request whose execution continues after its client has disconnected.
 
+use super::pipeline::ListedCall;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_proto::v1::PipelineOperation;
+use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_service::calls::{
     CallMemory, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
 };
@@ -13,10 +16,27 @@ const ELEMENT_BYTES: u64 = 160;
 /// Up to this number, elements are covered by the reservation for the request's bytes.
 const ELEMENTS_FREE: usize = 64;
 
+/// The memory of a decoded operation of a list, without its keys and values.
+pub fn decoded_bytes(operation: &PipelineOperation) -> u64 {
+    let elements = match &operation.operation {
+        Some(Operation::BatchGet(it)) => it.keys.len(),
+        Some(Operation::Batch(it)) => it.writes.len(),
+        Some(Operation::Conditional(it)) => {
+            it.conditions.len() + it.then.len() + it.otherwise.len()
+        }
+        Some(Operation::Commit(it)) => {
+            it.writes.len() + it.reads.as_ref().map_or(0, |it| it.keys.len() + it.spans.len())
+        }
+        _ => 0,
+    };
+    size_of::<PipelineOperation>() as u64 + elements as u64 * ELEMENT_BYTES
+}
+
 /// Reserved until this is dropped.
 pub struct RequestMemory {
     /// `None` in tests that call a service without its server.
     _request: Option<RequestReservation>,
+    _list: Option<ListedCall>,
     memory: CallMemory,
     elements: usize,
     reservation: CallReservation,
@@ -26,6 +46,7 @@ impl RequestMemory {
     pub fn new<T>(request: &Request<T>, dispatcher: &Dispatcher) -> Self {
         Self {
             _request: request.extensions().get::<RequestReservation>().cloned(),
+            _list: request.extensions().get::<ListedCall>().cloned(),
             memory: dispatcher.memory.clone(),
             elements: 0,
             reservation: CallReservation::default(),

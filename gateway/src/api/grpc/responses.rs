@@ -11,6 +11,8 @@ pub const SEEN_VERSION_METADATA: &str = "rangedb-seen-version";
 pub const READ_VERSION_METADATA: &str = "rangedb-read-version";
 /// Metadata of a Watch response: the id of the cluster. Of a Watch request: the cluster that returned `after_version`.
 pub const CLUSTER_ID_METADATA: &str = "rangedb-cluster-id";
+/// Metadata of the refusal that names the cluster: the storage node in this process leads most ranges.
+pub const LEADS_METADATA: &str = "rangedb-leads";
 
 /// The result of a read.
 pub struct ReadAnswer<T> {

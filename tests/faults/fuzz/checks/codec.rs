@@ -32,7 +32,8 @@ const TRANSACTION_ELEMENTS_MAX: usize = 1_000_100;
 fn seeds() -> Vec<Vec<u8>> {
     let get = v1::BatchGetRequest { keys: vec!["a".into(), Bytes::new()], context: None };
     let operation = Some(Operation::BatchGet(get.clone()));
-    let operations = vec![v1::PipelineOperation { tag: 1, timeout_ms: 5, operation }];
+    let operations =
+        vec![v1::PipelineOperation { tag: 1, timeout_ms: 5, operation, ..Default::default() }];
     let reads = v1::TransactionReads { keys: get.keys.clone(), spans: vec![Default::default()] };
     let commit = v1::CommitRequest { reads: Some(reads), ..Default::default() };
     let mut seeds = vec![

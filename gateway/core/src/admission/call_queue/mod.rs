@@ -267,7 +267,7 @@ impl QueueState {
     fn refuses(&mut self, caller: u64) -> bool {
         let now = Instant::now();
         self.order.compact(self.waiting.len(), |tag| self.waiting.contains_key(&tag));
-        self.is_futile(CallerId::Call(caller), now) && self.try_shed(now)
+        self.is_futile(CallerId(caller), now) && self.try_shed(now)
     }
 
     /// Queues a call. Returns its tag, and how long it may wait under overload.
@@ -279,7 +279,7 @@ impl QueueState {
     ) -> (u64, Duration) {
         self.order.compact(self.waiting.len(), |tag| self.waiting.contains_key(&tag));
         self.last_tag += 1;
-        self.order.push(CallerId::Call(caller), self.last_tag);
+        self.order.push(CallerId(caller), self.last_tag);
         self.waiting.insert(self.last_tag, (caller, start));
         self.start_waiting(now);
         (self.last_tag, self.limit.target(self.is_overloaded(now)))

@@ -129,9 +129,10 @@ pub struct NextAttempt {
 pub struct Execution {
     began: Instant,
     pub budget: Budget,
-    /// True if the operation keeps retrying while nodes are overloaded. A stream sets this flag to slow its client down
-    /// instead of returning errors.
+    /// True if the operation keeps retrying while nodes are overloaded, instead of returning errors.
     retry_overload: bool,
+    /// False if the operation fails with `KeyLocked` at its first intent, provided that it has applied nothing.
+    pub waits_for_locks: bool,
     /// The caller to which the operation's requests are attributed. A connection to a node serves callers round robin.
     pub caller: CallerId,
     pub priority: Priority,
@@ -196,7 +197,8 @@ impl Execution {
             began,
             budget: budget.into(),
             retry_overload,
-            caller: CallerId::Call(caller),
+            waits_for_locks: true,
+            caller: CallerId(caller),
             priority,
             answer_bytes_max: 0,
             reservation: CallReservation::default(),
@@ -206,7 +208,7 @@ impl Execution {
 
     /// Replaces the caller and the priority, for an operation that runs outside the task of its call.
     pub fn of(self, requester: Requester) -> Self {
-        Self { caller: CallerId::Call(requester.caller), priority: requester.priority, ..self }
+        Self { caller: CallerId(requester.caller), priority: requester.priority, ..self }
     }
 
     /// True if an attempt of this execution may have been applied.
@@ -309,9 +311,13 @@ impl Execution {
         }
     }
 
-    /// Records that an attempt encountered an intent; nothing was applied by it.
-    pub fn record_intent(&mut self, intent: &Intent) {
+    /// Records that an attempt encountered an intent; nothing was applied by it. An error ends the operation.
+    pub fn record_intent(&mut self, operation: &Operation, intent: &Intent) -> Result<(), Failure> {
+        if !self.waits_for_locks && !self.has_unknown_outcome(operation) {
+            return Err(Failure::key_locked(intent));
+        }
         self.failed().reported = Some(Failure::key_locked(intent));
+        Ok(())
     }
 
     /// Takes the result of resolving the recorded intent. An error ends the operation.

@@ -137,13 +137,24 @@ fn only_a_write_that_may_be_applied_is_retried_after_the_waits_have_ended() {
 }
 
 #[test]
+fn a_write_that_must_not_wait_for_locks_still_does_if_it_may_be_applied() {
+    let (now, intent) = (Instant::now(), Intent::default());
+    let mut execution = Execution::new(now, now + Duration::from_secs(1), false);
+    execution.waits_for_locks = false;
+    assert_eq!(execution.record_intent(&put(false), &intent), Err(Failure::key_locked(&intent)));
+    execution.record_intent(&put(true), &intent).unwrap();
+    execution.next_attempt(&put(false), &retry(RetryReason::Lost, false), now).unwrap();
+    execution.record_intent(&put(false), &intent).unwrap();
+}
+
+#[test]
 fn a_write_that_has_only_waited_reports_the_intent() {
     let now = Instant::now();
     let id = Some(TransactionId::new(Timestamp(9)).into());
     let intent = Intent { key: Bytes::from_static(b"k"), id, ..Intent::default() };
     let blocked = || {
         let mut execution = after_waits(now);
-        execution.record_intent(&intent);
+        execution.record_intent(&put(false), &intent).unwrap();
         execution
     };
     let locked = Failure::key_locked(&intent);

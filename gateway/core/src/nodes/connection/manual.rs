@@ -24,13 +24,13 @@ impl Connection {
 
     /// The requests submitted since the last call. From here on they count as sent.
     pub fn take_sent(&self) -> Vec<DataRequest> {
-        drain(&mut self.state.lock(), &mut Vec::new(), Instant::now())
+        drain(&mut self.state.lock(), Instant::now())
     }
 
     /// Ends a request, unless it has ended already.
     pub fn end(&self, tag: u64, outcome: RequestOutcome) {
         let pending = self.state.lock().table.remove(tag);
-        complete_all(pending.map(|pending| (pending.waiter, outcome)), Instant::now());
+        complete_all(pending.map(|pending| (pending.waiter, outcome)));
     }
 }
 

@@ -5,11 +5,9 @@
 //! size are sent in order, except that abandoned ones are dropped; nothing is sent before the node has accepted the
 //! stream, so a node that refuses it has received no request. No lock is held while a waiter is completed.
 //!
-//! While the node is overloaded, requests wait here for a place in its [`Window`]. Requests of Pipeline streams wait
-//! until they expire, because the stream then stops reading operations, which slows its client down. Requests of calls
-//! are refused if they would wait too long. Reads with large answers take turns in queues of their own, so that small
-//! answers wait behind few of them. The queues have no limit of their own: the memory of a request is reserved before
-//! it gets here.
+//! While the node is overloaded, requests wait here for a place in its [`Window`]. They are refused if they would
+//! wait too long. Reads with large answers take turns in queues of their own, so that small answers wait behind few of
+//! them. The queues have no limit of their own: the memory of a request is reserved before it gets here.
 //!
 //! While the node is silent ([`Liveness`]), requests that another node can answer end at once. The others wait until
 //! their range is known to have another leader.
@@ -173,39 +171,28 @@ impl Connection {
         self.state.lock().bulk.try_admit(bytes, now)
     }
 
-    /// Queues requests under a single lock. A request that cannot be queued ends immediately.
-    pub fn submit(
-        &self,
-        batch: impl IntoIterator<Item = (Submission, RequestWaiter)>,
-        now: Instant,
-    ) {
-        let (mut refused, mut has_accepted) = (Vec::new(), false);
+    /// Queues a request. One that cannot be queued ends immediately.
+    pub fn submit(&self, submission: Submission, waiter: RequestWaiter, now: Instant) {
         let mut state = self.state.lock();
-        let is_silent = state.liveness.is_silent(now);
-        for (submission, waiter) in batch {
-            let outcome = if !state.accepts || (is_silent && !needs_leader(&submission.request)) {
-                RequestOutcome::NotSent
-            } else if would_wait_too_long(&mut state, &submission, now) {
-                metrics::REFUSED[submission.priority as usize].inc();
-                RequestOutcome::Refused
-            } else {
-                let Submission { caller, priority, .. } = submission;
-                let is_large = submission.large_answer_bytes() > 0;
-                let tag = state.table.insert(submission, waiter, now);
-                state.queues[priority as usize][usize::from(is_large)].push(caller, tag);
-                has_accepted = true;
-                continue;
-            };
-            refused.push((waiter, outcome));
-        }
         if std::mem::take(&mut state.idle_sweeps) >= IDLE_SWEEPS_MAX {
             self.resume_sweeps.notify_one();
         }
+        let is_silent = state.liveness.is_silent(now);
+        let outcome = if !state.accepts || (is_silent && !needs_leader(&submission.request)) {
+            RequestOutcome::NotSent
+        } else if would_wait_too_long(&mut state, &submission, now) {
+            metrics::REFUSED[submission.priority as usize].inc();
+            RequestOutcome::Refused
+        } else {
+            let Submission { caller, priority, .. } = submission;
+            let is_large = submission.large_answer_bytes() > 0;
+            let tag = state.table.insert(submission, waiter, now);
+            state.queues[priority as usize][usize::from(is_large)].push(caller, tag);
+            drop(state);
+            return self.output.wake();
+        };
         drop(state);
-        if has_accepted {
-            self.output.wake();
-        }
-        complete_all(refused, now);
+        complete_all([(waiter, outcome)]);
     }
 
     /// The ranges with pending requests if the node has stopped answering; otherwise none.
@@ -226,7 +213,7 @@ impl Connection {
         }
         drop(state);
         self.output.wake();
-        complete_all(ended.into_iter().map(|it| it.end_expired(false)), now);
+        complete_all(ended.into_iter().map(|it| it.end_expired(false)));
     }
 
     /// Keeps the connection connected until cancelled; then ends all pending requests.
@@ -338,10 +325,8 @@ impl Connection {
             state.is_held_back = false;
             return Poll::Pending;
         }
-        let (now, mut abandoned) = (Instant::now(), Vec::new());
-        let requests = drain(&mut state, &mut abandoned, now);
+        let requests = drain(&mut state, Instant::now());
         drop(state);
-        complete_all(abandoned.into_iter().map(|waiter| (waiter, RequestOutcome::NotSent)), now);
         if requests.is_empty() {
             return Poll::Pending;
         }
@@ -369,7 +354,7 @@ impl Connection {
         if is_held_back {
             self.output.wake();
         }
-        complete_all(ended, now);
+        complete_all(ended);
     }
 
     /// Ends expired requests. Returns if the node seems to have stalled.
@@ -418,7 +403,7 @@ impl Connection {
         if !expired.is_empty() {
             // The expired requests have freed places in the window.
             self.output.wake();
-            complete_all(expired.into_iter().map(|it| it.end_expired(is_held_back)), now);
+            complete_all(expired.into_iter().map(|it| it.end_expired(is_held_back)));
         }
         is_stalled
     }
@@ -444,7 +429,7 @@ impl Connection {
         }
         // Wake the stream of outgoing requests, so that it notices that it was closed, and ends.
         self.output.wake();
-        complete_all(ended.into_iter().map(PendingRequest::end_broken), Instant::now());
+        complete_all(ended.into_iter().map(PendingRequest::end_broken));
     }
 
     /// Publishes the sizes of this connection's window and queues as metrics. This is done periodically rather than for
@@ -474,7 +459,6 @@ fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant)
     let is_own = caller == CallerId::default();
     if (priority == Priority::Normal && (is_own || state.table.len() < CALLS_MIN))
         || priority == Priority::System
-        || caller.is_stream()
         || submission.is_renewal()
         || submission.large_answer_bytes() > 0
     {
@@ -524,8 +508,8 @@ fn to_i64(bytes: usize) -> i64 {
 }
 
 /// Removes the requests of the next message from the queues. From here on they count as sent. Requests whose caller is
-/// gone are dropped, and their waiters added to `abandoned`.
-fn drain(state: &mut State, abandoned: &mut Vec<RequestWaiter>, now: Instant) -> Vec<DataRequest> {
+/// gone are dropped.
+fn drain(state: &mut State, now: Instant) -> Vec<DataRequest> {
     let queued = state.table.len() - state.table.load().sent;
     let mut requests = Vec::with_capacity(queued.min(MESSAGE_REQUESTS_MAX));
     let mut bytes = 0;
@@ -537,8 +521,8 @@ fn drain(state: &mut State, abandoned: &mut Vec<RequestWaiter>, now: Instant) ->
         };
         // The request may have expired in the queue.
         let Some(pending) = state.table.get_mut(tag) else { continue };
-        if pending.waiter.is_abandoned() {
-            abandoned.extend(state.table.remove(tag).map(|pending| pending.waiter));
+        if pending.waiter.is_closed() {
+            state.table.remove(tag);
             continue;
         }
         bytes += pending.cost_bytes;

@@ -1,16 +1,14 @@
 use super::super::large::LargeConnections;
 use super::super::pending::{LargeTransfer, Load};
-use super::super::waiter::oneshot_waiter;
 use super::*;
 use crate::nodes::{BulkWrite, Nodes};
 use futures::FutureExt as _;
 use rangedb_proto::internal::v1::{NodePut, data_request};
 use rangedb_service::load_limit::REQUEST_OVERHEAD_BYTES;
 use rangedb_types::NodeId;
-use tokio::sync::oneshot::Receiver;
+use tokio::sync::oneshot::{Receiver, channel};
 
-const CALL: CallerId = CallerId::Call(1);
-const STREAM: CallerId = CallerId::Stream(7);
+const CALL: CallerId = CallerId(1);
 
 /// Submits `count` requests; returns how many were accepted, and their receivers.
 fn submit(
@@ -28,16 +26,17 @@ fn submit_with(
     count: usize,
 ) -> (usize, Vec<Receiver<RequestOutcome>>) {
     let expires = Instant::now() + Duration::from_secs(60);
-    let (batch, mut answers): (Vec<_>, Vec<_>) = (0..count)
+    let now = Instant::now();
+    let mut answers: Vec<_> = (0..count)
         .map(|_| {
-            let (waiter, answer) = oneshot_waiter();
+            let (waiter, answer) = channel();
             let request = DataRequest { answer_bytes_max, ..DataRequest::default() };
             let submission =
                 Submission { caller, priority, request, expires, deadline: expires, cost_bytes: 1 };
-            ((submission, waiter), answer)
+            connection.submit(submission, waiter, now);
+            answer
         })
-        .unzip();
-    connection.submit(batch, Instant::now());
+        .collect();
     answers.retain_mut(|answer| answer.try_recv().is_err());
     (answers.len(), answers)
 }
@@ -77,7 +76,7 @@ fn large_requests_use_more_credit_and_those_of_a_closed_loop_wait_for_it() {
     grant(&connection, 400);
     let mut answers = Vec::new();
     for number in 0..CALLS_MIN + 10 {
-        let (waiter, answer) = oneshot_waiter();
+        let (waiter, answer) = channel();
         let submission = Submission {
             caller: CALL,
             priority: Priority::Normal,
@@ -86,7 +85,7 @@ fn large_requests_use_more_credit_and_those_of_a_closed_loop_wait_for_it() {
             deadline: now + Duration::from_secs(60),
             cost_bytes: 9 * REQUEST_OVERHEAD_BYTES,
         };
-        connection.submit([(submission, waiter)], if number < 50 { now } else { now + WAIT_MAX });
+        connection.submit(submission, waiter, if number < 50 { now } else { now + WAIT_MAX });
         connection.take_sent();
         answers.push(answer);
     }
@@ -99,12 +98,12 @@ fn large_requests_use_more_credit_and_those_of_a_closed_loop_wait_for_it() {
 fn batch_requests_get_what_the_others_and_the_memory_of_the_node_leave() {
     let connection = Connection::manual();
     connection.receive(DataResponses { pressure_percent: Some(60), ..Default::default() });
-    let (_, _batch) = submit_with(&connection, STREAM, (Priority::Batch, 0), 400);
+    let (_, _batch) = submit_with(&connection, CALL, (Priority::Batch, 0), 400);
     assert_eq!(connection.take_sent().len(), 16);
     connection.receive(DataResponses { pressure_percent: Some(0), ..Default::default() });
     grant(&connection, 400);
     assert_eq!(connection.take_sent().len(), 84);
-    let (_, _normal) = submit(&connection, STREAM, 400);
+    let (_, _normal) = submit(&connection, CALL, 400);
     assert_eq!(connection.take_sent().len(), 300);
     // A credit of 0 is no limit.
     grant(&connection, 0);
@@ -112,11 +111,11 @@ fn batch_requests_get_what_the_others_and_the_memory_of_the_node_leave() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_a_pipeline_does_not_get_calls_refused() {
+async fn a_burst_is_not_refused_while_the_node_has_credit() {
     let connection = Connection::manual();
-    let (pipelined, _of_stream) = submit(&connection, STREAM, 100_000);
+    let (burst, _of_burst) = submit(&connection, CallerId(7), 100_000);
     let (single, _answers) = submit(&connection, CALL, 100);
-    assert_eq!((pipelined, single), (100_000, 100));
+    assert_eq!((burst, single), (100_000, 100));
     loop {
         let sent = connection.take_sent();
         if sent.is_empty() {
@@ -139,8 +138,6 @@ async fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     assert!(first == 1 && connection.take_sent().is_empty(), "it waits for a place");
     let (waiting, _waiting) = submit(&connection, CALL, 2_000);
     assert_eq!(waiting, 1_023, "the queue is full");
-    let (pipelined, _pipelined) = submit(&connection, STREAM, 200);
-    assert_eq!(pipelined, 200, "streams wait");
     let (urgent, _urgent) = submit_with(&connection, CALL, (Priority::System, 0), 3);
     assert_eq!((urgent, connection.take_sent().len()), (3, 3));
     // Ending some requests frees places in the window.
@@ -159,7 +156,7 @@ async fn a_flooding_caller_does_not_use_the_turns_of_others() {
     connection.take_sent();
     let (waiting, _waiting) = submit(&connection, CALL, 2_000);
     assert!(waiting < 2_000);
-    let (other, _other) = submit(&connection, CallerId::Call(2), 1);
+    let (other, _other) = submit(&connection, CallerId(2), 1);
     assert_eq!(other, 1);
 }
 
@@ -213,7 +210,7 @@ fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
         let replica = is_for_follower.then(Default::default);
         let request = DataRequest { range_id, replica, ..DataRequest::default() };
         let (priority, expires) = (Priority::Normal, now + Duration::from_secs(60));
-        let (waiter, answer) = oneshot_waiter();
+        let (waiter, answer) = channel();
         let submission = Submission {
             caller: CALL,
             priority,
@@ -222,7 +219,7 @@ fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
             deadline: expires,
             cost_bytes: 1,
         };
-        connection.submit([(submission, waiter)], at);
+        connection.submit(submission, waiter, at);
         answer
     };
     let [mut first, mut second, mut stale] =

@@ -367,7 +367,7 @@ impl Client {
         }
         let version = at.version;
         let (values, _reservation) =
-            batch_get(&self.dispatcher, &keys(names), at, deadline, true, 0).await?;
+            batch_get(&self.dispatcher, &keys(names), at, deadline, true).await?;
         let found = values.into_iter().map(|it| (it.found, it.value, it.version));
         self.record_read(names, found, version);
         Ok(())

@@ -1,366 +1,316 @@
-//! The public Pipeline stream: many operations per message, results in the order in which they finish.
+//! Lists of operations: the one list of a Share, and the many of a Pipeline.
 //!
-//! The stream is a state machine polled by the transport, without a task of its own: it decodes, checks and routes all
-//! operations of a message and submits them to the nodes at once; results that finished meanwhile are sent as one
-//! message.
+//! The response is a stream that the transport polls, without a task of its own. It starts the operations of a list
+//! together, and sends the results that have finished meanwhile as one message. Each operation is an ordinary call
+//! (`operation.rs`), but plain gets first try to share a request to their node (`gets.rs`).
 //!
-//! Invariants: each operation has exactly one result; a full stream reads no further input (back-pressure instead of
-//! errors), and neither does one whose client reads no results; an operation starts only when memory is reserved for
-//! it and for the value it is expected to read, and a read whose value is larger starts again;
-//! operations end with the stream, except for writes that were sent
-//! already.
+//! Invariants:
+//! 1. Each received operation has exactly one result, unless the response is dropped, which cancels the open ones.
+//! 2. An operation starts with the memory of a call. While that is short, or the limits of the stream are reached, the
+//!    rest of its list waits, and no further list is read.
+//! 3. The response to a Share never ends with an error, which would say that nothing was executed.
 
-mod batch;
-mod results;
-mod ticket;
-mod waiters;
+mod gets;
+mod operation;
+
+pub use operation::ListedCall;
 
 use super::KeyValueService;
-use crate::api::validation;
-use crate::auth::Caller;
+use super::request_memory::decoded_bytes;
+use crate::auth::{Caller, caller_of};
 use crate::metrics;
-use batch::RequestBatch;
-use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
-use rangedb_gateway_core::admission::Requester;
-use rangedb_gateway_core::dispatch::Operation;
+use futures::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt as _};
+use gets::GetGroups;
+use operation::{Executor, Finished, Received};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_host::SystemRandom;
-use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
-use rangedb_proto::v1::{PipelineOperation, PipelineRequest, PipelineResponse, RequestContext};
+use rangedb_proto::v1::{PipelineRequest, PipelineResponse};
 use rangedb_service::calls::{
-    CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
-    ResponseReservation, SMALL_BYTES_MAX,
+    CALL_BYTES, CallReservation, RequestReservation, ResponseReservation, SMALL_BYTES_MAX,
 };
-use rangedb_service::traces::{self, CallerTrace};
-use rangedb_types::Random as _;
-use rangedb_types::Timestamp;
-use rangedb_types::limits::KEY_BYTES_MAX;
-use results::{DeferredReads, ResultBuffer};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use ticket::{OPERATION_OVERHEAD_BYTES, OperationTicket};
 use tokio::task::coop;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
-use tokio_util::sync::WaitForCancellationFutureOwned;
-use tonic::{Request, Status, Streaming};
-use waiters::StreamContext;
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
+use tonic::{Request, Response, Status, Streaming};
 
-/// A stream is limited to a share of the memory for large answers, so that at least this many full streams fit in it.
-const FULL_STREAMS_MIN: u64 = 8;
-/// Memory that a busy stream reserves at a time.
-const RESERVATION_STEP_BYTES: u64 = 256 << 10;
-/// Starting this many operations counts as one unit of the task's cooperative budget.
-const OPERATIONS_PER_STEP: usize = 16;
-
-/// How often the caller of an idle stream is checked.
+/// Operations that start at a time. Each such step counts as one unit of the task's cooperative budget.
+const STEP_OPERATIONS_MAX: usize = 256;
+/// A message ends with the result that reaches this size.
+const MESSAGE_BYTES_SOFT_MAX: u64 = 1 << 20;
+/// Up to this size, the decoded form of a list is covered by the memory of its operations.
+const DECODED_BYTES_FREE: u64 = 256 << 10;
+/// How often the caller of an idle Pipeline is checked.
 const CALLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Limits of one stream.
+pub type ResultStream = BoxStream<'static, Result<PipelineResponse, Status>>;
+type Lists = BoxStream<'static, Result<PipelineRequest, Status>>;
+
+/// Limits of one Share or Pipeline.
 #[derive(Clone, Copy, Debug)]
 pub struct PipelineLimits {
     pub operations_max: usize,
-    pub bytes_max: usize,
-    pub request_timeout: Duration,
+    pub bytes_max: u64,
 }
 
-/// The state of the client's half of the stream.
-enum InputState {
-    Open,
-    /// Ended, with the status that follows the last result.
-    Ended(Option<Status>),
+/// What a running future leaves behind.
+#[expect(clippy::large_enum_variant, reason = "a box for each result would cost more")]
+enum Ended {
+    One(Finished),
+    /// The gets of a group that were answered, and those that must run as calls of their own.
+    Group(Vec<Finished>, Vec<Received>),
 }
 
-/// The server's half of one stream.
-pub struct PipelineStream {
-    requests: Streaming<PipelineRequest>,
-    input: InputState,
-    /// Operations of the last message that have not started yet.
-    backlog: std::vec::IntoIter<PipelineOperation>,
-    /// Reads that start again, before the backlog.
-    deferred: DeferredReads,
-    context: Arc<StreamContext>,
-    limits: PipelineLimits,
+/// The server's half of one Share or Pipeline.
+struct Operations {
+    executor: Arc<Executor>,
     caller: Caller,
-    /// Wakes an idle stream, so that it ends when its caller's credentials do.
-    caller_check: Interval,
-    /// Memory reserved by the server for received messages, until this stream takes it over; `None` without a server.
+    /// `None` after the last list.
+    lists: Option<Lists>,
+    /// The error that follows the last result.
+    end: Option<Status>,
+    /// Memory that the server has reserved for received lists; `None` without a server.
     received: Option<RequestReservation>,
-    /// The memory reserved for the results that the stream returns.
-    pub response_reservation: ResponseReservation,
-    /// A reservation that the stream is waiting for.
-    pending_memory: Option<BoxFuture<'static, Result<CallReservation, CallMemoryExhausted>>>,
-    stopped: Pin<Box<WaitForCancellationFutureOwned>>,
+    backlog: VecDeque<Received>,
+    running: FuturesUnordered<BoxFuture<'static, Ended>>,
+    results: VecDeque<Finished>,
+    /// Results that would delay the small ones behind them, and the time until which they yield to these.
+    large_results: VecDeque<Finished>,
+    large_due: Option<Pin<Box<Sleep>>>,
+    /// The operations from their start until their results are sent, and their memory.
+    open: usize,
+    open_bytes: u64,
+    response: ResponseReservation,
 }
 
-impl PipelineStream {
-    pub fn new(
-        requests: Request<Streaming<PipelineRequest>>,
-        caller: Caller,
+pub fn share(
+    service: &KeyValueService,
+    request: Request<PipelineRequest>,
+) -> Result<Response<ResultStream>, Failure> {
+    metrics::SHARE_REQUESTS.inc();
+    let mut operations = Operations::new(service, &request, false)?;
+    operations.receive(request.into_inner())?;
+    Ok(operations.into_response())
+}
+
+pub fn pipeline(
+    service: &KeyValueService,
+    request: Request<Streaming<PipelineRequest>>,
+) -> Result<Response<ResultStream>, Failure> {
+    let mut operations = Operations::new(service, &request, true)?;
+    metrics::PIPELINE_STREAMS.inc();
+    // An empty list wakes an idle stream, so that it ends when its caller's credentials do.
+    let lists = stream::unfold(request.into_inner(), async |mut lists| {
+        let next = timeout(CALLER_CHECK_INTERVAL, lists.next()).await;
+        Some((next.unwrap_or(Some(Ok(PipelineRequest::default())))?, lists))
+    });
+    // A gateway that stops finishes the received operations, and the client sends further ones to another gateway.
+    operations.lists = Some(lists.take_until(service.stop.clone().cancelled_owned()).boxed());
+    Ok(operations.into_response())
+}
+
+impl Operations {
+    fn new<T>(
         service: &KeyValueService,
-    ) -> Self {
-        let (dispatcher, limits) = (Arc::clone(&service.dispatcher), service.limits.pipeline);
-        metrics::PIPELINE_STREAMS.inc();
-        let bytes_max = usize::try_from(dispatcher.memory.large_bytes_max() / FULL_STREAMS_MIN);
-        let bytes_max = limits.bytes_max.min(bytes_max.unwrap_or(usize::MAX));
-        let limits = PipelineLimits { bytes_max, ..limits };
-        let mut caller_check = interval(CALLER_CHECK_INTERVAL);
-        caller_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let context = StreamContext {
-            id: SystemRandom.next_u64(),
-            ended: dispatcher.cancel.child_token(),
-            dispatcher,
-            priority: Requester::current().priority,
-            caller_trace: CallerTrace::of_call(requests.metadata().as_ref()),
-            results: ResultBuffer::default(),
-        };
-        Self {
-            received: requests.extensions().get::<RequestReservation>().cloned(),
-            requests: requests.into_inner(),
-            input: InputState::Open,
-            backlog: Vec::new().into_iter(),
-            deferred: DeferredReads::new(),
-            context: Arc::new(context),
-            limits,
-            caller,
-            caller_check,
-            response_reservation: ResponseReservation::of_stream(),
-            pending_memory: None,
-            stopped: Box::pin(service.stop.clone().cancelled_owned()),
-        }
+        request: &Request<T>,
+        is_pipeline: bool,
+    ) -> Result<Self, Failure> {
+        Ok(Self {
+            caller: caller_of(request, if is_pipeline { "Pipeline" } else { "Share" })?,
+            executor: Arc::new(Executor::new(service, request.metadata(), is_pipeline)),
+            lists: None,
+            end: None,
+            received: request.extensions().get::<RequestReservation>().cloned(),
+            backlog: VecDeque::new(),
+            running: FuturesUnordered::new(),
+            results: VecDeque::new(),
+            large_results: VecDeque::new(),
+            large_due: None,
+            open: 0,
+            open_bytes: 0,
+            response: ResponseReservation::of_stream(),
+        })
     }
 
-    /// Receives and starts operations while there is capacity.
-    fn advance(&mut self, context: &mut Context<'_>) {
-        let PipelineLimits { operations_max, bytes_max, .. } = self.limits;
-        loop {
-            let free = self.context.results.free_operations(operations_max, bytes_max);
-            if free == 0 {
-                return;
-            }
-            // The credentials may have expired or been revoked since the last operations were started.
-            if let Err(failure) = self.caller.renew() {
-                self.backlog = Vec::new().into_iter();
-                if matches!(self.input, InputState::Open) {
-                    self.input = InputState::Ended(Some(failure.into()));
-                }
-            }
-            if self.deferred.is_empty() {
-                self.deferred = self.context.results.take_deferred();
-            }
-            let expected = self.context.results.expected_bytes();
-            if let Some(answer_bytes) = self.next_answer_bytes(expected) {
-                if !coop::has_budget_remaining() {
-                    context.waker().wake_by_ref();
-                    return;
-                }
-                let Poll::Ready(memory) = self.poll_memory(answer_bytes, context) else { return };
-                let started = self.start(free, memory, expected);
-                for _ in 0..started / OPERATIONS_PER_STEP {
-                    let Poll::Ready(step) = coop::poll_proceed(context) else { break };
-                    step.made_progress();
-                }
-                continue;
-            }
-            self.context.results.end_backlog();
-            if !matches!(self.input, InputState::Open) {
-                return;
-            }
-            match Pin::new(&mut self.requests).poll_next(context) {
-                Poll::Ready(Some(Ok(message))) => {
-                    metrics::PIPELINE_MESSAGES_IN.inc();
-                    metrics::PIPELINE_OPERATIONS.inc_by(message.operations.len() as u64);
-                    self.backlog = message.operations.into_iter();
-                    let reservation =
-                        self.received.as_ref().map(RequestReservation::take).unwrap_or_default();
-                    let bytes = usize::try_from(reservation.bytes()).unwrap_or(usize::MAX);
-                    self.context.results.add_reservation(reservation, bytes);
-                }
-                Poll::Ready(Some(Err(status))) => self.input = InputState::Ended(Some(status)),
-                Poll::Ready(None) => self.input = InputState::Ended(None),
-                Poll::Pending => return,
-            }
-        }
+    fn into_response(self) -> Response<ResultStream> {
+        let reservation = self.response.clone();
+        let mut response = Response::new(self.boxed());
+        response.extensions_mut().insert(reservation);
+        response
     }
 
-    /// The memory for the answer to the operation that starts next; `None` if none waits.
-    fn next_answer_bytes(&self, expected: usize) -> Option<usize> {
-        match self.deferred.front() {
-            Some((ticket, _)) if ticket.answer_bytes > 0 => Some(ticket.answer_bytes),
-            Some(_) => Some(expected),
-            None => {
-                self.backlog.as_slice().first().map(|next| ticket::answer_bytes(next, expected))
-            }
+    /// Adds the operations of a list to the backlog.
+    fn receive(&mut self, PipelineRequest { operations }: PipelineRequest) -> Result<(), Failure> {
+        if operations.is_empty() {
+            return Ok(());
         }
-    }
-
-    /// Waits for memory. Returns the bytes available to operations that start now: enough for at least the next one.
-    fn poll_memory(
-        &mut self,
-        answer_bytes: usize,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<usize, CallMemoryExhausted>> {
-        let Self { context: stream, pending_memory, .. } = self;
-        let one = OPERATION_OVERHEAD_BYTES + KEY_BYTES_MAX + answer_bytes;
-        let memory = &stream.dispatcher.memory;
-        let all = (self.backlog.len() + self.deferred.len()).saturating_mul(one) as u64;
-        loop {
-            if let Some(waiting) = pending_memory {
-                let reserved = ready!(waiting.as_mut().poll(context));
-                *pending_memory = None;
-                stream.results.add_reservation(reserved?, 0);
-            }
-            let (free, held) = stream.results.free_bytes();
-            let step = RESERVATION_STEP_BYTES.max(one as u64);
-            if free as u64 >= step.min(all)
-                || stream.results.grow(memory, held + step)
-                || free >= one
-            {
-                return Poll::Ready(Ok(stream.results.free_bytes().0));
-            }
-            if held < SMALL_BYTES_MAX && stream.results.grow(memory, SMALL_BYTES_MAX) {
-                continue;
-            }
-            let memory = memory.clone();
-            let deadline = Instant::now() + RESERVATION_TIMEOUT;
-            let wait = async move { memory.wait_for(held + one as u64, held, deadline).await };
-            *pending_memory = Some(wait.boxed());
-        }
-    }
-
-    /// Starts up to `count_max` waiting operations within the memory, or refuses them if there is none. Returns their
-    /// number.
-    fn start(
-        &mut self,
-        count_max: usize,
-        memory: Result<usize, CallMemoryExhausted>,
-        expected: usize,
-    ) -> usize {
-        let (context, now) = (Arc::clone(&self.context), Instant::now());
-        let bytes_max = match memory {
-            Ok(bytes) => bytes.min(self.limits.bytes_max),
-            // The memory of the gateway is too small for the first operation, but maybe not for the others.
-            Err(exhausted) if exhausted.is_final() => 0,
-            Err(_) => usize::MAX,
-        };
-        let refusal = memory.err().map(Failure::from);
-        let recent = context.dispatcher.timestamps.latest_seen();
-        let mut batch = RequestBatch::new(&context, now);
-        let (mut count, mut bytes) = (0, 0);
-        while let Some(answer_bytes) = self.next_answer_bytes(expected)
-            && (count == 0 || (count < count_max && bytes + answer_bytes < bytes_max))
-        {
-            if let Some((ticket, key)) = self.deferred.pop_front() {
-                let ticket = OperationTicket { answer_bytes, ..ticket };
-                (count, bytes) = (count + ticket.places(), bytes + ticket.cost_bytes());
-                match &refusal {
-                    Some(failure) => batch.fail(ticket, failure.clone()),
-                    None if ticket.deadline <= now => batch.fail(ticket, Failure::Overloaded),
-                    None => batch.get(ticket, key),
-                }
-            } else if let Some(operation) = self.backlog.next() {
-                let mut ticket =
-                    OperationTicket::new(&operation, now, self.limits.request_timeout, expected);
-                ticket.is_traced = traces::sample(context.caller_trace);
-                (count, bytes) = (count + ticket.places(), bytes + ticket.cost_bytes());
-                let added = match &refusal {
-                    Some(failure) => Err(failure.clone()),
-                    None => self.add(&mut batch, ticket, operation, recent),
-                };
-                if let Err(failure) = added {
-                    batch.fail(ticket, failure);
-                }
-            }
-        }
-        batch.send();
-        count
-    }
-
-    /// Checks an operation, and adds it to the batch.
-    fn add(
-        &self,
-        batch: &mut RequestBatch<'_>,
-        ticket: OperationTicket,
-        operation: PipelineOperation,
-        recent: Timestamp,
-    ) -> Result<(), Failure> {
-        let identity = |context: &Option<RequestContext>| {
-            self.context.dispatcher.cluster.history_start.check_retry(context.as_ref())?;
-            // Such a gateway is not ready, and cannot write.
-            if recent.is_zero() {
-                let why = "the gateway has not received a timestamp yet".to_owned();
-                return Err(Failure::PlacementUnavailable { why });
-            }
-            validation::write_identity(context.as_ref(), recent)
-        };
-        let missing = || Failure::invalid("operation", "the operation is missing or unknown");
-        match operation.operation.ok_or_else(missing)? {
-            WireOperation::BatchGet(request) => {
-                self.caller.authorize_operation(&request)?;
-                validation::batch_get(&request)?;
-                validation::plain_context(request.context.as_ref())?;
-                batch.alone(&ticket).run_batch_get(ticket, request.keys);
-            }
-            WireOperation::Get(request) => {
-                self.caller.authorize_operation(&request)?;
-                validation::key("get.key", &request.key)?;
-                validation::plain_context(request.context.as_ref())?;
-                batch.get(ticket, request.key);
-            }
-            WireOperation::Put(request) => {
-                self.caller.authorize_operation(&request)?;
-                let put = validation::put("put.key", &request)?;
-                batch.write(ticket, Operation::Put(put, identity(&request.context)?));
-            }
-            WireOperation::Delete(request) => {
-                self.caller.authorize_operation(&request)?;
-                let delete = validation::delete("delete.key", &request)?;
-                batch.write(ticket, Operation::Delete(delete, identity(&request.context)?));
-            }
-            WireOperation::Increment(request) => {
-                self.caller.authorize_operation(&request)?;
-                let increment = validation::increment("increment.key", &request)?;
-                batch.write(ticket, Operation::Increment(increment, identity(&request.context)?));
-            }
-        }
+        metrics::PIPELINE_MESSAGES_IN.inc();
+        metrics::PIPELINE_OPERATIONS.inc_by(operations.len() as u64);
+        let mut memory = self.received.as_ref().map(RequestReservation::take).unwrap_or_default();
+        let decoded = operations.iter().map(decoded_bytes).sum::<u64>();
+        let wanted = memory.bytes() + decoded.saturating_sub(DECODED_BYTES_FREE);
+        self.executor.service.dispatcher.memory.try_grow(&mut memory, wanted)?;
+        let (memory, now) = (Arc::new(memory), Instant::now());
+        let receive = |operation| self.executor.receive(operation, Arc::clone(&memory), now);
+        self.backlog.extend(operations.into_iter().map(receive));
         Ok(())
     }
+
+    /// Reads the next list of a Pipeline, if it has arrived and can be started. Returns whether it did.
+    fn read_list(&mut self, context: &mut Context<'_>) -> bool {
+        let has_room = self.backlog.is_empty() && self.has_room();
+        let Some(lists) = self.lists.as_mut().filter(|_| has_room) else { return false };
+        let Poll::Ready(next) = lists.poll_next_unpin(context) else { return false };
+        match next.map(|list| Ok(self.receive(list?)?)) {
+            Some(Ok(())) => {}
+            ended => (self.lists, self.end) = (None, ended.and_then(Result::err)),
+        }
+        true
+    }
+
+    fn has_room(&self) -> bool {
+        let PipelineLimits { operations_max, bytes_max } = self.executor.service.limits.pipeline;
+        self.open == 0
+            || (self.open < operations_max
+                && self.open_bytes < bytes_max
+                && !self.executor.is_held_back())
+    }
+
+    /// Starts a step of the backlog. Returns whether an operation has left it.
+    fn start(&mut self) -> bool {
+        // The credentials may have expired or been revoked since the last step.
+        let refusal = self.caller.renew().err();
+        if let Some(failure) = &refusal
+            && self.lists.take().is_some()
+        {
+            self.end = Some(failure.clone().into());
+        }
+        let (executor, mut groups) = (Arc::clone(&self.executor), GetGroups::default());
+        let mut started = 0;
+        while started < STEP_OPERATIONS_MAX
+            && self.has_room()
+            && let Some(received) = self.backlog.pop_front()
+        {
+            let bytes = received.bytes;
+            if let Some(failure) = &refusal {
+                self.results.push_back(received.failed(failure));
+            } else if let Some(received) = groups.add(&executor, &self.caller, received) {
+                match self.reserve_call() {
+                    Some(Ok(memory)) => {
+                        let call = Arc::clone(&executor).run(self.caller.clone(), received, memory);
+                        self.running.push(coop::unconstrained(call.map(Ended::One)).boxed());
+                    }
+                    Some(Err(failure)) => self.results.push_back(received.failed(&failure)),
+                    None => {
+                        self.backlog.push_front(received);
+                        break;
+                    }
+                }
+            }
+            (self.open, self.open_bytes) = (self.open + 1, self.open_bytes + bytes);
+            started += 1;
+        }
+        for group in groups {
+            let read = group.read(Arc::clone(&executor));
+            self.running.push(read.map(|(found, rest)| Ended::Group(found, rest)).boxed());
+        }
+        started > 0
+    }
+
+    /// The memory of one call; `None` if it has to wait for an open operation. Only the first one may take memory that
+    /// is not spare, so that long lists leave enough for other callers.
+    fn reserve_call(&self) -> Option<Result<CallReservation, Failure>> {
+        let (memory, mut reserved) =
+            (&self.executor.service.dispatcher.memory, CallReservation::default());
+        if self.open > 0 {
+            return memory.try_grow_spare(&mut reserved, CALL_BYTES).then_some(Ok(reserved));
+        }
+        Some(memory.try_grow(&mut reserved, CALL_BYTES).map(|()| reserved).map_err(Failure::from))
+    }
+
+    /// Takes what the running operations have finished. Returns whether any has.
+    fn collect(&mut self, context: &mut Context<'_>) -> bool {
+        let mut has_ended = false;
+        while let Poll::Ready(Some(ended)) = self.running.poll_next_unpin(context) {
+            has_ended = true;
+            match ended {
+                Ended::One(finished) if finished.result_bytes > SMALL_BYTES_MAX => {
+                    self.large_results.push_back(finished);
+                }
+                Ended::One(finished) => self.results.push_back(finished),
+                Ended::Group(found, rest) => {
+                    self.results.extend(found);
+                    for received in rest.into_iter().rev() {
+                        (self.open, self.open_bytes) =
+                            (self.open - 1, self.open_bytes - received.bytes);
+                        self.backlog.push_front(received);
+                    }
+                }
+            }
+        }
+        has_ended
+    }
+
+    /// The results that are sent next: the small ones, or else a large one whose turn has come.
+    fn take_message(&mut self, context: &mut Context<'_>) -> Option<PipelineResponse> {
+        if self.results.is_empty()
+            && let Some(first) = self.large_results.front()
+        {
+            let due = self.large_due.get_or_insert_with(|| Box::pin(sleep_until(first.due)));
+            if self.running.is_empty() || due.poll_unpin(context).is_ready() {
+                self.results.extend(self.large_results.pop_front());
+            }
+        }
+        let (mut results, mut bytes) = (Vec::with_capacity(self.results.len()), 0);
+        let mut memory = CallReservation::default();
+        while bytes < MESSAGE_BYTES_SOFT_MAX
+            && let Some(finished) = self.results.pop_front()
+        {
+            (self.open, self.open_bytes) = (self.open - 1, self.open_bytes - finished.bytes);
+            bytes += finished.result_bytes;
+            memory.merge(finished.memory);
+            results.push(finished.result);
+        }
+        (!results.is_empty()).then(|| {
+            memory.shrink_to(bytes);
+            self.response.add(memory);
+            metrics::PIPELINE_MESSAGES_OUT.inc();
+            PipelineResponse { results }
+        })
+    }
 }
 
-impl Stream for PipelineStream {
+impl Stream for Operations {
     type Item = Result<PipelineResponse, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        this.context.results.stream.register(context.waker());
-        if matches!(this.input, InputState::Open) && this.stopped.as_mut().poll(context).is_ready()
-        {
-            // The gateway is stopping: received operations are finished, and the client sends further ones to another
-            // gateway.
-            this.input = InputState::Ended(None);
+        loop {
+            let step = ready!(coop::poll_proceed(context));
+            let was_held_back = this.executor.is_held_back();
+            let has_progressed = this.read_list(context) | this.start() | this.collect(context);
+            if let Some(message) = this.take_message(context) {
+                step.made_progress();
+                return Poll::Ready(Some(Ok(message)));
+            }
+            if this.open == 0 && this.backlog.is_empty() && this.lists.is_none() {
+                return Poll::Ready(this.end.take().map(Err));
+            }
+            if !has_progressed && was_held_back == this.executor.is_held_back() {
+                return Poll::Pending;
+            }
+            step.made_progress();
         }
-        while this.caller_check.poll_tick(context).is_ready() {}
-        this.advance(context);
-        let (results, reservation) = this.context.results.take();
-        if !results.is_empty() {
-            this.response_reservation.add(reservation);
-            metrics::PIPELINE_MESSAGES_OUT.inc();
-            return Poll::Ready(Some(Ok(PipelineResponse { results })));
-        }
-        if this.next_answer_bytes(0).is_some() || !this.context.results.is_idle() {
-            return Poll::Pending;
-        }
-        let InputState::Ended(end) = &mut this.input else { return Poll::Pending };
-        Poll::Ready(end.take().map(Err))
     }
 }
 
-impl Drop for PipelineStream {
+impl Drop for Operations {
     fn drop(&mut self) {
-        self.context.results.abandon();
-        self.context.ended.cancel();
-        metrics::PIPELINE_STREAMS.dec();
+        if self.executor.is_pipeline {
+            metrics::PIPELINE_STREAMS.dec();
+        }
     }
 }
