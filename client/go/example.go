@@ -1,3 +1,5 @@
+//go:build ignore
+
 // Uses RangeDB through plain gRPC, by the rules of docs/develop/grpc.md. It deletes the keys under example/.
 package main
 
