@@ -28,8 +28,6 @@ const ATTEMPT_SHORTEST: Duration = Duration::from_millis(500);
 /// A write that had no effect so far is not retried in this last part of its time (at most [`ATTEMPT_SHORTEST`]). If
 /// the response of such an attempt were late, a known outcome would become unknown.
 const UNAPPLIED_SHARE: f64 = 0.2;
-/// The most that a pipeline keeps of an operation's time, so that the gateway's error arrives before the timeout.
-const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 /// Longer timeouts, such as `Duration::MAX`, would overflow the clock.
 const TIMEOUT_LONGEST: Duration = Duration::from_secs(365 * 86_400);
 
@@ -41,11 +39,6 @@ pub fn deadline_after(timeout: Duration) -> Instant {
 /// The time of a preparation, such as the comparison of clusters. The other half is left for the call itself.
 pub fn preparation_time(left: Duration) -> Duration {
     left / 2
-}
-
-/// The time that a gateway gets for an operation of a pipeline. It keeps no margin of that, unlike of a call's timeout.
-pub fn operation_time(left: Duration) -> Duration {
-    left - (left / 20).min(RESPONSE_MARGIN_MAX)
 }
 
 /// The share of the remaining time that one attempt gets.
@@ -163,6 +156,11 @@ impl Attempts {
     /// How the connection broke, if that caused the error of the call.
     pub fn breakage(&self) -> Option<Breakage> {
         self.failed.as_ref()?.1
+    }
+
+    /// The id of the write; `None` for reads.
+    pub const fn write(&self) -> Option<WriteId> {
+        self.write
     }
 
     pub const fn deadline(&self) -> Instant {

@@ -16,12 +16,13 @@ use bytes::Bytes;
 use futures::TryFutureExt as _;
 use rangedb_grpc::CONNECT_TIMEOUT;
 use rangedb_host::{SystemRandom, boxed};
+use rangedb_proto::v1::BatchGetRequest;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
-use rangedb_proto::v1::{BatchGetRequest, RequestContext};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, Timeout, timeout};
 use tonic::metadata::AsciiMetadataValue;
@@ -48,7 +49,8 @@ pub(crate) type KeyValueRpc = KeyValueClient<AuthenticatedChannel>;
 pub struct Options {
     /// Timeout of one call, including retries. For range reads, timeout of each page.
     pub timeout: Duration,
-    /// Maximum number of concurrent operations of one [`Pipeline`](crate::Pipeline); further ones wait.
+    /// Maximum number of concurrent operations of one [`Pipeline`](crate::Pipeline); further ones wait. It reaches this
+    /// number only while the cluster answers promptly.
     pub pipeline_operations_max: usize,
     /// Start with the first gateway of the list instead of a near one, send all calls there, and leave a gateway only when it fails.
     pub prefer_first: bool,
@@ -81,6 +83,8 @@ pub(crate) struct Shared {
     pub(crate) retry_budget: RetryBudget,
     allowance: Allowance,
     uses_tls: bool,
+    /// Locked for writing while a write fetches a recent version.
+    renewal: RwLock<()>,
 }
 
 impl Shared {
@@ -169,8 +173,9 @@ impl Client {
         let endpoints = Endpoints::new(addresses, prefer_first, credentials, &mut SystemRandom)?;
         let (versions, retry_budget) = (VersionTracker::default(), RetryBudget::default());
         let uses_tls = credentials.security().is_enabled();
-        let allowance = Allowance::default();
-        let shared = Arc::new(Shared { endpoints, versions, retry_budget, allowance, uses_tls });
+        let (allowance, renewal) = (Allowance::default(), RwLock::default());
+        let shared =
+            Arc::new(Shared { endpoints, versions, retry_budget, allowance, uses_tls, renewal });
         Ok(Self { shared, options, deadline: None, fails_fast: false })
     }
 
@@ -258,6 +263,10 @@ impl Client {
         Arc::clone(&self.shared)
     }
 
+    pub(crate) fn endpoints(&self) -> &Endpoints {
+        &self.shared.endpoints
+    }
+
     pub(crate) fn retry_budget(&self) -> &RetryBudget {
         &self.shared.retry_budget
     }
@@ -268,7 +277,7 @@ impl Client {
 
     /// Later stale reads of this client return at least this version.
     pub(crate) fn record_session_version(&self, version: Version) {
-        self.shared().versions.update_session(version);
+        self.shared.versions.update_session(version);
     }
 
     /// Records the version of a write or of a snapshot, which is also the newest one that this client knows.
@@ -320,16 +329,16 @@ impl Client {
             let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
             let allowance = is_chosen.then(|| self.allowance());
             let time = attempts.attempt_time(endpoints.len());
-            let sent = pin!(attempt(&gateway, time, attempts.maybe_applied()));
-            let ended = await_attempt(sent, attempt_limit(time), &gateway, allowance).await;
+            let sent = pin!(attempt(gateway, time, attempts.maybe_applied()));
+            let ended = await_attempt(sent, attempt_limit(time), gateway, allowance).await;
             match ended.unwrap_or_else(|| Err(AttemptError::lost("no complete response in time"))) {
                 Ok(response) => {
-                    self.record_success(&gateway, began);
+                    self.record_success(gateway, began);
                     attempts.accepted(&self.shared.retry_budget);
                     return Ok(response);
                 }
                 Err(attempt_error) => {
-                    let moved = self.handle_failure(&gateway, &mut attempts, attempt_error).await;
+                    let moved = self.handle_failure(gateway, &mut attempts, attempt_error).await;
                     // A definite error may refer to the last attempt only.
                     let (maybe_applied, breakage) = (attempts.maybe_applied(), attempts.breakage());
                     moved.map_err(|error| CallFailure { error, maybe_applied, breakage })?;
@@ -338,26 +347,17 @@ impl Client {
         }
     }
 
-    /// Runs a write with retries. All attempts have the same request id, which `send` gets in the context of the request.
-    /// The caller records the version.
-    pub(crate) async fn write<T, A>(
+    /// The retry policy of a new write, with the id of all its attempts.
+    pub(crate) async fn write_attempts(
         &self,
         key: &Bytes,
         time_share: TimeShare,
-        send: impl Fn(KeyValueRpc, Option<RequestContext>, Duration) -> A,
-    ) -> Result<T, Error>
-    where
-        A: Future<Output = Result<Response<T>, Status>>,
-    {
+    ) -> Result<Attempts, Error> {
         let (write, time_left) = self.new_write(key).await?;
-        let attempts = Attempts::new(time_left, Some(write))
+        Ok(Attempts::new(time_left, Some(write))
             .with_time_share(time_share)
             .with_target(Some(Target::Leader(key.clone())))
-            .with_allowance(self.allowance());
-        let sent = self.repeat(attempts, move |gateway, time, repeated| {
-            send(key_value(gateway), Some(write.context(repeated)), time).map_err(classify_status)
-        });
-        sent.await.map(Response::into_inner).map_err(|end| end.error)
+            .with_allowance(self.allowance()))
     }
 
     pub(crate) fn key_replacements(&self) -> u32 {
@@ -417,7 +417,7 @@ impl Client {
 
     /// Creates the id for all attempts of a new write, and returns the time for them. Fails without a seen version,
     /// because `commit_status` needs it to determine the outcome.
-    pub(crate) async fn new_write(&self, key: &Bytes) -> Result<(WriteId, Duration), Error> {
+    async fn new_write(&self, key: &Bytes) -> Result<(WriteId, Duration), Error> {
         self.check_outside_keys([key])?;
         if !self.shared.versions.needs_renewal() {
             return Ok((WriteId::new(self.shared.versions.newest()), self.step_timeout()));
@@ -449,6 +449,15 @@ impl Client {
         Ok(())
     }
 
+    /// Concurrent writes wait for one renewal, and make their own only if that one fails.
+    async fn renew_once(&self) -> Result<(), CallFailure> {
+        let turn = self.shared.renewal.try_write().ok();
+        if turn.is_none() {
+            drop(self.shared.renewal.read().await);
+        }
+        if self.shared.versions.needs_renewal() { self.fetch_version().await } else { Ok(()) }
+    }
+
     /// Fetches a recent version if the client was idle. With it, a write can be retried after a lost response. If it
     /// cannot be fetched, an older one may do.
     async fn renew_newest_version(&self) {
@@ -457,7 +466,7 @@ impl Client {
                 (RENEW_TIMEOUT + self.allowance() / 4).min(preparation_time(self.options.timeout));
             let brief = self.with_timeout(time);
             // A connection that is being established would hold the read for longer.
-            if let Ok(Err(end)) = timeout(time + TRANSPORT_MARGIN, brief.fetch_version()).await {
+            if let Ok(Err(end)) = timeout(time + TRANSPORT_MARGIN, brief.renew_once()).await {
                 tracing::debug!(error = %end.error, "could not fetch a recent version");
             }
         }

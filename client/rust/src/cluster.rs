@@ -11,7 +11,7 @@ use futures::future::{OptionFuture, maybe_done, select};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_proto::error::status_with_detail;
 use rangedb_proto::v1::error_detail::Kind;
-use rangedb_proto::v1::{ErrorDetail, InvalidRequest, PlacementUnavailable, RetryAdvice};
+use rangedb_proto::v1::{ErrorDetail, InvalidRequest, RetryAdvice};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -92,14 +92,6 @@ pub fn endpoints_refusal(error: &Error) -> Status {
     let detail =
         ErrorDetail { retry: RetryAdvice::Never.into(), kind: Some(kind), ..Default::default() };
     status_with_detail(Code::InvalidArgument, &error.to_string(), &detail)
-}
-
-/// The status of operations that were refused only because the client did not expect their gateway's cluster yet.
-pub fn repeatable_refusal() -> Status {
-    let kind = Kind::PlacementUnavailable(PlacementUnavailable {});
-    let detail =
-        ErrorDetail { retry: RetryAdvice::Safe.into(), kind: Some(kind), ..Default::default() };
-    status_with_detail(Code::Unavailable, "the gateway has only just named its cluster", &detail)
 }
 
 async fn ask(gateway: Gateway) -> Option<(String, AsciiMetadataValue)> {

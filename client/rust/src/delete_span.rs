@@ -2,7 +2,8 @@
 //! open end has a method of its own.
 
 use crate::attempts::TimeShare;
-use crate::client::timed;
+use crate::client::{key_value, timed};
+use crate::error::classify_status;
 use crate::{Client, Error, Version, limits};
 use bytes::Bytes;
 use rangedb_proto::v1::DeleteRangeRequest;
@@ -55,11 +56,16 @@ impl Client {
         self.check_outside_writes([Span { start: start.clone(), end: end.clone() }])?;
         let (from_first_key, to_last_key) = (start.is_empty(), end.is_empty());
         let request = DeleteRangeRequest { start, end, context: None, from_first_key, to_last_key };
-        let written = self.write(&request.start, TimeShare::Steps, |mut rpc, context, time| {
+        let attempts = self.write_attempts(&request.start, TimeShare::Steps).await?;
+        let write = attempts.write();
+        let written = self.repeat(attempts, |gateway, time, is_repeated| {
+            let context = write.map(|write| write.context(is_repeated));
             let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
-            async move { rpc.delete_range(call).await }
+            let mut rpc = key_value(gateway);
+            async move { rpc.delete_range(call).await.map_err(classify_status) }
         });
-        Ok(self.record_outcome(written.await?.version))
+        let deleted = written.await.map_err(|end| end.error)?.into_inner();
+        Ok(self.record_outcome(deleted.version))
     }
 }
 

@@ -5,6 +5,7 @@ use crate::choice::Choice;
 use crate::credentials::{AuthenticatedChannel, ClusterHeader, ExpectedCluster};
 use crate::error::AttemptError;
 use crate::locator::{GATEWAYS_MAX, Locator};
+use crate::sharing::Sharing;
 use crate::{Credentials, Error};
 use parking_lot::Mutex;
 use rangedb_grpc as grpc;
@@ -33,6 +34,7 @@ pub struct GatewayHealth {
     refused: AtomicBool,
     /// The attempts that wait for its answer.
     pub open_attempts: AtomicU32,
+    pub sharing: Sharing,
 }
 
 impl Gateway {
@@ -121,6 +123,10 @@ impl Endpoints {
 
     pub fn gateway(&self, index: usize) -> Gateway {
         self.gateways[index].clone()
+    }
+
+    pub fn at(&self, index: usize) -> &Gateway {
+        &self.gateways[index]
     }
 
     /// In the order of the gateways.

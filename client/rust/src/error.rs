@@ -5,7 +5,7 @@ use bytes::Bytes;
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::increment_refused::Reason;
-use rangedb_proto::v1::{ErrorDetail, PipelineError, RetryAdvice as WireAdvice, not_authenticated};
+use rangedb_proto::v1::{ErrorDetail, RetryAdvice as WireAdvice, not_authenticated};
 use std::error::Error as _;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -320,14 +320,6 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
         }
         _ => AttemptError::Final(error_of_code(status)),
     }
-}
-
-/// Classifies the failure of one operation in a pipeline.
-pub(crate) fn classify_operation_error(error: PipelineError) -> AttemptError {
-    let code = Code::from_i32(error.code);
-    let detail = error.detail.unwrap_or_default();
-    classify_detail(code, &error.message, &detail)
-        .unwrap_or_else(|| AttemptError::Final(error_of_code(Status::new(code, error.message))))
 }
 
 /// Returns `None` if this client does not know the kind of error.

@@ -1,10 +1,9 @@
 //! Counters: keys whose values are decimal numbers, to which the database adds.
 
 use crate::attempts::TimeShare;
-use crate::client::timed;
-use crate::pipeline::MISMATCH;
+use crate::operation::MISMATCH;
 use crate::value::ttl_ms;
-use crate::{Client, Error, Pipeline, Version, limits};
+use crate::{Client, Error, Version, limits};
 use bytes::Bytes;
 use rangedb_proto::v1::IncrementRequest;
 use rangedb_proto::v1::pipeline_operation::Operation;
@@ -86,45 +85,14 @@ impl Client {
         delta: i64,
         options: IncrementOptions,
     ) -> Result<Incremented, Error> {
-        let request = options.request(key.into(), delta);
-        limits::key(&request.key)?;
-        let sum = self.write(&request.key, TimeShare::Short, |mut rpc, context, time| {
-            let call = timed(IncrementRequest { context, ..request.clone() }, time);
-            async move { rpc.increment(call).await }
-        });
-        let sum = sum.await?;
+        let key: Bytes = key.into();
+        limits::key(&key)?;
+        let operation = Operation::Increment(options.request(key.clone(), delta));
+        let OperationResult::Increment(sum) =
+            self.write(&key, TimeShare::Short, &operation).await?
+        else {
+            return Err(MISMATCH);
+        };
         Ok(Incremented { value: sum.value, version: self.record_outcome(sum.version) })
-    }
-}
-
-impl Pipeline {
-    /// As [`Client::increment`].
-    ///
-    /// # Errors
-    /// As for [`Client::increment`].
-    pub async fn increment(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64, Error> {
-        Ok(self.increment_with(key, delta, IncrementOptions::new()).await?.value)
-    }
-
-    /// As [`Client::increment_with`].
-    ///
-    /// # Errors
-    /// As for [`Client::increment`].
-    pub async fn increment_with(
-        &self,
-        key: impl Into<Bytes>,
-        delta: i64,
-        options: IncrementOptions,
-    ) -> Result<Incremented, Error> {
-        let request = options.request(key.into(), delta);
-        let response = self.write(&request.key, |context| {
-            Operation::Increment(IncrementRequest { context, ..request.clone() })
-        });
-        match response.await? {
-            OperationResult::Increment(sum) => {
-                Ok(Incremented { value: sum.value, version: self.record_write(sum.version) })
-            }
-            _ => Err(MISMATCH),
-        }
     }
 }

@@ -16,6 +16,9 @@
 //! # Ok(()) }
 //! ```
 //!
+//! Calls that a client and its clones make at the same moment share a request, so many concurrent calls cost much less
+//! than as many single ones. Each keeps its own timeout, result and trace, and dropping its future cancels it.
+//!
 //! Keys can expire ([`Client::put_with_ttl`]), and [`Client::watch`] returns every change of a span of keys as it is
 //! committed. The examples reload a configuration and keep a cache current with them. [`Client::lock`] and
 //! [`Client::elect`] coordinate processes. [`Client::query`] filters and aggregates JSON values where they are stored.
@@ -43,6 +46,7 @@ mod increment;
 mod limits;
 mod locator;
 mod lock;
+mod operation;
 mod pipeline;
 mod query;
 mod range;
@@ -50,6 +54,7 @@ mod read;
 mod retry_budget;
 mod routing;
 mod row;
+mod sharing;
 mod survey;
 mod trace;
 mod transaction;

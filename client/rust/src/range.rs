@@ -3,17 +3,25 @@
 use crate::attempts::TimeShare;
 use crate::client::{key_value, timed};
 use crate::error::{AttemptError, Error, classify_status};
+use crate::sharing::{FirstAttempt, listed};
 use crate::value::expires_in;
 use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use rangedb_proto::v1::consistency::Level;
-use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestContext};
+use rangedb_proto::v1::pipeline_operation::Operation;
+use rangedb_proto::v1::pipeline_result::Result as OperationResult;
+use rangedb_proto::v1::{
+    KeyValueEntry, PipelineResult, RangeRequest, RangeResponse, RequestContext,
+};
 use rangedb_types::{Span, is_before_end};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tonic::{Response, Status, Streaming};
+
+/// A read without a limit, or with a larger one, is a call of its own.
+const SHARED_LIMIT_MAX: i64 = 1_000;
 
 /// The keys to read, and how to read them.
 ///
@@ -233,10 +241,22 @@ impl Client {
         let query = query.consistency(consistency);
         let request = query.into_request(self);
         let request = RangeRequest { context: context.or(request.context), ..request };
-        let (first, stream) = self.open_range(&request).await?;
-        let version = self.record_outcome(first.version);
-        let (client, stream) = (self.clone(), Some(stream));
-        let mut pages = Pages { client, request, version, stream, last_key: None, count: 0 };
+        self.read_range(request, None).await
+    }
+
+    /// `carried` is the result of the read, if the Begin of its transaction has carried it.
+    pub(crate) async fn read_range(
+        &self,
+        request: RangeRequest,
+        carried: Option<PipelineResult>,
+    ) -> Result<Entries, Error> {
+        let Opened { first, stream, has_more } = match carried.and_then(Opened::of_shared) {
+            Some(opened) => opened,
+            None => self.open_range(&request, is_small(&request)).await?,
+        };
+        let (client, version) = (self.clone(), self.record_outcome(first.version));
+        let mut pages =
+            Pages { client, request, version, stream, has_more, last_key: None, count: 0 };
         let first = pages.accept(first);
         let rest = stream::try_unfold(pages, |mut pages| async move {
             Ok(pages.next().await?.map(|page| (page, pages)))
@@ -247,18 +267,29 @@ impl Client {
         Ok(Entries { version, entries: Box::pin(entries) })
     }
 
-    /// Returns the first page, and the stream of the others.
-    async fn open_range(
-        &self,
-        request: &RangeRequest,
-    ) -> Result<(RangeResponse, Streaming<RangeResponse>), Error> {
+    async fn open_range(&self, request: &RangeRequest, may_share: bool) -> Result<Opened, Error> {
+        let first = FirstAttempt::new(self, may_share);
         let opened = self.repeat(self.attempts(), |gateway, time, _| {
-            let (mut rpc, request) = (key_value(gateway), request.clone());
-            // Without a `grpc-timeout` header, because the whole read may take longer than one page.
-            async move { first_message(rpc.range(request), time).await }
+            let mut shared =
+                first.share(gateway, time, &|| listed(Operation::Range(request.clone())));
+            let mut rpc = key_value(gateway);
+            async move {
+                let answer = shared.answer().await.transpose().map_err(classify_status)?;
+                if let Some(opened) = answer.and_then(Opened::of_shared) {
+                    return Ok(opened);
+                }
+                // Without a `grpc-timeout` header, because the whole read may take longer than one page.
+                let (first, stream) =
+                    first_message(rpc.range(request.clone()), shared.time).await?;
+                let no_page = AttemptError::Final(Error::Protocol("a range read returned no page"));
+                Ok::<_, AttemptError>(Opened {
+                    first: first.ok_or(no_page)?,
+                    stream: Some(stream),
+                    has_more: false,
+                })
+            }
         });
-        let (first, stream) = opened.await.map_err(|end| end.error)?;
-        Ok((first.ok_or(Error::Protocol("a range read returned no page"))?, stream))
+        opened.await.map_err(|end| end.error)
     }
 
     /// Counts the keys of a span at one version, without transferring them. The time that it takes depends on their
@@ -315,6 +346,29 @@ impl Client {
         let counted = counted.ok_or(Error::Protocol("a range read returned no page"))?;
         self.record_outcome(counted.version);
         Ok(counted.count)
+    }
+}
+
+/// True if the read may be part of a shared request.
+pub(crate) fn is_small(request: &RangeRequest) -> bool {
+    (1..=SHARED_LIMIT_MAX).contains(&request.limit)
+}
+
+/// The first page of a range read, and where the others come from.
+struct Opened {
+    first: RangeResponse,
+    /// `None` after a shared request.
+    stream: Option<Streaming<RangeResponse>>,
+    /// The shared request has left entries, which need another call.
+    has_more: bool,
+}
+
+impl Opened {
+    /// `None` unless the result is a page after which the read can end or go on.
+    fn of_shared(result: PipelineResult) -> Option<Self> {
+        let Some(OperationResult::Range(first)) = result.result else { return None };
+        let has_more = result.more;
+        (!has_more || !first.entries.is_empty()).then_some(Self { first, stream: None, has_more })
     }
 }
 
@@ -375,6 +429,8 @@ struct Pages {
     request: RangeRequest,
     version: Version,
     stream: Option<Streaming<RangeResponse>>,
+    /// As in [`Opened`].
+    has_more: bool,
     /// The last key of the present stream, and the number of its entries.
     last_key: Option<Bytes>,
     count: i64,
@@ -383,7 +439,10 @@ struct Pages {
 impl Pages {
     async fn next(&mut self) -> Result<Option<Vec<KeyValueEntry>>, Error> {
         let page = match next_message(&mut self.stream, self.client.step_timeout()).await {
-            Ok(page) => page,
+            Ok(page) => match self.last_key.take_if(|_| std::mem::take(&mut self.has_more)) {
+                Some(last_key) => Box::pin(self.open_after(&last_key)).await?,
+                None => page,
+            },
             Err(StreamError::Final(error)) => return Err(error),
             // Only a stream that has made progress gets a successor.
             Err(StreamError::Broken(error)) => match self.last_key.take() {
@@ -409,15 +468,15 @@ impl Pages {
         (request.start, request.end) = (start.into(), end.into());
         request.limit = (request.limit - count).max(0);
         fix_version(&mut request.context, self.version);
-        let (mut page, mut stream) = self.client.open_range(request).await?;
-        if page.version != self.version.0 {
+        let mut opened = self.client.open_range(request, false).await?;
+        if opened.first.version != self.version.0 {
             // A transaction at read committed has no snapshot, so the rest is read outside it.
-            drop(stream);
+            opened.stream = None;
             request.context = None;
             fix_version(&mut request.context, self.version);
-            (page, stream) = self.client.open_range(request).await?;
+            opened = self.client.open_range(request, false).await?;
         }
-        self.stream = Some(stream);
-        Ok(Some(page))
+        self.stream = opened.stream;
+        Ok(Some(opened.first))
     }
 }

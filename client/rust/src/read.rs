@@ -1,16 +1,16 @@
 //! Reads of single keys, and the session that keeps stale reads from going back.
 
-use crate::client::{SEEN_VERSION_METADATA, key_value, version_in};
 use crate::locator::Target;
+use crate::operation::MISMATCH;
 use crate::value::value_of;
 use crate::{Client, Consistency, Error, Value, Version, limits};
 use bytes::Bytes;
-use rangedb_proto::v1::{BatchGetRequest, GetRequest, GetResponse, RequestContext};
+use rangedb_proto::v1::pipeline_operation::Operation;
+use rangedb_proto::v1::pipeline_result::Result as OperationResult;
+use rangedb_proto::v1::{BatchGetRequest, GetRequest, GetResponse, PipelineResult, RequestContext};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Metadata of a read response: the version that was read, if it is not the latest.
-const READ_VERSION_METADATA: &str = "rangedb-read-version";
 /// How long a stale read waits for a version that completes its session.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -114,19 +114,19 @@ impl Client {
     ) -> Result<Option<Value>, Error> {
         limits::key(&key)?;
         let attempts = self.attempts().with_target(target_of(&key, context.as_ref()));
-        let request = GetRequest { key, context };
-        let response =
-            self.unary(attempts, key_value, &request, |mut rpc, call| async move {
-                rpc.get(call).await
-            })
-            .await?;
-        let read = self.record_read_version(&response);
-        Ok(self.record_value(read, response.into_inner()))
+        let operation = Operation::Get(GetRequest { key, context });
+        self.record_get(self.send_operation(attempts, &operation).await?)
     }
 
-    /// Records the version of a read, if the gateway returned it.
-    fn record_read_version<T>(&self, response: &tonic::Response<T>) -> Option<Version> {
-        version_in(response, READ_VERSION_METADATA).inspect(|it| self.record_session_version(*it))
+    /// Converts the result of a get, and adds it to the session.
+    pub(crate) fn record_get(&self, result: PipelineResult) -> Result<Option<Value>, Error> {
+        let Some(OperationResult::Get(found)) = result.result else { return Err(MISMATCH) };
+        Ok(self.record_value(self.record_read_version(result.read_version), found))
+    }
+
+    /// Records the version of a read. The gateway returns 0 for a read of the latest state.
+    fn record_read_version(&self, version: u64) -> Option<Version> {
+        (version != 0).then_some(Version(version)).inspect(|it| self.record_session_version(*it))
     }
 
     /// Reads several keys at the same version. Values are in the order of the keys.
@@ -156,17 +156,18 @@ impl Client {
         let count = keys.len();
         let target = keys.first().and_then(|key| target_of(key, context.as_ref()));
         let attempts = self.attempts().with_target(target);
-        let request = BatchGetRequest { keys, context };
-        let response = self
-            .unary(attempts, key_value, &request, |mut rpc, call| async move {
-                rpc.batch_get(call).await
-            })
-            .await?;
-        if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
-            self.record_version(seen);
-        }
-        let read = self.record_read_version(&response);
-        let values = response.into_inner().values;
+        let operation = Operation::BatchGet(BatchGetRequest { keys, context });
+        self.record_batch_get(self.send_operation(attempts, &operation).await?, count)
+    }
+
+    /// Converts the result of a read of `count` keys, and adds it to the session.
+    pub(crate) fn record_batch_get(
+        &self,
+        result: PipelineResult,
+        count: usize,
+    ) -> Result<Vec<Option<Value>>, Error> {
+        let Some(OperationResult::BatchGet(found)) = result.result else { return Err(MISMATCH) };
+        let (read, values) = (self.record_read_version(result.read_version), found.values);
         if values.len() != count {
             return Err(Error::Protocol("the number of values differs from the number of keys"));
         }
@@ -219,7 +220,7 @@ impl Client {
     }
 
     /// Converts the result for one key of a read at a version; `None`: of the latest state.
-    pub(crate) fn record_value(&self, read: Option<Version>, found: GetResponse) -> Option<Value> {
+    fn record_value(&self, read: Option<Version>, found: GetResponse) -> Option<Value> {
         let value = value_of(found);
         self.record_latest(read.max(value.as_ref().map(|value| value.version)));
         value

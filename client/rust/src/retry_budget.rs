@@ -65,6 +65,11 @@ impl RetryBudget {
         OpenCall(self)
     }
 
+    /// The calls in progress.
+    pub fn open_calls(&self) -> u32 {
+        self.open.load(Ordering::Relaxed)
+    }
+
     /// Records that a call was accepted after a retry.
     pub fn accepted_retry(&self) {
         // Its own retry is returned, too, because the burst gets smaller when the call ends.

@@ -32,11 +32,11 @@ impl Endpoints {
         target: Option<Target>,
         call: &OpenCall<'_>,
         now: Instant,
-    ) -> (Gateway, bool) {
-        let (Some(shared), Some(target)) = (&self.locator, target) else {
-            return (self.current(), false);
-        };
+    ) -> (&Gateway, bool) {
         let current = self.choice.lock().current();
+        let (Some(shared), Some(target)) = (&self.locator, target) else {
+            return (self.at(current), false);
+        };
         let (keys, chosen) = {
             let mut locator = shared.lock();
             locator.note_open_attempts(call.count(), self.open_attempts());
@@ -47,7 +47,7 @@ impl Endpoints {
             tokio::spawn(boxed(poll(Arc::clone(shared), gateways, current, keys)));
         }
         let chosen = chosen.unwrap_or(current);
-        (self.gateway(chosen), chosen != current)
+        (self.at(chosen), chosen != current)
     }
 
     /// Leaves a gateway after an attempt that may be repeated. The locator keeps one that has refused the call because of

@@ -1,10 +1,13 @@
 //! Writes of single keys: their options, conditions and outcomes.
 
 use crate::attempts::TimeShare;
-use crate::client::{key_value, timed};
+use crate::client::key_value;
+use crate::operation::MISMATCH;
 use crate::value::ttl_ms;
 use crate::{Client, Error, Version, WriteId, limits};
 use bytes::Bytes;
+use rangedb_proto::v1::pipeline_operation::Operation;
+use rangedb_proto::v1::pipeline_result::Result as OperationResult;
 use rangedb_proto::v1::{self, DeleteRequest, PutRequest};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -156,11 +159,11 @@ impl Client {
         limits::entry(&request.key, &request.value)?;
         let began = Instant::now();
         let share = TimeShare::of_write(request.value.len());
-        let written = self.write(&request.key, share, |mut rpc, context, time| {
-            let call = timed(PutRequest { context, ..request.clone() }, time);
-            async move { rpc.put(call).await }
-        });
-        let put = self.with_current_value(request.key.clone(), began, written.await).await?;
+        let (key, operation) = (request.key.clone(), Operation::Put(request));
+        let written = self.write(&key, share, &operation).await;
+        let OperationResult::Put(put) = self.with_current_value(key, began, written).await? else {
+            return Err(MISMATCH);
+        };
         Ok(self.record_outcome(put.version))
     }
 
@@ -191,12 +194,14 @@ impl Client {
     ) -> Result<Version, Error> {
         limits::key(&key)?;
         let began = Instant::now();
-        let request = DeleteRequest { key, condition: condition.map(Into::into), context: None };
-        let written = self.write(&request.key, TimeShare::Short, |mut rpc, context, time| {
-            let call = timed(DeleteRequest { context, ..request.clone() }, time);
-            async move { rpc.delete(call).await }
-        });
-        let deleted = self.with_current_value(request.key.clone(), began, written.await).await?;
+        let condition = condition.map(Into::into);
+        let operation =
+            Operation::Delete(DeleteRequest { key: key.clone(), condition, context: None });
+        let written = self.write(&key, TimeShare::Short, &operation).await;
+        let OperationResult::Delete(deleted) = self.with_current_value(key, began, written).await?
+        else {
+            return Err(MISMATCH);
+        };
         Ok(self.record_outcome(deleted.version))
     }
 
@@ -242,7 +247,7 @@ impl Client {
 
     /// Completes the result of a conditional write that started at `began`. Error responses do not contain large
     /// values, so such a value is read in the remaining time.
-    pub(crate) async fn with_current_value<T>(
+    async fn with_current_value<T>(
         &self,
         key: Bytes,
         began: Instant,

@@ -5,9 +5,12 @@ use crate::attempts::TimeShare;
 use crate::client::timed;
 use crate::error::{AttemptError, CallFailure, Error};
 use crate::locator::Target;
+use crate::sharing::{FirstAttempt, listed};
 use crate::{Client, Version};
 use bytes::Bytes;
 use futures::stream;
+use rangedb_proto::v1::pipeline_operation::Operation;
+use rangedb_proto::v1::pipeline_result::Result as OperationResult;
 use rangedb_proto::v1::transaction_write::WriteOp;
 use rangedb_proto::v1::{CommitRequest, CommitStatusRequest, ReadSpan, TransactionWrite};
 use rangedb_types::bandwidth::SMALL_MESSAGE_BYTES_MAX;
@@ -105,6 +108,14 @@ fn rolled_back(cause: Error) -> Error {
     }
 }
 
+/// The version of a shared Commit. Any other result leaves the outcome unknown.
+fn version_of(result: Option<OperationResult>) -> Result<u64, Status> {
+    match result {
+        Some(OperationResult::Commit(committed)) => Ok(committed.version),
+        _ => Err(Status::unknown("the result belongs to a different kind of operation")),
+    }
+}
+
 impl Client {
     /// Commits a transaction. If the response is lost, its outcome is determined with `id` and `key`, the id and the
     /// first key of the transaction.
@@ -124,14 +135,23 @@ impl Client {
         let is_pending = &AtomicBool::new(false);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
         let attempts = attempts.with_target(Some(Target::Commit(key.clone())));
+        let first = FirstAttempt::new(self, commit.time_share() != TimeShare::Long);
         let committed = self.repeat(attempts, |gateway, time, _| {
             let mut rpc = transactions(gateway);
             let mut messages = commit.messages.clone();
             let first_attempt = is_first.swap(false, Ordering::Relaxed);
             messages[0].first_attempt = first_attempt;
-            let request = timed(stream::iter(messages), time);
+            let mut shared =
+                first.share(gateway, time, &|| listed(Operation::Commit(messages[0].clone())));
             async move {
-                let answer = rpc.commit(request).await.map_err(classify);
+                let answer = match shared.answer().await {
+                    Some(answer) => answer.and_then(|it| version_of(it.result)),
+                    None => {
+                        let sent = rpc.commit(timed(stream::iter(messages), shared.time)).await;
+                        sent.map(|response| response.into_inner().version)
+                    }
+                };
+                let answer = answer.map_err(classify);
                 let is_locked =
                     matches!(answer, Err(AttemptError::NotApplied(Error::Conflict { .. })));
                 is_pending.store(first_attempt && is_locked, Ordering::Relaxed);
@@ -139,7 +159,7 @@ impl Client {
             }
         });
         let failure = match committed.await {
-            Ok(response) => return Ok(self.record_outcome(response.into_inner().version)),
+            Ok(version) => return Ok(self.record_outcome(version)),
             Err(failure) => failure,
         };
         let client = match failure {

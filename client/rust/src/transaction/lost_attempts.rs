@@ -3,7 +3,8 @@
 use super::begin::{TransactionOptions, transactions};
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
-use crate::{Client, Error, Version};
+use super::start::Start;
+use crate::Client;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_proto::error::{QUEUED_METADATA, detail_of};
@@ -33,27 +34,17 @@ impl LastConflict {
 #[derive(Default)]
 pub(super) struct TransactionAttempts {
     last_conflict: Arc<Mutex<LastConflict>>,
-    /// The token of the present attempt, if it has a reservation.
-    reserved: Option<Bytes>,
+    /// Of the present attempt.
+    start: Option<Arc<Start>>,
 }
 
 impl TransactionAttempts {
-    /// Begins an attempt. All earlier ones were lost.
-    pub(super) async fn begin(
-        &mut self,
-        client: &Client,
-        options: TransactionOptions,
-    ) -> Result<Transaction, Error> {
+    /// Creates an attempt, which begins with its first read. All earlier ones were lost.
+    pub(super) fn next_run(&mut self, client: &Client, options: TransactionOptions) -> Transaction {
         let retry_token = self.last_conflict.lock().retry_token.clone();
-        let begun = client.send_begin(options, false, retry_token).await?;
-        self.reserved = begun.reserved.then(|| begun.token.clone());
-        let scope = TransactionScope::new(
-            client.clone(),
-            begun.token,
-            Version(begun.id),
-            options.isolation,
-        );
-        Ok(Transaction { scope, last_conflict: Arc::clone(&self.last_conflict) })
+        let start = self.start.insert(Arc::new(Start::deferred(options, retry_token)));
+        let scope = TransactionScope::new(client.clone(), Arc::clone(start), options.isolation);
+        Transaction { scope, last_conflict: Arc::clone(&self.last_conflict) }
     }
 
     /// True if the attempt that was just lost has waited for its turn in the gateway.
@@ -63,7 +54,9 @@ impl TransactionAttempts {
 
     /// Ends the reservation of an attempt, which may have sent no Commit.
     pub(super) async fn release(&mut self, client: &Client) {
-        let Some(token) = self.reserved.take() else { return };
+        let reserved =
+            |start: Arc<Start>| start.begun().filter(|it| it.reserved).map(|it| it.token.clone());
+        let Some(token) = self.start.take().and_then(reserved) else { return };
         let release = |client: Client| async move {
             let request = RollbackRequest { token, key: Bytes::new() };
             let released = client.unary(

@@ -13,6 +13,7 @@ mod put_many;
 mod saved;
 mod scope;
 mod self_conflicts;
+mod start;
 mod transact;
 mod without_conflict;
 

@@ -1,9 +1,10 @@
 //! Optimistic transactions: consistent reads, and writes that are applied atomically.
 
 use super::begin::TransactionOptions;
-use super::lost_attempts::{LastConflict, TransactionAttempts};
+use super::lost_attempts::LastConflict;
 use super::saved::SavedTransaction;
 use super::scope::TransactionScope;
+use super::start::Start;
 use crate::error::{Error, classify_status};
 use crate::{Client, Version};
 use parking_lot::Mutex;
@@ -60,11 +61,19 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn begin(&self, options: TransactionOptions) -> Result<Transaction, Error> {
-        TransactionAttempts::default().begin(self, options).await
+        let start = Arc::new(Start::completed(self.send_begin(options, false).await?));
+        let scope = TransactionScope::new(self.clone(), start, options.isolation);
+        Ok(Transaction { scope, last_conflict: Arc::default() })
     }
 }
 
 impl Transaction {
+    /// The id of the transaction, which is also the version of its reads.
+    #[must_use]
+    pub fn id(&self) -> Version {
+        Version(self.scope.begun().id)
+    }
+
     /// Returns the state of the transaction, with which another process can continue it.
     #[must_use]
     pub fn save(&self) -> SavedTransaction {
@@ -84,14 +93,16 @@ impl Transaction {
     /// `limit` is shared by the commit and the query for its outcome.
     pub(super) async fn commit_within(self, limit: Duration) -> Result<Version, Error> {
         let ended = self.scope.close()?;
-        let Some(primary_key) = ended.primary_key() else { return Ok(ended.id) };
-        let messages = ended.messages()?;
+        let begun = ended.start.begin(&ended.client).await?;
+        let id = Version(begun.id);
+        let Some(primary_key) = ended.primary_key() else { return Ok(id) };
+        let messages = ended.messages(begun.token.clone())?;
         let client = ended.client.within(limit);
         let classify = |status: Status| {
             self.last_conflict.lock().record(&status);
             classify_status(status)
         };
-        client.send_commit(messages, classify, (ended.id, primary_key)).await
+        client.send_commit(messages, classify, (id, primary_key)).await
     }
 
     /// Rolls the transaction back. No request is needed, because the servers do not know it before its commit.

@@ -157,7 +157,7 @@ impl Client {
         &self,
         options: TransactionOptions,
     ) -> Result<PessimisticTransaction, Error> {
-        let begun = self.send_begin(options, true, Bytes::new()).await?;
+        let begun = self.send_begin(options, true).await?;
         let (token, id) = (begun.token, Version(begun.id));
         let state = State { token, ..State::default() };
         let timeout = if options.timeout.is_zero() { TIMEOUT } else { options.timeout };

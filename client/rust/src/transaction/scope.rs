@@ -7,6 +7,7 @@ use super::commit::{CommitMessages, write_size};
 use super::increments::{self, OwnIncrements, with_increment};
 use super::overlay::{OwnWrites, Read, overlay, read_span, widen_limit};
 use super::saved::{SavedTransaction, pack_token, unpack_token};
+use super::start::Start;
 use crate::error::Error;
 use crate::range::{Entry, RangeQuery};
 use crate::value::ttl_ms;
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
-use rangedb_proto::v1::{RequestContext, TransactionWrite};
+use rangedb_proto::v1::{BeginResponse, TransactionWrite};
 use rangedb_types::Span;
 use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +39,7 @@ pub struct TransactionScope {
 #[derive(Debug)]
 struct Shared {
     client: Client,
-    token: Bytes,
-    id: Version,
+    start: Arc<Start>,
     isolation: Isolation,
     state: Mutex<State>,
 }
@@ -72,15 +72,16 @@ impl State {
 }
 
 impl TransactionScope {
-    pub(crate) fn new(client: Client, token: Bytes, id: Version, isolation: Isolation) -> Self {
+    pub(super) fn new(client: Client, start: Arc<Start>, isolation: Isolation) -> Self {
         let state = Mutex::default();
-        Self { shared: Arc::new(Shared { client, token, id, isolation, state }) }
+        Self { shared: Arc::new(Shared { client, start, isolation, state }) }
     }
 
     /// Continues a saved transaction.
     pub(crate) fn resume(client: Client, saved: SavedTransaction) -> Self {
         let (token, increments) = unpack_token(saved.token);
-        let scope = Self::new(client, token, saved.id, saved.isolation);
+        let start = Start::completed(BeginResponse { token, id: saved.id.0, reserved: false });
+        let scope = Self::new(client, Arc::new(start), saved.isolation);
         let mut ttls: BTreeMap<_, _> = saved.ttls.into_iter().collect();
         for (key, value) in saved.writes {
             let ttl = ttls.remove(&key);
@@ -139,15 +140,19 @@ impl TransactionScope {
         self.shared.state.lock().lease_read.clone().filter(|_| is_checked)
     }
 
-    /// The id of the transaction, which is also the version of its reads.
-    #[must_use]
-    pub fn id(&self) -> Version {
-        self.shared.id
+    /// The id of the transaction, which is also the version of its reads. Before the first read, this begins the
+    /// transaction with a call of its own.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn id(&self) -> Result<Version, Error> {
+        let begun = self.shared.start.begin(&self.shared.client).await;
+        Ok(Version(self.record_conflict(begun)?.id))
     }
 
-    fn context(&self) -> Option<RequestContext> {
-        let transaction = self.shared.token.clone();
-        Some(RequestContext { transaction, ..RequestContext::default() })
+    /// For a [`crate::Transaction`] of the application, or one that has read.
+    pub(super) fn begun(&self) -> &BeginResponse {
+        self.shared.start.begun().expect("`begin` and `resume` return a transaction that has begun")
     }
 
     fn record_conflict<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
@@ -172,7 +177,7 @@ impl TransactionScope {
             Some(WriteOp::Delete(_)) => return Ok(None),
             Some(WriteOp::Check(_) | WriteOp::Increment(_)) | None => {}
         }
-        let found = self.shared.client.get_in(key.clone(), self.context()).await;
+        let found = self.shared.start.get(self.client(), key.clone()).await;
         let found = self.record_conflict(found)?;
         if kind.is_checked() {
             self.shared.state.lock().keys_read.insert(key.clone());
@@ -194,7 +199,7 @@ impl TransactionScope {
         keys: Vec<Bytes>,
         kind: Read,
     ) -> Result<Vec<Option<Bytes>>, Error> {
-        let found = self.shared.client.batch_get_in(keys.clone(), self.context()).await;
+        let found = self.shared.start.batch_get(self.client(), keys.clone()).await;
         let found = self.record_conflict(found)?;
         let mut state = self.shared.state.lock();
         let State { writes, keys_read, .. } = &mut *state;
@@ -213,7 +218,7 @@ impl TransactionScope {
 
     /// Reads the committed values and versions of several keys.
     pub(crate) async fn values(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Value>>, Error> {
-        let found = self.shared.client.batch_get_in(keys.clone(), self.context()).await;
+        let found = self.shared.start.batch_get(self.client(), keys.clone()).await;
         let found = self.record_conflict(found)?;
         self.shared.state.lock().keys_read.extend(keys);
         Ok(found)
@@ -244,7 +249,7 @@ impl TransactionScope {
         let increments = OwnIncrements::new(&self.shared.state.lock().writes, &query);
         let query = widen_limit(query, limit, &own);
         let read =
-            async { self.shared.client.range_in(query, self.context()).await?.try_collect().await };
+            async { self.shared.start.range(self.client(), query).await?.try_collect().await };
         let found = self.record_conflict(read.await)?;
         let entries = overlay(increments.with_absent(found), own, limit, reverse);
         let span = read_span(&all, &entries, limit, reverse);
@@ -334,7 +339,7 @@ impl TransactionScope {
     pub(crate) fn save(&self) -> SavedTransaction {
         let state = self.shared.state.lock();
         let mut saved = SavedTransaction {
-            id: self.shared.id,
+            id: Version(self.begun().id),
             isolation: self.shared.isolation,
             ttls: state.ttls.iter().map(|(key, ttl)| (key.clone(), *ttl)).collect(),
             keys_read: state.keys_read.iter().cloned().collect(),
@@ -354,7 +359,7 @@ impl TransactionScope {
                 }),
             }
         }
-        SavedTransaction { token: pack_token(self.shared.token.clone(), increments), ..saved }
+        SavedTransaction { token: pack_token(self.begun().token.clone(), increments), ..saved }
     }
 
     /// Closes the transaction before its commit.
@@ -368,20 +373,19 @@ impl TransactionScope {
                            return value of the closure; nothing was committed: wait for such tasks in the closure";
             return Err(invalid("transaction", message.to_owned()));
         };
-        let Shared { client, token, id, isolation, state } = shared;
+        let Shared { client, start, isolation, state } = shared;
         let mut state = state.into_inner();
         if isolation == Isolation::Snapshot {
             state.check_read_increments();
         }
-        Ok(ClosedScope { client, token, id, isolation, state })
+        Ok(ClosedScope { client, start, isolation, state })
     }
 }
 
 /// A transaction that accepts no more reads and writes.
 pub(crate) struct ClosedScope {
     pub(crate) client: Client,
-    pub(crate) id: Version,
-    token: Bytes,
+    pub(super) start: Arc<Start>,
     isolation: Isolation,
     state: State,
 }
@@ -397,7 +401,7 @@ impl ClosedScope {
     ///
     /// # Errors
     /// `Invalid` or `Refused` if a limit is exceeded.
-    pub(crate) fn messages(&self) -> Result<CommitMessages, Error> {
+    pub(crate) fn messages(&self, token: Bytes) -> Result<CommitMessages, Error> {
         let State { writes, ttls, keys_read, spans_read, .. } = &self.state;
         for (key, write_op) in writes {
             let value: &[u8] = if let WriteOp::Put(value) = write_op { value } else { &[] };
@@ -410,7 +414,7 @@ impl ClosedScope {
                 format!("a transaction can write at most {most} MiB of keys and values; split it");
             return Err(invalid("writes", message));
         }
-        let mut commit = CommitMessages::new(self.token.clone(), !self.state.resumed);
+        let mut commit = CommitMessages::new(token, !self.state.resumed);
         for (key, write_op) in writes {
             commit.write(key, write_op, ttls.get(key).copied().map_or(0, ttl_ms));
         }

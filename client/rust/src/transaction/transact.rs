@@ -54,6 +54,9 @@ impl Client {
     /// default a minute). Side effects of `run` may therefore happen more than once. After several conflicts, other writers
     /// of its keys wait for a run, for a few seconds at most.
     ///
+    /// The transaction begins with its first read, which also chooses its snapshot. So one that reads with a single
+    /// [`TransactionScope::get_many`] takes two calls.
+    ///
     /// Calls of the client inside `run` are no part of the transaction. One that would write a key of the transaction
     /// fails with [`Error::Invalid`], and so does the transaction, without a further run.
     ///
@@ -144,7 +147,7 @@ impl Client {
         let mut has_warned = false;
         loop {
             let (timeout, key_before) = (schedule.time_left(), self.key_replacements());
-            let txn = attempts.begin(&client, TransactionOptions { timeout, ..options }).await?;
+            let txn = attempts.next_run(&client, TransactionOptions { timeout, ..options });
             let closure = ClosureRun::new(txn.share());
             let done = closure.observe(run(txn.share())).await;
             let (interference, lease) = (closure.finish(), txn.lease_read());
@@ -190,7 +193,7 @@ impl Client {
         let mut attempts = TransactionAttempts::default();
         loop {
             let key_before = self.key_replacements();
-            let result = run(attempts.begin(&client, options).await?).await;
+            let result = run(attempts.next_run(&client, options)).await;
             attempts.release(self).await;
             if !result.as_ref().is_err_and(|error| self.has_lost(error, key_before))
                 || !schedule.next(attempts.take_turn()).await
