@@ -140,7 +140,7 @@ func (t folderTLS) ClientHandshake(ctx context.Context, authority string, raw ne
 
 func (t folderTLS) Clone() credentials.TransportCredentials { return t }
 
-// logIn replaces the token of the attempt's session, unless another call has.
+// logIn replaces the token of the attempt's session, unless another call has changed that.
 func (c *Client) logIn(ctx context.Context, a attempt) *Error {
 	source := c.credentials
 	ctx, cancel := context.WithDeadline(ctx, a.end)
@@ -151,7 +151,7 @@ func (c *Client) logIn(ctx context.Context, a attempt) *Error {
 	case <-ctx.Done():
 		return &Error{Kind: ErrUnavailable, Message: "the login did not end in time"}
 	}
-	if c.session.Load().bearer != a.session.bearer {
+	if c.session.Load() != a.session {
 		return nil
 	}
 	if source.refusedAt.After(a.began) {
@@ -161,7 +161,7 @@ func (c *Client) logIn(ctx context.Context, a attempt) *Error {
 	var response wire.LoginResponse
 	if failed := a.invoke(ctx, "/rangedb.v1.Auth/Login", &response, source.login); failed != nil {
 		failed.maybeApplied = false
-		if failed.final {
+		if failed.final || failed.cluster != "" {
 			source.refusal, source.refusedAt = failed, time.Now()
 		}
 		return failed

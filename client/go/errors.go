@@ -103,7 +103,7 @@ func (e *Error) Unwrap() []error {
 
 // ConditionFailedError has the state of a key whose condition does not hold.
 type ConditionFailedError struct {
-	// Current has no TTL. For a single write, it has no Value either if that is larger than 1 KiB.
+	// Current may lack the TTL.
 	Current Entry
 	// Index is the position of the first such condition in a batch.
 	Index int
@@ -273,6 +273,9 @@ func describe(failed *Error, detail *wire.ErrorDetail) bool {
 	}
 	return true
 }
+
+// endsStream tells whether a stream that has failed with this error must not be opened again.
+func (e *Error) endsStream() bool { return e != nil && e.final && e.Kind != ErrNotAuthenticated }
 
 // isTransient tells whether the same call may succeed later.
 func isTransient(err error) bool {

@@ -5,6 +5,7 @@ package rangedb
 import (
 	"cmp"
 	"context"
+	"errors"
 
 	"rangedb/internal/wire"
 )
@@ -197,10 +198,19 @@ func (c *Client) finishWrite(ctx context.Context, b budget, key string, id *wire
 		c.seen.record(version)
 		return version, nil
 	}
-	if condition, ok := failed.cause.(*ConditionFailedError); ok {
-		condition.Current.Key = key
+	version, err := c.conclude(ctx, b, failed, c.writeStatus(key, id))
+	if condition, ok := errors.AsType[*ConditionFailedError](err); ok {
+		// The error of a server leaves out a large value.
+		if condition.Current.Key = key; condition.Current.Found && len(condition.Current.Value) == 0 {
+			result, failed := c.execute(ctx, b.forOutcome(), getOperation(key, nil))
+			if failed != nil {
+				return 0, failed
+			}
+			condition.Current = toEntry(key, result.GetGet())
+		}
+		return 0, condition
 	}
-	return c.conclude(ctx, b, failed, c.writeStatus(key, id))
+	return version, err
 }
 
 func (c *Client) writeStatus(key string, id *wire.RequestContext) func(context.Context, budget) (uint64, *Error) {

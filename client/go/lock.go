@@ -40,6 +40,8 @@ type Lock struct {
 	ttl        time.Duration
 	holder, id []byte
 	token      uint64
+	// An attempt to acquire it has failed, and may have been applied.
+	mayExist bool
 	// Only the renewals use it after the acquisition.
 	leaseVersion uint64
 	// Ends when the lock is lost or released.
@@ -53,8 +55,8 @@ type Lock struct {
 	isReleased bool
 }
 
-// Lock waits until it holds the lock with this name. The context limits only the wait; if that ends while another
-// holder has the lock, the error is also [ErrLocked]. Always release the lock. It is not re-entrant.
+// Lock waits until it holds the lock with this name. The context limits only the wait; if its deadline passes while
+// another holder has the lock, the error is [ErrLocked]. Always release the lock. It is not re-entrant.
 //
 // It takes [Holder], and [TTL]: the time for which a dead holder keeps the lock, 10 seconds by default and at least one.
 func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Lock, error) {
@@ -81,6 +83,7 @@ func (c *Client) Lock(ctx context.Context, name string, options ...Option) (*Loc
 			failed = nil
 		}
 		if failed = cmp.Or(c.interruption(ctx, last), failed); failed != nil {
+			l.abandon(ctx)
 			line.leave(ctx)
 			return nil, failed
 		}
@@ -94,6 +97,7 @@ func (c *Client) TryLock(ctx context.Context, name string, options ...Option) (*
 		return nil, failed
 	}
 	if failedAt, failed := l.acquire(ctx, nil, nil); failed != nil || failedAt != 0 {
+		l.abandon(ctx)
 		return nil, cmp.Or(failed, l.errLocked())
 	}
 	return l, nil
@@ -208,6 +212,14 @@ func (l *Lock) Release(ctx context.Context) error {
 	return nil
 }
 
+// abandon spares others the wait for a lease that a caller who gives up may have written.
+func (l *Lock) abandon(ctx context.Context) {
+	if l.mayExist {
+		isOwn := &wire.KeyCondition{Predicate: &wire.KeyCondition_ValueIs{ValueIs: l.id}}
+		l.client.cleanUp(ctx, keyValue+"Conditional", l.removal(isOwn), &wire.ConditionalResponse{})
+	}
+}
+
 // removal deletes both keys if the token key meets the condition.
 func (l *Lock) removal(isOwn *wire.KeyCondition) *wire.ConditionalRequest {
 	isOwn.Key = []byte(l.name + tokenSuffix)
@@ -244,11 +256,7 @@ func (l *Lock) acquire(ctx context.Context, yieldsTo []string, removals []*wire.
 		var response wire.ConditionalResponse
 		sent, expiresIn := time.Now(), l.ttl
 		if failed := c.call(ctx, c.budget(ctx).atMost(c.timeout), keyValue+"Conditional", request, &response); failed != nil {
-			if failed.maybeApplied {
-				// Others need not wait for a lease that this attempt may have written.
-				isOwn := &wire.KeyCondition{Predicate: &wire.KeyCondition_ValueIs{ValueIs: l.id}}
-				c.cleanUp(ctx, keyValue+"Conditional", l.removal(isOwn), &response)
-			}
+			l.mayExist = l.mayExist || failed.maybeApplied
 			return 0, failed
 		}
 		if l.token, l.leaseVersion = response.Version, response.Version; !response.Succeeded {

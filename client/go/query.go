@@ -93,7 +93,7 @@ func (c *Client) runQuery(ctx context.Context, request *wire.ExecuteRequest, sum
 				stream, ok, failed = a.stream(ctx, "/rangedb.v1.Queries/Execute", request, &response)
 				return failed
 			})
-		} else if ok, failed = stream.next(&response, c.timeout); failed != nil && !failed.final && hasProgress && ctx.Err() == nil {
+		} else if ok, failed = stream.next(&response, c.timeout); failed != nil && !failed.endsStream() && hasProgress && ctx.Err() == nil {
 			c.leave(stream.gateway)
 			stream, hasProgress = nil, false
 			continue

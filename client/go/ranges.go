@@ -113,8 +113,8 @@ func (s *scan) run(ctx context.Context, whole Span, yield func(Entry) bool) *Err
 func (s *scan) nextPage(ctx context.Context, request *wire.RangeRequest) (page *wire.RangeResponse, more bool, failed *Error) {
 	c, page := s.client, new(wire.RangeResponse)
 	if s.pages != nil {
-		if more, failed = s.pages.next(page, c.timeout); failed == nil {
-			return page, more, nil
+		if more, failed = s.pages.next(page, c.timeout); failed == nil || failed.endsStream() {
+			return page, more, failed
 		}
 		s.pages = nil
 	}

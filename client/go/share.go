@@ -41,7 +41,9 @@ type list struct {
 	// By their tags. An operation is nil once its caller has an outcome or has left.
 	operations []*shared
 	waiting    int
-	bytes      int
+	// A caller has left after the list was sent, so the request may outlast those that wait.
+	hasLeaver bool
+	bytes     int
 	// Nil until the list is closed.
 	cancel context.CancelFunc
 	// Ends the operations whose time is over, also if the gateway hangs.
@@ -147,7 +149,7 @@ func (l *list) leave(tag int) (isOpen, wasSent bool) {
 		return false, false
 	}
 	l.operations[tag] = nil
-	if l.waiting--; l.waiting == 0 && l.cancel != nil {
+	if l.waiting, l.hasLeaver = l.waiting-1, l.cancel != nil; l.waiting == 0 && l.hasLeaver {
 		l.cancel()
 	}
 	return true, l.cancel != nil
@@ -227,6 +229,7 @@ func (c *Client) expire(l *list) {
 		}
 		if left := time.Until(own.end); left <= 0 {
 			c.deliver(l, uint64(tag), nil, lost(g.address+" did not answer in time"))
+			l.hasLeaver = true
 		} else if next == 0 || left < next {
 			next = left
 		}
@@ -269,6 +272,9 @@ func (c *Client) exchange(ctx context.Context, l *list, request *wire.PipelineRe
 			default:
 				c.deliver(l, result.Tag, result, nil)
 			}
+		}
+		if l.waiting == 0 && l.hasLeaver {
+			l.cancel()
 		}
 		g.joining.Unlock()
 	}

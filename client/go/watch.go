@@ -172,17 +172,24 @@ func (w *Watch) receive() *Error {
 		return nil
 	}
 	var response wire.WatchResponse
-	if ok, _ := w.stream.next(&response, 0); ok {
+	ok, failed := w.stream.next(&response, 0)
+	if ok {
 		w.accept(&response)
 		return nil
 	}
-	// If the failure is final, the next stream meets it again.
-	if w.ctx.Err() == nil {
+	if w.ctx.Err() == nil && (failed == nil || !failed.final) {
 		w.client.leave(w.stream.gateway)
 	}
-	w.stream = nil
+	if w.stream = nil; failed.endsStream() {
+		return failed
+	}
 	return nil
 }
+
+// withoutDeadline hides a deadline from the gateway, whose end of the stream would look like a failure.
+type withoutDeadline struct{ context.Context }
+
+func (withoutDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }
 
 // open begins a stream after the last complete version. No change is ready then.
 func (w *Watch) open() *Error {
@@ -191,7 +198,7 @@ func (w *Watch) open() *Error {
 	return c.retry(w.ctx, c.budget(w.ctx).atMost(c.timeout), func(a attempt) *Error {
 		var first wire.WatchResponse
 		// With this metadata, a gateway ends the stream when it is cut off from the cluster.
-		stream, ok, failed := a.stream(w.ctx, keyValue+"Watch", w.request, &first, "rangedb-require-placement", "true")
+		stream, ok, failed := a.stream(withoutDeadline{w.ctx}, keyValue+"Watch", w.request, &first, "rangedb-require-placement", "true")
 		if ok {
 			w.stream = stream
 			w.accept(&first)
