@@ -41,7 +41,9 @@ pub fn batch_call(batch: BatchJson) -> Result<Batch, Failure> {
     ))]
 pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
-    idempotency::refuse(&call)?;
+    let advice = "a batch cannot be repeated under a key. Use POST /transactions and POST /transactions/commit: \
+                  a commit that is repeated with the same body is applied once";
+    idempotency::refuse(&call, advice)?;
     let batch: BatchJson = body::receive_json(&call, body, &rest.memory).await?;
     let message = match batch_call(batch)? {
         Batch::Plain(message) => {
@@ -57,30 +59,40 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let mut response = rest.key_value.conditional(call.request(message)).await?;
     let values_memory = response.extensions_mut().remove::<ResponseReservation>();
     let done = response.into_inner();
-    let json = ConditionalJson {
-        succeeded: done.succeeded,
-        version: VersionNumber(done.version),
-        current: done.current.iter().map(found_json).collect(),
-        values: done.values.iter().map(found_json).collect(),
-    };
-    let values = done.current.iter().chain(&done.values);
-    let length: usize = values.map(|it| ENTRY_BYTES + string_bytes_max(&it.value)).sum();
-    let (json, bytes_max) = (ResultJson::Conditional(json), ENTRY_BYTES + length);
+    let json = ResultJson::Conditional(conditional_json(&done));
+    let bytes_max = ENTRY_BYTES + values_bytes_max(done.current.iter().chain(&done.values));
     let has_written = if done.succeeded { then_writes } else { otherwise_writes };
     let answered = answer::document(&json, bytes_max, &rest.memory).await;
     drop(json);
     match answered {
         // A refusal would tell the client that nothing was written.
-        Err(_) if has_written => Ok(answer_in_parts(done, values_memory)),
+        Err(_) if has_written => {
+            let parts = parts(done).inspect(move |_| {
+                let _until_sent = &values_memory;
+            });
+            let sent = ResponseReservation::of_stream();
+            Ok(answer::stream("application/json", futures::stream::iter(parts), sent))
+        }
         answered => answered,
     }
 }
 
+pub fn conditional_json(done: &ConditionalResponse) -> ConditionalJson<'_> {
+    ConditionalJson {
+        succeeded: done.succeeded,
+        version: VersionNumber(done.version),
+        current: done.current.iter().map(found_json).collect(),
+        values: done.values.iter().map(found_json).collect(),
+    }
+}
+
+/// The maximum length of the values as entries.
+pub fn values_bytes_max<'a>(values: impl IntoIterator<Item = &'a GetResponse>) -> usize {
+    values.into_iter().map(|it| ENTRY_BYTES + string_bytes_max(&it.value)).sum()
+}
+
 /// The text of a [`ConditionalJson`], of which only that of one value is in memory at a time.
-fn answer_in_parts(
-    done: ConditionalResponse,
-    values_memory: Option<ResponseReservation>,
-) -> Response {
+pub fn parts(done: ConditionalResponse) -> impl Iterator<Item = Vec<u8>> + Send {
     let list = |name: &'static str, values: Vec<GetResponse>| {
         let entries = values.into_iter().enumerate().map(|(index, value)| {
             let mut text = if index == 0 { Vec::new() } else { vec![b','] };
@@ -92,12 +104,5 @@ fn answer_in_parts(
     let mut head = format!(r#"{{"succeeded":{},"version":"#, done.succeeded).into_bytes();
     answer::write(&mut head, &VersionNumber(done.version));
     let lists = list("current", done.current).chain(list("values", done.values));
-    let parts = once(head).chain(lists).chain([vec![b'}']]).inspect(move |_| {
-        let _until_sent = &values_memory;
-    });
-    answer::stream(
-        "application/json",
-        futures::stream::iter(parts),
-        ResponseReservation::of_stream(),
-    )
+    once(head).chain(lists).chain([vec![b'}']])
 }

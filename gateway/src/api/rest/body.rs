@@ -93,7 +93,8 @@ pub async fn receive_short_json<T: DeserializeOwned + Send + 'static>(
     receive_json_within(call, body, SHORT_BYTES_MAX, memory).await
 }
 
-async fn receive_json_within<T: DeserializeOwned + Send + 'static>(
+/// Like [`receive_json`], for a document of at most `bytes_max`.
+pub async fn receive_json_within<T: DeserializeOwned + Send + 'static>(
     call: &Call,
     body: Body,
     bytes_max: usize,

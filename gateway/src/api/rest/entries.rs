@@ -180,7 +180,8 @@ impl Pages {
     }
 }
 
-fn text_bytes_max(entries: &[KeyValueEntry]) -> usize {
+/// The maximum length of the entries as JSON.
+pub fn text_bytes_max(entries: &[KeyValueEntry]) -> usize {
     let entry = |entry: &KeyValueEntry| {
         ENTRY_BYTES + string_bytes_max(&entry.key) + string_bytes_max(&entry.value)
     };

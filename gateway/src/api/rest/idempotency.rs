@@ -4,15 +4,18 @@
 //!
 //! Browsers and proxies repeat requests by themselves, so a client cannot say whether one is its first attempt, and
 //! every attempt is sent as a retry. Its seen version is that of the header `Seen-Version`. Without that header,
-//! storage nodes search all versions that are kept.
+//! storage nodes search all versions that are kept. Only a write in a list of `/share` can say that it is a first attempt.
 
 use super::call::Call;
+use super::json::version;
 use axum::http::HeaderName;
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::RequestContext;
 use rangedb_types::{RequestId, Timestamp};
+use serde::Deserialize;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// The age of the seen version without the header. Nodes of 0.4.0 search only the versions above it, and all nodes refuse
 /// one that is more than ten minutes old.
@@ -78,11 +81,38 @@ pub fn exact_context(call: &Call, id: RequestId) -> Result<Option<RequestContext
     }))
 }
 
-/// Refuses the header for a call that cannot be repeated safely.
-pub fn refuse(call: &Call) -> Result<(), Failure> {
+/// Makes a write of a list safe to repeat.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = WriteId)]
+pub struct IdJson {
+    /// As the header `Idempotency-Key`.
+    #[schema(min_length = 1)]
+    key: String,
+    /// As the header `Seen-Version`.
+    #[schema(pattern = "^[0-9]{1,19}$")]
+    seen_version: String,
+    /// True if the write was not sent before. It is then cheaper, and an error speaks only for this copy of it.
+    first_attempt: Option<bool>,
+}
+
+impl IdJson {
+    pub fn into_context(self) -> Result<RequestContext, Failure> {
+        if self.key.is_empty() {
+            return Err(Failure::invalid("id", "the key of `id` is empty; send a random UUID"));
+        }
+        Ok(RequestContext {
+            request_id: Bytes::copy_from_slice(&id_of(&self.key).to_bytes()),
+            seen_version: version("seen_version", &self.seen_version)?,
+            retry: self.first_attempt != Some(true),
+            ..RequestContext::default()
+        })
+    }
+}
+
+/// Refuses the header for a call that it would not make safe to repeat. `message` says what does.
+pub fn refuse(call: &Call, message: &'static str) -> Result<(), Failure> {
     if call.headers.contains_key(HEADER) {
-        let message = "a batch cannot be repeated under a key. Use POST /transactions and POST /transactions/commit: \
-                       a commit that is repeated with the same body is applied once";
         return Err(Failure::invalid(FIELD, message));
     }
     Ok(())

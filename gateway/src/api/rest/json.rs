@@ -9,6 +9,12 @@ pub fn invalid_member(invalid: InvalidMember) -> Failure {
     Failure::invalid(invalid.member, invalid.message)
 }
 
+/// The version in a member.
+pub fn version(member: &'static str, text: &str) -> Result<u64, Failure> {
+    let invalid = |_| Failure::invalid(member, format!("`{member}` is a string of digits"));
+    text.parse().map_err(invalid)
+}
+
 /// In messages, 0 means that a key does not expire.
 fn ttl(ttl_ms: u64) -> Option<Duration> {
     (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms))

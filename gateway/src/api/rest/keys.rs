@@ -77,14 +77,16 @@ fn absent() -> Failure {
 
 /// The context of a read: the latest version, an old one, or one that any replica can answer.
 pub fn read_context(query: &Query) -> Result<Option<RequestContext>, Failure> {
-    let at_version: Option<u64> = query.parse_value("at")?;
-    let max_age_ms: Option<u64> = query.parse_value("max_age_ms")?;
+    Ok(context_at(query.parse_value("at")?, query.parse_value("max_age_ms")?))
+}
+
+pub fn context_at(at_version: Option<u64>, max_age_ms: Option<u64>) -> Option<RequestContext> {
     let stale = max_age_ms.map(|max_age_ms| Level::Stale(Stale { max_age_ms }));
-    Ok((at_version.is_some() || stale.is_some()).then(|| RequestContext {
+    (at_version.is_some() || stale.is_some()).then(|| RequestContext {
         at_version: at_version.unwrap_or_default(),
         consistency: stale.map(|level| Consistency { level: Some(level) }),
         ..RequestContext::default()
-    }))
+    })
 }
 
 /// Writes the body as the value.

@@ -26,6 +26,7 @@ mod parameters;
 mod parsers;
 mod problem;
 mod query;
+mod share;
 mod sql;
 mod transactions;
 mod unread;
@@ -36,7 +37,7 @@ pub use parsers::parse_rest_input;
 
 use super::grpc::{
     AdminService, AuthService, BackupsService, CLUSTER_ID_METADATA, KeyValueService,
-    ReplicationService, SEEN_VERSION_METADATA,
+    LEADS_METADATA, ReplicationService, SEEN_VERSION_METADATA,
 };
 use super::{CallKind, Entrance, Interface};
 use crate::api::console::Surveyor;
@@ -151,12 +152,13 @@ pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
         .layer(from_fn_with_state(receivers, unread::receive_rest))
 }
 
-fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 19] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 20] {
     [
         ("/keys", get(list::list).delete(list::delete)),
         ("/keys/{*key}", key_methods()),
         ("/increment/{*key}", post(increment::increment)),
         ("/batch", post(batch::apply)),
+        ("/share", post(share::share)),
         ("/query", post(sql::query)),
         ("/transactions", post(transactions::begin)),
         ("/transactions/commit", post(transactions::commit)),
@@ -181,12 +183,12 @@ fn key_methods() -> MethodRouter<Arc<Rest>> {
 
 /// The response to a call that was refused before it reached its route.
 fn refuse(status: Status) -> Response {
-    let cluster_id = status.metadata().get(CLUSTER_ID_METADATA);
-    let cluster_id =
-        cluster_id.and_then(|id| id.to_str().ok()?.parse::<axum::http::HeaderValue>().ok());
+    let metadata = status.metadata().clone().into_headers();
     let mut response = Problem::from(status).into_response();
-    if let Some(id) = cluster_id {
-        response.headers_mut().insert(CLUSTER_ID_METADATA, id);
+    for name in [CLUSTER_ID_METADATA, LEADS_METADATA] {
+        if let Some(value) = metadata.get(name) {
+            response.headers_mut().insert(name, value.clone());
+        }
     }
     response
 }

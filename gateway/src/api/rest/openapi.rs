@@ -3,7 +3,7 @@
 //! This module adds what all operations have in common.
 
 use super::parameters::{TimeoutHeader, TimeoutMs};
-use super::{HTTP, auth, batch, events, increment, keys, list, sql, transactions, watch};
+use super::{HTTP, auth, batch, events, increment, keys, list, share, sql, transactions, watch};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use rangedb_json::schema::{self, reference};
@@ -24,6 +24,7 @@ static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document()));
     list::list,
     list::delete,
     batch::apply,
+    share::share,
     sql::query,
     transactions::begin,
     transactions::commit,
@@ -66,6 +67,7 @@ pub fn document() -> Value {
     let schemas = &mut components["schemas"];
     schema::refine(schemas);
     transactions::refine(schemas);
+    share::refine(schemas);
     auth::refine(schemas);
     events::refine(schemas);
     for (path, operations) in document["paths"].as_object_mut().into_iter().flatten() {

@@ -7,6 +7,7 @@ use super::call::Call;
 use super::entries::Cursor;
 use super::problem::Problem;
 use super::query::Query;
+use super::share::SharedListJson;
 use super::transactions::{BeginJson, CommitJson, RollbackJson};
 use super::{etag, idempotency, list, watch};
 use axum::body::Body;
@@ -23,6 +24,7 @@ pub fn parse_rest_input(input: &[u8]) -> Vec<String> {
         decode(input).and_then(CommitJson::into_request).map(drop),
         decode(input).and_then(RollbackJson::into_request).map(drop),
         decode::<BeginJson>(input).map(drop),
+        decode::<SharedListJson>(input).map(drop),
         decode::<QueryJson>(input).map(drop),
         decode::<LoginJson>(input).map(drop),
         decode::<PutUserJson>(input).map(drop),

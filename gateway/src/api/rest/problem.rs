@@ -109,6 +109,11 @@ impl Problem {
         &self.0
     }
 
+    /// For the result of one operation among others.
+    pub fn into_document(self) -> Box<Document> {
+        self.0
+    }
+
     fn add_kind(&mut self, kind: Kind) {
         let document = &mut *self.0;
         match kind {

@@ -18,8 +18,8 @@ use rangedb_json::{
 };
 use rangedb_proto::internal::gateway::transactions_server::Transactions as _;
 use rangedb_proto::v1::{
-    BeginAgainRequest, BeginRequest, CommitRequest, Isolation, ReadSpan, RollbackRequest,
-    TransactionReads,
+    BeginAgainRequest, BeginRequest, BeginResponse, CommitRequest, Isolation, ReadSpan,
+    RollbackRequest, TransactionReads,
 };
 use rangedb_types::key::{next_key, prefix_end};
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub struct BeginJson {
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = Isolation)]
-enum IsolationJson {
+pub enum IsolationJson {
     ReadCommitted,
     Snapshot,
     Serializable,
@@ -60,7 +60,7 @@ enum IsolationJson {
 
 #[derive(Serialize, ToSchema)]
 #[schema(as = Begun)]
-struct BegunJson {
+pub struct BegunJson {
     token: String,
     /// Also the version of the transaction's snapshot.
     id: VersionNumber,
@@ -145,6 +145,13 @@ impl From<IsolationJson> for Isolation {
     }
 }
 
+impl From<&BeginResponse> for BegunJson {
+    fn from(begun: &BeginResponse) -> Self {
+        let (token, reserved) = (encode_base64(&begun.token), begun.reserved.then_some(true));
+        Self { token, id: VersionNumber(begun.id), reserved }
+    }
+}
+
 impl CommitJson {
     pub fn into_request(self) -> Result<CommitRequest, Failure> {
         let writes = self.writes.into_iter().flatten();
@@ -178,19 +185,17 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let reserve = spans_to_reserve(wanted.reserve.unwrap_or_default())?;
     let retry_token = decode_base64("retry_token", &wanted.retry_token.unwrap_or_default())
         .map_err(invalid_member)?;
-    let (token, id, reserved) = if reserve.is_empty() || !retry_token.is_empty() {
+    let begun = if reserve.is_empty() || !retry_token.is_empty() {
         let message =
             BeginRequest { isolation, timeout_ms, retry_token, ..BeginRequest::default() };
-        let begun = rest.key_value.begin(call.request(message)).await?.into_inner();
-        (begun.token, begun.id, begun.reserved)
+        rest.key_value.begin(call.request(message)).await?.into_inner()
     } else {
         let lost_attempts = wanted.lost_attempts.unwrap_or_default().into();
         let message = BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve };
         let begun = rest.key_value.begin_again(call.request(message)).await?.into_inner();
-        (begun.token, begun.id, begun.reserved)
+        BeginResponse { token: begun.token, id: begun.id, reserved: begun.reserved }
     };
-    let (token, reserved) = (encode_base64(&token), reserved.then_some(true));
-    Ok(Json(BegunJson { token, id: VersionNumber(id), reserved }).into_response())
+    Ok(Json(BegunJson::from(&begun)).into_response())
 }
 
 /// Commits all writes, or none. Repeated with the same body, it returns the result of the first attempt.

@@ -13,11 +13,12 @@ use serde_json::{Value, json};
 
 const ROUNDS: usize = 1000;
 /// Valid inputs of each parser, which are then damaged.
-const SAMPLES: [&str; 11] = [
+const SAMPLES: [&str; 12] = [
     r#"{"writes":[{"op":"put","key":"k","value_base64":"/w==","ttl_ms":5},{"op":"check","key":"l"}]}"#,
     r#"{"conditions":[{"key":"k","version":"7"}],"then":[{"op":"get","key":"k"}],"otherwise":[]}"#,
     r#"{"token":"AQ==","reads":[{"prefix":"a"},{"start":"a","end":"b"}],"first_attempt":true}"#,
     r#"{"token":"AQ==","key":"k"}"#,
+    r#"{"operations":[{"begin":{},"get":{"key":"k"}},{"delete":{"key":"k","id":{"key":"a","seen_version":"7"}}}]}"#,
     r#"{"isolation":"snapshot","timeout_ms":5}"#,
     r#"{"username":"a","password":"b","lifetime_seconds":5}"#,
     r#"{"roles":["a"],"description":"b","rate_limit":5}"#,
