@@ -78,12 +78,9 @@ async fn a_separate_member_founds_no_second_cluster_while_a_node_calls() -> Resu
     member.kill()?;
     std::fs::rename(&member.data_dir, &volume)?;
     let line = child::expect_refusal("rangedb-placement", &member.arguments).await?;
-    // The Kubernetes operator replaces the member for these words.
-    let (cause, remedy) = line.split_once(" was wiped or replaced").unwrap_or_default();
-    ensure!(
-        cause.contains("still calls") && remedy.contains("admin placement remove 1`"),
-        "{line}"
-    );
+    ensure!(line.contains("was wiped or replaced") && line.contains("still calls"), "{line}");
+    // The Kubernetes operator reads this field.
+    ensure!(line.trim_end().ends_with(" lost_member_id=1"), "{line}");
     std::fs::rename(&volume, &member.data_dir)?;
     member.start()?;
     cluster.wait_until_ready().await?;

@@ -25,7 +25,7 @@ pub(crate) fn install_hook() {
         } else {
             tracing::error!(thread, place, text, "a thread panicked");
         }
-        if text.starts_with(rangedb_types::invariant::BROKEN) {
+        if rangedb_types::invariant::is_broken() {
             crate::process::fatal(&text);
         }
         // The process may abort next.

@@ -1,8 +1,25 @@
 //! Assertions about the memory of this process.
 
-/// Begins the message of a broken [`invariant!`](crate::invariant!). The panic hook of a server ends the process when it
-/// sees it.
-pub const BROKEN: &str = "broken invariant: ";
+use std::cell::Cell;
+use std::fmt::Arguments;
+
+thread_local! {
+    static IS_BROKEN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// True once an [`invariant!`](crate::invariant!) has failed in this thread. The panic hook of a server then ends the
+/// process.
+pub fn is_broken() -> bool {
+    IS_BROKEN.get()
+}
+
+#[doc(hidden)]
+#[cold]
+#[track_caller]
+pub fn fail(what: Arguments<'_>) -> ! {
+    IS_BROKEN.set(true);
+    panic!("broken invariant: {what}")
+}
 
 /// Asserts a condition on local memory, also in release builds. Unlike other panics, which may end only a task, a failure
 /// ends the server's process, so that nothing wrong is stored or answered.
@@ -12,6 +29,9 @@ pub const BROKEN: &str = "broken invariant: ";
 #[macro_export]
 macro_rules! invariant {
     ($holds:expr, $($what:tt)+) => {
-        assert!($holds, "{}{}", $crate::invariant::BROKEN, format_args!($($what)+))
+        match $holds {
+            true => {}
+            false => $crate::invariant::fail(format_args!($($what)+)),
+        }
     };
 }

@@ -152,7 +152,7 @@ fn decide_among_members(
     let known = answers.values().filter(ours).find_map(|peer| peer.known_store_id);
     if let Some(known) = known.filter(|known| *known != own.store_id) {
         return refuse(format!(
-            "placement member {id} is known to its cluster with another data folder (store {known}), so this one was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id (for a server: `admin servers remove ADDRESS --lost`, then start it with --join)",
+            "placement member {id} is known to its cluster with another data folder (store {known}), so this one was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id (for a server: `admin servers remove ADDRESS --lost`, then start it with --join); lost_member_id={id}",
             id = own.id
         ));
     }
@@ -387,9 +387,9 @@ mod tests {
     fn an_emptied_folder_under_a_known_id_is_refused() {
         let answers = [in_cluster(2, 7, Some(99))];
         let text = refusal(decision(1, None, false, &answers));
-        // The Kubernetes operator replaces the member for these words.
-        let (_, remedy) = text.split_once(" was wiped or replaced").unwrap_or_default();
-        assert!(remedy.contains("admin placement remove 1`"), "{text}");
+        assert!(text.contains("wiped") && text.contains("placement remove 1"), "{text}");
+        // The Kubernetes operator reads this field.
+        assert!(text.ends_with(" lost_member_id=1"), "{text}");
         // Also if the peer belongs to no quorum, and other peers do not answer.
         assert!(matches!(
             decision(3, None, false, &[in_cluster(1, 7, Some(99))]),

@@ -69,7 +69,7 @@ pub enum StartError {
     #[error(transparent)]
     Consensus(#[from] consensus::StartError),
     #[error(
-        "{calls}, so the data folder {folder} was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id (if no member is left: `admin recover plan --placement-from`); to found a new cluster, stop the processes of the old one first"
+        "{calls}, so the data folder {folder} was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id (if no member is left: `admin recover plan --placement-from`); to found a new cluster, stop the processes of the old one first; lost_member_id={id}"
     )]
     LostFolder { calls: String, folder: String, id: rangedb_types::PlacementId },
 }

@@ -12,11 +12,14 @@ use rangedb_proto::v1::PlacementMember;
 use std::cmp::Ordering;
 use std::ops::ControlFlow::Continue;
 
-/// The id under which the pod cannot start, because its data folder is lost. The line is the only trace: such a process
-/// ends before it can be asked, and a wiped disk leaves its claim unchanged. Its beginning depends on whether the process
-/// has asked the other members or was called by them first.
+/// The id under which the pod cannot start, because its data folder is lost. The field at the end of its last line is the
+/// only trace: such a process ends before it can be asked, and a wiped disk leaves its claim unchanged.
 fn refused_id(pod: &Pod) -> Option<u64> {
     let failure = pod.failure.as_ref()?;
+    if let Some((_, id)) = failure.rsplit_once(" lost_member_id=") {
+        return id.trim_end().parse().ok();
+    }
+    // Members of 0.4.0 have only the sentence.
     let (_, remedy) = failure.split_once(" was wiped or replaced")?;
     let (_, id) = remedy.split_once("admin placement remove ")?;
     id.split('`').next()?.parse().ok()

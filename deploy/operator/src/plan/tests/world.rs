@@ -367,9 +367,11 @@ impl World {
                     self.refused.insert(claim.id.uid.clone(), id);
                     format!("member {id} is known to its cluster with another data folder, so it")
                 };
-                let line = format!(
-                    "{cause} was wiped or replaced; run `rangedb-cli admin placement remove {id}`"
-                );
+                let line = if id == 1 {
+                    format!("{cause} is gone; lost_member_id={id}")
+                } else {
+                    format!("{cause} was wiped or replaced; run `admin placement remove {id}`")
+                };
                 return pod.failure = Some(line);
             }
             Placement if *owner == 0 && is_member => *owner = id,
