@@ -13,17 +13,19 @@ import {
 import {
   BOUNDS,
   type Bounds,
+  bytesOf,
+  checkedKey,
+  checkedValue,
   checkOptions,
   type Data,
   pathOf,
-  toKey,
   toMs,
   toSpan,
   toSpanToRead,
-  toValue,
+  toTtlMs,
 } from "./data.js";
 import { type Election, electionOf } from "./election.js";
-import type { Entry } from "./entry.js";
+import { type Entry, entryWith, type Stored, valueTextOf } from "./entry.js";
 import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, Gateways } from "./gateways.js";
 import { toDelta } from "./increments.js";
@@ -40,6 +42,7 @@ import {
   streamQuery,
 } from "./query.js";
 import {
+  type Found,
   getCall,
   RANGE_QUERY,
   type RangeQuery,
@@ -76,6 +79,8 @@ export interface IncrementOptions extends CallOptions {
   ttlMs?: number | undefined;
 }
 
+const PUT_OPTIONS = ["ttlMs", "ifAbsent", "ifVersion", ...CALL_OPTIONS];
+
 function ttlOf(ttlMs: number | undefined): string | undefined {
   return ttlMs === undefined ? undefined : `${toMs(ttlMs, "ttlMs")}ms`;
 }
@@ -96,27 +101,40 @@ export class Client implements AsyncDisposable {
 
   /** Returns the value of a key as text. The read includes all writes that were acknowledged before it. */
   async get(key: Data, options?: ReadOptions): Promise<string | undefined> {
-    return (await this.getEntry(key, options))?.value;
+    const stored = await this.#get(checkedKey(key), options);
+    return stored && valueTextOf(stored);
   }
 
   async getBytes(key: Data, options?: ReadOptions): Promise<Uint8Array | undefined> {
-    return (await this.getEntry(key, options))?.valueBytes;
+    const stored = await this.#get(checkedKey(key), options);
+    return stored && bytesOf(stored.value);
   }
 
   /** Also returns the version, which conditional writes need, and the remaining time to live. */
-  async getEntry(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
+  async getEntry(key: Data, options?: ReadOptions): Promise<Entry | undefined> {
+    const checked = checkedKey(key);
+    const stored = await this.#get(checked, options);
+    return stored && entryWith(checked, stored);
+  }
+
+  #get(key: Data, options: ReadOptions = {}): Promise<Stored | undefined> {
     checkOptions(options, READ_OPTIONS);
-    return this.#gateways.call(getCall(toKey(key), options), this.#gateways.limit(options));
+    return this.#gateways.call(getCall(key, options), this.#gateways.limit(options));
   }
 
   /** Returns the values of up to 10,000 keys at one version, as text, in the order of the keys. */
   async getMany(keys: readonly Data[], options?: Omit<ReadOptions, "maxAgeMs">): Promise<(string | undefined)[]> {
-    return (await this.getEntries(keys, options)).map((entry) => entry?.value);
+    return (await this.#getMany(toKeys(keys), options)).map((stored) => stored && valueTextOf(stored));
   }
 
-  async getEntries(keys: readonly Data[], options: Omit<ReadOptions, "maxAgeMs"> = {}): Promise<(Entry | undefined)[]> {
+  async getEntries(keys: readonly Data[], options?: Omit<ReadOptions, "maxAgeMs">): Promise<(Entry | undefined)[]> {
+    const checked = toKeys(keys);
+    return (await this.#getMany(checked, options)).map((stored, at) => stored && entryWith(checked[at], stored));
+  }
+
+  #getMany(keys: Data[], options: Omit<ReadOptions, "maxAgeMs"> = {}): Promise<Found> {
     checkOptions(options, ["at", ...CALL_OPTIONS]);
-    return readKeys(this.#gateways, toKeys(keys), options, this.#gateways.limit(options));
+    return readKeys(this.#gateways, keys, options, this.#gateways.limit(options));
   }
 
   /** The entries of a range, all at one version. They are fetched page by page; `timeoutMs` applies to each. */
@@ -159,13 +177,11 @@ export class Client implements AsyncDisposable {
 
   /** Writes a key and returns the version of the write. Throws `ConditionFailedError` if a condition does not hold. */
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<bigint> {
-    checkOptions(options, ["ttlMs", "ifAbsent", "ifVersion", ...CALL_OPTIONS]);
-    const path = pathOf("/keys", toKey(key), { ttl: ttlOf(options.ttlMs) });
-    return this.#writer.write(
-      key,
-      { method: "PUT", path, body: toValue(value), condition: conditionOf(options) },
-      options,
-    );
+    checkOptions(options, PUT_OPTIONS);
+    const [checked, ttlMs, condition] = [checkedKey(key), toTtlMs(options.ttlMs), conditionOf(options)];
+    const path = (): string => pathOf("/keys", checked, { ttl: ttlOf(ttlMs) });
+    const write = { method: "PUT", path, name: "put", value: checkedValue(value), ttlMs, condition } as const;
+    return await this.#writer.write(checked, write, options);
   }
 
   /**
@@ -174,15 +190,17 @@ export class Client implements AsyncDisposable {
    */
   async setTtl(key: Data, ttlMs: number | null, options: ConditionOptions & CallOptions = {}): Promise<bigint> {
     checkOptions(options, ["ifVersion", ...CALL_OPTIONS]);
-    const path = pathOf("/keys", toKey(key), { ttl: ttlMs === null ? "none" : ttlOf(ttlMs) });
-    return this.#writer.write(key, { method: "PATCH", path, condition: conditionOf(options) }, options);
+    const checked = checkedKey(key);
+    const path = pathOf("/keys", checked, { ttl: ttlMs === null ? "none" : ttlOf(ttlMs) });
+    return this.#writer.write(checked, { method: "PATCH", path, condition: conditionOf(options) }, options);
   }
 
   /** Deletes a key, if it exists, and returns the version of the write. */
   async delete(key: Data, options: ConditionOptions & CallOptions = {}): Promise<bigint> {
     checkOptions(options, ["ifVersion", ...CALL_OPTIONS]);
-    const path = pathOf("/keys", toKey(key));
-    return this.#writer.write(key, { method: "DELETE", path, condition: conditionOf(options) }, options);
+    const [checked, condition] = [checkedKey(key), conditionOf(options)];
+    const path = (): string => pathOf("/keys", checked);
+    return this.#writer.write(checked, { method: "DELETE", path, name: "delete", condition }, options);
   }
 
   /** Deletes all keys with `prefix`, or from `start` to `end`, at one version, and returns it. No bound may be empty. */
@@ -199,8 +217,9 @@ export class Client implements AsyncDisposable {
   /** Adds to the decimal value of a key, once, and returns the sum. A missing key counts as 0. */
   async increment(key: Data, by: number | bigint = 1, options: IncrementOptions = {}): Promise<bigint> {
     checkOptions(options, ["ttlMs", ...CALL_OPTIONS]);
-    const path = pathOf("/increment", toKey(key), { by: toDelta(by), ttl: ttlOf(options.ttlMs) });
-    return this.#writer.write(key, { method: "POST", path, result: "value" }, options);
+    const [checked, delta, ttlMs] = [checkedKey(key), toDelta(by), toTtlMs(options.ttlMs)];
+    const path = (): string => pathOf("/increment", checked, { by: delta, ttl: ttlOf(ttlMs) });
+    return this.#writer.write(checked, { method: "POST", path, name: "increment", by: delta, ttlMs }, options);
   }
 
   /** Writes several keys atomically at one version, and returns it. */

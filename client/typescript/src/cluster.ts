@@ -7,10 +7,12 @@ import type { Allowance, Choice } from "./distance.js";
 import { InvalidArgumentError, UnavailableError } from "./errors.js";
 import { FailedAnswer } from "./failure.js";
 import type { Settings } from "./settings.js";
-import { now, within } from "./waiting.js";
+import { type Answer, type Request, Stop, Transport } from "./transport.js";
+import { now, onAbort, within } from "./waiting.js";
 
 const EXPECTED_HEADER = "Rangedb-Expected-Cluster";
-const ID_HEADER = "Rangedb-Cluster-Id";
+const ID_HEADER = "rangedb-cluster-id";
+const LEADS_HEADER = "rangedb-leads";
 const UNKNOWN = "unknown";
 /**
  * How much longer than for the first gateway a new client waits for the others. One that answers later is checked when it
@@ -20,14 +22,27 @@ const FIRST_WAIT_MS = 500;
 /** The same after the client has met another cluster. */
 const LATER_WAIT_MS = 2000;
 
-type Init = RequestInit & { headers: Record<string, string> };
+/** What a gateway says of itself in its refusal. */
+export interface Identity {
+  cluster: string | undefined;
+  /** The storage node in its process leads most ranges. */
+  leads: boolean;
+}
 
 /** The cluster of a gateway that has refused a request for another one. */
-function refusingCluster(response: Response): string | null {
-  return response.status === 503 ? response.headers.get(ID_HEADER) : null;
+function refusingCluster(answer: Answer): string | undefined {
+  return answer.status === 503 ? answer.header(ID_HEADER) : undefined;
+}
+
+/** Calls `send` with a request without credentials, which the signal ends. */
+function probe<Result>(signal: AbortSignal, send: (request: Request) => Promise<Result>): Promise<Result> {
+  const stop = new Stop();
+  const stopListening = onAbort([signal], () => stop.stop());
+  return send({ method: "GET", headers: {}, body: undefined, stop }).finally(stopListening);
 }
 
 export class Cluster {
+  readonly transport: Transport;
   readonly #settings: Settings;
   readonly #choice: Choice;
   readonly #allowance: Allowance;
@@ -39,6 +54,7 @@ export class Cluster {
   #comparing: Promise<string | undefined> | undefined;
 
   constructor(settings: Settings, choice: Choice, allowance: Allowance) {
+    this.transport = new Transport(settings.fetch);
     this.#settings = settings;
     this.#choice = choice;
     this.#allowance = allowance;
@@ -48,12 +64,12 @@ export class Cluster {
    * Sends a request that only the expected cluster accepts. Throws a `FailedAnswer` if another one answers, or if the
    * client has meanwhile chosen another gateway. A comparison of the gateways takes at most `compareMs`.
    */
-  async fetch(gateway: string, path: string, init: Init, compareMs: number): Promise<Response> {
+  async send(gateway: string, path: string, request: Request, compareMs: number): Promise<Answer> {
     const [began, chosen] = [now(), this.#choice.current];
-    const response = await this.#send(gateway + path, init, this.#expected);
-    const found = refusingCluster(response);
-    if (!found) return response;
-    await response.text();
+    const answer = await this.#send(gateway, path, request, this.#expected);
+    const found = refusingCluster(answer);
+    if (!found) return answer;
+    await answer.text();
     if (found !== this.#expected) {
       this.#comparing ??= this.#compare(gateway, found, Math.min(now() - began + this.#waitMs, compareMs)).finally(
         () => {
@@ -66,31 +82,34 @@ export class Cluster {
     if (chosen !== this.#choice.current) {
       throw new FailedAnswer({ error: new UnavailableError("unavailable", `${gateway} has only named its cluster`) });
     }
-    return this.#send(gateway + path, init, this.#expected);
+    return this.#send(gateway, path, request, this.#expected);
   }
 
   /** Sends a request for no cluster, which a gateway refuses before it asks for credentials. */
-  async clusterOf(gateway: string, signal: AbortSignal): Promise<string | null> {
-    const response = await this.#send(`${gateway}/auth/whoami`, { headers: {}, signal, redirect: "manual" }, UNKNOWN);
-    await response.text();
-    return refusingCluster(response);
+  identify(gateway: string, signal: AbortSignal): Promise<Identity> {
+    return probe(signal, async (request) => {
+      const answer = await this.#send(gateway, "/auth/whoami", request, UNKNOWN);
+      await answer.text();
+      return { cluster: refusingCluster(answer), leads: answer.header(LEADS_HEADER) === "true" };
+    });
   }
 
   async isReady(gateway: string, signal: AbortSignal): Promise<boolean> {
     // A page may not read this path of another origin.
     if (globalThis.location) return true;
-    const send = this.#settings.fetch ?? fetch;
-    const response = await send(`${gateway}/health/ready`, { headers: {}, signal, redirect: "manual" });
-    await response.text();
-    // A proxy may not pass the path on.
-    return response.status !== 503;
+    return probe(signal, async (request) => {
+      const answer = await this.transport.send(gateway, "/health/ready", request);
+      await answer.text();
+      // A proxy may not pass the path on.
+      return answer.status !== 503;
+    });
   }
 
-  async #send(url: string, init: Init, expected: string): Promise<Response> {
-    const [send, began] = [this.#settings.fetch ?? fetch, now()];
-    const response = await send(url, { ...init, headers: { ...init.headers, [EXPECTED_HEADER]: expected } });
-    if (response.status < 500) this.#allowance.record(now() - began);
-    return response;
+  async #send(gateway: string, path: string, request: Request, expected: string): Promise<Answer> {
+    const [began, headers] = [now(), { ...request.headers, [EXPECTED_HEADER]: expected }];
+    const answer = await this.transport.send(gateway, path, { ...request, headers });
+    if (answer.status < 500) this.#allowance.record(now() - began);
+    return answer;
   }
 
   async #compare(gateway: string, found: string, waitMs: number): Promise<string | undefined> {
@@ -98,7 +117,7 @@ export class Cluster {
     const [signal, limit] = [AbortSignal.timeout(Math.ceil(waitMs)), { deadline: now() + waitMs, signal: undefined }];
     const surveyed = within(this.#choice.survey(this), limit, "the survey").catch(() => {});
     const ask = async (other: string): Promise<string[]> => {
-      const cluster = await this.clusterOf(other, signal);
+      const { cluster } = await this.identify(other, signal);
       return cluster && cluster !== found ? [`${other} to ${cluster}`] : [];
     };
     const asked = this.#settings.urls.filter((url) => url !== gateway).map((url) => ask(url).catch(() => []));

@@ -5,6 +5,7 @@ import { fromBase64, type Span } from "./data.js";
 import { ConflictError, InvalidArgumentError } from "./errors.js";
 import type { Gateways } from "./gateways.js";
 import type { TransactionRun } from "./transaction.js";
+import { nodeModule } from "./transport.js";
 import { type Limit, now, pause } from "./waiting.js";
 import { warnOnce } from "./warnings.js";
 
@@ -16,20 +17,19 @@ interface RunStorage {
   getStore(): Run[] | undefined;
   run<Result>(runs: Run[], call: () => Result): Result;
 }
-type Process = { getBuiltinModule?: (name: string) => { AsyncLocalStorage: new () => RunStorage } | undefined };
 
 /** A run with more writes through the client is not repeated, because one of them may have caused its conflict. */
 const OUTSIDE_WRITES_MAX = 10_000;
 const REMEDY = "write through `txn`, and pass `txn` to helpers";
 
-const hooks = (globalThis as { process?: Process }).process?.getBuiltinModule?.("node:async_hooks");
+const hooks = nodeModule<{ AsyncLocalStorage: new () => RunStorage }>("node:async_hooks");
 /** The runs that have called the present code. Browsers cannot tell them from concurrent ones. */
 const enclosing = hooks && new hooks.AsyncLocalStorage();
 /** Without `enclosing`: all runs whose functions have not ended. */
 const untracked = new Set<Run>();
 
 function enclosingRuns(): Run[] {
-  return enclosing?.getStore()?.filter((run) => !run.ended.aborted) ?? [];
+  return enclosing?.getStore()?.filter((run) => !run.hasEnded) ?? [];
 }
 
 function labelOf(write: Written): string {
@@ -46,9 +46,9 @@ function selfConflict(what: string): InvalidArgumentError {
 export class Run {
   readonly gateways: Gateways;
   readonly transaction: TransactionRun;
-  readonly #ending = new AbortController();
-  /** Aborted after the call, which timers and sockets that were created in it may outlive. */
-  readonly ended = this.#ending.signal;
+  #ending: AbortController | undefined;
+  /** True after the call, which timers and sockets that were created in it may outlive. */
+  hasEnded = false;
   /** What the function has written outside the transaction, which may use these keys later. */
   readonly outsideWrites: Written[] = [];
   /** The error of the first write that was refused. The function may have caught it. */
@@ -57,6 +57,13 @@ export class Run {
   constructor(gateways: Gateways, transaction: TransactionRun) {
     this.gateways = gateways;
     this.transaction = transaction;
+  }
+
+  /** Aborted after the call. It is made on demand, because that is expensive. */
+  get ended(): AbortSignal {
+    this.#ending ??= new AbortController();
+    if (this.hasEnded) this.#ending.abort(null);
+    return this.#ending.signal;
   }
 
   /** Calls the function, and checks its writes through the client. */
@@ -71,7 +78,8 @@ export class Run {
       throw error;
     } finally {
       untracked.delete(this);
-      this.#ending.abort(null);
+      this.hasEnded = true;
+      this.#ending?.abort(null);
     }
   }
 
@@ -110,9 +118,12 @@ export class Run {
  * Call it before a write is sent. Throws if the write would make an enclosing transaction of this client conflict. Another
  * client is a concurrent writer like any other.
  */
-export async function admitWrites(gateways: Gateways, written: () => Written[], limit: Limit): Promise<void> {
-  const runs = [...enclosingRuns(), ...untracked].filter((run) => run.gateways === gateways);
-  const writes = runs.length > 0 ? written() : [];
+export function admitWrites(gateways: Gateways, written: () => Written[], limit: Limit): Promise<void> | undefined {
+  const runs = (enclosing ? enclosingRuns() : [...untracked]).filter((run) => run.gateways === gateways);
+  return runs.length > 0 ? admitAmong(runs, written(), limit) : undefined;
+}
+
+async function admitAmong(runs: Run[], writes: Written[], limit: Limit): Promise<void> {
   for (const run of runs) {
     const write = writes.find((write) => run.transaction.conflictsWith(write));
     if (write === undefined) continue;
@@ -129,7 +140,7 @@ export async function admitWrites(gateways: Gateways, written: () => Written[], 
 async function outwait(run: Run, write: Written, { deadline, signal }: Limit): Promise<void> {
   await pause(Math.max(deadline - now(), 0), [run.ended, signal, run.gateways.closed]);
   signal?.throwIfAborted();
-  if (run.ended.aborted || run.gateways.closed.aborted) return;
+  if (run.hasEnded || run.gateways.closed.aborted) return;
   const message =
     `the write of ${labelOf(write)} was not sent: the function of a transaction that uses this key has not ended in time. ` +
     `If that function awaits the write, the transaction conflicts with itself: ${REMEDY}`;

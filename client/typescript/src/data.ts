@@ -25,6 +25,7 @@ export interface Span {
 export const BOUNDS = ["prefix", "start", "end"];
 export const KEY_BYTES_MAX = 8 << 10;
 const VALUE_BYTES_MAX = 8 << 20;
+const SHORT_VALUE_BYTES_MAX = 64 << 10;
 const TTL_MS_MAX = 10 * 366 * 86_400_000;
 /** The number of bytes that are passed to a function as separate arguments. */
 const ARGUMENTS_MAX = 8 << 10;
@@ -41,7 +42,7 @@ export function toBytes(data: Data, field: string): Uint8Array {
     throw new InvalidArgumentError(`the ${field} is of type ${type}; it must be a string or a Uint8Array`, field);
   }
   // The encoder would replace it with U+FFFD, so different texts would be the same key.
-  if (/\p{Surrogate}/u.test(data)) {
+  if (!data.isWellFormed()) {
     throw new InvalidArgumentError(`the ${field} has half of a surrogate pair, which UTF-8 cannot encode`, field);
   }
   return encoder.encode(data);
@@ -70,6 +71,31 @@ export function toValue(data: Data): Uint8Array {
     throw new InvalidArgumentError(`the value has ${value.length} bytes; the limit is ${VALUE_BYTES_MAX}`, "value");
   }
   return value;
+}
+
+/** Like `toKey`, but leaves text as it is, because a list takes it so. */
+export function checkedKey(data: Data): Data {
+  return isShortText(data, KEY_BYTES_MAX) && data !== "" ? data : toKey(data);
+}
+
+/** Like `toValue`, but leaves short text as it is. */
+export function checkedValue(data: Data): Data {
+  return isShortText(data, SHORT_VALUE_BYTES_MAX) ? data : toValue(data);
+}
+
+/** A character has at most three bytes. */
+function isShortText(data: Data, bytesMax: number): boolean {
+  return typeof data === "string" && 3 * data.length <= bytesMax && data.isWellFormed();
+}
+
+/** The bytes of checked data, without a copy. */
+export function bytesOf(data: Data): Uint8Array {
+  return typeof data === "string" ? encoder.encode(data) : data;
+}
+
+/** Checked data as a member of a JSON object. */
+export function memberOf(name: string, data: Data): string {
+  return typeof data === "string" ? `"${name}":${JSON.stringify(data)}` : `"${name}_base64":"${toBase64(data)}"`;
 }
 
 export function toVersion(version: Version | undefined, field: string): bigint {
@@ -155,8 +181,10 @@ export function spanAfter(span: Span, key: Data | undefined, reverse: boolean | 
 
 /** The order of keys. That of strings differs from it beyond U+FFFF. */
 export function compare(a: Uint8Array, b: Uint8Array): number {
-  const at = a.findIndex((byte, index) => byte !== b[index]);
-  return at < 0 ? a.length - b.length : (a[at] ?? 0) - (b[at] ?? -1);
+  for (let at = 0; at < a.length && at < b.length; at++) {
+    if (a[at] !== b[at]) return (a[at] as number) - (b[at] as number);
+  }
+  return a.length - b.length;
 }
 
 export function append(key: Uint8Array, suffix: string): Uint8Array {
@@ -164,6 +192,9 @@ export function append(key: Uint8Array, suffix: string): Uint8Array {
 }
 
 export function toBase64(bytes: Uint8Array): string {
+  // Browsers before 2025 lack it.
+  const native = (bytes as { toBase64?: () => string }).toBase64?.();
+  if (native !== undefined) return native;
   let binary = "";
   for (let at = 0; at < bytes.length; at += ARGUMENTS_MAX) {
     binary += Reflect.apply(String.fromCharCode, undefined, bytes.subarray(at, at + ARGUMENTS_MAX));
@@ -181,14 +212,15 @@ export function fromBase64(text: string): Uint8Array {
 type Parameter = Uint8Array | string | number | bigint | boolean | undefined;
 
 /** A path with its query. Keys are always base64url: `fetch` and proxies change paths such as `a/../b`. */
-export function pathOf(route: string, key: Uint8Array | undefined, parameters: Record<string, Parameter> = {}): string {
+export function pathOf(route: string, key: Data | undefined, parameters: Record<string, Parameter> = {}): string {
   const encode = (bytes: Uint8Array): string =>
     toBase64(bytes).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
-  const query = new URLSearchParams({ encoding: "base64url" });
+  let path = `${route}${key ? `/${encode(bytesOf(key))}` : ""}?encoding=base64url`;
   for (const [name, value] of Object.entries(parameters)) {
-    if (value !== undefined) query.set(name, typeof value === "object" ? encode(value) : String(value));
+    if (value === undefined) continue;
+    path += `&${name}=${typeof value === "object" ? encode(value) : encodeURIComponent(String(value))}`;
   }
-  return `${route}${key ? `/${encode(key)}` : ""}?${query}`;
+  return path;
 }
 
 /** 128 random bits as hexadecimal digits. */

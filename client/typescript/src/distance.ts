@@ -1,6 +1,8 @@
-// Finds a near gateway, and the time that calls need (docs/internals/gateway.md#which-gateway-a-client-uses).
-// Invariants: a survey takes about two round trips to the gateway in use, whatever the others do; its requests need no
-// identity. The first one follows a refusal for the cluster, so there is none with gateways that would execute them.
+// Finds a near gateway, preferably the one beside the leaders, and the time that calls need
+// (docs/internals/gateway.md#which-gateway-a-client-uses).
+// Invariants: a survey takes about two round trips to the gateway in use, and `CONNECT_MS`, whatever the others do; its
+// requests need no identity. The first one follows a refusal for the cluster, so there is none with gateways that would
+// execute them.
 
 import type { Cluster } from "./cluster.js";
 import { between, now } from "./waiting.js";
@@ -10,6 +12,8 @@ const MARGIN_MS = 5;
 const SURVEY_INTERVAL_MS = 15_000;
 /** For the first answer of the gateway in use, which may need another connection. */
 const SURVEY_TIMEOUT_MS = 1500;
+/** For a connection to an equally near gateway, which may be the one beside the leaders. */
+const CONNECT_MS = 100;
 /** The shortest of these round trips counts, because noise only adds time. */
 const SAMPLES = 3;
 /** A gateway that fails whenever it is used is left out of 1, 5, 21 and then this many surveys. */
@@ -77,7 +81,7 @@ export class Choice {
     failed.left = failed.penalty;
   }
 
-  /** Leaves the gateway in use, unless it is about as near as the nearest. */
+  /** Leaves the gateway in use, unless it is about as near as the nearest, and no such one is beside the leaders instead. */
   async survey(probes: Cluster): Promise<void> {
     if (this.#gateways.length < 2) return;
     const [current, began] = [this.#current, now()];
@@ -86,11 +90,12 @@ export class Choice {
     if (current.left === 0) current.penalty = Math.max(current.penalty - 1, 0);
     for (const gateway of this.#gateways) gateway.left = Math.max(gateway.left - 1, 0);
 
-    const cluster = await probes.clusterOf(current.url, AbortSignal.timeout(SURVEY_TIMEOUT_MS)).catch(() => null);
+    const own = await probes.identify(current.url, AbortSignal.timeout(SURVEY_TIMEOUT_MS)).catch(() => undefined);
     const firstMs = now() - began;
-    if (!cluster || firstMs <= MARGIN_MS) return;
+    if (!own?.cluster || (own.leads && firstMs <= MARGIN_MS)) return;
     // A gateway that is less than half as far answers two requests in this time.
-    const signal = AbortSignal.timeout(Math.ceil(firstMs + MARGIN_MS));
+    const signal = AbortSignal.timeout(Math.ceil(firstMs + (own.leads ? MARGIN_MS : CONNECT_MS)));
+    const leading = new Set(own.leads ? [current] : []);
     const roundTrips = new Map([[current, firstMs]]);
     const roundTripOf = (gateway: Gateway): number => roundTrips.get(gateway) ?? Number.POSITIVE_INFINITY;
     const measure = async (gateway: Gateway): Promise<void> => {
@@ -98,12 +103,15 @@ export class Choice {
       // An abort closes the connection, so the gateway in use gets no request that would be too late.
       for (let left = gateway === current ? 1 : SAMPLES; left > 0; left--) {
         const sent = now();
-        if ((await probes.clusterOf(gateway.url, signal)) !== cluster) return;
+        const { cluster, leads } = await probes.identify(gateway.url, signal);
+        if (cluster !== own.cluster) return;
+        if (leads) leading.add(gateway);
         roundTrips.set(gateway, Math.min(roundTripOf(gateway), now() - sent));
       }
     };
     await Promise.allSettled(candidates.map(measure));
     const near = candidates.filter((it) => roundTripOf(it) <= 2 * Math.min(...roundTrips.values()) + MARGIN_MS);
-    if (this.#current === current && !near.includes(current)) this.#current = anyOf(near);
+    const best = near.some((it) => leading.has(it)) ? near.filter((it) => leading.has(it)) : near;
+    if (this.#current === current && !best.includes(current)) this.#current = anyOf(best);
   }
 }

@@ -7,7 +7,7 @@ import { RangeDBError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
 import type { LockKeys } from "./lease.js";
 import type { Leadership } from "./lock.js";
-import { readRange } from "./reads.js";
+import { versionedEntries } from "./reads.js";
 import { pause } from "./waiting.js";
 import { ResumingWatch } from "./watch.js";
 
@@ -35,7 +35,7 @@ export function electionOf(gateways: Gateways, keys: LockKeys): Election {
 
   async function leader(options: CallOptions = {}): Promise<Leader | undefined> {
     checkOptions(options, CALL_OPTIONS);
-    const entries = await Array.fromAsync(readRange(gateways, toSpan({ prefix: keys.prefix }), options));
+    const entries = await versionedEntries(gateways, toSpan({ prefix: keys.prefix }), options).toArray();
     const find = (key: Uint8Array): Entry | undefined => entries.find((entry) => compare(entry.keyBytes, key) === 0);
     const [lease, token] = [find(keys.lease), find(keys.token)];
     return lease && token && record<Leader>({ value: lease.valueBytes }, { token: token.version });

@@ -58,36 +58,60 @@ type Part = "key" | "value" | "end";
 export type EntryJson = { [Name in Part | `${Part}_base64`]?: string } & { version: string; expires_in_ms?: number };
 export type ChangeJson = EntryJson & { kind: Change["kind"]; ttl_ms?: number; previous?: EntryJson };
 
+/** What is known of a key that exists. */
+export interface Stored {
+  value: Data;
+  version: bigint;
+  ttlMs: number | undefined;
+}
+
 function refuseText(part: Part): never {
   const instead = part === "value" ? "getBytes or valueBytes" : `${part}Bytes`;
   throw new NotTextError("not_text", `the ${part} is not UTF-8; use ${instead}`);
+}
+
+export function valueTextOf({ value }: Stored): string {
+  return toText(value) ?? refuseText("value");
+}
+
+type Members = Record<string, unknown>;
+
+/** All objects have the same getters. With a function of its own, each would have a shape of its own, which is slow. */
+function gettersOf(part: Part): { bytesName: string; bytes: PropertyDescriptor; text: PropertyDescriptor } {
+  function get(this: Members): Uint8Array {
+    return toBytes(this[part] as string, part);
+  }
+  return { bytesName: `${part}Bytes`, bytes: { get }, text: { get: () => refuseText(part) } };
+}
+
+const GETTERS = { key: gettersOf("key"), value: gettersOf("value"), end: gettersOf("end") };
+const TO_JSON = { value: toJSON };
+
+function addPart(result: Members, part: Part, data: Data | undefined): void {
+  if (data === undefined) return;
+  const [text, getters] = [toText(data), GETTERS[part]];
+  if (text === undefined) {
+    result[getters.bytesName] = data;
+    Object.defineProperty(result, part, getters.text);
+  } else {
+    result[part] = text;
+    Object.defineProperty(result, getters.bytesName, getters.bytes);
+  }
 }
 
 /**
  * Makes a plain object, in which each part is text (`key`) and bytes (`keyBytes`). Only one of the two is enumerable,
  * the text if there is one, so that logging and copying the object never throw.
  */
-export function record<Result>(
-  parts: { [Name in Part]?: Data | undefined },
-  members: object,
-  head: object = {},
-): Result {
-  const result: Record<string, unknown> = { ...head };
-  for (const [part, data] of Object.entries(parts) as [Part, Data | undefined][]) {
-    if (data === undefined) continue;
-    const [text, bytesName] = [toText(data), `${part}Bytes`];
-    if (text === undefined) {
-      result[bytesName] = data;
-      Object.defineProperty(result, part, { get: () => refuseText(part) });
-    } else {
-      result[part] = text;
-      Object.defineProperty(result, bytesName, { get: () => toBytes(data, part) });
-    }
+export function record<Result>(parts: { [Name in Part]?: Data | undefined }, members: Members, head?: Members): Result {
+  const result = head ?? {};
+  addPart(result, "key", parts.key);
+  addPart(result, "value", parts.value);
+  addPart(result, "end", parts.end);
+  for (const name in members) {
+    if (members[name] !== undefined) result[name] = members[name];
   }
-  for (const [name, member] of Object.entries(members)) {
-    if (member !== undefined) result[name] = member;
-  }
-  return Object.defineProperty(result, "toJSON", { value: toJSON }) as Result;
+  return Object.defineProperty(result, "toJSON", TO_JSON) as Result;
 }
 
 /** JSON has neither bigint nor bytes. */
@@ -99,20 +123,27 @@ function toJSON(this: object): object {
   return Object.fromEntries(Object.entries(this).map(convert));
 }
 
-function partOf(json: EntryJson, part: Part): Data | undefined {
-  const base64 = json[`${part}_base64`];
-  return base64 === undefined ? json[part] : fromBase64(base64);
+function dataOf(text: string | undefined, base64: string | undefined): Data | undefined {
+  return base64 === undefined ? text : fromBase64(base64);
 }
 
-export function entryOf(json: EntryJson, key = partOf(json, "key")): Entry {
-  const value = partOf(json, "value") ?? "";
-  return record({ key, value }, { version: BigInt(json.version), ttlMs: json.expires_in_ms });
+export function storedOf(json: EntryJson): Stored {
+  const value = dataOf(json.value, json.value_base64) ?? "";
+  return { value, version: BigInt(json.version), ttlMs: json.expires_in_ms };
+}
+
+export function entryWith(key: Data | undefined, { value, version, ttlMs }: Stored): Entry {
+  return record({ key, value }, { version, ttlMs });
+}
+
+export function entryOf(json: EntryJson): Entry {
+  return entryWith(dataOf(json.key, json.key_base64), storedOf(json));
 }
 
 export function changeOf(json: ChangeJson): Change {
-  const key = partOf(json, "key");
-  const value = json.kind === "put" ? (partOf(json, "value") ?? "") : undefined;
-  const previous = json.previous && entryOf(json.previous, key);
+  const key = dataOf(json.key, json.key_base64);
+  const value = json.kind === "put" ? (dataOf(json.value, json.value_base64) ?? "") : undefined;
+  const previous = json.previous && entryWith(key, storedOf(json.previous));
   const members = { version: BigInt(json.version), ttlMs: json.ttl_ms, previous };
-  return record({ key, value, end: partOf(json, "end") }, members, { kind: json.kind });
+  return record({ key, value, end: dataOf(json.end, json.end_base64) }, members, { kind: json.kind });
 }

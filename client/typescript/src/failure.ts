@@ -17,6 +17,7 @@ import {
   UnavailableError,
   VersionTooOldError,
 } from "./errors.js";
+import type { Answer } from "./transport.js";
 
 /** An error as the gateway sends it. */
 export interface Problem {
@@ -39,6 +40,8 @@ export interface Failure {
   /** As far as is known, no connection could be opened. */
   unreachable?: boolean;
 }
+
+export type Outcome<Result> = { result: Result } | Failure;
 
 /** Thrown by the reader of an answer that began with status 200 and ended with an error. */
 export class FailedAnswer extends Error {
@@ -107,8 +110,12 @@ function errorOf(problem: Problem): RangeDBError {
 export const conflictAdvice: WeakMap<ConflictError, { isQueued: boolean; retryToken: string | undefined }> =
   new WeakMap();
 
+/** The errors that say that a request or its answer is too large. */
+export const tooLarge: WeakSet<RangeDBError> = new WeakSet();
+
 export function failureOfProblem(problem: Problem): Failure {
   const error = errorOf(problem);
+  if (problem.code === "too_large") tooLarge.add(error);
   if (error instanceof ConflictError) {
     conflictAdvice.set(error, { isQueued: problem.retry_after_ms === 0, retryToken: problem.retry_token });
   }
@@ -117,10 +124,10 @@ export function failureOfProblem(problem: Problem): Failure {
 }
 
 /** The failure of an answer whose status is not 200. It may be that of a proxy. */
-export async function failureOfResponse(response: Response, gateway: string): Promise<Failure> {
-  const { status } = response;
-  const text = await response.text();
-  if (response.headers.get("content-type")?.startsWith("application/problem+json")) {
+export async function failureOfAnswer(answer: Answer, gateway: string): Promise<Failure> {
+  const { status } = answer;
+  const text = await answer.text();
+  if (answer.header("content-type")?.startsWith("application/problem+json")) {
     const problem: Partial<Problem> = JSON.parse(text);
     if (problem.code && problem.retry) return failureOfProblem(problem as Problem);
   }
@@ -136,6 +143,12 @@ export async function failureOfResponse(response: Response, gateway: string): Pr
   }
   const advice = "it is no RangeDB gateway, or one that does not have this call";
   return { error: new NotSupportedError("not_implemented", `${message}: ${advice}`), final: true };
+}
+
+/** The failure of an attempt that was ended before its answer. */
+export function failureOfSilence(gateway: string, waitedMs: number): Failure {
+  const error = new UnavailableError("unavailable", `no answer from ${gateway} within ${waitedMs} ms`);
+  return { error, maybeApplied: true };
 }
 
 /** The failure of an exchange that threw. `answered`: the head of an answer had arrived. */

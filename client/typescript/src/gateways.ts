@@ -6,9 +6,11 @@
 import { Cluster } from "./cluster.js";
 import { toMs } from "./data.js";
 import { Allowance, Choice } from "./distance.js";
-import { NotAuthenticatedError, OverloadedError, RangeDBError, UnavailableError } from "./errors.js";
-import { type Failure, failureOfException, failureOfResponse } from "./failure.js";
+import { NotAuthenticatedError, OverloadedError, RangeDBError } from "./errors.js";
+import { failureOfAnswer, failureOfException, failureOfSilence, type Outcome } from "./failure.js";
 import { type Settings, toToken } from "./settings.js";
+import { type Operation, Sharing } from "./sharing.js";
+import { type Answer, jsonOf, type Request, Stop } from "./transport.js";
 import { between, type Limit, now, onAbort, pause, Slots, TIMER_MS_MAX, within } from "./waiting.js";
 
 export interface CallOptions {
@@ -29,13 +31,16 @@ export const CALL_OPTIONS = ["timeoutMs", "signal"];
 /** A request that can be sent several times. */
 export interface Call<Result> {
   method: "GET" | "PUT" | "PATCH" | "POST" | "DELETE";
-  path: string;
+  /** As a function, it costs nothing if the call is shared. */
+  path: string | (() => string);
+  /** The call as an element of a list. Only its first attempt is shared with other calls. */
+  operation?: Operation<Result> | undefined;
   /** Called just before each attempt. */
   headers?: () => Record<string, string>;
   /** Text is JSON. */
-  body?: Uint8Array | string | undefined;
+  body?: Uint8Array | string | (() => Uint8Array) | undefined;
   /** Reads an answer with status 200, by default as JSON. Throws a `SyntaxError` if it is not that of a gateway. */
-  read?: (response: Response, gateway: string) => Promise<Result>;
+  read?: (answer: Answer, gateway: string) => Promise<Result>;
   /** The result if the key does not exist. */
   ifAbsent?: () => Result;
   /** For writes: determines the result if the call fails after an attempt that may have been applied. */
@@ -48,7 +53,15 @@ export interface Call<Result> {
   isUrgent?: boolean;
 }
 
+/** A read that has no route of its own. Its result is `undefined` at a gateway that takes no lists. */
+export type ListedRead<Result> = { operation: Operation<Result> } & {
+  [Name in Exclude<keyof Call<Result>, "operation">]?: undefined;
+};
+
 const LOGIN_PATH = "/auth/login";
+/** Each request in flight needs a connection. */
+const REQUESTS_MAX = 64;
+const SHARED_CALLS_MAX = 1024;
 const PAUSE_MS_FIRST = 10;
 const PAUSE_MS_MAX = 400;
 /** The longest pause that a server can request. */
@@ -67,20 +80,24 @@ const LAST_SHARE = 0.2;
 const STEP_MS_MIN = 800;
 const CLEAN_UP_WAIT_MS = 400;
 
-export async function readVersion(response: Response): Promise<bigint> {
-  return BigInt(String((await response.json()).version));
+export async function readVersion(answer: Answer): Promise<bigint> {
+  return BigInt(String((await jsonOf<{ version: string }>(answer)).version));
 }
 
 export class Gateways {
   readonly #settings: Settings;
   readonly #cluster: Cluster;
-  readonly #requestSlots = new Slots();
+  readonly #requestSlots = new Slots(REQUESTS_MAX);
+  readonly #sharedSlots = new Slots(SHARED_CALLS_MAX);
   /** Watches that reconnect to a gateway that hangs must not delay requests. */
-  readonly #streamSlots = new Slots();
+  readonly #streamSlots = new Slots(REQUESTS_MAX);
   readonly #closing = new AbortController();
   readonly #choice: Choice;
   readonly #allowance = new Allowance();
-  #login: Promise<string> | undefined;
+  readonly #sharing: Sharing;
+  /** The token of the login, or while it is in progress its promise. */
+  #login: Promise<string> | string | undefined;
+  #isClosed = false;
   /** The key or token of the last request. Transactions that began with another one may be refused. */
   bearer: string | undefined;
   readonly closed = this.#closing.signal;
@@ -89,6 +106,15 @@ export class Gateways {
     this.#settings = settings;
     this.#choice = new Choice(settings.urls);
     this.#cluster = new Cluster(settings, this.#choice, this.#allowance);
+    this.#sharing = new Sharing((gateway, token, body, timeoutMs, stop) => {
+      const headers = { "Timeout-Ms": String(timeoutMs) };
+      return this.#send(gateway, "/share", { method: "POST", headers, body, stop }, token, timeoutMs);
+    }, this.closed);
+  }
+
+  /** Whether each attempt leaves this process only once. */
+  get sendsOnce(): boolean {
+    return this.#cluster.transport.isDirect;
   }
 
   /** The time of eight round trips, if recent calls were slow. */
@@ -101,13 +127,15 @@ export class Gateways {
   }
 
   close(): void {
+    this.#isClosed = true;
     this.#closing.abort(new RangeDBError("closed", "the client is closed"));
   }
 
   /** The limit of a call or step that begins now. */
   limit({ timeoutMs = this.timeoutMs, signal, deadline = Number.POSITIVE_INFINITY }: StepOptions): Limit {
-    const own = now() + toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX);
-    return { deadline: Math.min(own, Math.max(deadline, now() + STEP_MS_MIN)), signal };
+    const began = now();
+    const own = began + toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX);
+    return { deadline: Math.min(own, Math.max(deadline, began + STEP_MS_MIN)), signal };
   }
 
   /** The limit of a call that this caller starts, and for which others may wait. */
@@ -128,28 +156,31 @@ export class Gateways {
 
   /** Whether this gateway answers at all, if only with a refusal. */
   async responds(gateway: string, limit: Limit): Promise<boolean> {
-    const call: Call<string> = { method: "GET", path: "/auth/whoami", read: (response) => response.text() };
+    const call: Call<string> = { method: "GET", path: "/auth/whoami", read: (answer) => answer.text() };
     const outcome = await this.#exchange(call, gateway, undefined, limit);
     return "result" in outcome || !(outcome.maybeApplied || outcome.unreachable);
   }
 
-  async post<Answer>(path: string, body: object, options: StepOptions): Promise<Answer> {
+  async post<Result>(path: string, body: object, options: StepOptions): Promise<Result> {
     return this.call({ method: "POST", path, body: JSON.stringify(body) }, this.limit(options));
   }
 
   /** Sends a request until it succeeds, fails for good, or reaches its limit. */
-  async call<Result>(call: Call<Result>, limit: Limit): Promise<Result> {
+  call<Result>(call: Call<Result>, limit: Limit): Promise<Result>;
+  call<Result>(call: ListedRead<Result>, limit: Limit): Promise<Result | undefined>;
+  async call<Result>(call: Call<Result> | ListedRead<Result>, limit: Limit): Promise<Result | undefined> {
     const lastStart = limit.deadline - Math.min((limit.deadline - now()) * LAST_SHARE, ATTEMPT_MS_MIN);
     let maybeApplied = call.isRepeated ?? false;
     const { login, apiKey } = this.#settings;
     let mayRenew = (login !== undefined || typeof apiKey === "function") && call.path !== LOGIN_PATH;
     try {
       for (let pauseMs = PAUSE_MS_FIRST; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MS_MAX)) {
-        const outcome = await this.#attempt(call, limit, lastStart);
+        const outcome = await this.#attempt(call, limit, lastStart, pauseMs > PAUSE_MS_FIRST || maybeApplied);
+        if (!outcome) return undefined;
         if ("result" in outcome) return outcome.result;
         const { error } = outcome;
         maybeApplied ||= outcome.maybeApplied ?? false;
-        this.#checkRunning(limit);
+        this.checkRunning(limit);
         if (error instanceof NotAuthenticatedError && mayRenew) {
           mayRenew = false;
           continue;
@@ -169,34 +200,75 @@ export class Gateways {
     }
   }
 
-  #checkRunning({ signal }: Limit): void {
+  checkRunning({ signal }: Pick<CallOptions, "signal">): void {
     signal?.throwIfAborted();
-    this.closed.throwIfAborted();
+    if (this.#isClosed) throw this.closed.reason;
   }
 
-  /** Throws only if nothing was sent. */
-  async #attempt<Result>(call: Call<Result>, limit: Limit, lastStart: number): Promise<{ result: Result } | Failure> {
-    this.#checkRunning(limit);
-    const start = { deadline: lastStart, signal: limit.signal };
+  /** Throws only if nothing was sent. `undefined`: the call needs a list, and the gateway takes none. */
+  async #attempt<Result>(
+    call: Call<Result> | ListedRead<Result>,
+    limit: Limit,
+    lastStart: number,
+    isRetry: boolean,
+  ): Promise<Outcome<Result> | undefined> {
+    this.checkRunning(limit);
+    const { signal } = limit;
+    const start = { deadline: lastStart, signal };
     const asked = call.path === LOGIN_PATH ? undefined : this.#token(limit);
-    const token = asked && (await within(asked, start, "the credentials"));
+    const token = typeof asked === "object" ? await within(asked, start, "the credentials") : asked;
     this.bearer = token ?? this.bearer;
-    const slots = call.isStream ? this.#streamSlots : this.#requestSlots;
-    if (!call.isUrgent) await slots.take(start);
-    try {
-      this.#checkRunning(limit);
-      const gateway = this.#choice.current;
-      const outcome = await this.#exchange(call, gateway, token, limit);
-      if ("error" in outcome) {
-        if (!outcome.final && !limit.signal?.aborted) this.leave(gateway);
-        if (outcome.error instanceof NotAuthenticatedError && this.#login === asked) this.#login = undefined;
-      } else if (this.#choice.isSurveyDue) {
-        void this.#choice.survey(this.#cluster);
+    const { operation } = call;
+    if (operation && !(isRetry && call.path)) {
+      if (!this.#sharedSlots.tryTake()) await this.#sharedSlots.wait(start);
+      try {
+        this.checkRunning(limit);
+        const [gateway, timeoutMs, needsList] = [this.#choice.current, this.#attemptMs(limit, 0), !call.path];
+        const outcome = await this.#sharing.submit({
+          operation,
+          gateway,
+          token,
+          timeoutMs,
+          signal,
+          needsList,
+          isRetry,
+        });
+        if (outcome) return this.#note(outcome, gateway, token, limit);
+      } finally {
+        this.#sharedSlots.release();
       }
-      return outcome;
-    } finally {
-      if (!call.isUrgent) slots.release();
     }
+    if (!call.path) return undefined;
+    const slots = call.isUrgent ? undefined : call.isStream ? this.#streamSlots : this.#requestSlots;
+    if (slots && !slots.tryTake()) await slots.wait(start);
+    try {
+      this.checkRunning(limit);
+      const gateway = this.#choice.current;
+      return this.#note(await this.#exchange(call, gateway, token, limit), gateway, token, limit);
+    } finally {
+      slots?.release();
+    }
+  }
+
+  /** Draws the consequences of an attempt for later ones. */
+  #note<Result>(outcome: Outcome<Result>, gateway: string, token: string | undefined, limit: Limit): Outcome<Result> {
+    if ("error" in outcome) {
+      if (!outcome.final && !limit.signal?.aborted) this.leave(gateway);
+      if (outcome.error instanceof NotAuthenticatedError && this.#login === token) this.#login = undefined;
+    } else if (this.#choice.isSurveyDue) {
+      void this.#choice.survey(this.#cluster);
+    }
+    return outcome;
+  }
+
+  /** The time limit of an attempt that begins now. */
+  #attemptMs({ deadline }: Limit, bodyLength: number): number {
+    const leftMs = deadline - now();
+    const shareOfSize = bodyLength > SMALL_BODY_LENGTH_MAX ? LARGE_ATTEMPT_SHARE : ATTEMPT_SHARE;
+    const share = this.#settings.urls.length > 1 ? shareOfSize : 1;
+    const mostMs = Math.max(leftMs * LARGE_ATTEMPT_SHARE, leftMs - FAILOVER_RESERVE_MS);
+    const leastMs = Math.max(Math.min(1.5 * this.allowanceMs, mostMs), ATTEMPT_MS_MIN);
+    return Math.max(Math.ceil(Math.min(leftMs, Math.max(leftMs * share, leastMs))), 1);
   }
 
   async #exchange<Result>(
@@ -204,55 +276,61 @@ export class Gateways {
     gateway: string,
     token: string | undefined,
     limit: Limit,
-  ): Promise<{ result: Result } | Failure> {
-    const leftMs = limit.deadline - now();
-    const shareOfSize = (call.body?.length ?? 0) > SMALL_BODY_LENGTH_MAX ? LARGE_ATTEMPT_SHARE : ATTEMPT_SHARE;
-    const share = this.#settings.urls.length > 1 ? shareOfSize : 1;
-    const mostMs = Math.max(leftMs * LARGE_ATTEMPT_SHARE, leftMs - FAILOVER_RESERVE_MS);
-    const leastMs = Math.max(Math.min(1.5 * this.allowanceMs, mostMs), ATTEMPT_MS_MIN);
-    const timeoutMs = Math.max(Math.ceil(Math.min(leftMs, Math.max(leftMs * share, leastMs))), 1);
-    const headers = call.headers?.() ?? {};
-    if (token) headers.Authorization = `Bearer ${token}`;
-    if (typeof call.body === "string") headers["Content-Type"] = "application/json";
+  ): Promise<Outcome<Result>> {
+    const path = typeof call.path === "function" ? call.path() : call.path;
+    const body = typeof call.body === "function" ? call.body() : call.body;
+    const [timeoutMs, headers] = [this.#attemptMs(limit, body?.length ?? 0), call.headers?.() ?? {}];
     if (!call.isStream) headers["Timeout-Ms"] = String(timeoutMs);
 
-    const controller = new AbortController();
-    const timer = setTimeout(() => controller.abort(), timeoutMs);
-    const stopListening = onAbort([limit.signal, this.closed], () => controller.abort());
-    const request = { method: call.method, headers, body: (call.body ?? null) as BodyInit | null };
-    let response: Response | undefined;
+    const stop = new Stop();
+    const timer = setTimeout(() => stop.stop(), timeoutMs);
+    const stopListening = onAbort([limit.signal, this.closed], () => stop.stop());
+    let answer: Answer | undefined;
     try {
-      // A redirect could turn a write into a GET that succeeds.
-      const init = { ...request, signal: controller.signal, redirect: "manual", cache: "no-store" } as const;
-      response = await this.#cluster.fetch(gateway, call.path, init, timeoutMs / 2);
-      if (response.status === 200)
-        return { result: await (call.read?.(response, gateway) ?? (response.json() as Promise<Result>)) };
-      const failure = await failureOfResponse(response, gateway);
-      const isAbsent = response.status === 404 && failure.error.code === "condition_failed";
+      answer = await this.#send(gateway, path, { method: call.method, headers, body, stop }, token, timeoutMs);
+      if (answer.status === 200) return { result: await (call.read?.(answer, gateway) ?? jsonOf<Result>(answer)) };
+      const failure = await failureOfAnswer(answer, gateway);
+      const isAbsent = answer.status === 404 && failure.error.code === "condition_failed";
       return isAbsent && call.ifAbsent ? { result: call.ifAbsent() } : failure;
     } catch (thrown) {
-      const isCut = controller.signal.aborted;
-      controller.abort();
-      if (!isCut) return failureOfException(thrown, gateway, response !== undefined);
-      const error = new UnavailableError("unavailable", `no answer from ${gateway} within ${timeoutMs} ms`);
-      return { error, maybeApplied: true };
+      const isCut = stop.isStopped;
+      stop.stop();
+      return isCut ? failureOfSilence(gateway, timeoutMs) : failureOfException(thrown, gateway, answer !== undefined);
     } finally {
       clearTimeout(timer);
       stopListening();
     }
   }
 
-  /** The bearer token of the next request. Concurrent calls share one login. */
-  #token(limit: Limit): Promise<string> | undefined {
+  #send(
+    gateway: string,
+    path: string,
+    request: Request,
+    token: string | undefined,
+    timeoutMs: number,
+  ): Promise<Answer> {
+    if (token) request.headers.Authorization = `Bearer ${token}`;
+    if (typeof request.body === "string") request.headers["Content-Type"] = "application/json";
+    return this.#cluster.send(gateway, path, request, timeoutMs / 2);
+  }
+
+  /** The bearer token of the next attempt. Concurrent calls share one login. */
+  #token(limit: Limit): Promise<string> | string | undefined {
     const { apiKey, login } = this.#settings;
-    if (apiKey !== undefined) return Promise.resolve(typeof apiKey === "function" ? apiKey() : apiKey).then(toToken);
-    if (!login || this.#login) return this.#login;
+    if (typeof apiKey === "function") {
+      const given = apiKey();
+      return typeof given === "string" ? toToken(given) : Promise.resolve(given).then(toToken);
+    }
+    if (!login || this.#login) return apiKey ?? this.#login;
     const body = JSON.stringify({ username: login.username, password: login.password });
-    const read = async (response: Response): Promise<string> => (await response.json()).token;
-    this.#login = this.call({ method: "POST", path: LOGIN_PATH, body, read, isUrgent: true }, this.sharedLimit(limit));
-    this.#login.catch(() => {
-      this.#login = undefined;
-    });
-    return this.#login;
+    const read = async (answer: Answer): Promise<string> => (await jsonOf<{ token: string }>(answer)).token;
+    const token = this.call({ method: "POST", path: LOGIN_PATH, body, read, isUrgent: true }, this.sharedLimit(limit));
+    this.#login = token;
+    token
+      .catch(() => undefined)
+      .then((given) => {
+        this.#login = given;
+      });
+    return token;
   }
 }

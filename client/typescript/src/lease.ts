@@ -104,8 +104,14 @@ export class Lease {
       if (!(error instanceof ConditionFailedError)) throw error;
     }
     // An earlier renewal may have been applied. The token is read last: if it is unchanged, the lease was this caller's.
-    const lease = await this.gateways.call({ ...getCall(this.keys.lease, {}), isUrgent: true }, limit);
-    const token = await this.gateways.call({ ...getCall(this.keys.token, {}), isUrgent: true }, limit);
+    const lease = await this.gateways.call(
+      { ...getCall(this.keys.lease, {}), operation: undefined, isUrgent: true },
+      limit,
+    );
+    const token = await this.gateways.call(
+      { ...getCall(this.keys.token, {}), operation: undefined, isUrgent: true },
+      limit,
+    );
     return lease && token?.version === grant.token ? { ...grant, leaseVersion: lease.version } : undefined;
   }
 

@@ -1,16 +1,18 @@
 // Reads the body of an answer line by line, as fast as the caller takes the lines.
 
+import { type Answer, textOf } from "./transport.js";
+
+const LINE_FEED = 10;
+
 export class LineStream {
-  readonly #reader: ReadableStreamDefaultReader<Uint8Array>;
-  readonly #decoder = new TextDecoder();
+  readonly #answer: Answer;
   readonly #silenceMsMax: number | undefined;
   /** Complete lines, the next one last. */
   #lines: string[] = [];
-  #partialLine = "";
+  #partialLine: Uint8Array[] = [];
 
-  constructor(response: Response, silenceMsMax?: number) {
-    if (!response.body) throw new SyntaxError("the answer has no body");
-    this.#reader = response.body.getReader();
+  constructor(answer: Answer, silenceMsMax?: number) {
+    this.#answer = answer;
     this.#silenceMsMax = silenceMsMax;
   }
 
@@ -22,18 +24,21 @@ export class LineStream {
   /** Waits for lines after all were taken. False once the stream has ended, broken or fallen silent. */
   async receive(): Promise<boolean> {
     const timer = this.#silenceMsMax && setTimeout(() => this.close(), this.#silenceMsMax);
-    const chunk = await this.#reader.read().catch(() => undefined);
+    const chunk = await this.#answer.read().catch(() => undefined);
     clearTimeout(timer);
-    if (!chunk || chunk.done) return false;
-    const lines = this.#decoder.decode(chunk.value, { stream: true }).split("\n");
-    lines[0] = this.#partialLine + lines[0];
-    this.#partialLine = lines.pop() ?? "";
-    this.#lines = lines.reverse();
+    if (!chunk) return false;
+    const end = chunk.lastIndexOf(LINE_FEED);
+    if (end >= 0) {
+      this.#lines = textOf([...this.#partialLine, chunk.subarray(0, end)])
+        .split("\n")
+        .reverse();
+      this.#partialLine = [];
+    }
+    if (end + 1 < chunk.length) this.#partialLine.push(chunk.subarray(end + 1));
     return true;
   }
 
   close(): void {
-    // The stream may have broken already.
-    this.#reader.cancel().catch(() => {});
+    this.#answer.cancel();
   }
 }

@@ -7,6 +7,7 @@ import { FailedAnswer, failureOfException, failureOfProblem, type Problem } from
 import type { Call, Gateways } from "./gateways.js";
 import { LineStream } from "./lines.js";
 import { momentOf, READ_OPTIONS, type ReadOptions } from "./reads.js";
+import type { Answer } from "./transport.js";
 import { onAbort, pause } from "./waiting.js";
 
 /** A JSON value. Integers beyond ±2^53 are `bigint`s. A key or value that is not UTF-8 is `{ base64: "…" }`. */
@@ -74,8 +75,8 @@ export async function readQuery<Row>(
   parameters: readonly QueryParameter[],
   options: QueryOptions,
 ): Promise<QueryResult<Row> & QuerySummary> {
-  const read = async (response: Response): Promise<QueryResult<Row> & QuerySummary> => {
-    const reader = new ResultReader<Row>(response);
+  const read = async (answer: Answer): Promise<QueryResult<Row> & QuerySummary> => {
+    const reader = new ResultReader<Row>(answer);
     while (!reader.isComplete) await reader.receive();
     return { ...reader.summary, rows: reader.rows };
   };
@@ -91,8 +92,8 @@ export async function streamQuery<Row>(
 ): Promise<QueryRows<Row>> {
   const request = requestOf(sql, parameters, options);
   const open = (earlier?: ResultReader<Row>): Promise<Opened<Row>> => {
-    const read = async (response: Response, gateway: string): Promise<Opened<Row>> => {
-      const reader = new ResultReader<Row>(response, earlier);
+    const read = async (answer: Answer, gateway: string): Promise<Opened<Row>> => {
+      const reader = new ResultReader<Row>(answer, earlier);
       while (!reader.hasBegun) await reader.receive();
       return { reader, gateway };
     };
@@ -217,8 +218,8 @@ class ResultReader<Row> {
   #lastRow: string | undefined;
 
   /** Skips the rows that the `earlier` reader of the same result has received. */
-  constructor(response: Response, earlier?: ResultReader<Row>) {
-    this.lines = new LineStream(response);
+  constructor(answer: Answer, earlier?: ResultReader<Row>) {
+    this.lines = new LineStream(answer);
     this.summary = earlier?.summary ?? { columns: [], version: 0n, rowsExamined: 0, indexes: [], notices: [] };
     this.mayContinue = !earlier;
     [this.#count, this.#lastRow] = earlier ? [earlier.#count, earlier.#lastRow] : [0, undefined];
@@ -235,7 +236,7 @@ class ResultReader<Row> {
   }
 
   #accept(line: string): void {
-    const { columns, version, row, statistics, notices = [], cursor, error } = parseExactly(line) as LineJson;
+    const { columns, version, row, statistics, notices, cursor, error } = parseExactly(line) as LineJson;
     const { summary } = this;
     if (error) throw new FailedAnswer(failureOfProblem(error));
     if (columns) [summary.columns, summary.version, this.hasBegun] = [columns, BigInt(version ?? 0), true];
@@ -246,21 +247,32 @@ class ResultReader<Row> {
       throw new FailedAnswer({ error: new UnavailableError("unavailable", message), final: true });
     }
     if (row) {
-      this.rows.push(Object.fromEntries(summary.columns.map((name, at) => [name, row[at]])) as Row);
-      [this.#count, this.#lastRow, this.mayContinue] = [this.#count + 1, line, true];
+      this.rows.push(rowOf(summary.columns, row) as Row);
+      this.#count++;
+      this.#lastRow = line;
+      this.mayContinue = true;
     }
     if (!statistics) return;
-    [summary.rowsExamined, summary.indexes, summary.notices] = [statistics.rows_examined, statistics.indexes, notices];
+    [summary.rowsExamined, summary.indexes] = [statistics.rows_examined, statistics.indexes];
+    summary.notices = notices ?? [];
     if (cursor) summary.cursor = cursor;
     this.#hasEnd = true;
   }
+}
+
+function rowOf(columns: string[], cells: Cell[]): Record<string, Cell | undefined> {
+  // An assignment to this name would set the prototype.
+  if (columns.includes("__proto__")) return Object.fromEntries(columns.map((name, at) => [name, cells[at]]));
+  const row: Record<string, Cell | undefined> = {};
+  for (let at = 0; at < columns.length; at++) row[columns[at] as string] = cells[at];
+  return row;
 }
 
 /** Parses a text with long integers twice: where only the second result has a string, that is the integer. */
 function parseExactly(text: string): unknown {
   type Container = Record<string, unknown>;
   const parsed: Container = JSON.parse(text);
-  if (!/\d{16}/.test(text)) return parsed;
+  if (!/[^"\d]\d{16}/.test(text)) return parsed;
   const isLong = (token: string): boolean => /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
   const quoted: Container = JSON.parse(text.replace(STRING_OR_NUMBER, (it) => (isLong(it) ? `"${it}"` : it)));
   const pairs: [Container, Container][] = [[parsed, quoted]];

@@ -4,19 +4,25 @@
 import {
   BOUNDS,
   type Bounds,
+  bytesOf,
+  checkedKey,
+  contains,
   type Data,
+  memberOf,
   pathOf,
   type Span,
   spanAfter,
   toBase64,
-  toKey,
   toMs,
   toVersion,
   type Version,
 } from "./data.js";
-import { type Entry, type EntryJson, entryOf, record } from "./entry.js";
+import { type Entry, type EntryJson, entryOf, type Stored, storedOf } from "./entry.js";
 import { InvalidArgumentError, RangeDBError } from "./errors.js";
+import { tooLarge } from "./failure.js";
 import { CALL_OPTIONS, type Call, type CallOptions, type Gateways } from "./gateways.js";
+import { LIST_LENGTH_MAX, type Operation, type ResultJson } from "./sharing.js";
+import type { Answer } from "./transport.js";
 import type { Limit } from "./waiting.js";
 
 export interface ReadOptions extends CallOptions {
@@ -51,11 +57,24 @@ export interface VersionedEntries extends Entries {
   toArray(): Promise<Entry[] & { readonly version: bigint }>;
 }
 
-interface PageJson {
+export interface PageJson {
   version: string;
   entries: EntryJson[];
   cursor?: string;
+  /** Instead of a cursor: there may be entries after the last one. */
+  more?: boolean;
 }
+
+/** A read as an operation of a list, without its moment. */
+export interface Read<Result> {
+  name: "get" | "get_many" | "range";
+  /** In JSON, without braces. */
+  members: string;
+  result: (json: ResultJson) => Result;
+}
+
+/** For each key of a read. */
+export type Found = (Stored | undefined)[];
 
 export const READ_OPTIONS = ["at", "maxAgeMs", ...CALL_OPTIONS];
 export const RANGE_QUERY = [...BOUNDS, "after", "limit", "reverse", "keysOnly"];
@@ -71,51 +90,99 @@ export function momentOf({ at, maxAgeMs }: ReadOptions): Record<string, bigint |
   };
 }
 
-export function getCall(key: Uint8Array, options: ReadOptions): Call<Entry | undefined> {
-  const read = async (response: Response): Promise<Entry> => {
-    // A proxy that compresses the value makes the tag weak.
-    const version = /^(?:W\/)?"(\d+)"$/.exec(response.headers.get("ETag") ?? "")?.[1];
-    if (version === undefined) throw new SyntaxError("the answer has no version as its ETag");
-    const ttlMs = Number(response.headers.get("Expires-In-Ms")) || undefined;
-    return record({ key, value: new Uint8Array(await response.arrayBuffer()) }, { version: BigInt(version), ttlMs });
-  };
-  return { method: "GET", path: pathOf("/keys", key, momentOf(options)), read, ifAbsent: () => undefined };
+export function membersOf({ name, members }: Read<unknown>, options: ReadOptions): string {
+  const { at, max_age_ms: maxAgeMs } = momentOf(options);
+  return `"${name}":{${members}${at ? `,"at":"${at}"` : ""}${maxAgeMs ? `,"max_age_ms":${maxAgeMs}` : ""}}`;
 }
 
-export function toKeys(keys: readonly Data[]): Uint8Array[] {
-  if (Array.isArray(keys) && keys.length <= KEYS_MAX) return Array.from(keys, (key) => toKey(key));
+function operationOf<Result>(read: Read<Result>, options: ReadOptions): Operation<Result> {
+  const members = membersOf(read, options);
+  return { members: () => members, read: read.result };
+}
+
+function foundOf({ values }: ResultJson): Found {
+  return values.map((value) => (value ? storedOf(value) : undefined));
+}
+
+function firstFoundOf({ values: [value] }: ResultJson): Stored | undefined {
+  return value ? storedOf(value) : undefined;
+}
+
+async function readStored(answer: Answer): Promise<Stored> {
+  // A proxy that compresses the value makes the tag weak.
+  const version = /^(?:W\/)?"(\d+)"$/.exec(answer.header("etag") ?? "")?.[1];
+  if (version === undefined) throw new SyntaxError("the answer has no version as its ETag");
+  const ttlMs = Number(answer.header("expires-in-ms")) || undefined;
+  return { value: await answer.bytes(), version: BigInt(version), ttlMs };
+}
+
+function absent(): undefined {}
+
+export function getCall(key: Data, options: ReadOptions): Call<Stored | undefined> {
+  const operation = operationOf({ name: "get", members: memberOf("key", key), result: firstFoundOf }, options);
+  const moment = momentOf(options);
+  return { method: "GET", path: () => pathOf("/keys", key, moment), operation, read: readStored, ifAbsent: absent };
+}
+
+export function toKeys(keys: readonly Data[]): Data[] {
+  if (Array.isArray(keys) && keys.length <= KEYS_MAX) return Array.from(keys, checkedKey);
   throw new InvalidArgumentError(`keys must be an array of at most ${KEYS_MAX} keys`, "keys");
 }
 
-/** A batch reads only the latest version, so an earlier one takes a request for each key. Without `limit`, each has its own. */
-export async function readKeys(
-  gateways: Gateways,
-  keys: Uint8Array[],
-  options: ReadOptions,
-  limit?: Limit,
-): Promise<(Entry | undefined)[]> {
-  const send = <Result>(call: Call<Result>): Promise<Result> => gateways.call(call, limit ?? gateways.limit(options));
-  if (options.at !== undefined || keys.length <= 1) return readEach(keys, (key) => send(getCall(key, options)));
-  // The answer has the entry of each condition, whether it holds or not.
-  const body = JSON.stringify({ conditions: keys.map((key) => ({ key_base64: toBase64(key), exists: true })) });
-  const { current } = await send<{ current: (EntryJson | null)[] }>({ method: "POST", path: "/batch", body });
-  return current.map((value, index) => (value ? entryOf(value, keys[index]) : undefined));
+/** The read of at least one key; `undefined` if the keys do not fit into a list. */
+export function keysRead(keys: Data[]): Read<Found> | undefined {
+  if (keys.length === 1) return { name: "get", members: memberOf("key", keys[0] as Data), result: foundOf };
+  let list = "";
+  for (const key of keys) {
+    list += `${list && ","}{${memberOf("key", key)}}`;
+    if (list.length > LIST_LENGTH_MAX) return undefined;
+  }
+  return { name: "get_many", members: `"keys":[${list}]`, result: foundOf };
 }
 
-async function readEach(
-  keys: Uint8Array[],
-  get: (key: Uint8Array) => Promise<Entry | undefined>,
-): Promise<(Entry | undefined)[]> {
-  const entries = keys.map((): Entry | undefined => undefined);
+/** Without `limit`, each request has its own. */
+export async function readKeys(gateways: Gateways, keys: Data[], options: ReadOptions, limit?: Limit): Promise<Found> {
+  const nextLimit = (): Limit => limit ?? gateways.limit(options);
+  const get = (key: Data): Promise<Stored | undefined> => gateways.call(getCall(key, options), nextLimit());
+  if (keys.length <= 1) return Promise.all(keys.map(get));
+  const read = keysRead(keys);
+  if (options.at === undefined) {
+    const found = read && (await gateways.call({ operation: operationOf(read, options) }, nextLimit()));
+    return found ?? readByBatch(gateways, keys, nextLimit());
+  }
+  if (read) {
+    const listed = gateways.call({ operation: operationOf(read, options) }, nextLimit());
+    return (await listed.catch(unlessTooLarge)) ?? readEach(keys, get);
+  }
+  const half = Math.ceil(keys.length / 2);
+  const first = await readKeys(gateways, keys.slice(0, half), options, limit);
+  return first.concat(await readKeys(gateways, keys.slice(half), options, limit));
+}
+
+/** Values that do not fit into one answer are read one by one. */
+export function unlessTooLarge(error: unknown): undefined {
+  if (!(error instanceof InvalidArgumentError && tooLarge.has(error))) throw error;
+}
+
+/** A batch reads only the latest version. Its answer has the entry of each condition, whether it holds or not. */
+async function readByBatch(gateways: Gateways, keys: Data[], limit: Limit): Promise<Found> {
+  const conditions = keys.map((key) => ({ key_base64: toBase64(bytesOf(key)), exists: true }));
+  const call = { method: "POST", path: "/batch", body: JSON.stringify({ conditions }) } as const;
+  const { current } = await gateways.call<{ current: (EntryJson | null)[] }>(call, limit);
+  return current.map((value) => (value ? storedOf(value) : undefined));
+}
+
+async function readEach(keys: Data[], get: (key: Data) => Promise<Stored | undefined>): Promise<Found> {
+  const found: Found = keys.map(absent);
   // A loop that throws closes the generator, which ends the other loops.
   const unread = (function* () {
     yield* keys.entries();
   })();
   const read = async (): Promise<void> => {
-    for (const [at, key] of unread) entries[at] = await get(key);
+    for (const [at, key] of unread) found[at] = await get(key);
   };
   await Promise.all(keys.slice(0, KEYS_IN_FLIGHT_MAX).map(read));
-  return entries;
+  return found;
 }
 
 export async function readCount(gateways: Gateways, span: Span, options: ReadOptions): Promise<number> {
@@ -129,47 +196,69 @@ export function toLimit(limit: number | undefined): number {
   throw new InvalidArgumentError("the limit must be a whole number, at least 0", "limit");
 }
 
-/** The time limit applies to each page. */
-export async function* readRange(
+/** The first page of at most `left` entries; `undefined` for bounds without keys, which only the route of ranges accepts. */
+export function pageRead(span: Span, { reverse, keysOnly }: RangeQuery, left: number): Read<PageJson> | undefined {
+  if (left === 0 || !contains(span, span.start)) return undefined;
+  const limit = Math.min(left, PAGE_ENTRIES_MAX);
+  const flags = `"reverse":${Boolean(reverse)},"keys_only":${Boolean(keysOnly)}`;
+  return {
+    name: "range",
+    members: `${memberOf("start", span.start)},${memberOf("end", span.end)},"limit":${limit},${flags}`,
+    result: ({ version, entries, more }) => ({ version, entries, more: more || entries.length === limit }),
+  };
+}
+
+/** At least one page, because a read without entries still has a version. The time limit applies to each. */
+export async function* readPages(
   gateways: Gateways,
   span: Span,
   options: RangeQuery & ReadOptions,
-  onVersion?: (version: bigint) => void,
-): AsyncGenerator<Entry> {
-  const rest = spanAfter(span, options.after, options.reverse);
-  // Gateways refuse empty bounds.
-  const query = { ...(rest ?? span), reverse: options.reverse, keys_only: options.keysOnly };
-  let position: Record<string, string | bigint | number | undefined> = momentOf(options);
+  firstPage?: PageJson,
+): AsyncGenerator<{ version: bigint; entries: Entry[] }> {
+  const { reverse, keysOnly } = options;
+  let rest = spanAfter(span, options.after, reverse);
   let left = rest ? toLimit(options.limit) : 0;
-  do {
-    // A read without entries still has a version.
-    const limit = Math.max(Math.min(left, PAGE_ENTRIES_MAX), 1);
-    const path = pathOf("/keys", undefined, { ...query, ...position, limit });
-    const { entries, cursor, version } = await gateways.call<PageJson>(
-      { method: "GET", path },
-      gateways.limit(options),
-    );
-    onVersion?.(BigInt(version));
-    for (const entry of entries.slice(0, left)) {
-      options.signal?.throwIfAborted();
-      yield entryOf(entry);
-    }
-    left = cursor === undefined ? 0 : left - entries.length;
-    position = { cursor };
-  } while (left > 0);
+  let position: Record<string, string | bigint | number | undefined> = momentOf(options);
+  let read = rest && !firstPage && left <= PAGE_ENTRIES_MAX ? pageRead(rest, options, left) : undefined;
+  const nextPage = (): Promise<PageJson> => {
+    // Gateways refuse empty bounds, and a limit of 0.
+    const [bounds, limit] = [rest ?? span, Math.max(Math.min(left, PAGE_ENTRIES_MAX), 1)];
+    const path = (): string =>
+      pathOf("/keys", undefined, { ...bounds, reverse, keys_only: keysOnly, ...position, limit });
+    const operation = read && operationOf(read, options);
+    read = undefined;
+    return gateways.call({ method: "GET", path, operation }, gateways.limit(options));
+  };
+  for (let page = firstPage ?? (await nextPage()); ; page = await nextPage()) {
+    const entries = page.entries.slice(0, left).map(entryOf);
+    left = page.more || page.cursor !== undefined ? left - entries.length : 0;
+    if (left > 0 && page.more) rest = spanAfter(rest ?? span, entries.at(-1)?.keyBytes, reverse);
+    position = page.more ? { at: page.version } : { cursor: page.cursor };
+    yield { version: BigInt(page.version), entries };
+    if (left <= 0 || !rest) return;
+  }
 }
 
 export function versionedEntries(gateways: Gateways, span: Span, options: RangeQuery & ReadOptions): VersionedEntries {
   let last: bigint | undefined;
-  const iterate = (read = { version: 0n }): AsyncGenerator<Entry> =>
-    readRange(gateways, span, options, (version) => {
-      last = read.version = version;
-    });
   const entries: Entries = {
-    [Symbol.asyncIterator]: () => iterate(),
+    async *[Symbol.asyncIterator](): AsyncGenerator<Entry> {
+      for await (const page of readPages(gateways, span, options)) {
+        last = page.version;
+        for (const entry of page.entries) {
+          options.signal?.throwIfAborted();
+          yield entry;
+        }
+      }
+    },
     async toArray(): Promise<Entry[]> {
-      const read = { version: 0n };
-      return Object.defineProperty(await Array.fromAsync(iterate(read)), "version", { value: read.version });
+      const all: Entry[] = [];
+      let version = 0n;
+      for await (const page of readPages(gateways, span, options)) {
+        last = version = page.version;
+        all.push(...page.entries);
+      }
+      return Object.defineProperty(all, "version", { value: version });
     },
   };
   const get = (): bigint => {

@@ -11,11 +11,11 @@ export type Endpoints = string | URL | readonly (string | URL)[];
 export interface ClientOptions {
   /** The time limit of one call, including its retries; 10,000 by default. */
   timeoutMs?: number | undefined;
-  /** An API key or a token. A function is called for each request, so it can renew them. */
+  /** An API key or a token. A function is called for each attempt, so it can renew them. */
   apiKey?: string | (() => string | Promise<string>) | undefined;
   /** The client logs in as this user, and again whenever its token has expired. */
   login?: { username: string; password: string } | undefined;
-  /** Replaces the global `fetch`, for example with one that has a client certificate. */
+  /** Sends all requests, instead of `node:http` or the global `fetch`. It may have a client certificate, for example. */
   fetch?: ((url: string, init: RequestInit) => Promise<Response>) | undefined;
 }
 
@@ -32,14 +32,14 @@ export function settingsOf(endpoints: Endpoints | undefined, options: ClientOpti
   checkOptions(options, ["timeoutMs", "apiKey", "login", "fetch"]);
   const { apiKey, login, timeoutMs = DEFAULT_TIMEOUT_MS } = options;
   if (apiKey !== undefined && login) throw new InvalidArgumentError("use either apiKey or login", "apiKey");
-  if (apiKey !== undefined && typeof apiKey !== "function") toToken(apiKey);
+  const key = apiKey === undefined || typeof apiKey === "function" ? apiKey : toToken(apiKey);
   const page = globalThis.location?.origin;
   const texts = [endpoints ?? page ?? DEFAULT_URL].flat().flatMap((text) => String(text).split(","));
   const hasCredentials = apiKey !== undefined || login !== undefined;
   const urls = texts.filter((text) => text.trim()).map((text) => toUrl(text.trim(), page, hasCredentials));
   if (urls.length === 0)
     throw new InvalidArgumentError(`no gateway is given; use one like ${DEFAULT_URL}`, "endpoints");
-  return { ...options, urls, timeoutMs: toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX) };
+  return { ...options, apiKey: key, urls, timeoutMs: toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX) };
 }
 
 /** `HOST:PORT` means HTTPS if there are credentials. In a page, `/path` is relative to its origin. */

@@ -1,6 +1,7 @@
 // Runs transactions until they commit, and determines the outcome of a commit whose answer was lost.
 // Invariant: a function runs again only if its last run can never commit.
 
+import { type BeginJson, Beginning } from "./beginning.js";
 import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
 import { admitWrites, Run } from "./conflicts.js";
 import { toMs } from "./data.js";
@@ -8,7 +9,9 @@ import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError 
 import { conflictAdvice } from "./failure.js";
 import { type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import { withExactDeltas } from "./increments.js";
+import type { Begun, Operation } from "./sharing.js";
 import { type Content, type Transaction, TransactionRun, type TransactionScope } from "./transaction.js";
+import type { Answer } from "./transport.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
 
 /** docs/develop/consistency.md describes the guarantees of each level. */
@@ -29,12 +32,6 @@ export interface OpenTransaction extends Transaction {
   commit(ignored?: CallbackArgument): Promise<bigint>;
   /** Ends the transaction in this process, and returns its state for `Client.resume`. */
   save(): string;
-}
-
-interface Begun {
-  token: string;
-  id: string;
-  reserved?: boolean;
 }
 
 interface Saved extends Content {
@@ -69,7 +66,7 @@ export function workOf<Result>(run: (transaction: TransactionScope) => Result | 
 function planOf(
   gateways: Gateways,
   { isolation = "serializable", timeoutMs = DEFAULT_TIMEOUT_MS, signal }: TransactOptions,
-): { isolation: Isolation; deadline: number; options: CallOptions; settings: object } {
+): { isolation: Isolation; deadline: number; options: CallOptions; settings: BeginJson } {
   if (!LEVELS.includes(isolation)) {
     throw new InvalidArgumentError(`the isolation level must be one of ${LEVELS.join(", ")}`, "isolation");
   }
@@ -78,15 +75,6 @@ function planOf(
   const options = { timeoutMs: Math.min(totalMs, gateways.timeoutMs), signal };
   const settings = { isolation, timeout_ms: Math.min(Math.max(totalMs, LIFETIME_MS_MIN), LIFETIME_MS_MAX) };
   return { isolation, deadline, options, settings };
-}
-
-/** `retryToken` is the newest one of the transaction's conflicts. */
-function begin(gateways: Gateways, settings: object, options: StepOptions, retryToken?: string): Promise<Begun> {
-  return gateways.post<Begun>("/transactions", { ...settings, retry_token: retryToken }, options).catch((error) => {
-    // A gateway of 0.4.0 refuses the member, which one of a later release has given during an upgrade.
-    if (retryToken && error instanceof InvalidArgumentError) return begin(gateways, settings, options);
-    throw error;
-  });
 }
 
 /**
@@ -105,7 +93,7 @@ export async function openTransaction(
   given: TransactOptions,
 ): Promise<OpenTransaction & TransactionScope> {
   const { isolation, options, settings } = planOf(gateways, given);
-  const { token, id } = await begin(gateways, settings, options);
+  const { token, id } = await new Beginning(gateways, settings, options).require();
   return openFrom(gateways, { token, id, isolation, writes: [], reads: [] }, options);
 }
 
@@ -125,7 +113,7 @@ export function resumeTransaction(
 
 function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenTransaction & TransactionScope {
   const { token, id, isolation } = saved;
-  const transaction = new TransactionRun(gateways, id, isolation, options);
+  const transaction = new TransactionRun(gateways, new Beginning(gateways, { isolation }, options, { token, id }));
   transaction.restore(saved);
   const save = (): string => {
     transaction.close();
@@ -151,13 +139,12 @@ export async function transact<Returned, Result>(
   const options = { ...plan.options, deadline: given.timeoutMs === undefined ? undefined : deadline };
   let retryToken: string | undefined;
   for (let losses = 0; ; losses++) {
-    let begun: Begun | undefined;
+    gateways.checkRunning(options);
+    const beginning = new Beginning(gateways, { ...settings, retry_token: retryToken }, options);
     let run: Run | undefined;
     const { bearer } = gateways;
     try {
-      begun = await begin(gateways, settings, options, retryToken);
-      const { token, id } = begun;
-      const transaction = new TransactionRun(gateways, id, isolation, options);
+      const transaction = new TransactionRun(gateways, beginning);
       const call = async (): Promise<Returned> => {
         try {
           return await work.run(transaction);
@@ -168,11 +155,12 @@ export async function transact<Returned, Result>(
       if (work.isForeign && isolation !== "read_committed") run = new Run(gateways, transaction);
       const returned = await (run ? run.observe(call) : call());
       const content = transaction.content();
+      const begun = beginning.begun ?? (await beginning.require());
       const result = (version: bigint): Result => work.result(returned, version);
-      if (content.writes.length === 0) return await release(gateways, begun).then(() => result(BigInt(id)));
-      return await commit(gateways, token, content, result, options);
+      if (content.writes.length === 0) return await release(gateways, begun).then(() => result(BigInt(begun.id)));
+      return await commit(gateways, begun.token, content, result, options);
     } catch (error) {
-      await release(gateways, begun);
+      await release(gateways, beginning.begun);
       if (error instanceof ConflictError) run?.checkLoss();
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
       // A transaction belongs to the credentials with which it began.
@@ -195,11 +183,16 @@ async function commit<Result>(
   options: StepOptions,
 ): Promise<Result> {
   const written = (): string[] => writes.filter(({ op }) => op !== "check").map((write) => write.key_base64);
-  await admitWrites(gateways, written, gateways.limit(options));
+  const admitted = admitWrites(gateways, written, gateways.limit(options));
+  if (admitted) await admitted;
   // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
   const json = JSON.stringify({ token, writes, reads });
   const body = writes.some(({ by }) => by) ? withExactDeltas(json) : json;
-  const read = async (response: Response): Promise<Result> => result(await readVersion(response));
+  const read = async (answer: Answer): Promise<Result> => result(await readVersion(answer));
+  const operation: Operation<Result> = {
+    members: () => `"commit":${body}`,
+    read: ({ version }) => result(BigInt(version)),
+  };
 
   /** Makes sure that the transaction never commits, unless it has. The smallest key is its primary. */
   const rollBack = (steps: StepOptions): Promise<"rolled_back" | "committed" | "unknown"> =>
@@ -223,7 +216,7 @@ async function commit<Result>(
       signal,
     };
     const path = "/transactions/commit";
-    return gateways.call({ method: "POST", path, body, read, isRepeated, ifUnknown }, limit);
+    return gateways.call({ method: "POST", path, operation, body, read, isRepeated, ifUnknown }, limit);
   };
   return send(options, false);
 }

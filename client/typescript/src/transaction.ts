@@ -2,8 +2,10 @@
 // Invariant: the commit has every key and span whose content the function could observe, except through
 // `withoutConflict`.
 
+import type { Beginning } from "./beginning.js";
 import {
   append,
+  bytesOf,
   checkOptions,
   compare,
   contains,
@@ -18,21 +20,23 @@ import {
   toTtlMs,
   toValue,
 } from "./data.js";
-import { type Entry, record } from "./entry.js";
+import { type Entry, entryWith, record } from "./entry.js";
 import { ConflictError, InvalidArgumentError, VersionTooOldError } from "./errors.js";
-import type { Gateways, StepOptions } from "./gateways.js";
+import type { Gateways } from "./gateways.js";
 import { add, addToValue, entryAfter, type OwnIncrement, toDelta } from "./increments.js";
 import {
   type Entries,
+  type Found,
+  keysRead,
+  pageRead,
   RANGE_QUERY,
   type RangeQuery,
-  type ReadOptions,
   readKeys,
-  readRange,
+  readPages,
   toKeys,
   toLimit,
+  unlessTooLarge,
 } from "./reads.js";
-import type { Isolation } from "./transact.js";
 
 /** The reads of a transaction. They include its own writes. */
 export interface TransactionReads {
@@ -93,7 +97,7 @@ const LEASE_SUFFIX = new TextEncoder().encode("/.lock/lease");
 
 export class TransactionRun implements TransactionScope {
   readonly #gateways: Gateways;
-  readonly #options: ReadOptions & StepOptions;
+  readonly #beginning: Beginning;
   readonly #isSerializable: boolean;
   /** Keys are in base64 here. */
   readonly #writes = new Map<string, OwnWrite>();
@@ -106,11 +110,10 @@ export class TransactionRun implements TransactionScope {
   #isOpen = true;
   #hasReadLease = false;
 
-  /** `options` are those of all its reads. */
-  constructor(gateways: Gateways, id: string, isolation: Isolation, options: StepOptions) {
+  constructor(gateways: Gateways, beginning: Beginning) {
     this.#gateways = gateways;
-    this.#options = { ...options, at: isolation === "read_committed" ? undefined : id };
-    this.#isSerializable = isolation === "serializable";
+    this.#beginning = beginning;
+    this.#isSerializable = beginning.isolation === "serializable";
   }
 
   withoutConflict(): TransactionReads {
@@ -151,15 +154,16 @@ export class TransactionRun implements TransactionScope {
   async #getEntries(keys: readonly Data[], conflicts: boolean): Promise<(Entry | undefined)[]> {
     const all = toKeys(keys);
     return this.#read(async () => {
-      const names = all.map((key) => toBase64(key));
+      const names = all.map((key) => toBase64(bytesOf(key)));
       const own = names.map((name) => this.#writes.get(name));
       const increments = names.map((name) => this.#increments.get(name));
-      const others = all.filter((_, at) => !own[at]);
-      if (conflicts) for (const key of others) this.#keysRead.add(toBase64(key));
-      const stored = (await readKeys(this.#gateways, others, this.#options)).reverse();
+      if (conflicts) for (const [at, name] of names.entries()) if (!own[at]) this.#keysRead.add(name);
+      const found = (await this.#storedValues(all.filter((_, at) => !own[at]))).reverse();
       return own.map((write, at) => {
         if (write) return entryOfOwn(write, false);
-        return increments[at] ? entryAfter(increments[at], stored.pop()) : stored.pop();
+        const stored = found.pop();
+        const entry = stored && entryWith(all[at], stored);
+        return increments[at] ? entryAfter(increments[at], entry) : entry;
       });
     });
   }
@@ -299,6 +303,21 @@ export class TransactionRun implements TransactionScope {
     }
   }
 
+  async #storedValues(keys: Data[]): Promise<Found> {
+    if (keys.length === 0) return [];
+    const beginning = this.#beginning;
+    const first = beginning.begun ? undefined : await beginning.carry(keysRead(keys)).catch(unlessTooLarge);
+    if (!beginning.begun) await beginning.require();
+    return first ?? readKeys(this.#gateways, keys, beginning.options);
+  }
+
+  async #storedEntries(span: Span, query: RangeQuery, limit: number): Promise<Entry[]> {
+    const first = await this.#beginning.carry(pageRead(span, query, limit));
+    const options = { ...query, ...this.#beginning.options, limit };
+    const pages = await Array.fromAsync(readPages(this.#gateways, span, options, first));
+    return pages.flatMap(({ entries }) => entries);
+  }
+
   async #readRange(span: Span | undefined, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {
     const limit = toLimit(query.limit);
     if (!span || limit === 0) return [];
@@ -307,11 +326,7 @@ export class TransactionRun implements TransactionScope {
     // Increments are added last: one may throw, which also tells something about the span.
     const found: [Uint8Array, Entry, (OwnIncrement | undefined)?][] = [];
     // Each own write can hide one stored entry.
-    for await (const entry of readRange(this.#gateways, span, {
-      ...query,
-      ...this.#options,
-      limit: limit + own.size,
-    })) {
+    for (const entry of await this.#storedEntries(span, query, limit + own.size)) {
       const key = entry.keyBytes;
       const name = toBase64(key);
       if (!own.has(name)) found.push([key, entry, increments.get(name)]);

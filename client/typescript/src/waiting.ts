@@ -1,6 +1,7 @@
 // Pauses, deadlines and abort signals. No timer or listener outlives its wait.
 
 import { OverloadedError, UnavailableError } from "./errors.js";
+import { nodeModule } from "./transport.js";
 
 /** When a call ends at the latest. */
 export interface Limit {
@@ -16,6 +17,25 @@ const listeners = new WeakMap<AbortSignal, Set<() => void>>();
 
 export function now(): number {
   return performance.now();
+}
+
+/** Not the global one, which the fake timers of tests replace. */
+const immediate = nodeModule<{ setImmediate(call: () => void): unknown }>("node:timers")?.setImmediate;
+
+/** Calls a function when all code has run that is ready to. A timer would take a millisecond, and longer in a hidden page. */
+export function afterThisTurn(call: () => void): void {
+  if (immediate) {
+    immediate(call);
+  } else if (typeof MessageChannel === "function") {
+    const { port1, port2 } = new MessageChannel();
+    port1.onmessage = () => {
+      port1.close();
+      call();
+    };
+    port2.postMessage(0);
+  } else {
+    queueMicrotask(call);
+  }
 }
 
 export function between(min: number, max: number): number {
@@ -68,18 +88,25 @@ export function within<Result>(work: Promise<Result>, limit: Limit, what: string
   return promise.finally(onAbort([limit.signal], reject)).finally(() => clearTimeout(timer));
 }
 
-/** Limits the requests in flight: `fetch` opens a connection for each. Callers get their turn in order. */
+/** Limits the calls in flight. Callers get their turn in order. */
 export class Slots {
-  static readonly #IN_FLIGHT_MAX = 64;
   static readonly #WAITING_MAX = 100_000;
   readonly #waiting = new Set<() => void>();
-  #used = 0;
+  #free: number;
 
-  async take(limit: Limit): Promise<void> {
-    if (this.#used < Slots.#IN_FLIGHT_MAX) {
-      this.#used++;
-      return;
-    }
+  constructor(count: number) {
+    this.#free = count;
+  }
+
+  /** Takes a slot if one is free. */
+  tryTake(): boolean {
+    if (this.#free === 0) return false;
+    this.#free--;
+    return true;
+  }
+
+  /** Waits for a slot, after `tryTake` has failed. */
+  async wait(limit: Limit): Promise<void> {
     if (this.#waiting.size >= Slots.#WAITING_MAX) {
       throw new OverloadedError("overloaded", `${Slots.#WAITING_MAX} calls of this client are waiting already`, 0);
     }
@@ -95,12 +122,12 @@ export class Slots {
   }
 
   release(): void {
-    const [next] = this.#waiting;
+    const next = this.#waiting.size > 0 ? this.#waiting.values().next().value : undefined;
     if (next) {
       this.#waiting.delete(next);
       next();
     } else {
-      this.#used--;
+      this.#free++;
     }
   }
 }

@@ -22,6 +22,7 @@ import { InvalidArgumentError, NotAuthenticatedError, OverloadedError, RangeDBEr
 import { failureOfProblem } from "./failure.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
 import { LineStream } from "./lines.js";
+import type { Answer } from "./transport.js";
 import { between, onAbort, pause, TIMER_MS_MAX } from "./waiting.js";
 
 export interface WatchOptions extends Bounds, CallOptions {
@@ -245,14 +246,14 @@ export class ResumingWatch implements Watch {
       "Require-Placement": "true",
       ...(this.#clusterId ? { "Cluster-Id": this.#clusterId } : {}),
     });
-    const read = async (response: Response, gateway: string): Promise<Connection> => {
-      if (!response.headers.get("Content-Type")?.startsWith("text/event-stream")) {
+    const read = async (answer: Answer, gateway: string): Promise<Connection> => {
+      if (!answer.header("content-type")?.startsWith("text/event-stream")) {
         throw new SyntaxError("the answer is no stream of events");
       }
-      const events = new LineStream(response, SILENCE_MS_MAX);
+      const events = new LineStream(answer, SILENCE_MS_MAX);
       const first = await nextEvent(events);
       if (!first) throw new Error("the stream ended before its first event");
-      this.#clusterId ??= response.headers.get("Cluster-Id") ?? undefined;
+      this.#clusterId ??= answer.header("cluster-id");
       return { gateway, events, first };
     };
     const call = { method: "GET", path: pathOf("/watch", undefined, query), headers, read, isStream: true } as const;

@@ -4,7 +4,7 @@ import { randomBytes, randomInt } from "node:crypto";
 import { setTimeout } from "node:timers/promises";
 import { Client } from "rangedb";
 
-/** A client sends at most 64 requests at a time. */
+/** A client sends at most 64 commits at a time that are too large to share a request. */
 const WRITERS_OF_A_CLIENT = 50;
 
 const [way, url, ...load] = process.argv.slice(2);

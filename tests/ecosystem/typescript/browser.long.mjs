@@ -53,7 +53,15 @@ async function useEverything([urls, p]) {
   await lock.put(`${p}e`, "guarded");
   await lock.release();
   const keys = (await db.range({ prefix: p }).toArray()).map(({ key }) => key.slice(p.length));
+  const concurrent = (call) => Promise.all(Array.from({ length: 64 }, (_, number) => call(`${p}many/${number}`)));
+  const sent = () => performance.getEntriesByType("resource").length;
+  performance.clearResourceTimings();
+  await concurrent((key) => db.put(key, key));
+  await concurrent((key) => db.transact(async (txn) => txn.put(key, `${await txn.get(key)}!`)));
+  const isRight = await concurrent(async (key) => (await db.get(key)) === `${key}!`);
   const results = {
+    // Singly, each key takes five requests.
+    concurrent: [isRight.every(Boolean), sent() > 0 && sent() <= (5 * 64) / 4],
     entry: [entry.value, entry.version === version, entry.ttlMs > 0],
     refused: [refused.name, refused.version === version],
     selfConflict: [selfConflict?.name, await db.get(`${p}d`)],
@@ -85,6 +93,7 @@ it("works in Chromium from a listed origin, also while gateways are killed", asy
   await page.exposeFunction("killBusyGateway", () => busy.kill());
   const p = newPrefix();
   deepEqual(await page.evaluate(useEverything, [gateways.map(({ url }) => url), p]), {
+    concurrent: [true, true],
     entry: ["text", true, true],
     refused: ["ConditionFailedError", true],
     selfConflict: ["InvalidArgumentError", "text"],

@@ -113,18 +113,21 @@ describe("client", { concurrency: 4 }, () => {
 
   it("stops reading many keys at the first failure", async () => {
     let requests = 0;
-    const [db, p] = await connect({ timeoutMs: 60_000, fetch: (url, init) => ++requests && fetch(url, init) });
+    // Without the route for lists, each key takes a request.
+    const counting = (url, init) => ++requests && fetch(url.replace(/\/share$/, "/missing"), init);
+    const [db, p] = await connect({ timeoutMs: 60_000, fetch: counting });
     const keys = ["_/reserved", ...Array.from({ length: 2000 }, (_, n) => p + n)];
     await rejects(db.getMany(keys, { at: await db.put(p, "1") }), { code: "system_key_refused" });
     equal(await db.get(p), "1");
     ok(requests < keys.length, `${requests} requests`);
   });
 
-  it("has one time limit for all keys of an earlier version", async () => {
-    const slow = (_, { signal }) =>
+  it("has one time limit for all keys of an earlier version, also where each takes a request", async () => {
+    const slow = (url, { signal }) =>
       new Promise((resolve, reject) => {
         signal.onabort = reject;
-        setTimeout(resolve, 20, new Response("1", { headers: { ETag: '"1"' } }));
+        const status = url.endsWith("/share") ? 404 : 200;
+        setTimeout(resolve, 20, new Response("1", { status, headers: { ETag: '"1"' } }));
       });
     const [db, key] = await connect({ fetch: slow });
     await rejects(db.getMany(Array(2000).fill(key), { at: 1n, timeoutMs: 500 }), UnavailableError);
@@ -146,6 +149,8 @@ describe("client", { concurrency: 4 }, () => {
     await db.put(keys[9_999], "new");
     deepEqual((await db.getMany(keys)).slice(-2), [undefined, "new"]);
     deepEqual(await db.getMany(keys.slice(-2), { at }), [undefined, "old"]);
+    const old = await db.getMany(keys, { at });
+    deepEqual([old.length, old.indexOf("old")], [10_000, 9_999]);
     for (const wrong of ["key", [...keys, "more"]]) await rejects(db.getMany(wrong), InvalidArgumentError);
   });
 
@@ -155,6 +160,8 @@ describe("client", { concurrency: 4 }, () => {
     const [a, b] = [`${prefix}a`, `${prefix}b`];
     let runs = 0;
     const run = async (txn) => {
+      // The first read chooses the snapshot.
+      await txn.get(b);
       if (++runs === 1) await rival.put(a, "changed");
       txn.put(b, String(runs));
       for (const key of [a, b]) txn.check(key);
@@ -321,7 +328,8 @@ describe("client", { concurrency: 4 }, () => {
       return fetch(url, init).finally(() => open--);
     };
     const [db, p] = await connect({ fetch: counting, timeoutMs: 60_000 });
-    await Promise.all(Array.from({ length: 200 }, (_, index) => db.put(p + index, "v")));
+    // These values are too large to share a request.
+    await Promise.all(Array.from({ length: 200 }, (_, index) => db.put(p + index, "v".repeat(17_000))));
     deepEqual([most, await db.count({ prefix: p })], [64, 200]);
   });
 

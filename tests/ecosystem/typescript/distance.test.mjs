@@ -12,16 +12,22 @@ import { database, newPrefix, waitUntil } from "../../support/launcher.mjs";
 const FAR_MS = 400;
 const timeoutMs = 60_000;
 
-/** A proxy that notes the paths of its requests and delays them. It answers 503 to those that `refuses` selects. */
+/**
+ * A proxy that notes the paths of its requests and delays them. It answers 503 to those that `refuses` selects. Without
+ * `leads`, its gateway does not seem to be beside the leaders.
+ */
 async function proxy(test, delayMs, refuses = () => false) {
-  const [target, paths] = [(await database()).url, []];
+  const [target, paths, state] = [(await database()).url, [], { leads: true }];
   const server = createServer((incoming, outgoing) => {
     const { url, method, headers } = incoming;
     const path = url.split("?")[0].replace(/^\/keys\/.*/, "/keys");
     paths.push(path);
     if (refuses(path)) return outgoing.writeHead(503).end();
     const forward = () => {
-      const answer = (it) => it.pipe(outgoing.writeHead(it.statusCode, it.headers));
+      const answer = (it) => {
+        if (!state.leads) delete it.headers["rangedb-leads"];
+        it.pipe(outgoing.writeHead(it.statusCode, it.headers));
+      };
       const sent = request(target + url, { method, headers }, answer).on("error", () => outgoing.destroy());
       outgoing.on("close", () => sent.destroy());
       incoming.pipe(sent);
@@ -31,7 +37,7 @@ async function proxy(test, delayMs, refuses = () => false) {
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   test.after(() => server.close().closeAllConnections());
-  return { url: `http://127.0.0.1:${server.address().port}`, paths };
+  return Object.assign(state, { url: `http://127.0.0.1:${server.address().port}`, paths });
 }
 
 const urlsOf = (proxies) => proxies.map(({ url }) => url);
@@ -46,6 +52,23 @@ describe("distance", { concurrency: true }, () => {
       await Promise.all(Array.from({ length: 12 }, () => use(new Client(urlsOf(proxies), { timeoutMs }))));
       return String(proxies.map(({ paths }) => paths.includes("/keys"))) === "true,true,false";
     });
+  });
+
+  it("prefers the gateway beside the leaders, unless it is far", async (test) => {
+    const proxies = await Promise.all([0, 0, FAR_MS].map((delayMs) => proxy(test, delayMs)));
+    const use = async (db) => [await db.transact(() => {}), await db.get("k")];
+    for (const [leader, expected] of [
+      [1, "false,true,false"],
+      [2, "true,true,false"],
+    ]) {
+      for (const [at, it] of proxies.entries()) it.leads = at === leader;
+      // On a busy machine a survey may miss a gateway. By chance alone, 12 clients choose one of two once in 4,096 rounds.
+      await waitUntil(`the clients use ${expected}`, async () => {
+        for (const { paths } of proxies) paths.length = 0;
+        for (let left = 12; left > 0; left--) await use(new Client(urlsOf(proxies), { timeoutMs }));
+        return String(proxies.map(({ paths }) => paths.includes("/keys"))) === expected;
+      });
+    }
   });
 
   it("returns to a near gateway once it is ready, and lets the process end", async (test) => {

@@ -29,6 +29,7 @@ const CALLER = `
   };
   const ann = new Client(ADDRESS, { login, fetch: spoiling });
   const outcomes = await Promise.all([ann.put("own/b", "2"), ann.lock("own/job"), ann.get("other")].map(outcome));
+  outcomes.push(...(await Promise.all([ann.get("other"), ann.get("own/a")].map(outcome))));
   isSpoilt = true;
   outcomes.push((await ann.getMany(["own/b", "shared/a"]))[0], logins);
   outcomes.push(await outcome(new Client(ADDRESS, { apiKey: async () => KEY }).count()));
@@ -85,8 +86,8 @@ it("uses API keys and logins over TLS", async (test) => {
 
   const KEY = readFileSync(keyFile, "utf8").trim();
   const caller = startScript(CALLER, { ADDRESS, KEY, NODE_EXTRA_CA_CERTS: join(certs, "ca.crt") });
-  const refused = ["NotAuthenticatedError", "NotAuthenticatedError"];
-  deepEqual(JSON.parse(await caller.line()), ["ok", "ok", "PermissionDeniedError", "2", 2, "ok", ...refused]);
+  const [denied, refused] = ["PermissionDeniedError", ["NotAuthenticatedError", "NotAuthenticatedError"]];
+  deepEqual(JSON.parse(await caller.line()), ["ok", "ok", denied, denied, "ok", "2", 2, "ok", ...refused]);
   equal(await caller.exited, 0, "a held lock does not keep a program running");
   // On a slow machine the last attempt may time out instead.
   const refusal = async () => {

@@ -67,6 +67,7 @@ describe("starvation", { concurrency: false }, () => {
   it("begins without its retry token at a gateway that does not know the member", async () => {
     let refusals = 0;
     const refusing = (url, init) => {
+      if (String(url).endsWith("/share")) return new Response("", { status: 404 });
       if (!String(url).endsWith("/transactions") || !JSON.parse(init.body).retry_token) return fetch(url, init);
       refusals++;
       return fetch(url, { ...init, body: init.body.replace("retry_token", "unknown_member") });
