@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lints the shell, Python, TypeScript, JavaScript and CSS files and the workflows, and checks the types of the clients
-# and the console. Exits with 77 (skipped) if the Python or Node tools cannot be installed.
+# Lints the shell, Python, TypeScript, JavaScript, CSS and Go files and the workflows, and checks the types of the clients
+# and the console. Exits with 77 (skipped) if the Python, Node or Go tools cannot be installed.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -50,3 +50,12 @@ tools=$(deploy/node-tools.sh)
 "$tools/.bin/biome" ci --error-on-warnings --colors off
 git ls-files -z --cached --others --exclude-standard -- '*/tsconfig*.json' |
     xargs -0 -n 1 "$tools/.bin/tsc" --typeRoots "$tools/@types" --project
+
+tools=$(deploy/go-tools.sh lint)
+PATH=$tools:$PATH
+unformatted=$(git ls-files -z --cached --others --exclude-standard -- '*.go' | xargs -0 gofmt -l)
+[ -z "$unformatted" ] || die "run gofmt -w on $unformatted"
+client/go/internal/wire/generate.sh --check
+while IFS= read -r -d '' manifest; do
+    (cd "$(dirname "$manifest")" && go vet ./... && staticcheck ./...)
+done < <(git ls-files -z --cached --others --exclude-standard -- '*/go.mod')

@@ -53,8 +53,8 @@ need '.*' git
 case $purpose in test | python | package | bench | etcd | go | nginx)
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv) ;;
 esac
-need 'test|package|browser|nginx' node nodejs
-need 'test|package|browser|nginx' npm
+need 'test|package|bench|browser|nginx' node nodejs
+need 'test|package|bench|browser|nginx' npm
 need browser chromium
 need test shellcheck
 need test curl
@@ -77,9 +77,9 @@ if [ "$purpose" = patroni ]; then
     mapfile -t libraries < <(depends "${unpacked[@]}" | grep -E '^(lib|python3-)' | grep -v pysyncobj)
     need_packages python3-etcd tzdata "${libraries[@]}"
 fi
-if [ "$purpose" = go ]; then
-    need_packages golang-go protobuf-compiler protoc-gen-go protoc-gen-go-grpc golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev
-fi
+need 'test|go' protoc protobuf-compiler
+need go protoc-gen-go
+need go protoc-gen-go-grpc
 need test prometheus
 need_clang=no
 [ "$purpose" = without-rocksdb ] || { have_libclang && have_clang_headers; } || need_clang=yes
@@ -195,6 +195,9 @@ fi
 install_optional() { # PROGRAM PACKAGE CONSEQUENCE
     [ -x "$cache/$1/bin/$1" ] || conda "$cache/$1" "$2" || echo "setup: $1 is not installed, so $3; install micromamba" >&2
 }
+if [[ $purpose =~ ^(test|go|bench)$ ]] && ! "$(dirname "$0")/go-tools.sh" >/dev/null 2>&1; then
+    install_optional go go-nocgo "the client for Go is not tested"
+fi
 if [ "$purpose" = test ]; then
     has minio || install_optional minio minio-server "backups are not tested with it"
     install_optional rclone rclone "backups are not tested with it"

@@ -32,6 +32,10 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 26
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: client/go/go.mod
+          cache-dependency-path: client/go/go.sum
       - run: rustup toolchain install
       - name: make ${{ inputs.arguments }}
         run: |

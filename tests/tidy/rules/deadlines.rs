@@ -16,7 +16,8 @@ const TIMES_LEFT: [&str; 2] = ["timeout", "time_left"];
 /// What may be subtracted from a deadline: the result is the time that is left.
 const PRESENT: [&str; 2] = ["now", "Instant::now()"];
 /// The folder of each client, and its file that divides the time of calls.
-const CLIENTS: [(&str, &str); 3] = [
+const CLIENTS: [(&str, &str); 4] = [
+    ("client/go/", "budget.go"),
     ("client/rust/src/", "attempts.rs"),
     ("client/python/src/rangedb/", "_limit.py"),
     ("client/typescript/src/", "gateways.ts"),
