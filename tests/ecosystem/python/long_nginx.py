@@ -159,15 +159,18 @@ def test_413_and_414_are_final_in_typescript(start, typescript, prefix):
         assert nginx.count(status) == 1
 
 
-def test_small_calls_succeed_although_their_pipeline_is_too_large(start, prefix):
+@pytest.mark.parametrize("limit", ["", "client_max_body_size 64k;"], ids=["default", "below_a_list"])
+def test_small_calls_succeed_although_they_are_too_large_together(start, prefix, limit):
     async def write(address):
-        async with AsyncClient(address, pipeline=True) as db:
+        async with AsyncClient(address) as db:
             await db.put(prefix, "first")
             puts = [db.put(f"{prefix}{n}", LARGE[:15_000]) for n in range(100)]
             return await asyncio.gather(db.get(prefix), *puts)
 
-    value, *versions = asyncio.run(write(start(DEFAULTS).address))
+    nginx = start(limit + DEFAULTS)
+    value, *versions = asyncio.run(write(nginx.address))
     assert value == b"first" and all(versions)
+    assert nginx.count(413) if limit else "413" not in nginx.requests.read_text()
 
 
 @pytest.mark.parametrize("status", [502, 503, 504])

@@ -25,6 +25,8 @@ METHODS = {
 COMMIT = "/rangedb.v1.Transactions/Commit"
 # Unimplemented, so the waiters for a lock poll.
 RANGE = "/rangedb.v1.KeyValue/Range"
+# Unimplemented, so each call has a request of its own.
+SHARE = "/rangedb.v1.KeyValue/Share"
 
 
 class LossyGateway(grpc.GenericRpcHandler):
@@ -70,7 +72,7 @@ class LossyGateway(grpc.GenericRpcHandler):
             return grpc.stream_unary_rpc_method_handler(
                 lambda messages, context: self._forward(method, self._channel.stream_unary, list(messages), context)
             )
-        if method == RANGE:
+        if method in (RANGE, SHARE):
             return None
         assert method in METHODS, method
         return grpc.unary_unary_rpc_method_handler(

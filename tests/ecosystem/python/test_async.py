@@ -86,16 +86,15 @@ def test_a_client_belongs_to_the_event_loop_of_its_first_call(database):
         first.close()
 
 
-@pytest.mark.parametrize("pipeline", [False, True])
-def test_a_global_client_serves_async_views_of_flask(database, prefix, pipeline, caplog):
+def test_a_global_client_serves_async_views_of_flask(database, prefix, caplog):
     """Flask closes the event loop after each request."""
-    client, app = AsyncClient(database.address, pipeline=pipeline), flask.Flask("shop")
+    client, app = AsyncClient(database.address), flask.Flask("shop")
     app.testing = True
 
     @app.get("/")
     async def visit():
         async with client.lock(prefix):
-            return str(await client.increment(prefix))
+            return str((await asyncio.gather(client.increment(prefix), client.get(prefix)))[0])
 
     def open_files_after(counts):
         assert [int(app.test_client().get("/").text) for _ in counts] == list(counts)
@@ -170,6 +169,7 @@ async def test_a_cancelled_read_of_the_last_page_does_not_end_a_range_early():
         """Its last response arrives together with the cancellation of the reader."""
 
         async def read(self):
+            await asyncio.sleep(0)
             reader.cancel()
             return grpc.aio.EOF if reader.done() else response(1)
 

@@ -29,12 +29,12 @@ def other(tmp_path):
 def test_endpoints_of_two_clusters_are_refused_while_both_answer(database, other, client, prefix):
     endpoints, key = [database.address, other.address], prefix + "key"
 
-    async def put_through_pipeline():
-        async with AsyncClient(endpoints, timeout=TIMEOUT, pipeline=True) as db:
-            await db.put(key, "mixed")
+    async def put_together():
+        async with AsyncClient(endpoints, timeout=TIMEOUT) as db:
+            await asyncio.gather(db.put(key, "mixed"), db.put(key, "mixed"))
 
     with pytest.raises(InvalidArgument, match=CLUSTERS):
-        asyncio.run(put_through_pipeline())
+        asyncio.run(put_together())
     with Client(endpoints, timeout=TIMEOUT) as db:
         for call in (lambda: db.put(key, "mixed"), lambda: db.get(key), lambda: db.watch(prefix=prefix)):
             with pytest.raises(InvalidArgument, match=CLUSTERS):

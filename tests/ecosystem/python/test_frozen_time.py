@@ -22,8 +22,9 @@ async def main():
         assert (await changes.poll(30)).value == b"2"
     for other in broken:
         async with AsyncClient(other, timeout=0.2) as db:
-            [error] = await asyncio.gather(db.get(key), return_exceptions=True)
-            print(type(error).__name__)
+            errors = await asyncio.gather(db.get(key), db.get(key), return_exceptions=True)
+            errors += await asyncio.gather(db.get(key), return_exceptions=True)
+            print(*{type(error).__name__ for error in errors})
 
 with freeze_time(date):
     with Client([address, address]) as db:

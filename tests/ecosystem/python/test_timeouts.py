@@ -133,8 +133,7 @@ def test_every_call_keeps_its_timeout_at_a_frozen_server(gateways, prefix):
     check_times(times)
 
 
-@pytest.mark.parametrize("pipeline", [False, True])
-def test_every_awaited_call_keeps_its_timeout_at_a_frozen_server(gateways, prefix, pipeline):
+def test_every_awaited_call_keeps_its_timeout_at_a_frozen_server(gateways, prefix):
     times = {}
 
     async def check(name, call):
@@ -146,7 +145,7 @@ def test_every_awaited_call_keeps_its_timeout_at_a_frozen_server(gateways, prefi
                 await (result.__anext__() if hasattr(result, "__anext__") else result.__aenter__())
 
     async def main():
-        async with AsyncClient(gateways[0].address, timeout=HOUR, pipeline=pipeline) as db:
+        async with AsyncClient(gateways[0].address, timeout=HOUR) as db:
             changes = await db.watch(prefix + "quiet")
             locks = [await db.lock(prefix + name, ttl=HOUR) for name in "ab"]
             locks.append(await db.elect(prefix).campaign("me", ttl=HOUR))

@@ -33,16 +33,27 @@ def cancelled_call() -> aio.AioRpcError:
 
 async def _wait_for_call(call: Any, step: Awaitable[Any]) -> Any:
     """gRPC raises `CancelledError` both for a cancelled call and for a cancelled task. Another task separates them."""
-    future = asyncio.ensure_future(step)
+    loop = asyncio.get_running_loop()
+    outcome = loop.create_future()
+    # The loop refers to its tasks only weakly.
+    _task = asyncio.Task(_forward(step, outcome), loop=loop, eager_start=True)
     try:
-        await asyncio.wait([future])
+        return await outcome
     except asyncio.CancelledError:
-        future.add_done_callback(_ignore_error)
         call.cancel()
         raise
-    if future.cancelled():
-        raise cancelled_call()
-    return future.result()
+
+
+async def _forward(step: Awaitable[Any], outcome: asyncio.Future[Any]) -> None:
+    """Wakes the caller a turn of the event loop earlier than the end of its task would."""
+    try:
+        result = await step
+    except (Exception, asyncio.CancelledError) as error:
+        if not outcome.done():
+            outcome.set_exception(error if isinstance(error, Exception) else cancelled_call())
+    else:
+        if not outcome.done():
+            outcome.set_result(result)
 
 
 class _ThreadTimer:
@@ -64,14 +75,14 @@ class _ThreadTimer:
             self._loop.call_soon_threadsafe(lambda: None if self._is_cancelled else self._action())
 
 
-def _call_later(seconds: float, action: Callable[[], None]) -> Timer:
+def call_later(seconds: float, action: Callable[[], None]) -> Timer:
     return _ThreadTimer(seconds, action) if is_replaced() else asyncio.get_running_loop().call_later(seconds, action)
 
 
 async def _wait(seconds: float | None, *futures: asyncio.Future[Any]) -> None:
     """Waits until one of the futures is done, or the time has passed."""
     expired = asyncio.get_running_loop().create_future()
-    timer = None if seconds is None else _call_later(seconds, lambda: expired.set_result(None))
+    timer = None if seconds is None else call_later(seconds, lambda: expired.set_result(None))
     try:
         await asyncio.wait([expired, *futures], return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -117,7 +128,9 @@ class AsyncioEvent:
         self.set, self.is_set = self._event.set, self._event.is_set
 
     async def wait(self, seconds: float | None) -> bool:
-        if not self.is_set():
+        if seconds is None:
+            await self._event.wait()
+        elif not self.is_set():
             waiter = asyncio.ensure_future(self._event.wait())
             try:
                 await _wait(seconds, waiter)
@@ -202,7 +215,7 @@ class AsyncioRuntime:
         return AsyncioEvent()
 
     def timer(self, seconds: float, action: Callable[[], None]) -> Timer:
-        return _call_later(seconds, action)
+        return call_later(seconds, action)
 
     def resumable(self) -> ResumableTask:
         return ResumableTask(lambda work: _start(work, "rangedb-watch", self._background))

@@ -20,6 +20,7 @@ from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 
 _EXPECTED_METADATA = "rangedb-expected-cluster"
 _ID_METADATA = "rangedb-cluster-id"
+_LEADS_METADATA = "rangedb-leads"
 _UNKNOWN = "unknown"
 _KINDS_OF_CALLS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 # How much longer than for the first gateway a new client waits for the others. One that answers later is checked when
@@ -42,14 +43,18 @@ def refusing_cluster(failed: grpc.RpcError) -> str | None:
     return next((str(value) for name, value in call.trailing_metadata() or () if name == _ID_METADATA), None)
 
 
-async def cluster_of(runtime: Runtime, channel: Any, seconds: float) -> str | None:
-    """Sends a read of no keys for no cluster, which a gateway refuses before it asks for credentials."""
+async def probe(runtime: Runtime, channel: Any, seconds: float) -> tuple[str | None, bool]:
+    """The cluster of a gateway, and whether the storage node in its process leads most ranges.
+
+    Sends a read of no keys for no cluster, which a gateway refuses before it asks for credentials.
+    """
     read, metadata = KeyValueStub(channel).BatchGet, ((_EXPECTED_METADATA, _UNKNOWN),)
     try:
         await runtime.response(read(BatchGetRequest(), timeout=time.CallTimeout(seconds), metadata=metadata))
     except grpc.RpcError as error:
-        return refusing_cluster(error)
-    return None
+        trailers = cast(grpc.Call, error).trailing_metadata() or ()
+        return refusing_cluster(error), any(name == _LEADS_METADATA and value == "true" for name, value in trailers)
+    return None, False
 
 
 class _Method(partial[Any]):
@@ -147,7 +152,8 @@ class Cluster:
 
         async def ask(other: str, done: Event) -> None:
             try:
-                if (cluster := await cluster_of(self._runtime, channels[other], seconds)) not in (None, found):
+                cluster, _ = await probe(self._runtime, channels[other], seconds)
+                if cluster not in (None, found):
                     others.append(f"{other} to {cluster}")
             except ValueError:
                 pass  # The client has been closed.

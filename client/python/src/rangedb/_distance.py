@@ -1,7 +1,10 @@
 """Finds a near gateway, and the time that calls need (`docs/internals/gateway.md#which-gateway-a-client-uses`).
 
-Invariants: a survey takes about two round trips to the gateway in use, whatever the others do; its calls need no
-identity. The first one follows a refusal for the cluster, so there is none with gateways that would execute them.
+Among the near ones it prefers the gateway beside the leader, whose calls save a hop.
+
+Invariants: a survey takes about two round trips to the gateway in use and `_SLACK`, whatever the others do; its calls
+need no identity. The first one follows a refusal for the cluster, so there is none with gateways that would execute
+them.
 """
 
 import contextlib
@@ -14,12 +17,14 @@ from typing import Any
 import grpc
 
 from rangedb import _time as time
-from rangedb._cluster import cluster_of
+from rangedb._cluster import probe
 from rangedb._process import delay_forks
 from rangedb._runtime import Event, Runtime, Work
 
 # In seconds. Smaller differences between round trips are noise, or not worth an uneven load.
 _MARGIN = 0.005
+# Lets near gateways answer also on a busy machine.
+_SLACK = 0.05
 _SURVEY_INTERVAL = 15.0
 # For the first answer of the gateway in use, which is connected.
 _SURVEY_TIMEOUT = 1.0
@@ -109,28 +114,32 @@ class Surveys:
         self, channels: Sequence[Any], current: int, others: list[int], move: Callable[[int, int], None]
     ) -> None:
         began = time.monotonic()
-        cluster = await cluster_of(self._runtime, channels[current], _SURVEY_TIMEOUT)
+        cluster, leads = await probe(self._runtime, channels[current], _SURVEY_TIMEOUT)
         first = time.monotonic() - began
-        if cluster is None or first <= _MARGIN:
+        if cluster is None or (leads and first <= _MARGIN):
             return
         # A gateway that is less than half as far answers two calls in this time.
-        deadline, round_trips = time.monotonic() + first + _MARGIN, [math.inf] * len(channels)
-        round_trips[current] = first
+        deadline, round_trips = time.monotonic() + first + _SLACK, [math.inf] * len(channels)
+        round_trips[current], leaders = first, {current} if leads else set()
 
         async def measure(position: int) -> None:
             if position != current and not await self._is_ready(channels[position], deadline):
                 return
             for _ in range(_SAMPLES):
                 sent = time.monotonic()
-                if await cluster_of(self._runtime, channels[position], deadline - sent) != cluster:
+                found, is_leader = await probe(self._runtime, channels[position], deadline - sent)
+                if found != cluster:
                     return
+                if is_leader:
+                    leaders.add(position)
                 round_trips[position] = min(round_trips[position], time.monotonic() - sent)
 
         for ended in [self._spawn(measure, it) for it in (current, *others)]:
             await ended.wait(_SURVEY_TIMEOUT)
         limit = 2 * min(round_trips) + _MARGIN
-        if round_trips[current] > limit:
-            move(current, random.choice([it for it, seconds in enumerate(round_trips) if seconds <= limit]))
+        near = [it for it, seconds in enumerate(round_trips) if seconds <= limit]
+        if current not in (best := [it for it in near if it in leaders] or near):
+            move(current, random.choice(best))
 
     async def _is_ready(self, channel: Any, deadline: float) -> bool:
         timeout = time.CallTimeout(deadline - time.monotonic())

@@ -11,7 +11,8 @@ import random
 import re
 import threading
 from collections.abc import Awaitable, Sequence
-from typing import Any, Callable, Optional, TypeVar, Union
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Callable, Optional, TypeVar, Union
 
 import grpc
 
@@ -22,8 +23,8 @@ from rangedb._credentials import Credentials, Secrets
 from rangedb._distance import Allowance, Surveys
 from rangedb._limit import attempt_time, preparation_time, time_for_attempts
 from rangedb._login import TokenRenewal
-from rangedb._pipeline import Pipeline
-from rangedb._runtime import Event, Runtime, Stream
+from rangedb._runtime import Event, Runtime, Stream, Work
+from rangedb._share import Operation, Sharing
 from rangedb.errors import Failure, InvalidArgument, NotAuthenticated, Overloaded, RangeDBError, Unavailable, classify
 from rangedb.v1.admin_pb2_grpc import AdminStub
 from rangedb.v1.auth_pb2_grpc import AuthStub
@@ -32,7 +33,15 @@ from rangedb.v1.queries_pb2_grpc import QueriesStub
 from rangedb.v1.transactions_pb2 import CommitRequest, CommitResponse
 from rangedb.v1.transactions_pb2_grpc import TransactionsStub
 
+if TYPE_CHECKING:
+    from rangedb._self_conflicts import SelfConflicts
+
 Response = TypeVar("Response")
+# Its arguments are the gateway, its timeout in seconds, and whether an earlier attempt may have been applied.
+type Attempt[Response] = Callable[[Gateway, float, bool], Awaitable[Response]]
+
+# Of the transactions whose functions have called the present code.
+enclosing: ContextVar[tuple[SelfConflicts, ...]] = ContextVar("rangedb_transactions", default=())
 
 DEFAULT_ENDPOINT = "127.0.0.1:8081"
 # Maximum size of a response. A page of a range read may contain an entry of the maximum size beside 4 MiB of others,
@@ -64,6 +73,8 @@ _OPTIONS = (
     ("grpc.http2.max_pings_without_data", 0),
     # The errors of calls that do not ask for short ones contain whole keys.
     ("grpc.max_metadata_size", 256 << 10),
+    # The client repeats calls itself, and gRPC's preparation for that makes every call dearer.
+    ("grpc.enable_retries", 0),
     # Ignores the HTTP proxy of the environment.
     ("grpc.enable_http_proxy", 0),
 )
@@ -78,8 +89,8 @@ class Gateway:
         self.address = address
         self.channel = runtime.channel(address, credentials, _OPTIONS + _process.channel_options())
         _process.register(self.channel, runtime.usage)
-        self._create_stubs(cluster.channel(self.channel))
-        self.pipeline: Optional[Pipeline] = None
+        self._create_stubs(naming := cluster.channel(self.channel))
+        self.sharing = Sharing(runtime, naming)
         # The application has the channel, too.
         self.is_lent = False
 
@@ -107,10 +118,7 @@ class Gateway:
 class Gateways:
     """All gateways that the client was given."""
 
-    def __init__(
-        self, runtime: Runtime, endpoints: Union[str, Sequence[str], None], credentials: Credentials, pipeline: bool
-    ) -> None:
-        self._pipeline = pipeline
+    def __init__(self, runtime: Runtime, endpoints: Union[str, Sequence[str], None], credentials: Credentials) -> None:
         self.runtime = runtime
         self._addresses = addresses(endpoints)
         self.credentials = credentials
@@ -134,14 +142,14 @@ class Gateways:
     def is_inherited(self) -> bool:
         """Whether the channels belong to a parent of this process. Gateways that were never used belong to nobody."""
         usage = self.runtime.usage
-        if usage.is_inherited and not self._gateways and not self._creating.locked():
+        if not self._gateways and usage.is_inherited and not self._creating.locked():
             usage.process, self._current = os.getpid(), random.randrange(len(self._addresses))
         return usage.is_inherited
 
     def for_child(self, runtime: Runtime) -> Gateways:
         """The same gateways, with channels of this process."""
         _process.keep_inherited()
-        gateways = Gateways(runtime, self._addresses, self.credentials, self._pipeline)
+        gateways = Gateways(runtime, self._addresses, self.credentials)
         gateways.closed, gateways.cluster.used = self.closed, self.cluster.used
         return gateways
 
@@ -150,36 +158,38 @@ class Gateways:
             self.closed = True
         gateways = [*self._retired, *self._gateways]
         for gateway in gateways:
-            if gateway.pipeline:
-                gateway.pipeline.close()
+            gateway.sharing.close()
         await self.runtime.close([gateway.channel for gateway in gateways])
         self.runtime.usage.is_open = False
 
-    async def unary(
+    def unary(
         self, method: Callable[[Gateway], Any], request: object, timeout: float, cluster: Optional[str] = None
-    ) -> Any:
-        """Runs a call that has one response, and that may be repeated even if an attempt was applied."""
-        return await self.call(
-            lambda gateway, seconds, _: self.runtime.response(method(gateway)(request, timeout=seconds)),
-            timeout,
-            cluster=cluster,
-        )
+    ) -> Work[Any]:
+        """Runs a plain call that has one response, and that may be repeated even if an attempt was applied."""
+        return self.call(self.attempt(method, request), timeout, cluster=cluster)
+
+    def attempt(self, method: Callable[[Gateway], Any], request: object) -> Attempt[Any]:
+        """A plain call that has one response."""
+        return lambda gateway, seconds, _: self.runtime.response(method(gateway)(request, timeout=seconds))
 
     async def call(
         self,
-        attempt: Callable[[Gateway, float, bool], Awaitable[Response]],
+        attempt: Attempt[Response],
         timeout: float,
         resolve_outcome: Optional[Callable[[RangeDBError, Optional[str]], Awaitable[Response]]] = None,
         long: bool = False,
         cluster: Optional[str] = None,
+        shared: Optional[Operation] = None,
     ) -> Response:
         """Runs a call with retries and failover until it succeeds or `timeout` seconds have passed.
 
-        The arguments of `attempt` are the gateway, the timeout of the attempt in seconds, and whether an earlier
-        attempt may have been applied. If that is the case and the call fails, `resolve_outcome` determines the result
-        or raises; it also gets the cluster of that attempt. With `cluster`, the call fails at any other one.
+        If an attempt may have been applied and the call fails, `resolve_outcome` determines the result or raises; it
+        also gets the cluster of that attempt. With `cluster`, the call fails at any other one. `shared` is another way
+        to send the first attempt.
         """
         began = time.monotonic()
+        if enclosing.get() and not (shared and shared.on_begun):
+            await self.begin_enclosing(timeout)
         last_attempt = began + time_for_attempts(timeout)
         pause, maybe_applied, refused_token = _PAUSE_FIRST, False, ""
         while True:
@@ -189,8 +199,12 @@ class Gateways:
                 if self._renewal:
                     seconds = self._attempt_time(began + timeout, long)
                     token = await self._renewal.token(gateway.auth.Login, seconds, refused_token)
-                is_sent, target = True, gateway.only_for(cluster) if cluster else gateway
-                response = await attempt(target, self._attempt_time(began + timeout, long), maybe_applied)
+                is_sent, first, shared = True, shared, None
+                seconds = self._attempt_time(began + timeout, long)
+                if first is None or not gateway.sharing.takes(first):
+                    response = await attempt(gateway.only_for(cluster) if cluster else gateway, seconds, maybe_applied)
+                elif (response := await gateway.sharing.send(first, seconds)) is None:
+                    continue
                 self._record_success(started)
                 return response
             except grpc.RpcError as error:
@@ -225,9 +239,14 @@ class Gateways:
             pause = min(pause * 2, _PAUSE_LONGEST)
         if maybe_applied and resolve_outcome is not None:
             return await resolve_outcome(failure.error, cluster or self.cluster.used)
-        if failure.disconnected and (advice := self.credentials.advice(self._reached)):
-            raise Unavailable(f"{failure.error}; {advice}") from cause
-        raise failure.error from cause
+        raise self._with_advice(failure) from cause
+
+    async def begin_enclosing(self, timeout: float) -> None:
+        """Begins the transactions whose functions make this call. They may write what they have learned from it, so
+        their commits must notice every later change."""
+        for conflicts in enclosing.get():
+            if (running := conflicts.running) and running._beginning and running._gateways is self:
+                await running._beginning.begin(timeout)
 
     def stream(self, method: Any, request: object, **options: Any) -> Stream:
         """Begins a call that has several responses."""
@@ -254,6 +273,10 @@ class Gateways:
         """Switches to another gateway after a stream of this one has ended."""
         if gateway in (gateways := self._gateways):
             self._switch_from(gateways.index(gateway))
+
+    def _with_advice(self, failure: Failure) -> RangeDBError:
+        advice = failure.disconnected and self.credentials.advice(self._reached)
+        return Unavailable(f"{failure.error}; {advice}") if advice else failure.error
 
     def _record_success(self, started: float) -> None:
         self._reached, now = True, time.monotonic()
@@ -282,8 +305,6 @@ class Gateways:
                 self.cluster.forget_channels()
                 credentials = self.credentials.for_channel(secrets)
                 gateways = [Gateway(self.runtime, it, credentials, self.cluster) for it in self._addresses]
-                for gateway in gateways if self._pipeline else ():
-                    gateway.pipeline = Pipeline(self.runtime, gateway.key_value)
                 end = time.monotonic() + _RETIREMENT
                 self._retired.update({it: math.inf if it.is_lent else end for it in self._gateways})
                 self._gateways, self._secrets = gateways, secrets

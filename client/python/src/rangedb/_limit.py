@@ -24,8 +24,10 @@ _FAILOVER_RESERVE = 0.7
 _ATTEMPT_SHORTEST = 0.5
 # No attempt starts in this last part of a call's time: a late response would make a known outcome unknown.
 _LAST_SHARE = 0.2
-# A pipeline's gateway gets less time than the caller, so that its error arrives in time and the outcome is known.
-MARGIN_MS_MAX = 100
+# A shared operation has less time than its caller, so that its error arrives in time and the outcome is known.
+_MARGIN_MAX = 0.1
+# Gateways give no call more.
+_OPERATION_LONGEST = 3600.0
 
 
 class Limit:
@@ -62,8 +64,9 @@ def preparation_time(left: float) -> float:
     return left / 2
 
 
-def operation_ms(timeout_ms: int) -> int:
-    return timeout_ms - min(timeout_ms // 10, MARGIN_MS_MAX)
+def operation_ms(left: float) -> int:
+    """The timeout of a shared operation. 0 would mean the default of the gateway."""
+    return max(int(min(left - min(left / 10, _MARGIN_MAX), _OPERATION_LONGEST) * 1000), 1)
 
 
 def to_timeout(timeout: Duration) -> float:

@@ -133,7 +133,7 @@ class _Reader:
         self._repeated -= skipped
         if is_last if self._repeated else skipped and list(part.rows[skipped - 1].cells) != self._last_row:
             raise Unavailable("the query was interrupted, and had other rows when it was repeated")
-        rows = [dict(zip(summary.columns, map(_from_json, row.cells))) for row in part.rows[skipped:]]
+        rows = [dict(zip(summary.columns, values)) for values in _values_of(part.rows[skipped:])]
         if rows:
             self._count, self._last_row, self.may_continue = self._count + len(rows), list(part.rows[-1].cells), True
         self.is_complete = is_last
@@ -306,9 +306,11 @@ def _to_json(value: object) -> str:
     return json.dumps(value, allow_nan=False, ensure_ascii=False)
 
 
-def _from_json(cell: str) -> Any:
+def _values_of(rows: Sequence[Any]) -> Any:
+    """Each cell is a JSON text. One call of the parser for all of them is several times faster than one for each."""
+    text = f"[{','.join([f'[{",".join(row.cells)}]' for row in rows])}]"
     try:
-        return json.loads(cell)
+        return json.loads(text)
     except ValueError:
         # Python refuses to convert an integer with thousands of digits.
-        return json.loads(cell, parse_int=lambda digits: int(digits) if len(digits) < 640 else Decimal(digits))
+        return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) < 640 else Decimal(digits))

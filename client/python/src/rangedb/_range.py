@@ -11,14 +11,27 @@ from typing import Any, Optional
 
 import grpc
 
+from rangedb._beginning import Beginning
 from rangedb._blocking import block_on
-from rangedb._data import Data, Entry, Span, key_after, to_count, to_seconds
-from rangedb._gateways import Gateway, Gateways
+from rangedb._data import Data, Entry, Span, key_after, to_count
+from rangedb._gateways import Attempt, Gateway, Gateways
 from rangedb._limit import Limit
 from rangedb._misuse import OnePass, OneReader
 from rangedb._runtime import Stream, Work
+from rangedb._share import Operation
 from rangedb.errors import InvalidArgument, RangeDBError, classify
-from rangedb.v1.key_value_pb2 import BatchGetRequest, BatchGetResponse, RangeRequest, RangeResponse, RequestContext
+from rangedb.v1.key_value_pb2 import (
+    BatchGetRequest,
+    BatchGetResponse,
+    GetRequest,
+    GetResponse,
+    RangeRequest,
+    RangeResponse,
+    RequestContext,
+)
+
+# Makes an `Entry` of a tuple with all its fields, in half the time of the constructor.
+_new = tuple.__new__
 
 
 class EntryList(list[Entry]):
@@ -164,14 +177,19 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
 
 
 class _StoredEntries(AsyncEntries):
-    def __init__(self, gateways: Gateways, timeout: float, request: RangeRequest, wants_entries: bool) -> None:
+    def __init__(
+        self, gateways: Gateways, timeout: float, request: RangeRequest, wants_entries: bool, beginning: Optional[Beginning]
+    ) -> None:
         super().__init__()
         self._gateways = gateways
+        self._beginning = beginning
         self._timeout = timeout
         # Asks for the entries that have not arrived yet.
         self._request = request
         self._wants_entries = wants_entries
         self._stream: Optional[Stream] = None
+        # The last page was the result of a shared operation, and no other one follows it.
+        self._is_complete = False
 
     async def _next_page(self) -> list[Entry]:
         try:
@@ -183,12 +201,12 @@ class _StoredEntries(AsyncEntries):
                 self._request.context.CopyFrom(RequestContext(at_version=self._version))
                 page = await self._receive()
             found = () if page is None else page.entries
-            entries = [Entry(it.key, it.value, it.version, to_seconds(it.ttl_ms)) for it in found]
+            entries = [_new(Entry, (it.key, it.value, it.version, it.ttl_ms / 1000 or None)) for it in found]
         except BaseException:
             # After an interruption the page may be lost. The next stream repeats it.
             if self._stream is not None:
                 self._stream.cancel()
-            self._stream = None
+            self._stream, self._is_complete = None, False
             raise
         if page is None:
             self._finish()
@@ -198,7 +216,7 @@ class _StoredEntries(AsyncEntries):
         limited = request.limit > 0
         _advance(request, page)
         is_at_end = (limited and request.limit == 0) or (request.end and request.start >= request.end)
-        if is_at_end or not self._wants_entries:
+        if is_at_end or self._is_complete or not self._wants_entries:
             self._finish()
         return entries if self._wants_entries else []
 
@@ -208,13 +226,20 @@ class _StoredEntries(AsyncEntries):
         # at the same version. If its first page is empty, there are no more entries.
         if self._stream is not None:
             try:
-                page: Optional[RangeResponse] = await self._stream.read()
-                return page
+                later: Optional[RangeResponse] = await self._stream.read()
+                return later
             except grpc.RpcError as error:
                 failure = classify(error)
                 if failure.final and not self._gateways.may_renew(failure):
                     raise failure.error from error
-        return None if self._finished else await self._gateways.call(self._open, limit.step())
+        if self._finished:
+            return None
+        if self._version:
+            return await self._gateways.call(self._open, limit.step())
+        first = Operation("range", self._request)
+        page: Optional[RangeResponse] = await _read(self._gateways, self._open, limit.step(), first, self._beginning)
+        self._is_complete = first.is_complete
+        return page
 
     async def _open(self, gateway: Gateway, seconds: float, _repeated: bool) -> Optional[RangeResponse]:
         stream = self._gateways.stream(gateway.key_value.Range, self._request, timeout=seconds)
@@ -237,6 +262,7 @@ def read_range(
     keys_only: bool = False,
     context: Optional[RequestContext] = None,
     after: Optional[Data] = None,
+    beginning: Optional[Beginning] = None,
 ) -> AsyncEntries:
     """Reads the entries of a span. Pages are fetched on demand, each within `timeout` seconds."""
     if isinstance(limit, int) and limit < 0:
@@ -253,19 +279,32 @@ def read_range(
         keys_only=keys_only or limit == 0,
         context=context,
     )
-    return _StoredEntries(gateways, timeout, request, wants_entries=limit != 0)
+    return _StoredEntries(gateways, timeout, request, limit != 0, beginning)
+
+
+def read_key(
+    gateways: Gateways, timeout: float, key: bytes, context: Optional[RequestContext], beginning: Optional[Beginning] = None
+) -> Work[GetResponse]:
+    request = GetRequest(key=key, context=context)
+    attempt = gateways.attempt(lambda it: it.key_value.Get, request)
+    return _read(gateways, attempt, timeout, Operation("get", request), beginning)
 
 
 async def read_keys(
-    gateways: Gateways, timeout: float, keys: list[bytes], context: Optional[RequestContext]
+    gateways: Gateways,
+    timeout: float,
+    keys: list[bytes],
+    context: Optional[RequestContext],
+    beginning: Optional[Beginning] = None,
 ) -> list[Optional[Entry]]:
     """Reads keys at one version."""
     if not keys:
         return []
     request = BatchGetRequest(keys=keys, context=context)
-    response: BatchGetResponse = await gateways.unary(lambda it: it.key_value.BatchGet, request, timeout)
+    attempt = gateways.attempt(lambda it: it.key_value.BatchGet, request)
+    response: BatchGetResponse = await _read(gateways, attempt, timeout, Operation("batch_get", request), beginning)
     found = zip(keys, response.values)
-    return [Entry(key, it.value, it.version, to_seconds(it.ttl_ms)) if it.found else None for key, it in found]
+    return [_new(Entry, (key, it.value, it.version, it.ttl_ms / 1000 or None)) if it.found else None for key, it in found]
 
 
 async def count_range(gateways: Gateways, timeout: float, span: Span, context: Optional[RequestContext]) -> int:
@@ -281,6 +320,13 @@ async def count_range(gateways: Gateways, timeout: float, span: Span, context: O
 
     # An attempt that is interrupted begins to count again.
     return await gateways.call(attempt, timeout, long=True)
+
+
+def _read(
+    gateways: Gateways, attempt: Attempt[Any], timeout: float, operation: Operation, beginning: Optional[Beginning]
+) -> Work[Any]:
+    """With `beginning`, the read belongs to that transaction, and its request has no token yet."""
+    return beginning.read(attempt, timeout, operation) if beginning else gateways.call(attempt, timeout, shared=operation)
 
 
 def _advance(request: RangeRequest, page: RangeResponse) -> None:

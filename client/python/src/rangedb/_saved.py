@@ -25,8 +25,8 @@ def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction
         raise InvalidArgument("resume needs the unchanged bytes that save has returned", "saved")
     # Protobuf merges concatenated messages.
     commit = wire.CommitRequest.FromString(saved[12:])
-    begun = wire.BeginResponse(token=commit.token, id=int.from_bytes(saved[4:12], "big"))
-    transaction = AsyncTransaction(gateways, Limit(timeout), begun, serializable=commit.HasField("reads"))
+    transaction = AsyncTransaction(gateways, Limit(timeout), serializable=commit.HasField("reads"))
+    transaction._accept(wire.BeginResponse(token=commit.token, id=int.from_bytes(saved[4:12], "big")))
     transaction._is_explicit = True
     for write in commit.writes:
         if write.HasField("check"):

@@ -5,10 +5,9 @@ Warns of one that reads the key that a lock renews, which only delays it.
 
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextvars import ContextVar
 
 from rangedb._data import Span
-from rangedb._gateways import Gateways
+from rangedb._gateways import Gateways, enclosing
 from rangedb._misuse import warn
 from rangedb._runtime import Result
 from rangedb.errors import Conflict, InvalidArgument
@@ -22,15 +21,14 @@ _RENEWAL = (
     "the prefix that is read, for example below `locks/`"
 )
 
-# Of the transactions whose functions have called the present code.
-_enclosing: ContextVar[tuple[SelfConflicts, ...]] = ContextVar("rangedb_transactions", default=())
-
 
 def check_outside_writes(
     gateways: Gateways, writes: Iterable[bytes | Span], by: AsyncTransaction | None = None
 ) -> None:
     """Call it before keys are written or locked. Another client is a concurrent writer like any other."""
-    runs = [(it, it.running) for it in _enclosing.get() if it.running]
+    if not enclosing.get():
+        return
+    runs = [(it, it.running) for it in enclosing.get() if it.running]
     runs = [(it, running) for it, running in runs if running is not by and running._gateways is gateways]
     writes = list(writes) if runs else []
     for conflicts, transaction in runs:
@@ -62,7 +60,7 @@ class SelfConflicts:
         """Calls the function once, and closes its transaction."""
         self.running, self.outside_writes = transaction, []
         # A task inherits the transactions of its creator, and may outlive them.
-        token = _enclosing.set((*(it for it in _enclosing.get() if it.running), self))
+        token = enclosing.set((*(it for it in enclosing.get() if it.running), self))
         try:
             result = await run(transaction)
         except Conflict:
@@ -73,7 +71,7 @@ class SelfConflicts:
             self.running = None
             # The garbage collector closes an abandoned coroutine in another context.
             with contextlib.suppress(ValueError):
-                _enclosing.reset(token)
+                enclosing.reset(token)
         self._check_run(transaction)
         return result
 
@@ -84,7 +82,7 @@ class SelfConflicts:
             self._refusal = self._refusal or error
             raise error
 
-    def check_loss(self, transaction: AsyncTransaction | None) -> None:
+    def check_loss(self, transaction: AsyncTransaction) -> None:
         """Call it after a conflict. Raises if the function must not run again."""
         if len(self.outside_writes) > _OUTSIDE_WRITES_MAX:
             raise InvalidArgument(
@@ -92,14 +90,14 @@ class SelfConflicts:
                 f"{_OUTSIDE_WRITES_MAX} keys through the client; those writes are not undone: {_REMEDY}",
                 "transaction",
             )
-        if self._may_warn and transaction and transaction._has_read_lease and transaction._serializable:
+        if self._may_warn and transaction._has_read_lease and transaction._serializable:
             self._may_warn = False
             warn(_RENEWAL)
 
     def _check_run(self, transaction: AsyncTransaction) -> None:
         if self._refusal:
             raise self._refusal
-        if write := self._first_conflict(transaction, self.outside_writes):
+        if self.outside_writes and (write := self._first_conflict(transaction, self.outside_writes)):
             raise _self_conflict(
                 write, "uses `{}` after it has written that key through the client; that write is not undone"
             )

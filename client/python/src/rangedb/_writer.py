@@ -6,8 +6,8 @@
 import contextlib
 import inspect
 import math
+import os
 import random
-import secrets
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -15,12 +15,14 @@ from itertools import chain
 from typing import Any
 
 from rangedb import _time as time
+from rangedb._beginning import Beginning
 from rangedb._data import Duration, Span, in_seconds
-from rangedb._gateways import Gateway, Gateways
+from rangedb._gateways import Gateway, Gateways, enclosing
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit, to_timeout
 from rangedb._pessimistic import KeyLocks
 from rangedb._runtime import Result
 from rangedb._self_conflicts import SelfConflicts, check_outside_writes
+from rangedb._share import Operation
 from rangedb.errors import Conflict, InvalidArgument, OutcomeUnknown, RangeDBError
 from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
 from rangedb.v1 import key_value_pb2 as wire
@@ -44,6 +46,8 @@ _LIFETIME_MAX = 600.0
 _COMMIT_BYTES_PER_SECOND = 2 << 20
 # A larger write takes long on a narrow link, so its attempts get more of the time.
 _SMALL_BYTES_MAX = 64 << 10
+# The writes that may be shared, and their fields in a `PipelineOperation`.
+_FIELDS: dict[type, str] = {wire.PutRequest: "put", wire.DeleteRequest: "delete", wire.IncrementRequest: "increment"}
 
 
 class _DeletionUnknown(OutcomeUnknown):
@@ -86,7 +90,8 @@ class Writer:
     async def begin(self, isolation: Isolation, timeout: Duration | None) -> AsyncTransaction:
         total = 0.0 if timeout is None else _to_total(timeout)
         limit = Limit(min(total, self.timeout) if total > 0 else self.timeout)
-        transaction = self._transaction(await self._begin(isolation, _lifetime(total), limit), isolation, limit)
+        transaction = AsyncTransaction(self.gateways, limit, isolation == "serializable")
+        transaction._accept(await self._begin(isolation, _lifetime(total), limit))
         transaction._is_explicit = True
         return transaction
 
@@ -114,22 +119,19 @@ class Writer:
         # Only a timeout of the caller shortens the steps: a function may take longer than the default.
         limit = Limit(self.timeout) if timeout is None else Limit(self.timeout, total)
         pause, retry_token = _RETRY_PAUSE_FIRST, b""
-        transaction: AsyncTransaction | None = None
         conflicts = SelfConflicts(isolation, may_repeat=total > 0)
         observed: Function[Result] = partial(conflicts.call, partial(call_function, run))
         while True:
             bearer = self.gateways.credentials.bearer
+            transaction = AsyncTransaction(self.gateways, limit, isolation == "serializable")
             try:
                 if for_update is not None:
-                    begun = await self._begin(isolation, lifetime, limit, pessimistic=True)
-                    transaction = self._transaction(begun, isolation, limit)
+                    transaction._accept(await self._begin(isolation, lifetime, limit, pessimistic=True))
                     end = min(deadline, time.monotonic() + lifetime)
                     check = partial(check_outside_writes, self.gateways, by=transaction)
-                    locks = KeyLocks(self.gateways, begun.token, end, check)
+                    locks = KeyLocks(self.gateways, transaction._token, end, check)
                     return await self._run_locked(observed, transaction, locks, for_update)
-                begun = await self._begin(isolation, lifetime, limit, retry_token=retry_token)
-                transaction = self._transaction(begun, isolation, limit)
-                return await self._run_once(observed, transaction, begun.reserved)
+                return await self._run_once(observed, transaction, _begin_request(isolation, lifetime, retry_token))
             except Conflict as conflict:
                 conflicts.check_loss(transaction)
                 wait = pause * random.uniform(0.5, 1.0)
@@ -175,11 +177,11 @@ class Writer:
         """
         written = Span(request.start, request.end) if isinstance(request, wire.DeleteRangeRequest) else request.key
         check_outside_writes(self.gateways, [written])
-        request.context.request_id = secrets.token_bytes(16)
-        request.context.seen_version = await self._seen_version(limit)
+        context = request.context
+        context.request_id, context.seen_version = os.urandom(16), await self._seen_version(limit)
 
         def attempt(gateway: Gateway, seconds: float, repeated: bool) -> Awaitable[Any]:
-            request.context.retry = repeated
+            context.retry = repeated
             return self.gateways.runtime.response(method(gateway)(request, timeout=seconds))
 
         async def resolve_outcome(error: RangeDBError, cluster: str | None) -> Any:
@@ -190,7 +192,8 @@ class Writer:
             return version
 
         long = request.ByteSize() > _SMALL_BYTES_MAX
-        outcome = await self.gateways.call(attempt, limit.step(), resolve_outcome, long=long)
+        shared = Operation(field, request) if (field := _FIELDS.get(type(request))) else None
+        outcome = await self.gateways.call(attempt, limit.step(), resolve_outcome, long=long, shared=shared)
         self._record_version(outcome if isinstance(outcome, int) else outcome.version)
         return outcome
 
@@ -218,9 +221,6 @@ class Writer:
                 self._seen = (version, time.monotonic() if is_recent else self._seen[1])
         return version
 
-    def _transaction(self, begun: transactions.BeginResponse, isolation: Isolation, limit: Limit) -> AsyncTransaction:
-        return AsyncTransaction(self.gateways, limit, begun, isolation == "serializable")
-
     async def _run_locked(
         self, run: Function[Result], transaction: AsyncTransaction, locks: KeyLocks, keys: Sequence[bytes]
     ) -> tuple[Result, int]:
@@ -231,7 +231,7 @@ class Writer:
                 # Without a snapshot, `check` would miss the writes of others while the function runs.
                 await locks.read_token(transaction._limit.step())
             result = await run(transaction)
-            messages = list(transaction._messages())
+            messages = transaction._messages()
             await locks.send_writes(messages)
             if not locks.primary:
                 return result, transaction._id
@@ -244,15 +244,24 @@ class Writer:
             locks.ended.set()
 
     async def _run_once(
-        self, run: Function[Result], transaction: AsyncTransaction, reserved: bool
+        self, run: Function[Result], transaction: AsyncTransaction, request: transactions.BeginRequest
     ) -> tuple[Result, int]:
+        def accept(begun: transactions.BeginResponse) -> None:
+            transaction._accept(begun)
+            self._record_version(begun.id)
+
+        if enclosing.get():
+            await self.gateways.begin_enclosing(transaction._limit.step())
+        beginning = transaction._beginning = Beginning(self.gateways, request, accept)
         try:
             result = await run(transaction)
-            if reserved and not transaction._keys_to_commit():
+            if transaction._beginning:
+                await beginning.begin(transaction._limit.step())
+            if transaction._is_reserved and not transaction._keys_to_commit():
                 await self._release(transaction)
             return result, await self._commit(transaction)
         except Exception:
-            if reserved:
+            if transaction._is_reserved:
                 await self._release(transaction)
             raise
 
@@ -264,47 +273,48 @@ class Writer:
             await self.gateways.unary(lambda it: it.transactions.Rollback, request, timeout)
 
     async def _begin(
-        self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False, retry_token: bytes = b""
+        self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False
     ) -> transactions.BeginResponse:
-        request = _begin_request(isolation, lifetime, pessimistic)
-        request.retry_token = retry_token
-        begun: transactions.BeginResponse = await self.gateways.unary(
-            lambda it: it.transactions.Begin, request, limit.step()
-        )
+        request = _begin_request(isolation, lifetime)
+        request.pessimistic = pessimistic
+        attempt = self.gateways.attempt(lambda it: it.transactions.Begin, request)
+        shared = None if pessimistic else Operation("begin", request)
+        begun: transactions.BeginResponse = await self.gateways.call(attempt, limit.step(), shared=shared)
         self._record_version(begun.id)
         return begun
 
     async def _commit(self, transaction: AsyncTransaction) -> int:
-        if not transaction._keys_to_commit():
+        if not (keys := transaction._keys_to_commit()):
             # All reads used one version, so a transaction without writes needs no commit.
             return transaction._id
         check_outside_writes(self.gateways, chain(transaction._writes, transaction._increments))
-        return await self._send_commit(transaction, list(transaction._messages()), min(transaction._keys_to_commit()))
+        return await self._send_commit(transaction, transaction._messages(), min(keys))
 
     async def _send_commit(
         self, transaction: AsyncTransaction, messages: list[transactions.CommitRequest], primary: bytes
     ) -> int:
         # All attempts have the same token and writes, so a repeated Commit is idempotent.
-        status_request = wire.CommitStatusRequest(key=primary, transaction_id=transaction._id)
         timeout = transaction._limit.step() + transaction._written_bytes() / _COMMIT_BYTES_PER_SECOND
 
-        async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
+        def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> Awaitable[Any]:
             if len(messages) == 1:
                 call = gateway.commit_unary(messages[0], timeout=seconds)
             else:
                 call = gateway.transactions.Commit(iter(messages), timeout=seconds)
-            response: transactions.CommitResponse = await self.gateways.runtime.response(call)
-            return response.version
+            return self.gateways.runtime.response(call)
 
         def resolve_outcome(error: RangeDBError, cluster: str | None) -> Awaitable[int]:
             # If it was not committed, the transaction has ended and must run again.
+            status_request = wire.CommitStatusRequest(key=primary, transaction_id=transaction._id)
             unknown = OutcomeUnknown(status_request.SerializeToString())._in_cluster(cluster)
             if error.retryable and not isinstance(error, Conflict):
                 error = Conflict(str(error))
             return self._resolve_outcome(unknown, error, transaction._limit)
 
         long = len(messages) > 1 or messages[0].ByteSize() > _SMALL_BYTES_MAX
-        return self._record_version(await self.gateways.call(attempt, timeout, resolve_outcome, long=long))
+        shared = None if long or transaction._locks else Operation("commit", messages[0])
+        outcome = await self.gateways.call(attempt, timeout, resolve_outcome, long=long, shared=shared)
+        return self._record_version(outcome if isinstance(outcome, int) else outcome.version)
 
 
 def call_function(run: Function[Result], transaction: AsyncTransaction) -> Awaitable[Result]:
@@ -315,11 +325,11 @@ def call_function(run: Function[Result], transaction: AsyncTransaction) -> Await
     return work
 
 
-def _begin_request(isolation: Isolation, lifetime: float, pessimistic: bool) -> transactions.BeginRequest:
+def _begin_request(isolation: Isolation, lifetime: float, retry_token: bytes = b"") -> transactions.BeginRequest:
     if isolation not in LEVELS:
         raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
     timeout_ms = int(lifetime * 1000)
-    return transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=timeout_ms, pessimistic=pessimistic)
+    return transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=timeout_ms, retry_token=retry_token)
 
 
 def _to_total(timeout: Duration) -> float:

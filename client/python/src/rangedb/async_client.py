@@ -33,7 +33,7 @@ from rangedb._lease import TTL_DEFAULT, Lease, Leases
 from rangedb._limit import Limit, to_timeout
 from rangedb._misuse import ANY_VERSION, OMITTED, refuses_lone_start, span_to_read
 from rangedb._query import AsyncRows, QueryResult, query_request, run_query
-from rangedb._range import AsyncEntries, count_range, read_keys, read_range
+from rangedb._range import AsyncEntries, count_range, read_key, read_keys, read_range
 from rangedb._runtime import Result, Runtime
 from rangedb._watch import AsyncWatch, ChangeKind, watch
 from rangedb._writer import Writer
@@ -51,7 +51,7 @@ class AsyncClient:
     It can be created anywhere, and belongs to the event loop of its first call until that loop is closed. Any number
     of tasks may share it. Every call can be cancelled. A cancelled write may still be applied, as a whole.
 
-    With `pipeline`, small reads and writes that begin together share one request, which is faster for many tasks.
+    Small calls that begin together share one request. `pipeline` has no effect.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class AsyncClient:
         pipeline: bool = False,
     ) -> None:
         seconds = to_timeout(timeout)
-        gateways = Gateways(self._create_runtime(), endpoints, Credentials(api_key, certs_dir, login), pipeline)
+        gateways = Gateways(self._create_runtime(), endpoints, Credentials(api_key, certs_dir, login))
         self._state = Leases(Writer(gateways, seconds))
 
     @property
@@ -113,8 +113,9 @@ class AsyncClient:
         most this many seconds old and includes the writes of this client. With `follower` the read is
         linearizable, but a follower serves it. All reads take one of these three.
         """
-        entry = await self.get_entry(key, at=at, max_age=max_age, follower=follower, timeout=timeout)
-        return entry and entry.value
+        name, context = to_key(key), self._read_context(at, max_age, follower)
+        response = await read_key(self._gateways, self._seconds(timeout), name, context)
+        return response.value if response.found else None
 
     async def get_entry(
         self,
@@ -126,13 +127,9 @@ class AsyncClient:
         timeout: Duration | None = None,
     ) -> Entry | None:
         """Like `get`, but also returns the version, which conditional writes need, and the remaining time to live."""
-        request = wire.GetRequest(key=to_key(key), context=self._read_context(at, max_age, follower))
-        response: wire.GetResponse = await self._gateways.unary(
-            lambda it: it.key_value.Get, request, self._seconds(timeout)
-        )
-        if not response.found:
-            return None
-        return Entry(request.key, response.value, response.version, to_seconds(response.ttl_ms))
+        name, context = to_key(key), self._read_context(at, max_age, follower)
+        response = await read_key(self._gateways, self._seconds(timeout), name, context)
+        return Entry(name, response.value, response.version, to_seconds(response.ttl_ms)) if response.found else None
 
     async def get_many(
         self,

@@ -6,9 +6,10 @@ Invariant: Commit sends every key and span whose content the function could obse
 
 import inspect
 from collections import ChainMap
-from collections.abc import Awaitable, Iterable, Iterator
+from collections.abc import Awaitable, Iterable
 from typing import Callable, Literal, Optional
 
+from rangedb._beginning import Beginning
 from rangedb._blocking import EscapedStop, adapted, block_on, blocking, delegated
 from rangedb._data import (
     TRANSACTION_BYTES_MAX,
@@ -29,11 +30,11 @@ from rangedb._increments import OwnIncrement, add, add_to_value, to_delta, with_
 from rangedb._limit import Limit
 from rangedb._misuse import OMITTED, refuses_lone_start, span_to_read
 from rangedb._pessimistic import KeyLocks
-from rangedb._range import AsyncEntries, EntryList, read_keys, read_range
+from rangedb._range import AsyncEntries, EntryList, read_key, read_keys, read_range
 from rangedb._runtime import Result
 from rangedb.errors import InvalidArgument
 from rangedb.v1 import transactions_pb2 as wire
-from rangedb.v1.key_value_pb2 import GetRequest, GetResponse, RequestContext
+from rangedb.v1.key_value_pb2 import GetResponse, RequestContext
 
 # `docs/develop/consistency.md` describes the guarantees of each level.
 Isolation = Literal["serializable", "snapshot", "read_committed"]
@@ -54,12 +55,14 @@ class AsyncTransaction:
     Reads are awaited, and may run concurrently. Writes are not awaited: the commit sends them.
     """
 
-    def __init__(self, gateways: Gateways, limit: Limit, begun: wire.BeginResponse, serializable: bool) -> None:
+    def __init__(self, gateways: Gateways, limit: Limit, serializable: bool) -> None:
         self._gateways = gateways
         self._limit = limit
-        self._token = begun.token
+        # Only until a transaction of `transact` has begun.
+        self._beginning: Optional[Beginning] = None
+        # As in the response to Begin.
+        self._token, self._id, self._is_reserved = b"", 0, False
         self._locks: Optional[KeyLocks] = None
-        self._id = begun.id
         self._serializable = serializable
         # `None` is a delete.
         self._writes: dict[bytes, Optional[bytes]] = {}
@@ -133,10 +136,10 @@ class AsyncTransaction:
         increments = {key: it for key, it in self._increments.items() if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
-        context = await self._context()
-        found = read_range(self._gateways, self._limit.step(), span, asked, reverse, keys_only, context)
+        beginning, context = self._beginning, await self._context()
+        found = read_range(self._gateways, self._limit.step(), span, asked, reverse, keys_only, context, None, beginning)
         zeros = {key: it.zero(key) for key, it in increments.items()}
-        entries = _overlay(zeros | {entry.key: entry async for entry in found}, own)
+        entries = _overlay(zeros | {entry.key: entry for entry in await found}, own)
         result = EntryList(sorted(entries.values(), reverse=reverse)[:limit])
         result.version = found._version
         if conflict is not False and limit != 0:
@@ -172,6 +175,9 @@ class AsyncTransaction:
         self._check_open()
         self._checks.add(to_key(key))
 
+    def _accept(self, begun: wire.BeginResponse) -> None:
+        self._token, self._id, self._is_reserved, self._beginning = begun.token, begun.id, begun.reserved, None
+
     def _write(self, key: bytes, value: Optional[bytes], ttl_ms: int) -> None:
         self._writes[key], self._ttls[key] = value, 0 if value is None else ttl_ms
         self._increments.pop(key, None)
@@ -199,15 +205,15 @@ class AsyncTransaction:
         return self._checks | self._writes.keys() | self._increments.keys()
 
     async def _read_many(self, keys: list[bytes], conflict: bool = True) -> list[Optional[Entry]]:
-        context = await self._context()
-        entries = await read_keys(self._gateways, self._limit.step(), keys, context)
+        beginning, context = self._beginning, await self._context()
+        entries = await read_keys(self._gateways, self._limit.step(), keys, context, beginning)
         if conflict is not False:
             self._keys_read.update(keys)
         return entries
 
     async def _read(self, key: bytes, conflict: bool = True) -> GetResponse:
-        request = GetRequest(key=key, context=await self._context())
-        response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._limit.step())
+        beginning, context = self._beginning, await self._context()
+        response = await read_key(self._gateways, self._limit.step(), key, context, beginning)
         if conflict is not False:
             self._keys_read.add(key)
         return response
@@ -226,28 +232,25 @@ class AsyncTransaction:
     def _written_bytes(self) -> int:
         return sum(len(key) + len(value or b"") for key, value in self._writes.items()) + sum(map(len, self._increments))
 
-    def _messages(self) -> Iterator[wire.CommitRequest]:
+    def _messages(self) -> list[wire.CommitRequest]:
         """The messages of the Commit call, each of bounded size. The first one contains the token."""
         written = self._written_bytes()
         if written > TRANSACTION_BYTES_MAX:
             limit = f"{TRANSACTION_BYTES_MAX >> 20} MiB"
             raise InvalidArgument(f"the transaction writes {written} bytes; the limit is {limit}", "writes")
-        message, size = wire.CommitRequest(token=self._token), 0
-        if self._serializable:
-            # Must be present even if nothing was read.
-            message.reads.SetInParent()
-        for part, part_size in self._parts():
-            if size and size + part_size > _MESSAGE_BYTES:
-                yield message
-                message, size = wire.CommitRequest(), 0
-            message.MergeFrom(part)
-            size += part_size
-        yield message
+        messages, size = [wire.CommitRequest(token=self._token)], 0
 
-    def _parts(self) -> Iterator[tuple[wire.CommitRequest, int]]:
+        def message_for(part_size: int) -> wire.CommitRequest:
+            nonlocal size
+            if size and size + part_size > _MESSAGE_BYTES:
+                messages.append(wire.CommitRequest())
+                size = 0
+            size += part_size
+            return messages[-1]
+
         for key in sorted(self._keys_to_commit()):
             value = self._writes.get(key)
-            write = wire.TransactionWrite(key=key, put=value, ttl_ms=self._ttls.get(key))
+            write = message_for(len(key) + len(value or b"")).writes.add(key=key, put=value, ttl_ms=self._ttls.get(key))
             if key in self._increments:
                 write.increment.delta, write.ttl_ms = self._increments[key]
                 write.increment.check = key in self._checks or self._has_unsent_read(key)
@@ -255,14 +258,14 @@ class AsyncTransaction:
                 write.check.SetInParent()
             elif value is None:
                 write.delete.SetInParent()
-            yield wire.CommitRequest(writes=[write]), len(key) + len(value or b"")
-        if not self._serializable:
-            return
-        for span in self._spans_read:
-            read = wire.ReadSpan(start=span.start, end=span.end)
-            yield wire.CommitRequest(reads=wire.TransactionReads(spans=[read])), len(span.start) + len(span.end)
-        for key in self._keys_read:
-            yield wire.CommitRequest(reads=wire.TransactionReads(keys=[key])), len(key)
+        if self._serializable:
+            # Must be present even if nothing was read.
+            messages[0].reads.SetInParent()
+            for span in self._spans_read:
+                message_for(len(span.start) + len(span.end)).reads.spans.add(start=span.start, end=span.end)
+            for key in self._keys_read:
+                message_for(len(key)).reads.keys.append(key)
+        return messages
 
 
 class Transaction:
