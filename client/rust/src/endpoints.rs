@@ -5,7 +5,7 @@ use crate::choice::Choice;
 use crate::credentials::{AuthenticatedChannel, ClusterHeader, ExpectedCluster};
 use crate::error::AttemptError;
 use crate::locator::{GATEWAYS_MAX, Locator};
-use crate::sharing::Sharing;
+use crate::share_list::Sharing;
 use crate::{Credentials, Error};
 use parking_lot::Mutex;
 use rangedb_grpc as grpc;

@@ -54,6 +54,7 @@ mod read;
 mod retry_budget;
 mod routing;
 mod row;
+mod share_list;
 mod sharing;
 mod survey;
 mod trace;

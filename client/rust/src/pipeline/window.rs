@@ -153,6 +153,7 @@ mod tests {
             open.set(open.get() + 1);
             most.set(most.get().max(open.get()));
             busy_until.set(busy_until.get().max(Instant::now()) + service);
+            // tidy: the server and the link take this time.
             sleep_until(busy_until.get() + round_trip).await;
             open.set(open.get() - 1);
             window.leave(place, None);

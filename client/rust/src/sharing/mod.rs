@@ -5,20 +5,18 @@
 //! * A call is sent as a plain one instead only if the shared request has not executed it.
 //! * No call waits for the answer to another one.
 
-mod list;
 mod request;
 
-pub use list::Sharing;
 pub use request::status_of;
 
 use crate::endpoints::Gateway;
+use crate::share_list::{Answer, List, Member};
 use crate::{Client, trace};
 use futures::future::BoxFuture;
-use list::{List, Member};
 use prost::Message as _;
 use rangedb_host::boxed;
+use rangedb_proto::v1::PipelineOperation;
 use rangedb_proto::v1::pipeline_operation::Operation;
-use rangedb_proto::v1::{PipelineOperation, PipelineResult};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -28,9 +26,6 @@ use tonic::Status;
 
 /// A larger operation is a plain call, because it would delay the others of its list.
 const OPERATION_BYTES_MAX: usize = 16 << 10;
-
-/// What a shared request has done with an attempt. `None`: nothing, so it must be sent as a plain call.
-pub type Answer = Option<Result<PipelineResult, Status>>;
 
 /// Decides how the attempts of one call are sent. Create it before the call counts as open.
 pub struct FirstAttempt {
@@ -62,9 +57,7 @@ impl FirstAttempt {
         if !self.is_due.swap(false, Ordering::Relaxed) || !gateway.health.sharing.is_supported() {
             return plain;
         }
-        let timeout_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1);
-        let operation =
-            PipelineOperation { timeout_ms, traceparent: trace::traceparent(), ..operation() };
+        let operation = with_call_state(operation(), time);
         let bytes = operation.encoded_len();
         if bytes > OPERATION_BYTES_MAX {
             return plain;
@@ -74,10 +67,23 @@ impl FirstAttempt {
         let route = if self.is_lone {
             Route::Direct(boxed(request::send(gateway.clone(), vec![member])))
         } else {
-            Route::Listed(list::join(gateway, member, bytes))
+            let (list, is_new) = gateway.health.sharing.join(member, bytes);
+            if is_new {
+                // The task ends with its request, which ends when no caller waits for it.
+                let (gateway, members) = (gateway.clone(), Arc::clone(&list).complete());
+                tokio::spawn(boxed(async move { request::send(gateway, members.await).await }));
+            }
+            Route::Listed(list)
         };
         SharedAttempt { time, submitted: Some((route, answer)) }
     }
+}
+
+/// Adds what a plain call has in its metadata. Call it in the caller's task, which knows the trace.
+fn with_call_state(operation: PipelineOperation, time: Duration) -> PipelineOperation {
+    // Zero would mean the gateway's default.
+    let timeout_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1);
+    PipelineOperation { timeout_ms, traceparent: trace::traceparent(), ..operation }
 }
 
 /// An operation that begins no transaction.
@@ -121,5 +127,22 @@ impl SharedAttempt {
             self.time = self.time.saturating_sub(began.elapsed());
         }
         answer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_operation_has_the_trace_and_the_timeout_of_its_call() {
+        let state = |time| {
+            let operation = with_call_state(PipelineOperation::default(), time);
+            (operation.traceparent, operation.timeout_ms)
+        };
+        let traced = trace::with_traceparent("parent", async { state(Duration::from_secs(2)) });
+        assert_eq!(traced.await, ("parent".to_owned(), 2000));
+        assert_eq!(state(Duration::ZERO), (String::new(), 1));
+        assert_eq!(state(Duration::MAX).1, u32::MAX);
     }
 }

@@ -1,10 +1,9 @@
 //! Sends a list as one request, and passes each result to its caller when it arrives.
 
-use super::Answer;
-use super::list::Member;
 use crate::client::{key_value, timed};
 use crate::endpoints::Gateway;
 use crate::error::{AttemptError, classify_status};
+use crate::share_list::{Answer, Member};
 use futures::future::{Either, select};
 use rangedb_proto::error::{QUEUED_METADATA, status_with_detail};
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;

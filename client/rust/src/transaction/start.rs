@@ -7,15 +7,18 @@ use crate::error::{AttemptError, classify_status};
 use crate::sharing::status_of;
 use crate::{Client, Entries, Error, RangeQuery, Value, limits};
 use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _, WeakShared};
 use parking_lot::Mutex;
 use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;
 use rangedb_proto::v1::{
     BatchGetRequest, BeginResponse, GetRequest, PipelineResult, RangeRequest, RequestContext,
 };
+use std::sync::OnceLock;
 use std::time::Duration;
-use tokio::sync::OnceCell;
 use tokio::time::Instant;
+
+type Beginning = BoxFuture<'static, Result<(BeginResponse, Option<PipelineResult>), Error>>;
 
 /// The Begin of a transaction, which may not have been sent yet.
 #[derive(Debug)]
@@ -24,9 +27,9 @@ pub(super) struct Start {
     options: TransactionOptions,
     created: Instant,
     retry_token: Bytes,
-    begun: OnceCell<BeginResponse>,
-    /// Why the last Begin has failed. The reads that have waited for it fail too, instead of trying one after the other.
-    failure: Mutex<Option<Error>>,
+    begun: OnceLock<BeginResponse>,
+    /// The Begin in progress. Each read that waits for it drives it, because the first one may not be polled any more.
+    sending: Mutex<Option<WeakShared<Beginning>>>,
 }
 
 /// How a read of a transaction that has begun is served.
@@ -40,12 +43,12 @@ struct Reader {
 impl Start {
     /// `retry_token` is empty for a first attempt.
     pub(super) fn deferred(options: TransactionOptions, retry_token: Bytes) -> Self {
-        let (begun, failure) = (OnceCell::new(), Mutex::default());
-        Self { options, created: Instant::now(), retry_token, begun, failure }
+        let (begun, sending) = (OnceLock::new(), Mutex::default());
+        Self { options, created: Instant::now(), retry_token, begun, sending }
     }
 
     pub(super) fn completed(begun: BeginResponse) -> Self {
-        let begun = OnceCell::new_with(Some(begun));
+        let begun = OnceLock::from(begun);
         Self { begun, ..Self::deferred(TransactionOptions::default(), Bytes::new()) }
     }
 
@@ -122,23 +125,31 @@ impl Start {
         client: &Client,
         read: Option<Operation>,
     ) -> Result<(&BeginResponse, Option<PipelineResult>), Error> {
-        *self.failure.lock() = None;
-        let mut first = None;
-        let slot = &mut first;
-        let begun = self.begun.get_or_try_init(move || async move {
-            let failure = self.failure.lock().clone();
-            if let Some(error) = failure {
-                return Err(error);
+        let (beginning, is_own) = {
+            let mut sending = self.sending.lock();
+            let open = sending.as_ref().and_then(WeakShared::upgrade);
+            // In this order, because a successful Begin is stored before its future is dropped.
+            if let Some(begun) = self.begun() {
+                return Ok((begun, None));
             }
-            let options = TransactionOptions { timeout: self.time_left()?, ..self.options };
-            let request = begin_request(options, self.retry_token.clone());
-            let sent = client.begin_with(&request, read.as_ref()).await;
-            let (begun, result) = sent.inspect_err(|it| *self.failure.lock() = Some(it.clone()))?;
-            *slot = result;
-            Ok(begun)
-        });
-        let begun = begun.await?;
-        Ok((begun, first))
+            if let Some(open) = open.filter(|it| !matches!(it.peek(), Some(Err(_)))) {
+                (open, false)
+            } else {
+                let options = TransactionOptions { timeout: self.time_left()?, ..self.options };
+                let (request, client) =
+                    (begin_request(options, self.retry_token.clone()), client.clone());
+                let own = async move { client.begin_with(&request, read.as_ref()).await }
+                    .boxed()
+                    .shared();
+                *sending = own.downgrade();
+                (own, true)
+            }
+        };
+        // The clone keeps the result available to other reads until it is stored.
+        let (begun, first) = beginning.clone().await?;
+        let stored = self.begun.get_or_init(|| begun);
+        drop(beginning);
+        Ok((stored, first.filter(|_| is_own)))
     }
 
     /// The timeout for Begin. Zero: the gateway's default.

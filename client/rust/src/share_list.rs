@@ -5,16 +5,14 @@
 //! threads still add to it, and sends it. That task cannot decide alone: it may run before the other callers, from
 //! tokio's LIFO slot, or beside them, on another thread.
 
-use super::{Answer, request};
-use crate::endpoints::Gateway;
 use parking_lot::Mutex;
-use rangedb_host::boxed;
-use rangedb_proto::v1::PipelineOperation;
+use rangedb_proto::v1::{PipelineOperation, PipelineResult};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
+use tonic::Status;
 
 const OPERATIONS_MAX: usize = 256;
 /// Far below the 1 MiB that nginx accepts by default.
@@ -26,6 +24,9 @@ const UNPOLLED_WAIT_MAX: Duration = Duration::from_millis(10);
 /// How long a gateway that does not know `Share` gets plain calls. It may be upgraded meanwhile.
 const UNSUPPORTED_FOR: Duration = Duration::from_secs(60);
 
+/// What a shared request has done with an attempt. `None`: nothing, so it must be sent as a plain call.
+pub type Answer = Option<Result<PipelineResult, Status>>;
+
 /// The state of sharing at one gateway.
 #[derive(Debug, Default)]
 pub struct Sharing {
@@ -34,22 +35,40 @@ pub struct Sharing {
 }
 
 impl Sharing {
-    pub(super) fn is_supported(&self) -> bool {
+    /// Adds an operation of this size to the newest list. True if that is a new one, which needs a task to send it.
+    pub fn join(&self, member: Member, bytes: usize) -> (Arc<List>, bool) {
+        let mut newest = self.newest.lock();
+        if let Some(list) = newest.upgrade() {
+            let mut contents = list.contents.lock();
+            if contents.has_room(bytes) {
+                contents.members.push(member);
+                contents.bytes += bytes;
+                drop(contents);
+                return (list, false);
+            }
+        }
+        let contents = Mutex::new(Contents { members: vec![member], bytes, is_closed: false });
+        let list = Arc::new(List { contents, resumed: Notify::new() });
+        *newest = Arc::downgrade(&list);
+        (list, true)
+    }
+
+    pub fn is_supported(&self) -> bool {
         self.unsupported_at.lock().is_none_or(|it| it.elapsed() >= UNSUPPORTED_FOR)
     }
 
-    pub(super) fn mark_unsupported(&self) {
+    pub fn mark_unsupported(&self) {
         *self.unsupported_at.lock() = Some(Instant::now());
     }
 }
 
-pub(super) struct Member {
+pub struct Member {
     pub operation: PipelineOperation,
     pub caller: oneshot::Sender<Answer>,
 }
 
 #[derive(Default)]
-pub(super) struct List {
+pub struct List {
     contents: Mutex<Contents>,
     /// Notified when a caller has resumed.
     resumed: Notify,
@@ -73,30 +92,9 @@ impl Contents {
     }
 }
 
-/// Adds an operation of this size to the newest list of a gateway, or to a new one.
-pub(super) fn join(gateway: &Gateway, member: Member, bytes: usize) -> Arc<List> {
-    let mut newest = gateway.health.sharing.newest.lock();
-    if let Some(list) = newest.upgrade() {
-        let mut contents = list.contents.lock();
-        if contents.has_room(bytes) {
-            contents.members.push(member);
-            contents.bytes += bytes;
-            drop(contents);
-            return list;
-        }
-    }
-    let contents = Mutex::new(Contents { members: vec![member], bytes, is_closed: false });
-    let list = Arc::new(List { contents, resumed: Notify::new() });
-    *newest = Arc::downgrade(&list);
-    drop(newest);
-    // The task ends with its request, which ends when no caller waits for it.
-    tokio::spawn(boxed(send_when_complete(gateway.clone(), Arc::clone(&list))));
-    list
-}
-
 impl List {
     /// Lets other calls join the list of the caller. False if none has, and the caller must send a plain call.
-    pub(super) async fn wait_for_others(self: Arc<Self>) -> bool {
+    pub async fn wait_for_others(self: Arc<Self>) -> bool {
         yield_now().await;
         let mut contents = self.contents.lock();
         let is_plain = |it: &PipelineOperation| it.begin.is_none() || it.operation.is_none();
@@ -109,60 +107,57 @@ impl List {
         !is_alone
     }
 
+    /// Waits until the list is complete, and closes it.
+    pub async fn complete(self: Arc<Self>) -> Vec<Member> {
+        let _ = timeout(UNPOLLED_WAIT_MAX, self.resumed.notified()).await;
+        let mut last_length = 0;
+        for _ in 0..YIELDS_MAX {
+            let length = self.length();
+            if std::mem::replace(&mut last_length, length) == length {
+                break;
+            }
+            yield_now().await;
+        }
+        self.contents.lock().close()
+    }
+
     fn length(&self) -> usize {
         self.contents.lock().members.len()
     }
 }
 
-async fn send_when_complete(gateway: Gateway, list: Arc<List>) {
-    let _ = timeout(UNPOLLED_WAIT_MAX, list.resumed.notified()).await;
-    let mut last_length = 0;
-    for _ in 0..YIELDS_MAX {
-        let length = list.length();
-        if std::mem::replace(&mut last_length, length) == length {
-            break;
-        }
-        yield_now().await;
-    }
-    let members = list.contents.lock().close();
-    request::send(gateway, members).await;
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Client, Credentials, Options};
 
-    /// The tests end before a list is sent.
-    fn gateway() -> Gateway {
-        let client =
-            Client::connect_lazy(["127.0.0.1:1"], &Credentials::default(), Options::default());
-        client.unwrap().shared().endpoints.current()
+    fn join(sharing: &Sharing, bytes: usize) -> Arc<List> {
+        let (operation, caller) = (PipelineOperation::default(), oneshot::channel().0);
+        sharing.join(Member { operation, caller }, bytes).0
     }
 
-    fn member() -> Member {
-        Member { operation: PipelineOperation::default(), caller: oneshot::channel().0 }
-    }
-
-    #[tokio::test]
-    async fn a_list_is_limited_in_operations_and_bytes() {
+    #[test]
+    fn a_list_is_limited_in_operations_and_bytes() {
         for (bytes, fitting) in [(1, OPERATIONS_MAX), (BYTES_MAX / 16, 16)] {
-            let gateway = gateway();
-            let lists: Vec<_> = (0..=fitting).map(|_| join(&gateway, member(), bytes)).collect();
+            let sharing = Sharing::default();
+            let lists: Vec<_> = (0..=fitting).map(|_| join(&sharing, bytes)).collect();
             assert_eq!((lists[0].length(), lists[fitting].length()), (fitting, 1));
         }
     }
 
-    #[tokio::test]
-    async fn only_a_call_that_stays_alone_is_sent_as_a_plain_one() {
-        let gateway = gateway();
-        let alone = join(&gateway, member(), 1);
+    #[tokio::test(start_paused = true)]
+    async fn only_a_call_that_stays_alone_is_plain_and_no_list_waits_for_a_timer() {
+        let (sharing, began) = (Sharing::default(), Instant::now());
+        let alone = join(&sharing, 1);
         assert!(!Arc::clone(&alone).wait_for_others().await);
-        let pair = [join(&gateway, member(), 1), join(&gateway, member(), 1)];
-        assert_eq!((alone.length(), pair[0].length()), (0, 2));
-        for list in pair {
-            assert!(list.wait_for_others().await);
-        }
+        let (first, second) = (join(&sharing, 1), join(&sharing, 1));
+        assert!(second.wait_for_others().await);
+        assert_eq!((alone.complete().await.len(), first.complete().await.len()), (0, 2));
+        assert_eq!(Instant::now(), began);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_list_is_sent_although_its_callers_are_not_polled() {
+        assert_eq!(join(&Sharing::default(), 1).complete().await.len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
