@@ -27,7 +27,7 @@ pub struct CountedArguments {
     /// Size of the values, for example 256 or 4KiB
     #[arg(default_value = "256", value_parser = value_size)]
     value_size: usize,
-    /// Number of concurrent clients, which share one stream
+    /// Number of concurrent clients, which are tasks with one Rust client
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1024))]
     clients: u32,
 }

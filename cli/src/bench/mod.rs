@@ -112,9 +112,9 @@ pub enum BenchCommand {
 enum Api {
     /// One gRPC call per request, over --channels connections
     Unary,
-    /// Many requests per message, over --streams streams
+    /// Pipelines of the Rust client, --streams of them, each with one endpoint
     Stream,
-    /// One Rust client that has all endpoints, with its retries; for puts, gets, batches, scans and transfers
+    /// What a plain program gets: one Rust client that has all endpoints, with its shared requests and retries; for puts, gets, batches, scans and transfers
     Client,
 }
 
@@ -186,7 +186,7 @@ pub struct LoadArguments {
           value_parser = clap::value_parser!(u32).range(1..=1024))]
     channels: u32,
 
-    /// Number of streams
+    /// Number of pipelines, or of streams for echo
     #[arg(long, value_name = "N", default_value_t = 2,
           value_parser = clap::value_parser!(u32).range(1..=256))]
     streams: u32,
@@ -241,7 +241,7 @@ impl LoadArguments {
             (Increment | IncrementByTransaction, TargetSystem::Etcd, _) => {
                 Err("etcd has no increments; use `bench update --keys 1`")
             }
-            // This target has the Rust client, which runs transactions with unary calls.
+            // This target has the Rust client, which repeats transactions.
             (IncrementByTransaction, _, Api::Unary) => Ok(Protocol::Stream),
             (IncrementByTransaction | Transfer | Queue, _, Api::Stream) => {
                 Err("a stream carries no transactions; use --api unary")

@@ -1,4 +1,4 @@
-//! RangeDB as an application calls it: the Rust client chooses among the gateways, and retries.
+//! RangeDB as an application calls it: the Rust client chooses among the gateways, shares requests, and retries.
 
 use super::{Answer, Found};
 use crate::support::exit::Failure;
@@ -10,7 +10,7 @@ use rangedb_client::{
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-pub struct ClientCalls(Client);
+pub struct ClientCalls(pub Client);
 
 impl ClientCalls {
     pub async fn connect(

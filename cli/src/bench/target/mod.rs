@@ -143,9 +143,9 @@ impl BenchTarget {
         })
     }
 
-    /// A stream of a client that is connected already.
-    pub fn of_client(client: Client) -> Self {
-        Self::Stream(stream::PipelineStream::new(client))
+    /// The plain calls of a client that is connected already.
+    pub const fn of_client(client: Client) -> Self {
+        Self::Client(client::ClientCalls(client))
     }
 
     /// Writes a key, and returns the version of the write.

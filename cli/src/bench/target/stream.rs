@@ -10,7 +10,7 @@ use rangedb_client::{
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Maximum number of concurrent operations on a stream. Each client has at most one.
+/// Maximum number of concurrent operations of a pipeline. Each client has at most one.
 const STREAM_OPERATIONS_MAX: usize = 100_000;
 
 pub struct PipelineStream {
@@ -30,11 +30,7 @@ impl PipelineStream {
             ..Default::default()
         };
         let client = Client::connect_as([address.to_owned()], credentials, options).await?;
-        Ok(Self::new(client))
-    }
-
-    pub fn new(client: Client) -> Self {
-        Self { pipeline: client.pipeline(), client }
+        Ok(Self { pipeline: client.pipeline(), client })
     }
 
     pub async fn put(&self, key: Bytes, value: Bytes) -> Answer<u64> {
