@@ -2,17 +2,23 @@
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::collections::HashMap;
 use std::fmt;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
     pub name: String,
+    #[serde(default)]
+    pub lossy: bool,
+    /// The clients that do not run it, with the reasons.
+    #[serde(default)]
+    pub except: HashMap<String, String>,
     pub steps: Vec<Step>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
     Put,
@@ -35,6 +41,9 @@ pub enum Action {
     Leader,
     Release,
     Together,
+    Meet,
+    Lose,
+    Lost,
     Outside,
     #[default]
     Fail,
@@ -96,6 +105,10 @@ pub struct Step {
     pub isolation: Option<String>,
     pub handle: String,
     pub guard: Option<String>,
+    pub answers: u32,
+    pub requests: u32,
+    pub of: Option<String>,
+    pub shared: Vec<String>,
 
     pub runs: Vec<Vec<Step>>,
     pub branches: Vec<Vec<Step>>,

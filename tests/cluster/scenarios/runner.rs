@@ -1,6 +1,7 @@
 //! Translates the steps of one scenario into calls of the client, and compares their results.
 
 use super::file::{Action, Data, ErrorName, ExpectedChange, KeyCondition, Step};
+use super::proxy::Proxy;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -15,6 +16,7 @@ use std::collections::HashMap;
 use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// For locks whose step sets no time to live. The client's default is short.
 const LOCK_TTL: Duration = Duration::from_secs(600);
@@ -41,7 +43,7 @@ impl Held {
     }
 }
 
-pub struct Runner {
+pub struct Runner<'p> {
     client: Client,
     /// A client refuses the writes of `outside` steps in its own transactions.
     writer: Client,
@@ -49,12 +51,21 @@ pub struct Runner {
     versions: RefCell<HashMap<String, Version>>,
     watches: RefCell<HashMap<String, Changes>>,
     locks: RefCell<HashMap<String, Rc<Held>>>,
+    proxy: Option<&'p RefCell<Proxy>>,
+    /// How many steps `meet` have begun.
+    arrivals: watch::Sender<u64>,
 }
 
-impl Runner {
-    pub fn new(client: Client, writer: Client, prefix: String) -> Self {
+impl<'p> Runner<'p> {
+    pub fn new(
+        client: Client,
+        writer: Client,
+        prefix: String,
+        proxy: Option<&'p RefCell<Proxy>>,
+    ) -> Self {
         let (versions, watches, locks) = Default::default();
-        Self { client, writer, prefix, versions, watches, locks }
+        let arrivals = watch::Sender::new(0);
+        Self { client, writer, prefix, versions, watches, locks, proxy, arrivals }
     }
 
     pub async fn run(&self, steps: &[Step]) -> Result<()> {
@@ -134,7 +145,12 @@ impl Runner {
             Action::Together => {
                 try_join_all(step.branches.iter().map(|steps| self.run_steps(steps))).await?;
             }
-            Action::Outside | Action::Fail => bail!("it is only a step of transactions"),
+            Action::Lose | Action::Lost => {
+                self.proxy.context("the scenario is not lossy")?.borrow_mut().run(step)?;
+            }
+            Action::Outside | Action::Fail | Action::Meet => {
+                bail!("it is only a step of transactions")
+            }
         }
         Ok(None)
     }
@@ -288,6 +304,10 @@ impl Runner {
             (Action::Put, None) => txn.put(key, step.required_value()?),
             (Action::Delete, _) => txn.delete(key),
             (Action::Outside, _) => self.run_steps(&step.steps).await?,
+            (Action::Meet, _) => {
+                self.arrivals.send_modify(|count| *count += 1);
+                self.arrivals.subscribe().wait_for(|count| *count >= step.count).await?;
+            }
             (Action::Fail, _) => return Err(anyhow::Error::msg(ErrorName::Application)),
             (other, _) => bail!("{other:?} is no step of transactions"),
         }

@@ -9,6 +9,8 @@ import contextlib
 import contextvars
 import inspect
 import json
+import subprocess
+import threading
 import uuid
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,9 +19,12 @@ from pathlib import Path
 import pytest
 import rangedb
 
-SCENARIOS = json.loads((Path(__file__).parent.parent / "scenarios/scenarios.json").read_text(encoding="utf-8"))
+FOLDER = Path(__file__).parent.parent / "scenarios"
+SCENARIOS = json.loads((FOLDER / "scenarios.json").read_text(encoding="utf-8"))
+SCENARIOS = [it for it in SCENARIOS if "python" not in it.get("except", {})]
 UNCHECKED = object()
 SHORT_LOCK_MS = 20_000
+MEET_SECONDS_MAX = 60
 
 
 class ApplicationError(Exception):
@@ -36,6 +41,20 @@ ERRORS = {
     "lock_lost": rangedb.LockLost,
     "application": ApplicationError,
 }
+
+
+class Proxy(subprocess.Popen):
+    """The process that loses answers. It ends with a `with` block."""
+
+    def __init__(self, gateway):
+        pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        super().__init__(["node", FOLDER / "proxy.mjs", gateway], **pipes)
+        self.address = self.stdout.readline().strip()
+
+    def run(self, **step):
+        print(json.dumps(step), file=self.stdin, flush=True)
+        answer = self.stdout.readline().strip()
+        assert answer == "ok", answer
 
 
 def to_bytes(data):
@@ -65,8 +84,8 @@ def run_blocking(coroutine):
 
 
 class Scenario:
-    def __init__(self, client):
-        self.client = client
+    def __init__(self, client, proxy=None):
+        self.client, self.proxy, self.barriers = client, proxy, {}
         self.is_async = isinstance(client, rangedb.AsyncClient)
         self.prefix = f"{uuid.uuid4()}/".encode()
         self.versions, self.watches, self.locks = {}, {}, {}
@@ -75,7 +94,7 @@ class Scenario:
         try:
             await ClientSteps(self, self.client).run(steps)
         except AssertionError, rangedb.LockLost:
-            # A starved process loses a short lock rightly. See "Slow machines" in the README of the scenarios.
+            # A starved process loses a short lock rightly. See "Repetitions" in the README of the scenarios.
             short = [it["handle"] for it in steps if it["do"] == "lock" and 0 < it.get("ttl_ms", 0) < SHORT_LOCK_MS]
             if all(lock.held for handle, lock in self.locks.items() if handle in short):
                 raise
@@ -158,6 +177,10 @@ class TransactionSteps(Steps):
 
     async def do_fail(self):
         raise ApplicationError
+
+    async def do_meet(self, count):
+        barrier = asyncio.Barrier(count) if self.scenario.is_async else threading.Barrier(count, None, MEET_SECONDS_MAX)
+        await result_of(self.scenario.barriers.setdefault(count, barrier).wait())
 
 
 class ClientSteps(Steps):
@@ -247,6 +270,13 @@ class ClientSteps(Steps):
     async def do_release(self, handle):
         lock = self.scenario.locks[handle]
         await result_of(getattr(lock, "resign", lock.release)())
+
+    async def do_lose(self, answers=0, requests=0, of=None):
+        self.scenario.proxy.run(do="lose", answers=answers, requests=requests, of=of)
+
+    async def do_lost(self, shared=()):
+        # The threads of the blocking client send their calls singly.
+        self.scenario.proxy.run(do="lost", shared=[it for it in shared if self.scenario.is_async or it == "begin"])
 
     async def do_together(self, branches):
         work = [ClientSteps(self.scenario, self.target).run(steps) for steps in branches]

@@ -38,10 +38,9 @@ def test_an_unknown_outcome_is_resolved_before_the_call_ends(lossy, client, pref
     assert client.get(prefix + "a") == b"3"
 
 
-def test_an_increment_whose_answer_is_lost_counts_once_and_returns_its_sum(lossy, client, prefix):
-    with Client(lossy.address, timeout=1) as impatient, Client(lossy.address) as through:
-        lossy.responses_lost["Increment"] = 2
-        assert through.increment(prefix, 5) == 5
+def test_an_increment_that_loses_every_answer_counts_once(lossy, client, prefix):
+    client.put(prefix, "5")
+    with Client(lossy.address, timeout=1) as impatient:
         lossy.responses_lost["Increment"] = FOREVER
         # The status says that it was counted, but has no sum.
         with pytest.raises(OutcomeUnknown) as unknown:

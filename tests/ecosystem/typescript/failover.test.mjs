@@ -45,23 +45,6 @@ describe("failover", { concurrency: true }, () => {
     });
   }
 
-  it("does not overwrite a later write when it repeats a put", async () => {
-    const [other, key] = [await connect(), newPrefix()];
-    let later;
-    const overwrite = async () => {
-      later = await other.put(key, "later");
-    };
-    const db = await connect({ fetch: losingAnswer("PUT /keys", overwrite) });
-    ok((await db.put(key, "first", { ifAbsent: true })) < later);
-    equal(await db.get(key), "later");
-  });
-
-  it("counts a repeated increment once", async () => {
-    const [db, key] = [await connect({ fetch: losingAnswer("POST /increment") }), newPrefix()];
-    equal(await db.increment(key, 5), 5n);
-    equal(await db.get(key), "5");
-  });
-
   it("reports an aborted write as unknown, and resolves it without a second write", async () => {
     const [stop, key] = [new AbortController(), newPrefix()];
     const db = await connect({ fetch: losingAnswer("PUT /keys", () => stop.abort()) });
@@ -71,14 +54,6 @@ describe("failover", { concurrency: true }, () => {
     await db.put(key, "later");
     equal(await error.resolve(), version);
     equal(await db.get(key), "later");
-  });
-
-  it("does not run a transaction again whose answer was lost", async () => {
-    const [other, key] = [await connect(), newPrefix()];
-    const db = await connect({ fetch: losingAnswer(COMMIT, () => other.put(key, "later")) });
-    let runs = 0;
-    await db.transact(async (txn) => txn.put(key, `${await txn.get(key)} ${++runs}`));
-    deepEqual([runs, await db.get(key)], [1, "later"]);
   });
 
   for (const [lost, expectedRuns] of [

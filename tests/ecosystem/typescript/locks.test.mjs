@@ -63,13 +63,6 @@ describe("locks", { concurrency: true }, () => {
     ok(tokens.every((token, index) => index === 0 || token > tokens[index - 1]));
   });
 
-  it("holds a lock whose acquisition has lost its answer", async (test) => {
-    const [db, p] = await connect(test, { fetch: losingAnswer("POST /batch") });
-    const lock = await db.tryLock(p);
-    equal(lock.token, (await db.getEntry(`${p}/.lock/token`)).version);
-    await lock.put(`${p}data`, "1");
-  });
-
   it("keeps a lock whose renewal has lost its answer", async (test) => {
     // A slow machine loses a short lock rightly.
     for (let ttlMs = 4500; ; ttlMs *= 2) {

@@ -16,7 +16,7 @@ package=$("$repository/deploy/npm-package.sh" "$folder")
 suite=$folder/ecosystem/typescript
 mkdir -p "$suite" "$folder/support"
 cp "$repository/tests/support/launcher.mjs" "$folder/support/"
-cp "$repository"/tests/ecosystem/{typescript/*.{mjs,ts},scenarios/scenarios.json} "$suite/"
+cp "$repository"/tests/ecosystem/{typescript/*.{mjs,ts},scenarios/{scenarios.json,proxy.mjs}} "$suite/"
 cd "$suite"
 echo '{"private": true, "type": "module"}' >package.json
 npm install --loglevel error --offline --no-audit --no-fund "$package" >/dev/null

@@ -2,14 +2,20 @@
 
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { AsyncResource } from "node:async_hooks";
+import { spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
-import { describe, it } from "node:test";
+import { createInterface } from "node:readline";
+import { after, before, describe, it } from "node:test";
 import * as rangedb from "rangedb";
 import { database, newPrefix } from "../../support/launcher.mjs";
 
 class ApplicationError extends Error {}
 
 const SHORT_LOCK_MS = 20_000;
+const CALL_LIMIT_MS = 30_000;
+/** Of a scenario whose calls did not happen to share a request. */
+const RUNS_MAX = 30;
+const SCENARIOS = JSON.parse(readFileSync("scenarios.json", "utf8")).filter((it) => !it.except?.typescript);
 
 const ERRORS = {
   condition_failed: rangedb.ConditionFailedError,
@@ -36,15 +42,30 @@ function tracked(step) {
   return [new Proxy(step, { get }), () => deepEqual([...unread], [], "unknown members")];
 }
 
+/** Starts the process that loses answers. */
+async function startProxy(gateway) {
+  const child = spawn(process.execPath, ["proxy.mjs", gateway], { stdio: ["pipe", "pipe", "inherit"] });
+  const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]();
+  const run = async (step) => {
+    child.stdin.write(`${JSON.stringify(step)}\n`);
+    const { value: answer } = await lines.next();
+    ok(answer === "ok", answer);
+  };
+  return { url: (await lines.next()).value, run, stop: () => child.stdin.end() };
+}
+
 class Scenario {
   prefix = newPrefix();
   versions = new Map();
   handles = new Map();
+  arrivals = 0;
+  meeting = Promise.withResolvers();
   /** In the context of a transaction's function, the client would refuse the writes. */
   runOutside = AsyncResource.bind((steps) => this.run(steps));
 
-  constructor(db) {
+  constructor(db, proxy) {
     this.db = db;
+    this.proxy = proxy;
   }
 
   key(form, absolute) {
@@ -205,12 +226,22 @@ const STEPS = {
   release(step) {
     return this.handles.get(step.handle).release();
   },
+  meet({ count }) {
+    if (++this.arrivals === count) this.meeting.resolve();
+    return this.meeting.promise;
+  },
+  lose({ answers, requests, of }) {
+    return this.proxy.run({ do: "lose", answers, requests, of });
+  },
+  lost({ shared }) {
+    return this.proxy.run({ do: "lost", shared });
+  },
   together(step) {
     return Promise.all(step.branches.map((steps) => this.run(steps)));
   },
 };
 
-/** A starved process loses a short lock rightly. See "Slow machines" in the README of the scenarios. */
+/** A starved process loses a short lock rightly. See "Repetitions" in the README of the scenarios. */
 async function runPatiently(db, steps) {
   const scenario = new Scenario(db);
   try {
@@ -225,11 +256,33 @@ async function runPatiently(db, steps) {
 
 // Tests that run at once share one thread, and use up each other's timeouts.
 describe("scenarios", { concurrency: 4 }, () => {
-  for (const { name, steps } of JSON.parse(readFileSync("scenarios.json", "utf8"))) {
+  for (const { name, steps } of SCENARIOS.filter(({ lossy }) => !lossy)) {
     it(name, async (test) => {
       const db = new rangedb.Client((await database()).url);
       test.after(() => db.close());
       await runPatiently(db, steps);
+    });
+  }
+});
+
+describe("scenarios with losses", { concurrency: 1 }, () => {
+  let proxy;
+  before(async () => {
+    proxy = await startProxy((await database()).url);
+  });
+  after(() => proxy.stop());
+  for (const { name, steps } of SCENARIOS.filter(({ lossy }) => lossy)) {
+    it(name, async () => {
+      for (let run = 1; ; run++) {
+        const db = new rangedb.Client(proxy.url, { timeoutMs: CALL_LIMIT_MS });
+        try {
+          return await new Scenario(db, proxy).run(steps);
+        } catch (error) {
+          if (run === RUNS_MAX || !error.message.includes("not shared:")) throw error;
+        } finally {
+          db.close();
+        }
+      }
     });
   }
 });
