@@ -4,6 +4,7 @@
 #   bench.sh show     print the tables of the stored results
 #   bench.sh page     as run, with the sizes that docs/reference/benchmarks.md shows
 #   bench.sh docs     write the tables of that page and of the README
+#   bench.sh prepare [PROGRAM…]   build and install the programs of the part `clients`
 #   bench.sh distance [PART…]   build, and measure over links with a delay; exits with 77 if that is not possible here
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
@@ -18,12 +19,16 @@ fi
 # The usual parts and systems need no program but rangedb-cli.
 [[ "${RANGEDB_BENCH_PARTS:-} ${RANGEDB_BENCH_SYSTEMS:-}" =~ many-ranges|separate ]] || servers=()
 case ${1:-run} in
-    run | page) build local ;;
+    run | page)
+        build local
+        [[ -n ${RANGEDB_BIN_DIR:-} || ! ${RANGEDB_BENCH_PARTS:-clients} =~ clients ]] || "$repository/deploy/bench/clients/prepare.sh"
+        ;;
+    prepare) exec "$repository/deploy/bench/clients/prepare.sh" "${@:2}" ;;
     distance)
         build local
         exec "$repository/tests/ecosystem/distance/run.sh" bench "$binaries" "${@:2}"
         ;;
     show | docs) ;;
-    *) die "unknown command $1; use run, page, distance, show or docs" ;;
+    *) die "unknown command $1; use run, page, prepare, distance, show or docs" ;;
 esac
 RANGEDB_BIN_DIR=$binaries exec python3 -B "$repository/deploy/bench/main.py" "${1:-run}"

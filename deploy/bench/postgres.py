@@ -8,7 +8,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -134,6 +134,17 @@ class Postgres:
             lines += log.read_text().splitlines()
             log.unlink()
         return figures_of_log(lines, start, self.settings.seconds)
+
+    def url(self) -> str:
+        return f"postgresql://postgres:{self.password}@127.0.0.1:{self.port}/postgres?sslmode=disable"
+
+    def copy(self, statements: str, rows: Iterable[str]) -> None:
+        """Runs statements of which the last is a COPY from the standard input."""
+        command = [self.programs / "psql", "--no-psqlrc", "--quiet", "--command", statements]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, text=True, **self.options) as psql:
+            psql.stdin.writelines(rows)
+        if psql.returncode != 0:
+            raise BenchError(f"psql failed with {psql.returncode}")
 
     def query(self, statements: str) -> str:
         return self.call("psql", "--no-psqlrc", "--tuples-only", "--no-align", "--command", statements)

@@ -9,7 +9,8 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rangedb"
 SYSTEMS = ("server", "etcd", "postgres")
-PARTS = ("scale", "contention", "failover", "overload", "idle", "life")
+PARTS = ("scale", "contention", "clients", "failover", "overload", "idle", "life")
+LANGUAGES = ("rust", "go", "typescript", "asyncio", "threads")
 LIFE_STAGES = ("rest", "import", "grow", "lose", "backup", "restore")
 
 
@@ -45,6 +46,9 @@ class Settings:
     seconds: float
     warmup: float
     value_bytes: int
+    # Of the part `clients`.
+    keys: list[int]
+    languages: list[str]
     life_bytes: int
     life_value_bytes: int
     life_stages: list[str]
@@ -80,6 +84,8 @@ class Settings:
                 rounds=int(text("ROUNDS", "0")),
                 seconds=float(text("SECONDS", "0")),
                 value_bytes=int(text("VALUE", "256")),
+                keys=sorted({int(word) for word in words("KEYS", "20000 4000000")}),
+                languages=chosen("LANGUAGES", LANGUAGES),
                 life_bytes=int(text("LIFE_MIB", "1024")) << 20,
                 life_value_bytes=int(text("LIFE_VALUE", "1024")),
                 life_stages=chosen("LIFE_STAGES", LIFE_STAGES),

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 
 import contention
+import languages
 import life
 import scale
 from postgres import Postgres
@@ -45,6 +46,8 @@ def of_parts(results: Results, parts: Iterable[str]) -> str:
 def of_part(results: Results, part: str) -> str:
     if part == contention.PART:
         return Comparison(results).markdown()
+    if part == languages.PART:
+        return ClientTables(results).markdown()
     if part == scale.PART:
         return with_captions({"Operations a second:": scale_rates(results), "In detail:": scale_costs(results)})
     return life_markdown(results) if part == life.PART else medians(results.last_run(part))
@@ -155,6 +158,58 @@ class Comparison:
                 "Processor time of all servers for an operation, in µs:": self.table(README_ROWS, self.processor_time),
             }
         )
+
+
+class ClientTables:
+    """Only the last run of the part `clients`."""
+
+    def __init__(self, results: Results) -> None:
+        self.records = results.last_run(languages.PART)
+        self.rounds: dict[tuple[object, ...], list[Record]] = {}
+        for it in self.records:
+            self.rounds.setdefault((it["keys"], it["language"], it["callers"], it["row"], it["system"]), []).append(it)
+
+    def medians(self, case: tuple[object, ...], rival: str, figure: str) -> list[float]:
+        """Of RangeDB and of the rival. Empty unless both were measured."""
+        both = [self.rounds.get((*case, system)) for system in (languages.RANGEDB, rival)]
+        return [median(it, figure) for it in both] if all(both) else []
+
+    def rate(self, *case: object) -> str:
+        if not (both := self.medians(case, Postgres.name, "ops_per_second")):
+            return NOTHING
+        own, other = both
+        return f"{bold_if(own < other, f'{own:,.0f}')} · {other:,.0f} ({own / max(1, other):.2f} ×)"
+
+    def processor_time(self, *case: object) -> str:
+        both = self.medians(case, Postgres.name, "cpu_us")
+        return f"{bold_if(both[0] > both[1], number(both[0]))} · {number(both[1])}" if both else NOTHING
+
+    def table(self, keys: int, cell: Callable[..., str]) -> str:
+        lines = [
+            [f"{language.title} · {language.driver}", str(callers)]
+            + [cell(keys, name, callers, work) for work in languages.WORKS]
+            for callers in sorted({it["callers"] for it in self.records}, reverse=True)
+            for name, language in languages.LANGUAGES.items()
+        ]
+        return table(["program", "callers", *languages.WORKS], [it for it in lines if set(it[2:]) != {NOTHING}])
+
+    def previous(self) -> str:
+        lines = []
+        for keys, name, callers, work, system in self.rounds:
+            both = system == languages.PREVIOUS and self.medians((keys, name, callers, work), system, "cpu_us")
+            if both:
+                case = [languages.LANGUAGES[name].title, f"{keys:,}", str(callers)]
+                lines.append([*case, *map(number, both), f"{both[0] / both[1]:.2f}"])
+        return table(["program", "keys", "callers", "this release", languages.PREVIOUS, "ratio"], lines)
+
+    def markdown(self) -> str:
+        tables = {}
+        for keys in sorted({it["keys"] for it in self.records}, reverse=True):
+            rounds = f"medians of {max(it['round'] for it in self.records)} rounds of {self.records[-1]['seconds']:g} s"
+            rates = f"Operations a second on {keys:,} keys, RangeDB · PostgreSQL, as {rounds}:"
+            used = f"Processor time of the program for an operation on {keys:,} keys, in µs:"
+            tables |= {rates: self.table(keys, self.rate), used: self.table(keys, self.processor_time)}
+        return with_captions(tables | {"Processor time of the program for a get, in µs:": self.previous()})
 
 
 def bold_if(is_loss: bool, text: str) -> str:
