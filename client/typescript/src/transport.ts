@@ -116,7 +116,6 @@ async function sendByFetch(send: Fetch, url: string, { method, headers, body, st
 
 /** What this file uses of Node, whose types browsers lack. */
 interface Process {
-  versions?: Record<string, string | undefined>;
   getBuiltinModule?: (name: string) => unknown;
 }
 
@@ -157,14 +156,14 @@ const IDLE_MS_MAX = 4000;
 const DISPATCHER = Symbol.for("undici.globalDispatcher.2");
 
 const process = (globalThis as { process?: Process }).process;
-/** Bun and Deno imitate Node, but their `fetch` is the cheaper way. A window of Electron uses the browser's network. */
-const isNode = Boolean(
-  process?.getBuiltinModule && !process.versions?.bun && !process.versions?.deno && !globalThis.location,
-);
+/** Bun, Deno and others imitate Node, but their `fetch` is the cheaper way. A window of Electron is a browser. */
+const isNode = Boolean(process?.getBuiltinModule && globalThis.navigator?.userAgent?.startsWith("Node.js"));
 /** A program that replaces the global `fetch`, as tests do, expects it to be used. */
 const firstFetch = globalThis.fetch;
 /** For each protocol. All clients use the same connections. */
 const agents = new Map<string, object>();
+/** The last result of `hasOwnDispatcher`. */
+let examined: { dispatcher?: object; isOwn: boolean } = { isOwn: false };
 
 /** A module of Node, by a call that bundlers leave alone. */
 export function nodeModule<Module>(name: string): Module | undefined {
@@ -185,8 +184,6 @@ function hasOwnDispatcher(): boolean {
   }
   return examined.isOwn;
 }
-
-let examined: { dispatcher?: object; isOwn: boolean } = { isOwn: false };
 
 function targetOf({ protocol, hostname, port, host, pathname }: URL): Target {
   const http = nodeModule(protocol === "https:" ? "node:https" : "node:http") as HttpModule;

@@ -244,6 +244,20 @@ describe("sharing", { concurrency: false }, () => {
     deepEqual(summaryOf(seen), ["POST /transactions", "GET /keys", "GET /keys", "POST /batch"]);
   });
 
+  it("reads keys one by one whose values do not fit into one answer", async () => {
+    const [{ url }, p] = [await database(), newPrefix()];
+    const refusing = async (address, init) => {
+      const response = await fetch(address, init);
+      if (!(response.ok && init.body?.includes("get_many"))) return response;
+      const [{ begun }] = (await response.json()).results;
+      const results = [{ index: 0, begun, error: { code: "too_large", detail: "", retry: "never" } }];
+      return new Response(`${JSON.stringify({ results })}\n`, { headers: { "Content-Type": "application/x-ndjson" } });
+    };
+    const db = new Client(url, { timeoutMs, fetch: refusing });
+    await db.put(`${p}a`, "1");
+    deepEqual(await db.transact((txn) => txn.getMany([`${p}a`, `${p}b`])), ["1", undefined]);
+  });
+
   it("shares a request only among calls with the same credentials", async () => {
     const [lists, keys] = [[], ["a", "b", "a", "b"]];
     const noting = (url, init) => {
