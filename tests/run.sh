@@ -13,7 +13,7 @@ programs=$(realpath -m "$target_dir/debug")
 # The steps of `make test` besides nextest. The first six judge no timing, and run while the seeds and unit tests keep
 # the processors busy. The others follow by their length, so that no long one is left for the end.
 scripts=(model-short manual released-manual reference helm-values queries-short
-    python etcd-logins typescript etcd-port etcd-certificates replication-drill etcd-snapshots etcd-compare)
+    python etcd-logins typescript go-client etcd-port etcd-certificates replication-drill etcd-snapshots etcd-compare)
 
 cargo() { command "${CARGO:-cargo}" "$@"; }
 
@@ -175,6 +175,10 @@ case $part in
     typescript)
         build_tests dev
         tests/ecosystem/typescript/run.sh "$programs"
+        ;;
+    go-client)
+        build_tests dev
+        tests/ecosystem/go/run.sh "$programs"
         ;;
     typescript-long)
         deploy/setup.sh browser

@@ -1,6 +1,7 @@
 //go:build ignore
 
 // Uses RangeDB through plain gRPC, by the rules of docs/develop/grpc.md. It deletes the keys under example/.
+// The build constraint keeps it out of the client's package; `go run example.go` ignores that.
 package main
 
 import (
@@ -17,6 +18,7 @@ import (
 	pb "example/rangedb/v1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 )
 
@@ -195,7 +197,8 @@ func main() {
 	if len(os.Args) != 2 {
 		log.Fatal("give the address of a gateway, such as 127.0.0.1:8081")
 	}
-	connection, err := grpc.Dial(os.Args[1], grpc.WithInsecure(), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(48<<20)))
+	connection, err := grpc.NewClient(os.Args[1], grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(48<<20)))
 	check(err)
 	defer connection.Close()
 	db := database{pb.NewKeyValueClient(connection), pb.NewTransactionsClient(connection)}
@@ -219,11 +222,7 @@ func main() {
 
 	var sales sync.WaitGroup
 	for _, buyer := range []string{"ann", "bob", "cy"} {
-		sales.Add(1)
-		go func(buyer string) {
-			defer sales.Done()
-			check(db.sell(stock, buyer))
-		}(buyer)
+		sales.Go(func() { check(db.sell(stock, buyer)) })
 	}
 	sales.Wait()
 
