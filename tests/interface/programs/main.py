@@ -29,7 +29,7 @@ def todays_manual() -> Checks:
 def released_manual() -> Checks:
     manual = release.manual()
     yield "released names", partial(names.check, manual, REPOSITORY)
-    changed = [name for name, suite in SUITES.items() if suite.code(manual) != suite.code(REPOSITORY)]
+    changed = [name for name, suite in SUITES.items() if suite.code(manual) not in ([], suite.code(REPOSITORY))]
     print("as in today's manual, and run with that:", ", ".join(it for it in SUITES if it not in changed) or "nothing")
     if changed:
         yield f"released manual: {', '.join(changed)}", partial(run_suites, changed, manual)

@@ -45,6 +45,7 @@ SUITES = {
     "rust": Suite(
         "interface/manual/test_rust.py", "rust|rust,no_run", (GUIDE, "README.md", "client/rust/examples/*.rs")
     ),
+    "go": Suite("interface/manual/test_go.py", "go", (GUIDE, "client/go/README.md")),
     "recipes": Suite("ecosystem/python/test_recipes.py", "python", ("docs/develop/recipes.md",)),
 }
 
@@ -58,6 +59,8 @@ def run_suites(names: list[str], manual: Path, clients: Path = REPOSITORY, **var
         "TMPDIR": str(new_folder()),
         **variables,
     }
+    # An older manual may lack a language.
+    names = [it for it in names if SUITES[it].code(manual)]
     # The recipes have fixtures of their own, in a module with the same name.
     groups = [[it for it in names if it != "recipes"], [it for it in names if it == "recipes"]]
     pytest = (*TIME_LIMIT, sys.executable, "-B", "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider")
