@@ -159,9 +159,9 @@ impl KeyValueService {
         operation: impl FnOnce(WriteIdentity) -> Operation,
     ) -> Result<Answer, Failure> {
         let operation = operation(self.identity(context, budget.deadline).await?);
-        let mut execution = Execution::new(Instant::now(), budget, false);
-        execution.waits_for_locks =
-            request.extensions().get::<ListedCall>().is_none_or(|it| it.waits_for_locks);
+        let in_pipeline = request.extensions().get::<ListedCall>().map(|it| it.is_pipeline);
+        let mut execution = Execution::new(Instant::now(), budget, in_pipeline == Some(true));
+        execution.is_patient = in_pipeline != Some(false);
         Ok(self.dispatcher.execute(&operation, execution).await?.answer)
     }
 

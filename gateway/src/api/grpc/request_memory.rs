@@ -16,8 +16,8 @@ const ELEMENT_BYTES: u64 = 160;
 /// Up to this number, elements are covered by the reservation for the request's bytes.
 const ELEMENTS_FREE: usize = 64;
 
-/// The memory of a decoded operation of a list, without its keys and values.
-pub fn decoded_bytes(operation: &PipelineOperation) -> u64 {
+/// The memory of the decoded writes and reads in an operation of a list.
+pub fn elements_bytes(operation: &PipelineOperation) -> u64 {
     let elements = match &operation.operation {
         Some(Operation::BatchGet(it)) => it.keys.len(),
         Some(Operation::Batch(it)) => it.writes.len(),
@@ -29,7 +29,7 @@ pub fn decoded_bytes(operation: &PipelineOperation) -> u64 {
         }
         _ => 0,
     };
-    size_of::<PipelineOperation>() as u64 + elements as u64 * ELEMENT_BYTES
+    elements as u64 * ELEMENT_BYTES
 }
 
 /// Reserved until this is dropped.

@@ -34,6 +34,8 @@ use tonic::{Code, Status};
 use utoipa::ToSchema;
 
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// The operations continue the trace of their request.
+const TRACE_HEADER: &str = "traceparent";
 /// Length of a problem document beside its message and its retry token.
 const PROBLEM_BYTES: usize = 512;
 
@@ -90,7 +92,11 @@ pub async fn share(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let SharedListJson { operations } =
         body::receive_json_within(&call, body, BODY_BYTES_MAX, &rest.memory).await?;
     let (open, keys_only) = (operations.len(), operations.iter().map(is_keys_only).collect());
-    let mut response = rest.key_value.share(call.request(PipelineRequest { operations })).await?;
+    let mut request = call.request(PipelineRequest { operations });
+    if let Some(trace) = call.headers.get(TRACE_HEADER) {
+        request.metadata_mut().as_mut().insert(TRACE_HEADER, trace.clone());
+    }
+    let mut response = rest.key_value.share(request).await?;
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let (sent, memory) = (ResponseReservation::of_stream(), rest.memory.clone());
     let mut lines =

@@ -131,8 +131,8 @@ pub struct Execution {
     pub budget: Budget,
     /// True if the operation keeps retrying while nodes are overloaded, instead of returning errors.
     retry_overload: bool,
-    /// False if the operation fails with `KeyLocked` at its first intent, provided that it has applied nothing.
-    pub waits_for_locks: bool,
+    /// False if the operation fails instead of waiting for a lock or a leader, provided that it has applied nothing.
+    pub is_patient: bool,
     /// The caller to which the operation's requests are attributed. A connection to a node serves callers round robin.
     pub caller: CallerId,
     pub priority: Priority,
@@ -197,7 +197,7 @@ impl Execution {
             began,
             budget: budget.into(),
             retry_overload,
-            waits_for_locks: true,
+            is_patient: true,
             caller: CallerId(caller),
             priority,
             answer_bytes_max: 0,
@@ -270,16 +270,17 @@ impl Execution {
         } else {
             failed.pause(retry.reason, now)
         };
-        if now + pause >= last_start {
-            return Err(self.final_failure(operation));
-        }
+        let is_wait = !pause.is_zero() && retry.reason.lacks_leader();
         let is_refresh_due = failed.attempts.is_multiple_of(REFRESH_EVERY)
             && failed.refreshed_at.is_none_or(|at| now >= at + REFRESH_INTERVAL_MIN);
+        if now + pause >= last_start || (is_wait && self.gives_up_waits(operation)) {
+            return Err(self.final_failure(operation));
+        }
         let refresh = retry.reason == RetryReason::RangeNotFound
             || (retry.reason == RetryReason::EpochMismatch && !retry.redirected)
             || (retry.reason.is_misrouted() && is_refresh_due);
         if refresh {
-            failed.refreshed_at = Some(now);
+            self.failed().refreshed_at = Some(now);
         }
         Ok(NextAttempt { pause, refresh })
     }
@@ -311,9 +312,13 @@ impl Execution {
         }
     }
 
+    fn gives_up_waits(&self, operation: &Operation) -> bool {
+        !self.is_patient && !self.has_unknown_outcome(operation)
+    }
+
     /// Records that an attempt encountered an intent; nothing was applied by it. An error ends the operation.
     pub fn record_intent(&mut self, operation: &Operation, intent: &Intent) -> Result<(), Failure> {
-        if !self.waits_for_locks && !self.has_unknown_outcome(operation) {
+        if self.gives_up_waits(operation) {
             return Err(Failure::key_locked(intent));
         }
         self.failed().reported = Some(Failure::key_locked(intent));

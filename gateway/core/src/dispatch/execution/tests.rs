@@ -137,10 +137,12 @@ fn only_a_write_that_may_be_applied_is_retried_after_the_waits_have_ended() {
 }
 
 #[test]
-fn a_write_that_must_not_wait_for_locks_still_does_if_it_may_be_applied() {
+fn a_write_that_must_not_wait_still_does_if_it_may_be_applied() {
     let (now, intent) = (Instant::now(), Intent::default());
     let mut execution = Execution::new(now, now + Duration::from_secs(1), false);
-    execution.waits_for_locks = false;
+    execution.is_patient = false;
+    execution.next_attempt(&put(false), &retry(RetryReason::NotLeader, true), now).unwrap();
+    execution.next_attempt(&put(false), &retry(RetryReason::NotLeader, false), now).unwrap_err();
     assert_eq!(execution.record_intent(&put(false), &intent), Err(Failure::key_locked(&intent)));
     execution.record_intent(&put(true), &intent).unwrap();
     execution.next_attempt(&put(false), &retry(RetryReason::Lost, false), now).unwrap();

@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //! 1. Each received operation has exactly one result, unless the response is dropped, which cancels the open ones.
-//! 2. An operation starts with the memory of a call. While that is short, or the limits of the stream are reached, the
-//!    rest of its list waits, and no further list is read.
+//! 2. An operation starts with the memory of a call. While the limits of the stream are reached, the rest of its list
+//!    waits, and no further list is read.
 //! 3. The response to a Share never ends with an error, which would say that nothing was executed.
 
 mod gets;
@@ -16,7 +16,7 @@ mod operation;
 pub use operation::ListedCall;
 
 use super::KeyValueService;
-use super::request_memory::decoded_bytes;
+use super::request_memory::elements_bytes;
 use crate::auth::{Caller, caller_of};
 use crate::metrics;
 use futures::future::{BoxFuture, FutureExt as _};
@@ -41,8 +41,10 @@ use tonic::{Request, Response, Status, Streaming};
 const STEP_OPERATIONS_MAX: usize = 256;
 /// A message ends with the result that reaches this size.
 const MESSAGE_BYTES_SOFT_MAX: u64 = 1 << 20;
-/// Up to this size, the decoded form of a list is covered by the memory of its operations.
-const DECODED_BYTES_FREE: u64 = 256 << 10;
+/// Up to this size, the decoded form of a list is covered by the memory of its request.
+const DECODED_BYTES_FREE: u64 = CALL_BYTES / 2;
+/// So many operations of a Pipeline may be open while no memory is spare.
+const PIPELINE_OPERATIONS_MIN: usize = 16;
 /// How often the caller of an idle Pipeline is checked.
 const CALLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -150,7 +152,8 @@ impl Operations {
         metrics::PIPELINE_MESSAGES_IN.inc();
         metrics::PIPELINE_OPERATIONS.inc_by(operations.len() as u64);
         let mut memory = self.received.as_ref().map(RequestReservation::take).unwrap_or_default();
-        let decoded = operations.iter().map(decoded_bytes).sum::<u64>();
+        let decoded = operations.iter().map(elements_bytes).sum::<u64>()
+            + (operations.len() * size_of::<Received>()) as u64;
         let wanted = memory.bytes() + decoded.saturating_sub(DECODED_BYTES_FREE);
         self.executor.service.dispatcher.memory.try_grow(&mut memory, wanted)?;
         let (memory, now) = (Arc::new(memory), Instant::now());
@@ -204,6 +207,8 @@ impl Operations {
                         self.running.push(coop::unconstrained(call.map(Ended::One)).boxed());
                     }
                     Some(Err(failure)) => self.results.push_back(received.failed(&failure)),
+                    // As a call of its own it counts in its caller's share of the calls, and waits for nobody.
+                    None if !executor.is_pipeline => self.results.push_back(received.alone()),
                     None => {
                         self.backlog.push_front(received);
                         break;
@@ -220,12 +225,12 @@ impl Operations {
         started > 0
     }
 
-    /// The memory of one call; `None` if it has to wait for an open operation. Only the first one may take memory that
-    /// is not spare, so that long lists leave enough for other callers.
+    /// The memory of one call; `None` if it cannot start beside the open operations. Only the first ones may take memory
+    /// that is not spare, so that long lists leave enough for other callers.
     fn reserve_call(&self) -> Option<Result<CallReservation, Failure>> {
         let (memory, mut reserved) =
             (&self.executor.service.dispatcher.memory, CallReservation::default());
-        if self.open > 0 {
+        if self.open >= if self.executor.is_pipeline { PIPELINE_OPERATIONS_MIN } else { 1 } {
             return memory.try_grow_spare(&mut reserved, CALL_BYTES).then_some(Ok(reserved));
         }
         Some(memory.try_grow(&mut reserved, CALL_BYTES).map(|()| reserved).map_err(Failure::from))
@@ -254,11 +259,9 @@ impl Operations {
         has_ended
     }
 
-    /// The results that are sent next: the small ones, or else a large one whose turn has come.
+    /// The results that are sent next: the small ones, and a large one whose turn has come.
     fn take_message(&mut self, context: &mut Context<'_>) -> Option<PipelineResponse> {
-        if self.results.is_empty()
-            && let Some(first) = self.large_results.front()
-        {
+        if let Some(first) = self.large_results.front() {
             let due = self.large_due.get_or_insert_with(|| Box::pin(sleep_until(first.due)));
             if self.running.is_empty() || due.poll_unpin(context).is_ready() {
                 self.results.extend(self.large_results.pop_front());
@@ -296,8 +299,12 @@ impl Stream for Operations {
                 step.made_progress();
                 return Poll::Ready(Some(Ok(message)));
             }
-            if this.open == 0 && this.backlog.is_empty() && this.lists.is_none() {
-                return Poll::Ready(this.end.take().map(Err));
+            if this.open == 0 && this.backlog.is_empty() {
+                if this.lists.is_none() {
+                    return Poll::Ready(this.end.take().map(Err));
+                }
+                // No memory is reserved for the room in these.
+                (this.backlog, this.results, this.large_results) = Default::default();
             }
             if !has_progressed && was_held_back == this.executor.is_held_back() {
                 return Poll::Pending;

@@ -20,6 +20,7 @@ use rangedb_proto::v1::{
 };
 use rangedb_service::budget::halfway;
 use rangedb_service::calls::{CALL_BYTES, CallAccount, CallReservation, ResponseReservation};
+use rangedb_service::grpc::parse_timeout;
 use rangedb_service::traces::{self, CallerTrace, TraceSpan};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub struct Executor {
     pub requester: Requester,
     pub is_pipeline: bool,
     trace: CallerTrace,
+    /// The end of a Share's own timeout, if it has one.
+    deadline: Option<Instant>,
     /// Each operation holds a clone while it waits in a queue.
     waiting: Arc<()>,
 }
@@ -70,8 +73,9 @@ pub struct Finished {
 pub struct ListedCall {
     /// The memory of the list, whose bytes the request shares.
     _list: Arc<CallReservation>,
-    /// False in a Share: a write that waited there could not be cancelled without the other operations.
-    pub waits_for_locks: bool,
+    /// A write of a Pipeline outlasts an overload. One of a Share waits for no lock and no leader, because it could not
+    /// be cancelled without the other operations.
+    pub is_pipeline: bool,
 }
 
 /// An operation in progress.
@@ -91,19 +95,29 @@ impl Received {
     }
 
     pub fn failed(&self, failure: &Failure) -> Finished {
-        let result = Some(Answer::Error(failure.to_pipeline()));
-        let result = PipelineResult { tag: self.wire.tag, result, ..PipelineResult::default() };
-        self.finished(result, Instant::now())
+        self.not_executed(Answer::Error(failure.to_pipeline()))
+    }
+
+    pub fn alone(&self) -> Finished {
+        self.not_executed(Answer::Alone(Alone {}))
+    }
+
+    fn not_executed(&self, answer: Answer) -> Finished {
+        let (tag, result) = (self.wire.tag, Some(answer));
+        self.finished(PipelineResult { tag, result, ..PipelineResult::default() }, Instant::now())
     }
 }
 
 impl Executor {
     pub fn new(service: &KeyValueService, metadata: &MetadataMap, is_pipeline: bool) -> Self {
+        let timeout = metadata.get(waiting_call::TIMEOUT_HEADER).filter(|_| !is_pipeline);
+        let timeout = timeout.and_then(|it| parse_timeout(it.to_str().ok()?));
         Self {
             service: service.clone(),
             requester: Requester::current(),
             is_pipeline,
             trace: CallerTrace::of_call(metadata.as_ref()),
+            deadline: timeout.map(|it| Instant::now() + it),
             waiting: Arc::default(),
         }
     }
@@ -120,9 +134,10 @@ impl Executor {
         now: Instant,
     ) -> Received {
         let trace = CallerTrace::parse(&wire.traceparent).unwrap_or(self.trace);
+        let own =
+            (wire.timeout_ms > 0).then(|| now + Duration::from_millis(wire.timeout_ms.into()));
         Received {
-            deadline: (wire.timeout_ms > 0)
-                .then(|| now + Duration::from_millis(wire.timeout_ms.into())),
+            deadline: own.into_iter().chain(self.deadline).min(),
             bytes: CALL_BYTES + wire.encoded_len() as u64,
             trace: traces::sample(trace).then_some(trace),
             was_grouped: false,
@@ -149,7 +164,7 @@ impl Executor {
         let mut call = Call {
             executor: &self,
             caller,
-            listed: ListedCall { _list: list, waits_for_locks: self.is_pipeline },
+            listed: ListedCall { _list: list, is_pipeline: self.is_pipeline },
             deadline: self.deadline(&received, Instant::now()),
             result: PipelineResult { tag: received.wire.tag, ..PipelineResult::default() },
             memory,
@@ -191,7 +206,7 @@ impl Call<'_> {
         let answer = counted.clone().scope(self.serve(operation)).await;
         counted.end(answer.as_ref().map_or_else(Status::code, |_| Code::Ok));
         match answer {
-            Err(status) if is_one_write && !self.listed.waits_for_locks && is_locked(&status) => {
+            Err(status) if is_one_write && !self.listed.is_pipeline && would_wait(&status) => {
                 Ok(Some(Answer::Alone(Alone {})))
             }
             answer => answer.map(Some),
@@ -335,8 +350,12 @@ const fn path_of(operation: Option<&Operation>) -> &'static str {
     }
 }
 
-fn is_locked(status: &Status) -> bool {
-    matches!(detail_of(status).and_then(|detail| detail.kind), Some(Kind::KeyLocked(_)))
+fn would_wait(status: &Status) -> bool {
+    let kind = detail_of(status).and_then(|detail| detail.kind);
+    matches!(
+        kind,
+        Some(Kind::KeyLocked(_) | Kind::RangeUnavailable(_) | Kind::PlacementUnavailable(_))
+    )
 }
 
 fn error_of(status: &Status) -> PipelineError {
