@@ -27,6 +27,7 @@ const METRICS: &[(&str, &str)] = &[
     ("gateway: loser not queued", "rangedb_gateway_queued_conflicts_total refused"),
     ("gateway: forwarded call answered", "rangedb_gateway_forwarded_calls_total answered"),
     ("gateway: forwarded call lost", "rangedb_gateway_forwarded_calls_total lost"),
+    ("gateway: call in a shared request", "rangedb_gateway_pipeline_operations_total"),
     ("gateway: spans reserved", "rangedb_gateway_span_reservations_total granted"),
     ("gateway: spans not reserved", "rangedb_gateway_span_reservations_total refused"),
     ("gateway: link dropped an older write", "rangedb_gateway_replication_lost_writes_total"),

@@ -287,12 +287,17 @@ fn placement_elects_a_leader_whenever_a_survivor_stalls() {
 }
 
 #[test]
-fn writes_count_once_behind_a_proxy_that_repeats_them() {
+fn writes_count_once_behind_a_proxy_that_repeats_them_also_from_shared_requests() {
     let work = "--work=keys,increments,transactions --faults=crash,stalled-election";
     let output = simulate(&format!(
         "run 1 {work} --proxy --nodes=3 --members=3 --seconds=6 --load=3 --counters"
     ));
-    assert!(output.contains("proxy: a copy got the result"), "{output}");
+    let shared = ["a get", "a put", "an increment", "a first read", "a commit"];
+    let shared = shared.map(|operation| format!("a shared request had {operation}"));
+    for mark in shared.iter().map(String::as_str).chain(["a copy got the result of its write"]) {
+        let count = output.lines().find_map(|it| it.strip_suffix(mark)?.strip_suffix(" proxy: "));
+        assert!(count.is_some_and(|count| count.trim() != "0"), "{mark}\n{output}");
+    }
 }
 
 /// The first seed finds this one. `make sim` looks for all of them.

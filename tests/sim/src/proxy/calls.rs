@@ -10,17 +10,20 @@ use std::fmt::Display;
 use std::future::{poll_fn, ready};
 use std::iter::successors;
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::codegen::Service as _;
-use tonic::codegen::http::{HeaderMap, Request, Response, request, response};
+use tonic::codegen::http::{HeaderMap, Request, Response, Uri, request, response};
+use tonic::metadata::MetadataMap;
 use tonic::service::AxumBody as Body;
 use tonic::transport::Channel;
-use tonic::{Code, Status, TimeoutExpired};
+use tonic::{Code, Extensions, Status, TimeoutExpired};
 
 const WRITES: [&str; 8] =
     ["Put", "Delete", "Increment", "DeleteRange", "Commit", "Acquire", "Renew", "Rollback"];
 /// A flag and a length precede each message.
 const PREFIX_BYTES: usize = 5;
 
+#[derive(Clone)]
 pub struct Call {
     head: request::Parts,
     body: Bytes,
@@ -51,9 +54,31 @@ impl Call {
         request.uri().path().rsplit('/').next().is_some_and(|method| WRITES.contains(&method))
     }
 
+    pub fn is_share(request: &Request<Body>) -> bool {
+        request.uri().path().ends_with("/Share")
+    }
+
     pub async fn read(request: Request<Body>) -> Result<Self, Status> {
         let (head, body) = request.into_parts();
         Ok(Self { head, body: body.collect().await.map_err(broken)?.to_bytes() })
+    }
+
+    pub fn message<M: Message + Default>(&self) -> M {
+        decode(&self.body)
+    }
+
+    /// A request of a generated client, with the metadata of this call.
+    pub fn request<M>(&self, message: M) -> tonic::Request<M> {
+        let metadata = MetadataMap::from_headers(self.head.headers.clone());
+        tonic::Request::from_parts(metadata, Extensions::default(), message)
+    }
+
+    /// Another call with the metadata of this one.
+    pub fn with_method(&self, path: &'static str, body: Bytes, timeout: Duration) -> Self {
+        let (mut head, mut timed) = (self.head.clone(), self.request(()));
+        timed.set_timeout(timeout);
+        (head.uri, head.headers) = (Uri::from_static(path), timed.into_parts().0.into_headers());
+        Self { head, body }
     }
 
     pub fn method(&self) -> &str {
@@ -96,6 +121,11 @@ impl Call {
 }
 
 impl Answer {
+    /// For a result in a shared request, which has no headers of its own.
+    pub fn of_message(message: Bytes) -> Self {
+        Self { head: Response::new(()).into_parts().0, message, trailers: HeaderMap::new() }
+    }
+
     pub fn into_response(self) -> Response<Body> {
         let body = Full::new(self.message).with_trailers(ready(Some(Ok(self.trailers))));
         Response::from_parts(self.head, Body::new(body))
@@ -120,10 +150,15 @@ pub fn has_timed_out(status: &Status) -> bool {
 }
 
 /// A request that its client has cancelled may be incomplete, and counts as empty.
-fn decode<M: Message + Default>(body: &Bytes) -> M {
+pub fn decode<M: Message + Default>(body: &Bytes) -> M {
     body.get(PREFIX_BYTES..).and_then(|message| M::decode(message).ok()).unwrap_or_default()
 }
 
-fn broken(error: impl Display) -> Status {
+pub fn encode(message: &impl Message) -> Bytes {
+    let length = u32::try_from(message.encoded_len()).expect("a message is far below 4 GiB");
+    [&[0][..], &length.to_be_bytes()[..], &message.encode_to_vec()[..]].concat().into()
+}
+
+pub fn broken(error: impl Display) -> Status {
     Status::unknown(format!("the proxy has lost a connection: {error}"))
 }

@@ -5,6 +5,7 @@
 //! workloads accept neither, so only applied writes are repeated later, and the client gets the more successful answer.
 
 mod calls;
+mod shares;
 
 use crate::excuses::{calls_may_fail, may_be_collected};
 use crate::journal;
@@ -28,6 +29,8 @@ use tonic::{Code, Status};
 
 /// The longest one exceeds the retention.
 const LONGEST_DELAYS_MS: [u64; 4] = [0, 100, 3000, 20_000];
+
+type Original<'a> = BoxFuture<'a, Result<Answer, Status>>;
 
 /// The port that stands for one gateway.
 struct Proxy {
@@ -53,25 +56,30 @@ pub fn start(endpoints: &[String]) -> Result<Vec<String>> {
 impl PortService for Proxy {
     fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         let served = async move {
+            if Call::is_share(&request) {
+                return self.share(Call::read(request).await?).await;
+            }
             if !Call::is_write(&request) {
                 return forward(&self.own, request).await;
             }
-            self.repeat(Call::read(request).await?).await.map(Answer::into_response)
+            let call = Call::read(request).await?;
+            self.repeat(&call, call.send(&self.own).boxed()).await.map(Answer::into_response)
         };
         served.map(|it| it.unwrap_or_else(Status::into_http)).boxed()
     }
 }
 
 impl Proxy {
-    async fn repeat(&self, call: Call) -> Result<Answer, Status> {
+    /// `original` is the answer of this port's gateway.
+    async fn repeat(&self, call: &Call, original: Original<'_>) -> Result<Answer, Status> {
         let other = random::pick(&self.gateways).clone();
         if call.identity() == Identity::None || !pace::is_stress() {
-            return call.send(&self.own).await;
+            return original.await;
         }
         if random::one_in(2) {
-            return send_together(&call, &self.own, &other).await;
+            return send_together(call, original, &other).await;
         }
-        let answer = call.send(&self.own).await?;
+        let (answer, call) = (original.await?, call.clone());
         let (first, delay) =
             (answer.clone(), random::millis(0..=*random::pick(&LONGEST_DELAYS_MS)));
         tokio::spawn(async move {
@@ -86,12 +94,16 @@ impl Proxy {
     }
 }
 
-async fn send_together(call: &Call, one: &Channel, other: &Channel) -> Result<Answer, Status> {
+async fn send_together(
+    call: &Call,
+    original: Original<'_>,
+    other: &Channel,
+) -> Result<Answer, Status> {
     let copy = async {
         sleep(random::millis(0..=*random::pick(&[0, 5]))).await;
         call.send(other).await
     };
-    match tokio::join!(call.send(one), copy) {
+    match tokio::join!(original, copy) {
         (Ok(applied), copy) | (copy, Ok(applied)) => {
             if !copy.as_ref().is_err_and(|it| is_refused_before(it, call, &applied)) {
                 compare(call, &applied, &copy, calls_may_fail());
@@ -99,6 +111,8 @@ async fn send_together(call: &Call, one: &Channel, other: &Channel) -> Result<An
             Ok(applied)
         }
         (_, Err(unknown)) if retry_advice(&unknown) == RetryAdvice::OutcomeUnknown => Err(unknown),
+        // The copy has waited for the lock, and has left no time for another call.
+        (Err(first), copy) if first.message() == shares::ALONE => copy,
         (failed, _) => failed,
     }
 }

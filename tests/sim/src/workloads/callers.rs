@@ -7,11 +7,13 @@ use crate::{journal, pace, proxy};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::select;
 use futures::stream::FuturesUnordered;
 use rangedb_client::proto::RequestContext;
 use rangedb_client::{Client, Error, Pipeline, Version, WriteId};
 use rangedb_sim_world::random;
 use std::fmt::Debug;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -88,11 +90,17 @@ impl Callers {
     }
 
     /// Calls in overlapping bursts during the stress, and then one at a time until the calm phase ends. The rate is that of a load of 1.
+    /// Half of the bursts come from one client, so that their calls share requests.
     pub async fn run(&self, calls_per_second: u64, call: impl AsyncFn(&Caller)) {
         let (turns, workloads_end) = (Notify::new(), &self.context.workloads_end);
-        let callers = (0..OPEN_CALLS_PER_CALLER).flat_map(|_| &self.all).map(async |caller| {
-            while workloads_end.run_until_cancelled(turns.notified()).await.is_some() {
-                call(caller).await;
+        let own_turns: Vec<_> = self.all.iter().map(|_| Notify::new()).collect();
+        let slots = (0..OPEN_CALLS_PER_CALLER).flat_map(|_| 0..self.all.len());
+        let callers = slots.map(async |index| {
+            let next_turn = async || {
+                select(pin!(turns.notified()), pin!(own_turns[index].notified())).await;
+            };
+            while workloads_end.run_until_cancelled(next_turn()).await.is_some() {
+                call(&self.all[index]).await;
             }
         });
         let bursts = async {
@@ -100,6 +108,7 @@ impl Callers {
             while self.context.is_working() {
                 let calls_per_second = calls_per_second * pace::load();
                 let calls = random::number(1..=burst_max * pace::load().div_ceil(3));
+                let turns = if random::one_in(2) { &turns } else { random::pick(&own_turns) };
                 for _ in 0..calls {
                     turns.notify_one();
                     if random::one_in(2 + pace::load() / 2) {

@@ -1,4 +1,4 @@
-//! Bursts of pipelined calls on many keys, under the checker of keys. The calls of a burst share messages, log entries
+//! Bursts of pipelined calls on many keys, under the checker of keys. The calls of a burst share requests, log entries
 //! and syncs, so they test the paths that batch, and a fault meets hundreds of them in flight.
 
 use super::history::{Key, Write};

@@ -1,6 +1,7 @@
 //! Transactions of all kinds are atomic, and show no anomaly that their isolation level forbids. The seed chooses the
 //! level. Optimistic and pessimistic transactions share their keys with batches and single calls.
 
+mod first_reads;
 mod handle;
 mod history;
 mod interactive;
@@ -39,6 +40,9 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         }
         if pace::is_stress() && random::one_in(20) {
             return Box::pin(race_for_locks(history, &callers, caller)).await;
+        }
+        if random::one_in(8) {
+            return Box::pin(first_reads::run(history, &callers, caller)).await;
         }
         let recorder = history.begin(caller.number);
         let result = if random::one_in(3) {
