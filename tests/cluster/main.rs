@@ -38,6 +38,7 @@ mod rust_client_edges;
 mod rust_client_traps;
 mod scenarios;
 mod settings;
+mod sharing;
 mod shell;
 mod transactions;
 mod watch;
