@@ -48,6 +48,8 @@ def test_a_transaction_runs_again_if_a_checked_key_has_changed(client, rival, pr
     a, b, runs = prefix + "a", prefix + "b", []
 
     def run(transaction):
+        # The transaction begins with its first read.
+        transaction.get(b)
         if not runs:
             rival.put(a, "changed")
         runs.append(transaction)

@@ -107,6 +107,12 @@ async def connected(address):
         yield db
 
 
+async def outlast_cancelled_calls(database):
+    """gRPC would report their ends to the event loop of the next test."""
+    async with connected(database.address):
+        pass
+
+
 def transfer(source, target):
     async def run(txn):
         have, others = await txn.get_many([source, target])
@@ -259,7 +265,7 @@ async def test_operations_fail_separately_and_keep_their_options(proxy, client, 
 
 
 @in_event_loop
-async def test_each_operation_has_its_own_timeout(proxy, prefix):
+async def test_each_operation_has_its_own_timeout(database, proxy, prefix):
     async with connected(proxy.address) as db:
         patient = asyncio.create_task(db.get(prefix + "withheld"))
         calls = [db.get(prefix + "withheld", timeout=1), db.get(prefix)]
@@ -267,6 +273,7 @@ async def test_each_operation_has_its_own_timeout(proxy, prefix):
         assert isinstance(impatient, Unavailable) and quick is None
         assert not patient.done() and not proxy.cancelled.is_set()
         patient.cancel()
+    await outlast_cancelled_calls(database)
     # The gateway has time left to report a failure.
     [[long, short, _]] = proxy.lists
     assert short.timeout_ms <= 900 < long.timeout_ms
@@ -333,7 +340,7 @@ def test_increments_count_once_although_their_gateway_fails(gateways, client, pr
 @pytest.mark.parametrize("calls", [1, 2])
 @pytest.mark.parametrize("turns", range(6))
 @in_event_loop
-async def test_closing_the_client_ends_its_calls_at_every_stage(proxy, prefix, calls, turns):
+async def test_closing_the_client_ends_its_calls_at_every_stage(database, proxy, prefix, calls, turns):
     async with connected(proxy.address) as db:
         waits = [asyncio.create_task(db.transact(lambda txn: txn.get(prefix + "withheld"))) for _ in range(calls)]
         for _ in range(turns):
@@ -341,6 +348,7 @@ async def test_closing_the_client_ends_its_calls_at_every_stage(proxy, prefix, c
     for wait in waits:
         with pytest.raises(RangeDBError, match="closed"):
             await wait
+    await outlast_cancelled_calls(database)
 
 
 def test_a_client_moves_to_the_gateway_beside_the_leader(database, gateways):

@@ -86,7 +86,7 @@ def all_calls(db, key, held, released, leadership, reader, writer):
         "increment": (db.increment, key),
         "batch": (db.batch, {key: "v"}),
         "conditional": (db.conditional, [Condition(key, exists=True)], {}),
-        "transact": (db.transact, print),
+        "transact": (db.transact, lambda txn: txn.get(key)),
         "begin": (db.begin,),
         "commit": (db.commit, writer),
         "commit_status": (db.commit_status, unknown),

@@ -158,7 +158,9 @@ def test_a_pessimistic_transaction_deletes_more_than_an_answer_holds(client, pre
     assert client.count(prefix=prefix) == 0
 
 
-def test_a_range_at_read_committed_continues_at_its_version(client, rival, prefix, monkeypatch):
+@pytest.mark.parametrize("shared_limit_max", [4, 0], ids=["shared", "streamed"])
+def test_a_range_at_read_committed_continues_at_its_version(client, rival, prefix, monkeypatch, shared_limit_max):
+    monkeypatch.setattr("rangedb._share._RANGE_LIMIT_MAX", shared_limit_max)
     keys = [f"{prefix}{number}".encode() for number in range(4)]
     for key in keys:
         client.put(key, bytes(1 << 20), timeout=LIMIT)
@@ -166,7 +168,8 @@ def test_a_range_at_read_committed_continues_at_its_version(client, rival, prefi
 
     async def next_page_and_break(entries):
         page = await next_page(entries)
-        entries._stream.cancel()
+        if entries._stream:
+            entries._stream.cancel()
         entries._stream = None
         rival.delete(keys[-1])
         return page

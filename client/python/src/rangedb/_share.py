@@ -1,4 +1,4 @@
-"""Sends first attempts through `KeyValue.Share`: with asyncio, those of one turn of the event loop in one request.
+"""Sends first attempts through `KeyValue.Share`: with asyncio, those that begin together in one request.
 
 Retries and failover are those of plain calls. Invariants: an operation waits for no timer and for no other operation;
 one without a result fails as an attempt that may have been applied, unless its whole request was refused.
@@ -27,6 +27,9 @@ _LIST_OPERATIONS_MAX = 256
 _LIST_BYTES_MAX = 256 << 10
 # Covers the tag, the timeout and the lengths of an operation.
 _FRAME_BYTES = 32
+# gRPC takes this many turns of the event loop to pass on a response that has arrived. So while requests are open, a
+# list stays open as long, and the next calls of their callers join it. Otherwise lists would only ever get shorter.
+_TURNS_MAX = 4
 # The seconds for which a gateway without Share gets plain calls.
 _PLAIN_FOR = 60.0
 _METHOD = "/rangedb.v1.KeyValue/Share"
@@ -142,8 +145,11 @@ class Sharing:
             raise _lost("the request has ended without the result")
         return response.results[0]
 
-    def _flush(self, shared: _List) -> None:
+    def _flush(self, shared: _List, turns_left: int = _TURNS_MAX) -> None:
         if self._filling is shared:
+            if turns_left and len(self._lists) > 1:
+                shared.loop.call_soon(self._flush, shared, turns_left - 1)
+                return
             self._filling = None
         if shared.send(self._share):
             self._runtime.spawn(self._receive(shared), "rangedb-share")
@@ -156,7 +162,7 @@ class Sharing:
         try:
             while isinstance(response := await shared.call.read(), wire.PipelineResponse):
                 has_results = True
-                shared.deliver(response)
+                shared.accept(response)
         except grpc.RpcError as error:
             if has_results:
                 outcome = _lost(f"the request broke: {classify(error).error}")
@@ -184,6 +190,10 @@ class _List:
         self.call: Any = None
         self._entries: list[tuple[Operation, asyncio.Future[wire.PipelineResult | None]]] = []
         self._size_bytes = 0
+        self._answered = 0
+        # The response with the last results waits for the end of the request, which follows it at once. Its callers may
+        # close the event loop, and gRPC would then log an error for the open call.
+        self._last: wire.PipelineResponse | None = None
         # For a gateway that hangs. One timer serves all operations, and is set to the next deadline.
         self._timer: Timer | None = None
 
@@ -216,17 +226,18 @@ class _List:
         self._timer = call_later(min(deadlines) - now, self._expire)
         return True
 
-    def deliver(self, response: wire.PipelineResponse) -> None:
-        entries = self._entries
-        for result in response.results:
-            waiter = entries[result.tag][1]
-            if not waiter.done():
-                waiter.set_result(result)
+    def accept(self, response: wire.PipelineResponse) -> None:
+        self._answered += len(response.results)
+        if self._answered < len(self._entries):
+            self._deliver(response)
+        else:
+            self._last = self._last or response
 
     def end(self, outcome: wire.PipelineResult | grpc.RpcError | None) -> None:
         """Gives the outcome to all callers that still wait."""
         if self._timer is not None:
             self._timer.cancel()
+        self._deliver(self._last)
         for _, waiter in self._entries:
             if waiter.done():
                 continue
@@ -239,7 +250,14 @@ class _List:
         if self.call is not None and all(waiter.done() for _, waiter in self._entries):
             self.call.cancel()
 
+    def _deliver(self, response: wire.PipelineResponse | None) -> None:
+        for result in response.results if response else ():
+            waiter = self._entries[result.tag][1]
+            if not waiter.done():
+                waiter.set_result(result)
+
     def _expire(self) -> None:
+        self._deliver(self._last)
         now = time.monotonic()
         for operation, waiter in self._entries:
             if operation.deadline <= now and not waiter.done():
