@@ -33,7 +33,9 @@ const (
 )
 
 var (
-	oneResponse   = &grpc.StreamDesc{ClientStreams: true}
+	// The end of the stream travels with its only request.
+	unary         = &grpc.StreamDesc{}
+	manyRequests  = &grpc.StreamDesc{ClientStreams: true}
 	manyResponses = &grpc.StreamDesc{ServerStreams: true}
 )
 
@@ -156,10 +158,9 @@ func (a attempt) open(ctx context.Context, kind *grpc.StreamDesc, method string,
 func (a attempt) invoke(ctx context.Context, method string, response proto.Message, requests ...proto.Message) *Error {
 	ctx, cancel := context.WithDeadline(ctx, a.end)
 	defer cancel()
-	kind := oneResponse
-	if len(requests) == 1 {
-		// The end of the stream then travels with the message.
-		kind = &grpc.StreamDesc{}
+	kind := unary
+	if len(requests) > 1 {
+		kind = manyRequests
 	}
 	stream, failed := a.open(ctx, kind, method)
 	if failed != nil {

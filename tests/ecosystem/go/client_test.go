@@ -251,6 +251,21 @@ func TestAMisusedTransactionDoesNotCommit(t *testing.T) {
 	equal(t, listed(p, db.Range(ctx, rangedb.Prefix(p))), "outside=1")
 }
 
+func TestTheLastMessageOfALargeCommitHasItsReads(t *testing.T) {
+	ctx, db, p := connect(t, dev())
+	_, rival, _ := connect(t, dev())
+	runs := 0
+	must(db.Transact(ctx, func(ctx context.Context, tx *rangedb.Tx) error {
+		must(tx.Get(ctx, p+"read"))
+		if runs++; runs == 1 {
+			must(rival.Put(ctx, p+"read", nil))
+		}
+		return errors.Join(tx.Put(p+"a", large[:1<<20]), tx.Put(p+"b", large[:1<<20]))
+	}))
+	equal(t, runs, 2)
+	equal(t, must(db.Count(ctx, rangedb.Prefix(p))), 3)
+}
+
 func TestACancelledCommitIsUnknown(t *testing.T) {
 	p := newProxy(t, dev())
 	ctx, db, key := connect(t, p.address)
