@@ -99,7 +99,9 @@ class Program:
         if not self.process:
             with self.log.open("w") as log:
                 pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
-                self.process = subprocess.Popen(self.command, env=environment(), text=True, **pipes)
+                # A backtrace would hide the error, which is taken from the end of the log.
+                variables = environment() | {"RUST_BACKTRACE": "0"}
+                self.process = subprocess.Popen(self.command, env=variables, text=True, **pipes)
             orders.insert(0, self.setup)
         process, clock = self.process, cpu_clock(self.process.pid)
         began, used = time.monotonic(), time.clock_gettime(clock)
