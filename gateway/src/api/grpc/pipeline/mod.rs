@@ -29,11 +29,11 @@ use rangedb_service::calls::{
     CALL_BYTES, CallReservation, RequestReservation, ResponseReservation, SMALL_BYTES_MAX,
 };
 use std::collections::VecDeque;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::task::coop;
+use tokio::task::{coop, yield_now};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -41,6 +41,8 @@ use tonic::{Request, Response, Status, Streaming};
 const STEP_OPERATIONS_MAX: usize = 256;
 /// A message ends with the result that reaches this size.
 const MESSAGE_BYTES_SOFT_MAX: u64 = 1 << 20;
+/// How often the results of one message wait for the other runnable tasks.
+const YIELDS_MAX: u8 = 4;
 /// Up to this size, the decoded form of a list is covered by the memory of its request.
 const DECODED_BYTES_FREE: u64 = CALL_BYTES / 2;
 /// So many operations of a Pipeline may be open while no memory is spare.
@@ -79,6 +81,7 @@ struct Operations {
     backlog: VecDeque<Received>,
     running: FuturesUnordered<BoxFuture<'static, Ended>>,
     results: VecDeque<Finished>,
+    yields: u8,
     /// Results that would delay the small ones behind them, and the time until which they yield to these.
     large_results: VecDeque<Finished>,
     large_due: Option<Pin<Box<Sleep>>>,
@@ -129,6 +132,7 @@ impl Operations {
             backlog: VecDeque::new(),
             running: FuturesUnordered::new(),
             results: VecDeque::new(),
+            yields: 0,
             large_results: VecDeque::new(),
             large_due: None,
             open: 0,
@@ -294,8 +298,16 @@ impl Stream for Operations {
         loop {
             let step = ready!(coop::poll_proceed(context));
             let was_held_back = this.executor.is_held_back();
-            let has_progressed = this.read_list(context) | this.start() | this.collect(context);
+            let has_started = this.read_list(context) | this.start();
+            let has_ended = this.collect(context);
+            // Commits that were synced together end in tasks of their own, and the first one wakes the stream. Each
+            // further message would cost a write, and shorten the client's next list.
+            if has_ended && !this.running.is_empty() && this.yields < YIELDS_MAX {
+                this.yields += 1;
+                ready!(pin!(yield_now()).poll(context));
+            }
             if let Some(message) = this.take_message(context) {
+                this.yields = 0;
                 step.made_progress();
                 return Poll::Ready(Some(Ok(message)));
             }
@@ -306,7 +318,7 @@ impl Stream for Operations {
                 // No memory is reserved for the room in these.
                 (this.backlog, this.results, this.large_results) = Default::default();
             }
-            if !has_progressed && was_held_back == this.executor.is_held_back() {
+            if !has_started && !has_ended && was_held_back == this.executor.is_held_back() {
                 return Poll::Pending;
             }
             step.made_progress();
