@@ -182,6 +182,25 @@ async fn a_transfer_takes_two_calls_and_a_lone_call_is_plain() -> Result<()> {
 }
 
 /// Concurrent gets. The first one is a plain call if the client has no other.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_depends_on_a_read_through_the_client_loses_no_update() -> Result<()> {
+    let (cluster, client, _) = start_smallest().await?;
+    let rival = cluster.client().await?;
+    client.put("text", "a").await?;
+    let (client, rival) = (&client, &rival);
+    let appended = client.transact(TransactionOptions::default(), |txn| async move {
+        let text = client.get("text").await?.context("it was written")?.value;
+        if text == "a" {
+            rival.put("text", "ab").await?;
+        }
+        txn.put("text", [&text[..], b"c"].concat());
+        anyhow::Ok(())
+    });
+    appended.await?;
+    ensure!(client.get("text").await?.is_some_and(|it| it.value == "abc"));
+    cluster.finish(&[]).await
+}
+
 async fn get_small(client: &Client, count: usize) -> Result<()> {
     let found = try_join_all((0..count).map(|_| client.get("small"))).await?;
     ensure!(found.iter().all(|it| it.as_ref().is_some_and(|it| it.value == "value")), "{found:?}");

@@ -77,6 +77,8 @@ pub struct Attempts {
     /// False for calls that release locks or keep them: refusing these prolongs an overload.
     needs_budget: bool,
     has_used_budget: bool,
+    /// The call is a Begin, which waits for no other one.
+    pub is_begin: bool,
     backoff: Backoff,
     attempt_began: Instant,
     /// The last error that was not caused by a lack of time, and how its connection broke.
@@ -100,6 +102,7 @@ impl Attempts {
             tried_key: 0,
             needs_budget: true,
             has_used_budget: false,
+            is_begin: false,
             backoff: Backoff::new(PAUSE_FIRST, PAUSE_LONGEST),
             attempt_began,
             failed: None,

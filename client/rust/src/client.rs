@@ -322,6 +322,15 @@ impl Client {
         F: Fn(&Gateway, Duration, bool) -> A,
         A: Future<Output = Result<T, AttemptError>>,
     {
+        if !attempts.is_begin
+            && let Some(begin) = self.begin_enclosing()
+        {
+            begin.await.map_err(|error| CallFailure {
+                error,
+                maybe_applied: false,
+                breakage: None,
+            })?;
+        }
         let endpoints = &self.shared.endpoints;
         let open = self.shared.retry_budget.begin_call();
         loop {

@@ -69,23 +69,24 @@ impl Client {
             Some(_) => FirstAttempt::always_shared(self),
             None => FirstAttempt::new(self, true),
         };
-        let sent =
-            client.repeat(client.attempts().with_target(Some(target)), |gateway, time, _| {
-                let mut shared = first.share(gateway, time, &|| PipelineOperation {
-                    begin: Some(request.clone()),
-                    operation: read.cloned(),
-                    ..PipelineOperation::default()
-                });
-                let mut rpc = transactions(gateway);
-                async move {
-                    if let Some(answer) = shared.answer().await {
-                        return answer.map_err(classify_status);
-                    }
-                    let begun = rpc.begin(timed(request.clone(), shared.time)).await;
-                    let begun = Some(begun.map_err(classify_status)?.into_inner());
-                    Ok(PipelineResult { begun, ..PipelineResult::default() })
-                }
+        let mut attempts = client.attempts().with_target(Some(target));
+        attempts.is_begin = true;
+        let sent = client.repeat(attempts, |gateway, time, _| {
+            let mut shared = first.share(gateway, time, &|| PipelineOperation {
+                begin: Some(request.clone()),
+                operation: read.cloned(),
+                ..PipelineOperation::default()
             });
+            let mut rpc = transactions(gateway);
+            async move {
+                if let Some(answer) = shared.answer().await {
+                    return answer.map_err(classify_status);
+                }
+                let begun = rpc.begin(timed(request.clone(), shared.time)).await;
+                let begun = Some(begun.map_err(classify_status)?.into_inner());
+                Ok(PipelineResult { begun, ..PipelineResult::default() })
+            }
+        });
         let mut result = sent.await.map_err(|end| end.error)?;
         let begun = result.begun.take().ok_or(MISMATCH)?;
         self.record_version(Version(begun.id));

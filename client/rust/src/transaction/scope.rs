@@ -150,6 +150,10 @@ impl TransactionScope {
         Ok(Version(self.record_conflict(begun)?.id))
     }
 
+    pub(super) fn has_begun(&self) -> bool {
+        self.shared.start.begun().is_some()
+    }
+
     /// For a [`crate::Transaction`] of the application, or one that has read.
     pub(super) fn begun(&self) -> &BeginResponse {
         self.shared.start.begun().expect("`begin` and `resume` return a transaction that has begun")

@@ -4,6 +4,7 @@
 use super::scope::TransactionScope;
 use crate::{Client, Error};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_types::Span;
 use rangedb_types::key::next_key;
@@ -109,6 +110,18 @@ pub(super) fn warn_of_lease(key: &[u8]) {
 }
 
 impl Client {
+    /// The Begin of the transaction whose closure makes a call through this client, unless it has begun. What the closure
+    /// reads in that way is then not older than the snapshot, so a write that depends on it still conflicts with later ones.
+    pub(crate) fn begin_enclosing(&self) -> Option<BoxFuture<'static, Result<(), Error>>> {
+        let unbegun = CURRENT.try_with(|innermost| {
+            let mut runs = std::iter::successors(Some(&**innermost), |run| run.outer.as_deref());
+            let run = runs.find(|run| Arc::ptr_eq(&self.shared(), &run.txn.client().shared()))?;
+            (!run.txn.has_begun()).then(|| run.txn.share())
+        });
+        let txn = unbegun.ok()??;
+        Some(Box::pin(async move { txn.id().await.map(drop) }))
+    }
+
     /// Call it before a write is sent. Does nothing outside the closure of a `transact` of this client.
     ///
     /// # Errors

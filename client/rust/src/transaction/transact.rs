@@ -143,6 +143,9 @@ impl Client {
         // Only a timeout of the caller shortens the steps.
         let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
         let client = self.within(limit);
+        if let Some(begin) = self.begin_enclosing() {
+            begin.await?;
+        }
         let mut attempts = TransactionAttempts::default();
         let mut has_warned = false;
         loop {
