@@ -240,6 +240,7 @@ impl KeyValueService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<(RangePage, RangeReader, OpenCall<RangeRequest>), Failure> {
+        let is_listed = request.extensions().get::<ListedCall>().is_some();
         let request = Authorized::check(request)?;
         let page_deadline = self.page_deadline(request.metadata())?;
         let (caller, request) = request.into_parts();
@@ -263,7 +264,11 @@ impl KeyValueService {
         let at = scan_outside_copies(&self.dispatcher, &caller, at, keys, deadline).await?;
         let reader = RangeReader::new(Arc::clone(&self.dispatcher), query, at, page_deadline);
         let mut reader = reader.counting_no_locks();
-        let first = reader.first_page().await.map_err(|it| reader.explain_failure(it))?;
+        // The deadline of a shared page is that of one attempt, so its client must be able to repeat the read.
+        let is_one_attempt = is_listed && limit > 0;
+        let first = reader.first_page().await;
+        let first =
+            first.map_err(|it| if is_one_attempt { it } else { reader.explain_failure(it) })?;
         Ok((first.ok_or_else(Failure::unexpected_answer)?, reader, open))
     }
 
