@@ -40,7 +40,7 @@ type Lock struct {
 	ttl        time.Duration
 	holder, id []byte
 	token      uint64
-	// An attempt to acquire it has failed, and may have been applied.
+	// An attempt to acquire it has failed or was late, and may have left a lease.
 	mayExist bool
 	// Only the renewals use it after the acquisition.
 	leaseVersion uint64
@@ -272,6 +272,8 @@ func (l *Lock) acquire(ctx context.Context, yieldsTo []string, removals []*wire.
 			go l.keepRenewed(l.validUntil)
 			return 0, nil
 		}
+		// The lease may have been written just before the late response.
+		l.mayExist = true
 	}
 	return 0, refusal(ErrUnavailable, "acquiring the lock takes longer than its time to live")
 }
