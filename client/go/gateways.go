@@ -234,6 +234,12 @@ func (r *responses) close() {
 func (c *Client) retry(ctx context.Context, b budget, try func(attempt) *Error) *Error {
 	pauses := backoff{10 * time.Millisecond, 400 * time.Millisecond}
 	a := attempt{began: b.began, isFirst: true}
+	if tx := c.enclosing(ctx); tx != nil {
+		if failed := tx.beginWithOuter(ctx); failed != nil {
+			return withOutcome(failed, false)
+		}
+		a.began = time.Now()
+	}
 	var last *Error
 	for preparations := 0; ; a.began = time.Now() {
 		if failed := c.interruption(ctx, last); failed != nil {

@@ -56,7 +56,9 @@ func Isolation(level IsolationLevel) Option {
 // function is returned as it is, and nothing is written.
 //
 // The function must use the context that it gets. The client then refuses a write of the transaction's keys that
-// bypasses tx, with which the transaction would conflict in every run.
+// bypasses tx, with which the transaction would conflict in every run. The snapshot is taken at the first read, or before
+// another call with that context. A read through the client with an unrelated context may precede the snapshot, so
+// writing back its result can lose an update.
 func (c *Client) Transact(ctx context.Context, run func(ctx context.Context, tx *Tx) error, options ...Option) (uint64, error) {
 	o, failed := parseOptions(options, withIsolation)
 	if failed != nil {
@@ -278,6 +280,22 @@ type enclosingKey struct{ client *Client }
 func (c *Client) enclosing(ctx context.Context) *Tx {
 	tx, _ := ctx.Value(enclosingKey{c}).(*Tx)
 	return tx
+}
+
+// beginWithOuter precedes each call of the function. That may write what it learns from a call that bypasses tx, so the
+// commit must notice every later change.
+func (tx *Tx) beginWithOuter(ctx context.Context) *Error {
+	for ; tx != nil; tx = tx.outer {
+		tx.mu.Lock()
+		isDue := tx.begun == nil && !tx.isDone && tx.isolation != ReadCommitted
+		tx.mu.Unlock()
+		if isDue {
+			if _, failed := tx.begin(ctx); failed != nil {
+				return failed
+			}
+		}
+	}
+	return nil
 }
 
 // checkOutsideWrite refuses a write with which a transaction that has made the call would conflict in every run.

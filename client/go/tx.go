@@ -379,7 +379,8 @@ func (tx *Tx) execute(ctx context.Context, read *wire.PipelineOperation) (*wire.
 	}
 	tx.beginning, read.Begin = make(chan struct{}), tx.request
 	tx.mu.Unlock()
-	result, failed := c.execute(ctx, c.budget(ctx), read)
+	// As a call of the function, it would wait for its own result.
+	result, failed := c.execute(context.WithValue(ctx, enclosingKey{c}, tx.outer), c.budget(ctx), read)
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	close(tx.beginning)

@@ -52,7 +52,7 @@ export class Beginning {
     this.#pending = pending;
     try {
       const limit = this.#gateways.limit(this.options);
-      const result = read && (await this.#gateways.call({ operation: this.#operationOf(read) }, limit));
+      const result = read && (await this.#gateways.call({ operation: this.#operationOf(read), begins: this }, limit));
       if (!this.begun) this.#accept(await this.#begin(this.#request));
       return result;
     } catch (error) {
@@ -83,7 +83,7 @@ export class Beginning {
     const operation: Operation<Begun> = { members: () => `"begin":${body}`, read: ({ begun }) => begun as Begun };
     try {
       const limit = this.#gateways.limit(this.options);
-      return await this.#gateways.call({ method: "POST", path: "/transactions", body, operation }, limit);
+      return await this.#gateways.call({ method: "POST", path: "/transactions", body, operation, begins: this }, limit);
     } catch (error) {
       // A gateway of 0.4.0 refuses the member, which one of a later release has given during an upgrade.
       if (!(request.retry_token && error instanceof InvalidArgumentError)) throw error;

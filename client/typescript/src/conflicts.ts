@@ -1,6 +1,8 @@
 // Ends a transaction whose function writes its keys through the client: it would lose every run, and repeat that write in
-// each. Warns of one that reads the key that a lock renews, which only delays it.
+// each. Warns of one that reads the key that a lock renews, which only delays it. Begins a transaction before its function
+// makes a call through the client: it may write what it learns, so the commit must notice every later change.
 
+import type { Beginning } from "./beginning.js";
 import { fromBase64, type Span } from "./data.js";
 import { ConflictError, InvalidArgumentError } from "./errors.js";
 import type { Gateways } from "./gateways.js";
@@ -46,6 +48,7 @@ function selfConflict(what: string): InvalidArgumentError {
 export class Run {
   readonly gateways: Gateways;
   readonly transaction: TransactionRun;
+  readonly beginning: Beginning;
   #ending: AbortController | undefined;
   /** True after the call, which timers and sockets that were created in it may outlive. */
   hasEnded = false;
@@ -54,9 +57,10 @@ export class Run {
   /** The error of the first write that was refused. The function may have caught it. */
   #refusal: InvalidArgumentError | undefined;
 
-  constructor(gateways: Gateways, transaction: TransactionRun) {
+  constructor(gateways: Gateways, transaction: TransactionRun, beginning: Beginning) {
     this.gateways = gateways;
     this.transaction = transaction;
+    this.beginning = beginning;
   }
 
   /** Aborted after the call. It is made on demand, because that is expensive. */
@@ -68,7 +72,11 @@ export class Run {
 
   /** Calls the function, and checks its writes through the client. */
   async observe<Result>(call: () => Promise<Result>): Promise<Result> {
-    if (!enclosing) untracked.add(this);
+    if (!enclosing) {
+      // `beginEnclosing` cannot recognise the calls of the function.
+      await this.beginning.require();
+      untracked.add(this);
+    }
     try {
       const result = await (enclosing ? enclosing.run([...enclosingRuns(), this], call) : call());
       this.#check();
@@ -112,6 +120,22 @@ export class Run {
         "outside the prefix that is read, for example below `locks/`",
     );
   }
+}
+
+/**
+ * Call it before a request is sent. Begins the enclosing transactions of this client, and returns `undefined` if all have
+ * begun. A request that begins one of them waits only for those around that, so no two wait for each other.
+ */
+export function beginEnclosing(gateways: Gateways, begins: Beginning | undefined): Promise<unknown> | undefined {
+  const runs = enclosing?.getStore();
+  if (!runs) return undefined;
+  let innermost: Beginning | undefined;
+  for (const run of runs) {
+    if (run.beginning === begins) break;
+    if (run.gateways === gateways && !run.hasEnded && !run.beginning.begun) innermost = run.beginning;
+  }
+  // Its own request begins the others.
+  return innermost?.require();
 }
 
 /**

@@ -3,7 +3,9 @@
 // Invariant: if an attempt of a write may have been applied, the call ends with an answer or with the result of its
 // `ifUnknown`.
 
+import type { Beginning } from "./beginning.js";
 import { Cluster } from "./cluster.js";
+import { beginEnclosing } from "./conflicts.js";
 import { toMs } from "./data.js";
 import { Allowance, Choice } from "./distance.js";
 import { NotAuthenticatedError, OverloadedError, RangeDBError } from "./errors.js";
@@ -51,11 +53,13 @@ export interface Call<Result> {
   isStream?: boolean;
   /** It does not wait for other calls of the client. */
   isUrgent?: boolean;
+  /** The transaction that this call begins. */
+  begins?: Beginning;
 }
 
 /** A read that has no route of its own. Its result is `undefined` at a gateway that takes no lists. */
-export type ListedRead<Result> = { operation: Operation<Result> } & {
-  [Name in Exclude<keyof Call<Result>, "operation">]?: undefined;
+export type ListedRead<Result> = { operation: Operation<Result>; begins?: Beginning } & {
+  [Name in Exclude<keyof Call<Result>, "operation" | "begins">]?: undefined;
 };
 
 const LOGIN_PATH = "/auth/login";
@@ -174,6 +178,9 @@ export class Gateways {
     const { login, apiKey } = this.#settings;
     let mayRenew = (login !== undefined || typeof apiKey === "function") && call.path !== LOGIN_PATH;
     try {
+      // Others wait for an urgent call, as the start of a transaction does for the login.
+      const begun = call.isUrgent ? undefined : beginEnclosing(this, call.begins);
+      if (begun) await within(begun, { deadline: lastStart, signal: limit.signal }, "the start of the transaction");
       for (let pauseMs = PAUSE_MS_FIRST; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MS_MAX)) {
         const outcome = await this.#attempt(call, limit, lastStart, pauseMs > PAUSE_MS_FIRST || maybeApplied);
         if (!outcome) return undefined;

@@ -152,7 +152,7 @@ export async function transact<Returned, Result>(
           transaction.close();
         }
       };
-      if (work.isForeign && isolation !== "read_committed") run = new Run(gateways, transaction);
+      if (work.isForeign && isolation !== "read_committed") run = new Run(gateways, transaction, beginning);
       const returned = await (run ? run.observe(call) : call());
       const content = transaction.content();
       const begun = beginning.begun ?? (await beginning.require());

@@ -112,6 +112,31 @@ func TestConcurrentFirstReadsBeginOneTransaction(t *testing.T) {
 	equal(t, slices.Contains(p.methods(), "Begin"), false)
 }
 
+func TestAReadThroughTheClientBeginsTheTransactionOfItsFunction(t *testing.T) {
+	ctx, db, prefix := connect(t, dev())
+	_, rival, _ := connect(t, dev())
+	for name, read := range map[string]func(context.Context, string) (rangedb.Entry, error){
+		"plain": func(ctx context.Context, key string) (rangedb.Entry, error) { return db.Get(ctx, key) },
+		"nested": func(ctx context.Context, key string) (entry rangedb.Entry, err error) {
+			_, err = db.Transact(ctx, func(ctx context.Context, inner *rangedb.Tx) (err error) {
+				entry, err = inner.Get(ctx, key)
+				return err
+			})
+			return entry, err
+		},
+	} {
+		key, runs := prefix+name, 0
+		must(db.Transact(ctx, func(ctx context.Context, tx *rangedb.Tx) error {
+			seen := value(read(ctx, key))
+			if runs++; runs == 1 {
+				must(rival.Put(ctx, key, []byte("rival")))
+			}
+			return tx.Put(key, []byte("after "+seen))
+		}))
+		equal(t, value(db.Get(ctx, key)), "after rival")
+	}
+}
+
 // crowd makes calls that share one request.
 type crowd struct {
 	*proxy

@@ -151,6 +151,23 @@ describe("sharing", { concurrency: false }, () => {
     }
   });
 
+  it("begins a transaction before its function reads through the client", async (test) => {
+    const [{ db, p }, rival] = [await connect(test), new Client((await database()).url)];
+    test.after(() => rival.close());
+    for (const [key, read] of [
+      [`${p}plain`, (key) => db.get(key)],
+      [`${p}nested`, (key) => db.transact((inner) => inner.get(key))],
+    ]) {
+      const seen = [];
+      await db.transact(async (txn) => {
+        seen.push(Number((await read(key)) ?? 0));
+        if (seen.length === 1) await rival.increment(key, 10);
+        txn.put(key, String(seen.at(-1) + 1));
+      });
+      deepEqual([seen, await db.get(key)], [[0, 10], "11"], key);
+    }
+  });
+
   it("reads on at the same version after a page that is full", async (test) => {
     const { db, p, seen, proxy } = await connect(test);
     const [keys, rival] = [[0, 1, 2].map((number) => `${p}large/${number}`), new Client((await database()).url)];
