@@ -14,6 +14,7 @@ def write(results: Results) -> None:
     comparison = tables.Comparison(results)
     page = {part: tables.of_part(results, part) for part in PARTS}
     readme = {"scale": tables.scale_rates(results), "contention": comparison.table(tables.README_ROWS, comparison.rate)}
+    readme["clients"] = tables.ClientTables(results).headline()
     if not comparison.is_complete():
         page["contention"] = readme["contention"] = ""
     replace_sections(PAGE, page)

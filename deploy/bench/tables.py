@@ -193,6 +193,18 @@ class ClientTables:
         ]
         return table(["program", "callers", *languages.WORKS], [it for it in lines if set(it[2:]) != {NOTHING}])
 
+    def headline(self) -> str:
+        """The rates of the most callers on the most keys."""
+        if not self.records:
+            return ""
+        keys, callers = (max(it[name] for it in self.records) for name in ("keys", "callers"))
+        works = languages.WORKS[:3]
+        lines = [
+            [f"{language.title} · {language.driver}", *(self.rate(keys, name, callers, work) for work in works)]
+            for name, language in languages.LANGUAGES.items()
+        ]
+        return table([f"{callers} callers on {keys:,} keys", *works], lines)
+
     def previous(self) -> str:
         lines = []
         for keys, name, callers, work, system in self.rounds:
