@@ -243,7 +243,7 @@ class NodeAnswer implements Answer {
     for (;;) {
       const chunk = this.#message.read();
       if (chunk) return chunk;
-      if (this.#message.complete) return undefined;
+      if (this.#isWhole) return undefined;
       await this.#progress();
     }
   }
@@ -252,12 +252,17 @@ class NodeAnswer implements Answer {
     this.#message.destroy();
   }
 
+  /** A body without a length ends with its connection, so Node calls it complete also after the request was stopped. */
+  get #isWhole(): boolean {
+    return this.#message.complete && !this.#message.errored;
+  }
+
   async #chunks(): Promise<Uint8Array[]> {
     const chunks: Uint8Array[] = [];
     for (;;) {
       const chunk = this.#message.read();
       if (chunk) chunks.push(chunk);
-      else if (this.#message.complete) return chunks;
+      else if (this.#isWhole) return chunks;
       else await this.#progress();
     }
   }

@@ -293,6 +293,14 @@ describe("sharing", { concurrency: false }, () => {
 });
 
 describe("the transport in Node", () => {
+  it("takes no part of a value for the whole if a proxy sends no length", async (test) => {
+    const server = createServer(({ socket }) => socket.write('HTTP/1.0 200 OK\r\nETag: "1"\r\n\r\nhalf'));
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    test.after(() => server.close().closeAllConnections());
+    await using db = new Client(`http://127.0.0.1:${server.address().port}`);
+    await rejects(db.get("key", { timeoutMs: 500 }), UnavailableError);
+  });
+
   it("is node:http, unless the environment has a proxy or the program has replaced fetch", async (test) => {
     const { db, p, seen } = await connect(test);
     await db.get(p);
