@@ -295,6 +295,18 @@ async def test_a_request_is_cancelled_with_its_last_caller_and_has_no_cancelled_
 
 
 @in_event_loop
+async def test_a_request_is_cancelled_when_its_last_caller_has_its_result(proxy, prefix):
+    async with connected(proxy.address) as db:
+        impatient, quick = [asyncio.create_task(db.get(prefix + name)) for name in ("withheld", "quick")]
+        while not proxy.lists:
+            await asyncio.sleep(0)
+        impatient.cancel()
+        assert await quick is None
+        # The request's own timeout is LIMIT.
+        assert await asyncio.to_thread(proxy.cancelled.wait, LIMIT / 2)
+
+
+@in_event_loop
 async def test_a_write_without_a_result_is_repeated_under_its_id(database, prefix):
     with Proxy(database.address, breaks=True) as proxy:
         async with connected(proxy.address) as db:

@@ -230,6 +230,7 @@ class _List:
         self._answered += len(response.results)
         if self._answered < len(self._entries):
             self._deliver(response)
+            self.cancel_if_abandoned()
         else:
             self._last = self._last or response
 
