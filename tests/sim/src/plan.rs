@@ -180,6 +180,12 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// The timeout that `docs/operate/regions.md` advises at these distances, unless the default will do.
+    pub fn advised_timeout(&self) -> Option<Duration> {
+        let is_far = self.distances.longest_round_trip() > Duration::from_millis(200);
+        (is_far && !self.lease_reads).then_some(Duration::from_secs(15))
+    }
+
     /// An override does not change the other choices.
     pub fn choose(overrides: &Overrides) -> Self {
         let workloads = unless_given(&overrides.work, choose_workloads());

@@ -111,7 +111,10 @@ impl Installation {
             ..Default::default()
         };
         if self.plan.has_default_settings {
-            return defaults;
+            // Calls of the etcd port have no deadline of their own.
+            let request_timeout =
+                self.plan.advised_timeout().map_or(defaults.request_timeout, Period);
+            return rangedb_gateway::Settings { request_timeout, ..defaults };
         }
         rangedb_gateway::Settings {
             page_bytes: Bytes(self.plan.limits.page_bytes),

@@ -18,8 +18,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const LONGEST_ROUND_TRIP_MS: u64 = 400;
-/// Above this round trip, `docs/operate/regions.md` advises this timeout.
-const ADVICE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(15));
 const RANGES: usize = 3;
 /// From a kill until every call must succeed.
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
@@ -29,8 +27,7 @@ pub async fn run(distances: &Distances) -> Result<()> {
         super::plan(distances.or(Distances { rtt_ms: vec![LONGEST_ROUND_TRIP_MS], mbit: None }));
     let cluster = Cluster::start_all(&plan).await.context("the founding")?.remove(0);
     rows::prepare(&cluster, &cluster.client(), RANGES).await?;
-    let is_advised = !setup::LEASE_READS.get() && plan.distances.longest_round_trip() > ADVICE.0;
-    let timeout = if is_advised { ADVICE.1 } else { Options::default().timeout };
+    let timeout = plan.advised_timeout().unwrap_or(Options::default().timeout);
     let at_first = application(&cluster, "at-first", random::below(3), timeout)?;
     let mut findings = call_everything(&at_first).await;
     let mut pauses = Vec::new();
