@@ -59,7 +59,7 @@ struct ResultJson<'a> {
     begun: Option<BegunJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<Box<Document>>,
-    /// The write was not applied, because it would have to wait for a lock. Send it by its own route.
+    /// The operation was not executed. Send it by its own route.
     #[serde(skip_serializing_if = "Option::is_none")]
     alone: Option<bool>,
     /// Of `get` and `get_many`: an entry for each key, or null.
