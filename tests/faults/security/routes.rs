@@ -38,6 +38,8 @@ const ROWS: &[Row] = &[
         "POST /batch",
         r#"{"conditions":[{"key":"vault/key","exists":true}]}"#,
     ),
+    // Each operation has a result of its own, which holds its refusal.
+    Row("post /share", Identity, "POST /share", r#"{"operations":[{"get":{"key":"vault/key"}}]}"#),
     Row("post /transactions", Identity, "POST /transactions", "{}"),
     Row(
         "post /transactions/commit",
