@@ -211,7 +211,7 @@ impl Operations {
                         self.running.push(coop::unconstrained(call.map(Ended::One)).boxed());
                     }
                     Some(Err(failure)) => self.results.push_back(received.failed(&failure)),
-                    // As a call of its own it counts in its caller's share of the calls, and waits for nobody.
+                    // A separate call counts in its caller's share of the calls, and does not wait for this list.
                     None if !executor.is_pipeline => self.results.push_back(received.alone()),
                     None => {
                         self.backlog.push_front(received);
