@@ -241,6 +241,18 @@ async fn overload_is_shed_with_a_retryable_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn equal_replicas_are_consistent_after_the_start_of_their_check_was_repeated() {
+    let fake = Fake::start(3).await;
+    let server = fake.gateway(fake.settings()).await;
+    let mut admin = client(&server).await.admin();
+    fake.store.inject(1, [Fault::ApplyAndBreak]);
+    let verified = admin.verify_range(VerifyRangeRequest { range_id: 1 }).await.unwrap();
+    assert!(fake.store.checks.lock().len() > 1);
+    assert!(verified.get_ref().consistent, "{verified:?}");
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_administration_client_that_is_kept_fails_over_to_the_next_gateway() {
     let fake = Fake::start(1).await;
     let mut servers =

@@ -22,8 +22,7 @@ pub fn verify_range(
     deadline: Instant,
 ) -> BoxFuture<'_, Result<VerifyRangeResponse, Failure>> {
     Box::pin(async move {
-        let check_id = SystemRandom.next_u64();
-        let (descriptor, index) = start(dispatcher, range, check_id, deadline).await?;
+        let (descriptor, (check_id, index)) = start(dispatcher, range, deadline).await?;
         let check = ConsistencyCheck { dispatcher, range, check_id, index, deadline };
         let asked = descriptor.replicas.iter().map(|replica| check.checksum(*replica));
         let replicas = join_few(asked).await;
@@ -46,24 +45,24 @@ struct ConsistencyCheck<'a> {
     deadline: Instant,
 }
 
-/// Starts a check at the leader. Returns the range as it is at the check's log index, and that index.
+/// Starts a check at the leader. Returns the range as it is at the check's log index, the check's id, and that index.
 async fn start(
     dispatcher: &Dispatcher,
     range: RangeId,
-    check_id: u64,
     deadline: Instant,
-) -> Result<(RangeDescriptor, u64), Failure> {
+) -> Result<(RangeDescriptor, (u64, u64)), Failure> {
     let mut execution = Execution::new(Instant::now(), deadline, false);
     loop {
         let found = dispatcher.routes.find_range(range, deadline).await;
         let route = found
             .map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?
             .ok_or_else(|| Failure::NotFound(format!("there is no range {range}")))?;
-        // Starting a check twice is harmless.
+        // A lost attempt may be in the log too, and replicas find a checksum by its id alone.
+        let check_id = SystemRandom.next_u64();
         let call = |mut rpc: NodeClient<NodeChannel>| async move {
             let request = StartConsistencyCheckRequest { range_id: range.get(), check_id };
             let response = rpc.start_consistency_check(request).await?.into_inner();
-            Ok((response.error, response.range, response.index))
+            Ok((response.error, response.range, (check_id, response.index)))
         };
         let limit = deadline.min(Instant::now() + dispatcher.attempt_timeout);
         let first = (&route, &route.descriptor.span.start[..]);

@@ -115,9 +115,15 @@ impl Node for FakeNode {
         &self,
         request: Request<ReplicaChecksumRequest>,
     ) -> Result<Response<ReplicaChecksumResponse>, Status> {
-        let replica_id = request.into_inner().range_id * 10 + self.node;
+        let ReplicaChecksumRequest { range_id, check_id, .. } = request.into_inner();
+        let replica_id = range_id * 10 + self.node;
+        // Of several checks with one id, any may end first.
+        let checks = self.store.checks.lock().clone();
+        let mut indexes = (1..).zip(checks).filter(|(_, id)| *id == check_id);
+        let found = if self.node == 1 { indexes.next() } else { indexes.last() };
+        let (applied_index, _) = found.ok_or_else(|| Status::not_found("no such check"))?;
         Ok(Response::new(ReplicaChecksumResponse {
-            applied_index: 7,
+            applied_index,
             checksum: 99,
             entries: 3,
             replica_id,
@@ -128,7 +134,11 @@ impl Node for FakeNode {
         &self,
         request: Request<StartConsistencyCheckRequest>,
     ) -> Result<Response<StartConsistencyCheckResponse>, Status> {
-        let range_id = request.into_inner().range_id;
+        let StartConsistencyCheckRequest { range_id, check_id } = request.into_inner();
+        self.store.checks.lock().push(check_id);
+        if matches!(self.store.next_fault(self.node), Some(Fault::ApplyAndBreak)) {
+            return Err(Status::unavailable("a fake break"));
+        }
         let route = self
             .store
             .routes(b"", u32::MAX)

@@ -64,6 +64,8 @@ pub struct Store {
     pub jobs_down: AtomicBool,
     /// Placement answers all calls but that for the feature levels.
     pub levels_down: AtomicBool,
+    /// The ids of the consistency checks that were started.
+    pub checks: Mutex<Vec<u64>>,
     pub addresses: watch::Sender<wire::NodeAddresses>,
     pub changes: watch::Sender<wire::RangeChanges>,
     nodes: u64,
@@ -84,6 +86,7 @@ impl Store {
             placement_down: AtomicBool::new(false),
             jobs_down: AtomicBool::new(false),
             levels_down: AtomicBool::new(false),
+            checks: Mutex::default(),
             addresses: watch::channel(wire::NodeAddresses::default()).0,
             changes: watch::channel(wire::RangeChanges::default()).0,
             nodes,
