@@ -36,6 +36,7 @@ def floods(server):
         "Rust": [*bench, "--api", "client"],
         "Python": [sys.executable, Path(__file__).with_name("flood.py"), server.address, *LOAD],
         "TypeScript": ["node", "flood.mjs", "client", f"http://{server.http}", *LOAD],
+        "Go": ["./flood", server.address, *LOAD],
         "REST": ["node", "flood.mjs", "rest", f"http://{server.http}", *LOAD],
     }
 
@@ -88,7 +89,7 @@ def measure(name):
 
 def main():
     sys.stdout.reconfigure(line_buffering=True)
-    names = ["Batch", "Rust", "Python", "TypeScript", "REST"]
+    names = ["Batch", "Rust", "Python", "TypeScript", "Go", "REST"]
     rounds = [{name: measure(name) for name in names} for _ in range(ROUNDS)]
     medians = {name: median(it[name] for it in rounds) for name in names}
     ratios = {name: round(seconds / medians["Batch"], 2) for name, seconds in medians.items()}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures a modest caller beside a flood through each client. The argument is the folder of RangeDB's programs. Exits with
-# 77 (skipped) if the Node tools cannot be installed.
+# 77 (skipped) if the Node or Go tools cannot be installed.
 set -euo pipefail
 suite=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
 # shellcheck source=deploy/lib.sh
@@ -14,6 +14,8 @@ package=$("$repository/deploy/npm-package.sh" "$folder")
 cp "$suite/flood.mjs" .
 echo '{"private": true}' >package.json
 npm install --loglevel error --offline --no-audit --no-fund "$package" >/dev/null
+tools=$("$repository/deploy/go-tools.sh")
+PATH=$tools:$PATH go build -C "$repository/tests/ecosystem/go" -o "$folder/flood" ./flood
 python3 -m venv venv
 copy_python_source source
 venv/bin/pip install --quiet --disable-pip-version-check source/client/python
