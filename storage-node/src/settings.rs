@@ -74,6 +74,9 @@ pub struct Settings {
     /// The consecutive dead keys that a scan records as a run. Set by the simulation, not by users.
     #[serde(skip)]
     pub dead_run_keys_min: usize,
+    /// The uncompressed bytes of a slice. Scaled down by tests, not by users.
+    #[serde(skip)]
+    pub slice_bytes: u64,
     /// Memory for the data of the engine `memory`. It counts as the size of the disk, so new data is refused before it is
     /// used up. Default: half of `memory_limit`.
     pub memory_data: Option<Bytes>,
@@ -137,6 +140,7 @@ impl Default for Settings {
             process_memory_limit: None,
             is_dev: false,
             dead_run_keys_min: store.dead_run_keys_min,
+            slice_bytes: rangedb_mvcc::slices::SLICE_BYTES,
             memory_data: None,
             block_cache: None,
             write_buffer: None,

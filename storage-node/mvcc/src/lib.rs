@@ -1,6 +1,6 @@
 //! Multi-version concurrency control on top of an engine: how keys, versions, deletions, intents and the state of
 //! ranges are encoded, and how they are read at a timestamp. `docs/internals/storage-format.md` specifies the format
-//! byte by byte. The only I/O is through a [`rangedb_engine::Snapshot`].
+//! byte by byte. The only I/O is through a [`rangedb_engine::Snapshot`], and the size estimates of [`slices`].
 //!
 //! Invariants: writes are computed as [`Mutation`]s, which the caller applies identically on every replica; a read at a
 //! timestamp returns the same result as long as no write at or below that timestamp is added; bytes that cannot be
@@ -23,6 +23,7 @@ mod lock_family;
 mod read;
 pub mod record;
 mod scan;
+pub mod slices;
 pub mod state;
 mod tombstone;
 mod tree;

@@ -115,7 +115,7 @@ pub(super) async fn start_parts(
     };
     let dispatcher = parts.start_execution(context)?;
     let HealthReports { stalled, damage } = parts.start_health_checks(context);
-    let manager = parts.replica_manager(parts.start_control_tasks(context), damage);
+    let manager = parts.replica_manager(context, parts.start_control_tasks(context), damage);
 
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
@@ -198,6 +198,7 @@ impl SharedParts {
     /// What executes the commands of placement.
     fn replica_manager(
         &self,
+        context: &Context,
         merger: Merger,
         damage: watch::Receiver<DamageReport>,
     ) -> ReplicaManager {
@@ -211,6 +212,7 @@ impl SharedParts {
                 self.engine(),
                 Arc::clone(states),
                 background.tracker.clone(),
+                context.settings.slice_bytes,
             ),
             recovery: RecoveryExecutor {
                 store: store.clone(),

@@ -406,7 +406,7 @@ impl ReplicaHandle {
         self.change_marker.mark();
     }
 
-    /// Sets the exact size, after the whole range was read.
+    /// Replaces the size, as after a split or a snapshot.
     pub fn set_size(&self, bytes: u64) {
         self.size.set(bytes);
         self.change_marker.mark();

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Bytes of keys, versions and values, including all versions: measured once, then updated with every write. Writes
 /// before the measurement count too, because a measurement of files does not include data that is still in memory. Data
-/// that has already reached the files is then counted twice, until the next split reads the whole range.
+/// that has already reached the files is then counted twice, until a split reads the whole range.
 #[derive(Default)]
 pub(super) struct RangeSize {
     bytes: AtomicU64,
@@ -30,7 +30,7 @@ impl RangeSize {
         self.bytes.store(0, Ordering::Relaxed);
     }
 
-    /// Sets the exact size, after the whole range was read.
+    /// Replaces the size, as after a split or a snapshot.
     pub(super) fn set(&self, bytes: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
         self.is_known.store(true, Ordering::Release);
