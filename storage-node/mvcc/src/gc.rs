@@ -254,6 +254,12 @@ pub fn obsolete_tombstones(tombstones: &TombstoneSet, safe_point: Timestamp) -> 
     keys.map(|key| Mutation::remove(Family::RangeTombstone, key)).collect()
 }
 
+/// The smallest span around those range tombstones. A pass must read all of it before it removes them.
+pub fn obsolete_span(tombstones: &TombstoneSet, safe_point: Timestamp) -> Option<Span> {
+    let obsolete = tombstones.since(Timestamp::ZERO).take_while(|it| it.timestamp <= safe_point);
+    obsolete.map(|tombstone| tombstone.span.clone()).reduce(Span::hull)
+}
+
 /// The part of `span` that starts at the resume key of a page.
 pub fn remaining_span(span: &Span, key: Vec<u8>) -> Span {
     debug_assert!(span.contains(&key) && !encode_key(&key).is_empty());

@@ -121,6 +121,7 @@ impl SharedParts {
             settings: context.cluster_settings.subscribe(),
             timestamps: self.oracle(),
             abandoned: Arc::clone(&self.abandoned),
+            clean: Arc::clone(&opened.clean_slices),
         };
         collector.start(&context.settings.raft_log, engine_writers);
     }

@@ -4,6 +4,7 @@ use super::{OpenLog, StartError, unsynced};
 use crate::health::damage;
 use crate::settings::Settings;
 use crate::space::disk_monitor;
+use crate::space::gc::{CleanSlices, TrackedEngine};
 use rangedb_engine::{Engine, EngineError, EngineKind, EngineSettings};
 use rangedb_host::{blocking, supplied_store};
 use rangedb_index::{IndexedEngine, Indexes};
@@ -28,9 +29,10 @@ pub(super) const SNAPSHOT_DIR: &str = "snapshots";
 /// The opened data folder and stores.
 pub(super) struct Opened {
     pub data_dir: Arc<DataDir>,
-    /// It maintains `indexes`.
+    /// It maintains `indexes` and `clean_slices`.
     pub engine: Arc<dyn Engine>,
     pub indexes: Arc<Indexes>,
+    pub clean_slices: Arc<CleanSlices>,
     pub log: Arc<dyn RaftLog>,
     pub disk: Arc<DiskGuard>,
     /// The size of the engine's largest write buffer.
@@ -80,9 +82,11 @@ fn open_blocking(
     let keyring = data_dir.keyring().cloned();
     let engine_settings = EngineSettings { keyring, ..settings.engine_settings(&memory) };
     let on_disk = || damage::open_engine(&data_dir.files(), kind, &path, &engine_settings);
+    let clean_slices = Arc::new(CleanSlices::new(settings.slice_bytes));
     let (engine, indexes) = supplied
         .map_or_else(on_disk, Ok)
-        .and_then(|engine| with_indexes(engine, data_dir.levels()))
+        .map(|engine| TrackedEngine::new(engine, Arc::clone(&clean_slices)))
+        .and_then(|engine| with_indexes(Arc::new(engine), data_dir.levels()))
         .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
     let path = data_dir.private_dir(LOG_DIR)?;
     let supplied = supplied_store::<Arc<dyn RaftLog>>(&path);
@@ -101,7 +105,7 @@ fn open_blocking(
     };
     let disk = Arc::new(disk_monitor::release_reserve(data_dir.path()));
     let write_buffer_bytes = memory.write_buffer;
-    Ok(Opened { data_dir, engine, indexes, log, disk, write_buffer_bytes, addresses })
+    Ok(Opened { data_dir, engine, indexes, clean_slices, log, disk, write_buffer_bytes, addresses })
 }
 
 /// Loads the secondary indexes, before any version is written.

@@ -1,4 +1,4 @@
-//! Decides whether a range is collected. A pass reads the whole range, so it waits until enough garbage can exist.
+//! Decides whether a range is collected. A pass may read every slice, so it waits until enough garbage can exist.
 //!
 //! The applied index shows how much was written since the last pass. Some entries are expected to be no writes: the
 //! first one of each term, and the one that stores the counts. That is no proof, because a term may have had no leader

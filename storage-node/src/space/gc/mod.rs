@@ -8,20 +8,24 @@
 //! * The safe point of a key is replicated before anything below it is removed, and never decreases.
 //! * So is its newest discarded version, before a change at that version is removed.
 //! * The removals of a page are applied before the next page is read.
-//! * A range tombstone is removed only after a complete pass was applied.
+//! * A range tombstone is removed only after a complete pass was applied, which has read all slices that it overlaps.
 
 mod abandoned;
 mod cache_space;
 mod caches;
+mod clean_slices;
 mod last_pass;
 mod metrics;
 mod pass;
 mod reclaim;
 mod retention;
 mod schedule;
+mod tracked_engine;
 
 pub use abandoned::{Abandoned, AbandonedBatch};
+pub use clean_slices::CleanSlices;
 pub use reclaim::Reclaimer;
+pub use tracked_engine::TrackedEngine;
 
 use crate::execution::TimestampSource;
 use crate::execution::state::ExecutionStates;
@@ -58,6 +62,8 @@ pub struct GarbageCollector {
     pub settings: watch::Receiver<ClusterSettings>,
     pub timestamps: Arc<dyn TimestampSource>,
     pub abandoned: Arc<Abandoned>,
+    /// `engine` reports its writes to it.
+    pub clean: Arc<CleanSlices>,
 }
 
 /// Which ranges are collected, when, and below which version.
@@ -169,6 +175,7 @@ impl GarbageCollector {
             ended_until,
             now: self.timestamps.latest_seen(),
             abandoned: &self.abandoned,
+            clean: &self.clean,
         };
         if let Ok(Err(error)) = catch_panic(P::collect(&pass, &mut record)).await {
             tracing::debug!(%range_id, %error, "a garbage collection pass was aborted");

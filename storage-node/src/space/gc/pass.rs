@@ -1,6 +1,6 @@
-//! One garbage collection pass over one range.
+//! One garbage collection pass over one range. It reads the slices that are not known to be clean.
 
-use super::{Abandoned, metrics};
+use super::{Abandoned, CleanSlices, metrics};
 use crate::execution::latch::{Latch, Latches, Mode, Scope};
 use crate::execution::state::ExecutionState;
 use crate::execution::txn::mark_latch;
@@ -8,9 +8,12 @@ use crate::execution::write_path;
 use rangedb_engine::{Engine, Family, Snapshot};
 use rangedb_host::{Panicked, blocking, detached};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
-use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
+use rangedb_mvcc::gc::{
+    GarbagePage, GcLimits, find_garbage, obsolete_span, obsolete_tombstones, remaining_span,
+};
 use rangedb_mvcc::key::{decode_key, split_version};
 use rangedb_mvcc::record::LockRecord;
+use rangedb_mvcc::slices::Slicer;
 use rangedb_mvcc::state::{GcCounts, GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{ActionError, scan_intents};
 use rangedb_mvcc::{Mutation, MvccError, TombstoneSet};
@@ -58,7 +61,7 @@ pub struct Removed {
 pub(super) struct PassResult {
     /// A later safe point will leave more to remove.
     pub(super) has_more_later: bool,
-    /// The number of records that were read, and of those that will become garbage without further writes.
+    /// The records that were read or lie in clean slices, and those that will become garbage without further writes.
     pub(super) visited: usize,
     pub(super) pending: usize,
     /// Later passes have work that these numbers do not show: range tombstones, safe points of spans, or primaries.
@@ -83,6 +86,15 @@ pub(super) struct Pass<'a> {
     /// A recent timestamp, with which the lifetimes of intents are compared.
     pub(super) now: Timestamp,
     pub(super) abandoned: &'a Abandoned,
+    pub(super) clean: &'a CleanSlices,
+}
+
+/// The range tombstones of a range, as a pass needs them.
+struct FoundTombstones {
+    /// The removals of those at or below the safe point, and the span around them.
+    obsolete: Vec<Mutation>,
+    hidden: Option<Span>,
+    has_newer: bool,
 }
 
 impl Pass<'_> {
@@ -98,30 +110,20 @@ impl Pass<'_> {
         }
         // Found before the garbage that they hide: the intent of a deletion may become a tombstone while the pages are
         // read, and the keys of earlier pages still need that one.
-        let (obsolete, has_newer) = self.find_obsolete_tombstones(range.span.clone()).await?;
-        let mut span = range.span.clone();
+        let FoundTombstones { obsolete, hidden, has_newer } =
+            self.find_tombstones(range.span.clone()).await?;
         let stored = self.load_safe_points().await?;
-        let has_more_later = stored.span_safe_points().any(|it| it > self.safe_point);
-        let mut result =
-            PassResult { has_more_later, has_uncounted: has_more_later, ..PassResult::default() };
-        result.has_uncounted |= has_newer;
+        let has_more_later = has_newer || stored.span_safe_points().any(|it| it > self.safe_point);
+        let (unclean, visited) = self.clean.unclean_parts(&range.span, hidden.as_ref());
+        let mut result = PassResult {
+            has_more_later,
+            has_uncounted: has_more_later,
+            visited,
+            ..PassResult::default()
+        };
         let mut replicated = GcState::default();
-        loop {
-            let mut page = self.find_garbage(range.span.clone(), span.clone()).await?;
-            result.has_more_later |= page.more_later || !page.unresolved.is_empty();
-            result.has_uncounted |= !page.unresolved.is_empty();
-            result.visited += page.visited;
-            result.pending += page.pending;
-            result.oldest_recent = result.oldest_recent.into_iter().chain(page.oldest_recent).min();
-            self.abandoned.add(Vec::new(), std::mem::take(&mut page.unresolved));
-            if !page.removals.is_empty() {
-                self.prepare_removal(&range.span, &page, &mut replicated).await?;
-                self.remove(&range.span, page.removals, page.bytes).await?;
-            }
-            match page.resume {
-                Some(resume) => span = remaining_span(&span, resume),
-                None => break,
-            }
+        for slice in self.cut_into_slices(unclean).await? {
+            self.collect_slice(&range.span, slice, &mut result, &mut replicated).await?;
         }
         let has_obsolete_spans = stored.span_safe_points().any(|it| it <= self.safe_point);
         let last = GarbagePage { removals: obsolete, ..GarbagePage::default() };
@@ -135,11 +137,57 @@ impl Pass<'_> {
         Ok(result)
     }
 
+    async fn cut_into_slices(&self, parts: Vec<Span>) -> Result<Vec<Span>, PassError> {
+        let (engine, slice_bytes) = (Arc::clone(self.engine), self.clean.slice_bytes);
+        if parts.is_empty() || self.handle.size_bytes().is_some_and(|it| it <= slice_bytes) {
+            return Ok(parts);
+        }
+        let cutting = blocking(move || {
+            let (slicer, mut slices) = (Slicer::new(&*engine), Vec::new());
+            for part in &parts {
+                slices.extend(slicer.slices(part, slice_bytes)?);
+            }
+            Ok::<_, MvccError>(slices)
+        });
+        Ok(cutting.await?)
+    }
+
+    /// Removes the garbage of one slice of the `whole` range, and adds what it has found to `result`.
+    async fn collect_slice(
+        &self,
+        whole: &Span,
+        mut span: Span,
+        result: &mut PassResult,
+        replicated: &mut GcState,
+    ) -> Result<(), PassError> {
+        let mut read = self.clean.begin_read(&span);
+        loop {
+            let mut page = self.find_garbage(whole.clone(), span.clone()).await?;
+            read.add(&page);
+            result.has_more_later |= page.more_later || !page.unresolved.is_empty();
+            result.has_uncounted |= !page.unresolved.is_empty();
+            result.visited += page.visited;
+            result.pending += page.pending;
+            result.oldest_recent = result.oldest_recent.into_iter().chain(page.oldest_recent).min();
+            self.abandoned.add(Vec::new(), std::mem::take(&mut page.unresolved));
+            if !page.removals.is_empty() {
+                self.prepare_removal(whole, &page, replicated).await?;
+                self.remove(whole, page.removals, page.bytes).await?;
+            }
+            match page.resume {
+                Some(resume) => span = remaining_span(&span, resume),
+                None => break,
+            }
+        }
+        self.clean.end_read(&read);
+        Ok(())
+    }
+
     /// True if the range has tombstones, which may hide any number of records.
     pub(super) async fn has_tombstones(&self) -> Result<bool, PassError> {
         let whole = self.handle.descriptor().span.clone();
-        let (obsolete, has_newer) = self.find_obsolete_tombstones(whole).await?;
-        Ok(has_newer || !obsolete.is_empty())
+        let found = self.find_tombstones(whole).await?;
+        Ok(found.has_newer || !found.obsolete.is_empty())
     }
 
     /// The counts that an earlier pass has stored. Without them the range is read again, so errors are ignored.
@@ -232,14 +280,12 @@ impl Pass<'_> {
         Ok(page)
     }
 
-    /// Their removals, and whether there are newer ones.
-    async fn find_obsolete_tombstones(
-        &self,
-        whole: Span,
-    ) -> Result<(Vec<Mutation>, bool), PassError> {
+    async fn find_tombstones(&self, whole: Span) -> Result<FoundTombstones, PassError> {
         let safe_point = self.safe_point;
-        let scan = self.read(whole, move |_, tombstones| {
-            (obsolete_tombstones(tombstones, safe_point), tombstones.any_after(safe_point))
+        let scan = self.read(whole, move |_, tombstones| FoundTombstones {
+            obsolete: obsolete_tombstones(tombstones, safe_point),
+            hidden: obsolete_span(tombstones, safe_point),
+            has_newer: tombstones.any_after(safe_point),
         });
         Ok(scan.await?)
     }

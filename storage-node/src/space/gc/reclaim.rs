@@ -2,13 +2,14 @@
 //!
 //! Invariant: as in every pass, the safe point is replicated before anything below it is removed.
 
-use super::Abandoned;
 use super::pass::{Pass, PassError, Removed};
+use super::{Abandoned, CleanSlices};
 use crate::execution::RequestError;
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::Engine;
 use rangedb_host::{catch_panic, poll_pause};
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
+use rangedb_mvcc::slices::SLICE_BYTES;
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +64,8 @@ impl Reclaimer {
         let_watches_pass(&self.store, &handle, version.since(safe_point)).await;
         // Dropped at the end: transactions may still be running here, and only complete passes report abandoned ones.
         let abandoned = Abandoned::default();
+        // Likewise, only complete passes go by slices.
+        let clean = CleanSlices::new(SLICE_BYTES);
         let pass = Pass {
             engine: &self.engine,
             handle: &handle,
@@ -73,6 +76,7 @@ impl Reclaimer {
             ended_until: Timestamp::ZERO,
             now: Timestamp::ZERO,
             abandoned: &abandoned,
+            clean: &clean,
         };
         let limit = Instant::now() + IN_FLIGHT_LIMIT;
         loop {
