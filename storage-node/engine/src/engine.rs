@@ -39,7 +39,7 @@ pub trait Engine: Send + Sync {
         None
     }
 
-    /// Reports a read of so many prefixes of the write family from `start` on. Some calls load keys of `[start, end)`
+    /// Reports a scan of so many prefixes of the write family from `start` on. Some calls load keys of `[start, end)`
     /// into the version cache. No prefix in the span may begin with another one or with a bound.
     fn cache_versions(&self, _start: &[u8], _end: &[u8], _keys: usize) -> Result<()> {
         Ok(())
@@ -157,6 +157,12 @@ pub trait Snapshot: Send + Sync {
 
     /// [`Snapshot::first_version`] for many keys. It is fastest if they are sorted.
     fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>>;
+
+    /// [`Snapshot::first_versions`] of the write family, for keys that are likely to be read again: the version cache
+    /// keeps the newest record of each, or that it has none. No prefix in the family may begin with another one.
+    fn first_versions_and_cache(&self, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
+        self.first_versions(Family::Write, seeks)
+    }
 }
 
 /// The result of `first_version`: the version of the key that was found, and its value.

@@ -40,7 +40,10 @@ pub use dead_runs::{DEAD_RUN_KEYS_MIN, DeadRunPool, DeadRuns, EntryRunMemory, En
 pub use error::MvccError;
 pub use fence::FenceSet;
 pub use key::{FamilySpan, SpanBounds, bounds};
-pub use read::{ReadContext, Value, get, get_cached, get_cached_version, get_unchanged, multi_get};
+pub use read::{
+    ReadContext, Value, get, get_and_cache, get_cached, get_cached_version, get_unchanged,
+    multi_get,
+};
 pub use scan::{Entry, Page, ScanOptions, check_no_intents, keys_of_visible_intents, scan};
 pub use state::replicated_spans;
 pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};

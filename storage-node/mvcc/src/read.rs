@@ -68,13 +68,40 @@ pub fn get(
     key: &[u8],
     context: ReadContext<'_>,
 ) -> Result<Option<Value>> {
-    if let Some(lock) = snapshot.get(Family::Lock, &encode_key(key))?
-        && let Some(value) = check_lock(snapshot, key, &lock, &context)?
-    {
+    match check_intents(snapshot, tombstones, key, &context)? {
+        Some(value) => Ok(value),
+        None => get_committed(snapshot, tombstones, key, context.read_ts),
+    }
+}
+
+/// [`get`] that keeps the key in the version cache of the engine.
+pub fn get_and_cache(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    context: ReadContext<'_>,
+) -> Result<Option<Value>> {
+    if let Some(value) = check_intents(snapshot, tombstones, key, &context)? {
         return Ok(value);
     }
-    check_span_intents(tombstones, key, &context)?;
-    get_committed(snapshot, tombstones, key, context.read_ts)
+    let mut seek = versioned_key(key, context.read_ts);
+    let found = snapshot.first_versions_and_cache(&[&seek])?.pop().flatten();
+    visible_value(snapshot, tombstones, key, context.read_ts, &mut seek, found)
+}
+
+/// [`check_lock`] of the key's intent, if it has one, and [`check_span_intents`].
+fn check_intents(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    context: &ReadContext<'_>,
+) -> Result<Option<Option<Value>>> {
+    if let Some(lock) = snapshot.get(Family::Lock, &encode_key(key))?
+        && let Some(value) = check_lock(snapshot, key, &lock, context)?
+    {
+        return Ok(Some(value));
+    }
+    check_span_intents(tombstones, key, context).map(|()| None)
 }
 
 /// [`get`] of the latest version from the version cache of the engine; `None` if that does not decide it. It does not
@@ -198,7 +225,7 @@ pub fn get_unchanged(
     Ok(Some(value.map_or((read_ts, None), |value| (value.version, Some(value.bytes)))))
 }
 
-/// [`get`] of many keys, in the order of the keys. It is fastest if they are sorted.
+/// [`get_and_cache`] of many keys, in the order of the keys. It is fastest if they are sorted.
 pub fn multi_get(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -221,7 +248,7 @@ pub fn multi_get(
     for seek in &mut seeks {
         seek.extend_from_slice(&encode_version(read_ts));
     }
-    let found = snapshot.first_versions(Family::Write, &borrowed(&seeks))?;
+    let found = snapshot.first_versions_and_cache(&borrowed(&seeks))?;
     let mut values = keys
         .iter()
         .zip(&mut seeks)

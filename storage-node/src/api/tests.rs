@@ -184,6 +184,25 @@ async fn no_other_request_waits_for_the_threads_of_queries() {
 }
 
 #[tokio::test]
+async fn queries_that_scan_fill_the_version_cache() {
+    let node = TestNode::start();
+    let mut gateway = Gateway::connect(&node);
+    gateway.one(put(&node, "k", "1")).await;
+    let query = Operation::Query(Box::new(wire::NodeQuery {
+        sql: "SELECT _value FROM ''".to_owned(),
+        read_version: node.oracle.now().0,
+        bytes_max: 1024,
+        ..wire::NodeQuery::default()
+    }));
+    let key = rangedb_mvcc::bounds(&rangedb_types::Span::of_key(b"k")).lower;
+    assert_eq!(node.engine.cached_version(&key), None);
+    for _ in 0..8 {
+        assert!(matches!(gateway.one(query.clone()).await, Answer::Query(_)));
+    }
+    assert!(node.engine.cached_version(&key).flatten().is_some());
+}
+
+#[tokio::test]
 async fn errors_contain_what_the_gateway_needs() {
     let node = TestNode::start();
     let mut gateway = Gateway::connect(&node);

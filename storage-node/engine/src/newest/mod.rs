@@ -1,22 +1,27 @@
-//! The version cache: for some spans of keys, the newest record of every key of the write family; and the keys of the
-//! lock family. Reads then pay neither for old versions nor for removed locks.
+//! The version cache, with which reads pay neither for old versions nor for removed locks. It has three parts:
+//!
+//! * `keys`: the newest record in the write family of single keys, for gets.
+//! * `spans`: the same for all keys of some spans, in chunks, for scans. Gets use them too.
+//! * `locks`: the keys of the lock family.
 //!
 //! The cache needs keys whose prefixes (the part before the version) do not begin with one another, and concurrent
 //! writes must not change the same key.
 //!
-//! Invariant: a read uses a chunk only if the chunk equals the engine at the moment that the read shows. So the cache
-//! changes no result. Every change of the two families passes through [`VersionCache::track`] and has a number:
+//! Invariant: a read uses an entry (a single key or a chunk) only if it equals the engine at the moment that the read
+//! shows. So the cache changes no result. Every change of the two families passes through [`VersionCache::track`] and
+//! has a number:
 //!
 //! ```text
-//! change 7:  marks its chunks with 7 ── writes to the engine ── updates its chunks ── settled = 7
-//! snapshot:  reads `settled` ── is taken ── uses chunks whose mark is not above what it has read
+//! change 7:  marks its entries with 7 ── writes to the engine ── updates its entries ── settled = 7
+//! snapshot:  reads `settled` ── is taken ── uses entries whose mark is not above what it has read
 //! ```
 //!
-//! A change at or below `settled` is in both the snapshot and the chunk. A change that has not marked the chunk yet is
+//! A change at or below `settled` is in both the snapshot and the entry. A change that has not marked the entry yet is
 //! in neither. Any other change has left a greater mark.
 
 mod chunk;
 mod iter;
+mod keys;
 mod locks;
 mod spans;
 #[cfg(test)]
@@ -26,11 +31,13 @@ pub use iter::CachedIter;
 
 use crate::{BatchOp, Family, Result, Snapshot, VERSION_BYTES, VersionEntry, WriteBatch};
 use chunk::Chunk;
+use keys::SingleKeys;
+use locks::LockKeys;
 use spans::Spans;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// A chunk is loaded after reads of this many keys that are not cached.
+/// A chunk is loaded after scans of this many keys that are not cached.
 const MISSES_PER_LOAD: usize = 8;
 /// The same if the chunk replaces another one. Reads of more data than fits then spend little time on loads.
 const MISSES_PER_REPLACEMENT: usize = 32 * chunk::LOADED_KEYS_MAX;
@@ -38,6 +45,7 @@ const MISSES_PER_REPLACEMENT: usize = 32 * chunk::LOADED_KEYS_MAX;
 const NO_PANIC: &str = "no holder of the lock panics";
 
 pub struct VersionCache {
+    keys: SingleKeys,
     spans: RwLock<Spans>,
     /// All changes up to this number have ended.
     settled: AtomicU64,
@@ -54,9 +62,12 @@ pub struct CacheView<'a> {
 }
 
 impl VersionCache {
+    /// The parts have fixed shares, so that scans cannot evict the keys of gets, nor the reverse.
     pub fn new(bytes_max: usize) -> Self {
-        let spans = RwLock::new(Spans::new(bytes_max));
-        Self { spans, settled: AtomicU64::new(0), misses: AtomicUsize::new(0) }
+        let eighth = bytes_max / 8;
+        let keys = SingleKeys::new(4 * eighth);
+        let spans = RwLock::new(Spans::new(3 * eighth, LockKeys::new(eighth)));
+        Self { keys, spans, settled: AtomicU64::new(0), misses: AtomicUsize::new(0) }
     }
 
     pub fn settled(&self) -> u64 {
@@ -64,7 +75,7 @@ impl VersionCache {
     }
 
     pub fn bytes(&self) -> usize {
-        self.read().bytes()
+        self.keys.bytes() + self.read().bytes()
     }
 
     /// Runs `write`, which applies `batch` to the engine.
@@ -73,7 +84,9 @@ impl VersionCache {
             return write();
         }
         let number = self.write().begin_change(batch);
+        self.keys.begin_change(number, batch);
         let result = write();
+        self.keys.end_change(batch, result.is_ok());
         let mut spans = self.write();
         let settled = spans.end_change(number, batch, result.is_ok());
         self.settled.store(settled, Ordering::Release);
@@ -94,10 +107,12 @@ impl VersionCache {
 
     /// See [`crate::Engine::cached_version`].
     pub fn newest_now(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
+        // Held to the end, so that the record and the locks are of the same moment.
         let spans = self.spans.try_read().ok()?;
         let settled = self.settled();
-        let chunk = spans.usable(prefix, settled)?;
-        spans.locks.lacks(prefix, settled).then(|| chunk.newest(prefix))
+        let of_chunk = || Some(spans.usable(prefix, settled)?.newest(prefix));
+        let newest = self.keys.newest(prefix, settled).or_else(of_chunk)?;
+        spans.locks.lacks(prefix, settled).then_some(newest)
     }
 
     /// Loads the keys of the lock family if that is due after a read of so many keys.
@@ -170,8 +185,32 @@ impl CacheView<'_> {
     /// [`Snapshot::first_version`] of the write family; `None` if the cache does not know it.
     pub fn first_version(self, seek: &[u8]) -> Option<Option<VersionEntry>> {
         let (prefix, version) = seek.split_last_chunk::<VERSION_BYTES>()?;
-        let newest = self.cache.read().usable(prefix, self.settled)?.newest(prefix);
-        newest.as_ref().is_none_or(|newest| newest.version >= *version).then_some(newest)
+        self.newest(prefix).filter(|newest| answers(newest.as_ref(), version))
+    }
+
+    /// See [`Snapshot::first_versions_and_cache`]. `stored` is [`Snapshot::first_version`] without the cache.
+    pub fn first_version_and_cache(
+        self,
+        seek: &[u8],
+        mut stored: impl FnMut(&[u8]) -> Result<Option<VersionEntry>>,
+    ) -> Result<Option<VersionEntry>> {
+        let Some((prefix, version)) = seek.split_last_chunk::<VERSION_BYTES>() else {
+            return stored(seek);
+        };
+        let newest = match self.newest(prefix) {
+            Some(newest) => newest,
+            None => {
+                let newest = stored(&[prefix, &[0; VERSION_BYTES]].concat())?;
+                self.cache.keys.offer(prefix, newest.clone(), self.settled);
+                newest
+            }
+        };
+        if answers(newest.as_ref(), version) { Ok(newest) } else { stored(seek) }
+    }
+
+    fn newest(self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
+        let of_chunk = || Some(self.cache.read().usable(prefix, self.settled)?.newest(prefix));
+        self.cache.keys.newest(prefix, self.settled).or_else(of_chunk)
     }
 
     /// The chunk with this key, or else the smallest greater key at which there may be one.
@@ -180,6 +219,11 @@ impl CacheView<'_> {
         let chunk = spans.usable(key, self.settled).cloned();
         chunk.ok_or_else(|| spans.next_start(key).map(<[u8]>::to_vec))
     }
+}
+
+/// True if the newest record of a key is also the first one at or after this version.
+fn answers(newest: Option<&VersionEntry>, version: &[u8; VERSION_BYTES]) -> bool {
+    newest.is_none_or(|newest| newest.version >= *version)
 }
 
 fn ops_of(batch: &WriteBatch, wanted: Family) -> impl Iterator<Item = BatchOp<'_>> {

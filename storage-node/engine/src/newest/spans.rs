@@ -84,9 +84,9 @@ pub(super) struct Spans {
 }
 
 impl Spans {
-    pub(super) fn new(bytes_max: usize) -> Self {
-        let locks = LockKeys::new(bytes_max / 4);
-        Self { bytes_max: bytes_max - bytes_max / 4, locks, ..Self::default() }
+    /// `bytes_max` is the limit of the chunks alone.
+    pub(super) fn new(bytes_max: usize, locks: LockKeys) -> Self {
+        Self { bytes_max, locks, ..Self::default() }
     }
 
     pub(super) const fn bytes(&self) -> usize {

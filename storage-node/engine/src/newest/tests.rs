@@ -4,7 +4,8 @@ use super::spans::UNREAD_CHANGES_MAX;
 use super::*;
 use crate::{Durability, Engine, EngineKind, EngineSettings, Iter, without_version};
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::atomic::AtomicBool;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU8};
 
 const KEYS: u8 = 48;
 const END: &[u8] = b"l";
@@ -19,9 +20,13 @@ impl Random {
         Self(seed)
     }
 
-    fn below(&mut self, end: u8) -> u8 {
+    fn number(&mut self) -> u32 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        ((self.0 >> 33) % u64::from(end)) as u8
+        (self.0 >> 32) as u32
+    }
+
+    fn below(&mut self, end: u8) -> u8 {
+        ((self.number() >> 1) % u32::from(end)) as u8
     }
 
     fn prefix(&mut self) -> Vec<u8> {
@@ -95,6 +100,11 @@ fn compare(snapshot: &dyn Snapshot, random: &mut Random) {
     let expected = stored_version(snapshot, &seek);
     assert_eq!(snapshot.first_version(Family::Write, &seek).unwrap(), expected);
     assert_eq!(snapshot.first_versions(Family::Write, &[&seek[..]]).unwrap(), [expected]);
+    let seeks = [random.key(), seek];
+    assert_eq!(
+        snapshot.first_versions_and_cache(&[&seeks[0], &seeks[1]]).unwrap(),
+        seeks.each_ref().map(|seek| stored_version(snapshot, seek))
+    );
     let is_locked = has_stored_lock(snapshot, &lock);
     assert_eq!(snapshot.get(Family::Lock, &lock).unwrap().is_some(), is_locked);
     assert_eq!(snapshot.multi_get(Family::Lock, &[&lock[..]]).unwrap()[0].is_some(), is_locked);
@@ -129,8 +139,9 @@ fn compare(snapshot: &dyn Snapshot, random: &mut Random) {
 #[test]
 fn cached_reads_equal_plain_ones_under_all_changes() {
     let mut random = Random::seeded();
-    // The smaller cache holds a part of the keys.
-    for block_cache_bytes in [56 << 10, 8 << 20] {
+    // The smallest cache holds a part of the single keys and hardly the locks, the next one a part of the chunks.
+    let sizes = [(32 << 10, false), (32 << 10, true), (112 << 10, true)];
+    for (block_cache_bytes, scans) in sizes.into_iter().chain([(8 << 20, false), (8 << 20, true)]) {
         let (folder, engine) = open(block_cache_bytes);
         let (mut old, mut hits) = (engine.snapshot(), 0);
         for round in 0..1000 {
@@ -151,7 +162,9 @@ fn cached_reads_equal_plain_ones_under_all_changes() {
                 2..20 => old = engine.snapshot(),
                 _ => engine.write(&random.batch(), Durability::Buffered).unwrap(),
             }
-            engine.cache_versions(&random.prefix(), END, 200).unwrap();
+            if scans {
+                engine.cache_versions(&random.prefix(), END, 200).unwrap();
+            }
             let (now, asked) = (engine.snapshot(), random.prefix());
             if let Some(newest) = engine.cached_version(&asked) {
                 assert_eq!(newest, stored_version(&*now, &asked));
@@ -162,7 +175,7 @@ fn cached_reads_equal_plain_ones_under_all_changes() {
             compare(&*old, &mut random);
             assert!(engine.stats().version_cache_bytes <= block_cache_bytes / 4);
         }
-        assert!(hits > 50, "{hits}");
+        assert!(hits > 50 || block_cache_bytes == 32 << 10, "{hits}");
     }
 }
 
@@ -182,6 +195,117 @@ fn cached_reads_equal_plain_ones_beside_concurrent_writes_and_loads() {
             compare(&*engine.snapshot(), &mut random);
         }
     });
+}
+
+/// The cache holds few of the keys, so that most gets offer theirs. Each writer has keys of its own.
+#[test]
+fn gets_that_race_with_writes_leave_no_stale_key() {
+    let (mut random, (_folder, engine)) = (Random::seeded(), open(8 << 10));
+    let acknowledged = [const { AtomicU8::new(0) }; 8];
+    let write = |numbers: Range<u8>| {
+        for (version, number) in (1..=250).flat_map(|it| numbers.clone().map(move |n| (it, n))) {
+            engine.write(&put(number, version), Durability::Buffered).unwrap();
+            acknowledged[usize::from(number)].store(version, Ordering::Release);
+        }
+    };
+    let read = |number: u8| {
+        let least = acknowledged[usize::from(number)].load(Ordering::Acquire);
+        if let Some(newest) = engine.cached_version(&prefix(number)) {
+            assert!(newest.map_or(0, |it| it.value[0]) >= least);
+        }
+        let (snapshot, seek) = (engine.snapshot(), key(number, u8::MAX));
+        std::thread::yield_now();
+        let found = snapshot.first_versions_and_cache(&[&seek]).unwrap();
+        assert_eq!(found, [stored_version(&*snapshot, &seek)]);
+    };
+    std::thread::scope(|scope| {
+        let writers = [scope.spawn(|| write(0..4)), scope.spawn(|| write(4..8))];
+        while !writers.iter().all(|writer| writer.is_finished()) {
+            read(random.below(8));
+        }
+    });
+    for number in 0..8 {
+        read(number);
+        assert_eq!(engine.cached_version(&prefix(number)).unwrap().unwrap().value, [250_u8][..]);
+    }
+}
+
+#[test]
+fn a_get_keeps_nothing_that_a_change_has_overtaken() {
+    let (_folder, engine) = open(8 << 20);
+    let (mut deletion, mut span_deletion) = (WriteBatch::new(), WriteBatch::new());
+    deletion.delete(Family::Write, &key(1, 2));
+    span_deletion.delete_span(Family::Write, &key(1, 1), END);
+    let read = |cache: &VersionCache, settled, snapshot: &dyn Snapshot| {
+        let stored = |seek: &[u8]| Ok(stored_version(snapshot, seek));
+        CacheView { cache, settled }.first_version_and_cache(&key(1, u8::MAX), stored).unwrap()
+    };
+    for batch in [put(1, 1), put(1, 2), deletion, span_deletion] {
+        let (cache, before) = (VersionCache::new(1 << 20), engine.snapshot());
+        let write = || {
+            read(&cache, 0, &*before);
+            engine.write(&batch, Durability::Buffered)
+        };
+        cache.track(&batch, write).unwrap();
+        let old = read(&cache, 0, &*before);
+        assert_eq!(cache.bytes(), 0);
+        let new = read(&cache, cache.settled(), &*engine.snapshot());
+        assert!(cache.bytes() > 0 && new != old);
+        assert_eq!(read(&cache, 0, &*before), old, "the entry is newer than the snapshot");
+        cache.track(&put(1, 9), || Err(crate::EngineError::Closed)).unwrap_err();
+        assert_eq!(cache.bytes(), 0, "the outcome of the write is unknown");
+    }
+}
+
+#[test]
+fn a_get_keeps_its_key_alone_even_if_that_is_absent_or_has_a_newer_version() {
+    let (_folder, engine) = open(8 << 20);
+    for (number, version) in [(1, 1), (1, 2), (3, 1)] {
+        engine.write(&put(number, version), Durability::Buffered).unwrap();
+    }
+    let cached = |number| Some(engine.cached_version(&prefix(number))?.map(|it| it.value[0]));
+    let found = engine.snapshot().first_versions_and_cache(&[&key(1, 1), &key(2, 1)]).unwrap();
+    assert_eq!((found[0].as_ref().unwrap().value[0], &found[1]), (1, &None));
+    assert_eq!([1, 2, 3].map(cached), [Some(Some(2)), Some(None), None]);
+    engine.write(&put(2, 5), Durability::Buffered).unwrap();
+    assert_eq!(cached(2), Some(Some(5)));
+}
+
+#[test]
+fn a_cache_of_a_tenth_of_the_data_answers_half_of_zipfian_gets_and_a_miss_is_one_seek() {
+    const RECORDS: u32 = 50_000;
+    const GETS: u64 = 50_000;
+    let newest = |number: u32| [&b"k"[..], &number.to_be_bytes(), &[0; VERSION_BYTES]].concat();
+    let value = |number: u32| number.to_be_bytes().repeat(64);
+    let cache_bytes = u64::from(RECORDS) * (newest(0).len() + value(0).len()) as u64 / 10;
+    let (mut random, (_folder, engine)) = (Random::seeded(), open(4 * cache_bytes));
+    let mut batch = WriteBatch::new();
+    (0..RECORDS).for_each(|number| batch.put(Family::Write, &newest(number), &value(number)));
+    engine.write(&batch, Durability::Buffered).unwrap();
+
+    // The sums of the weights of the ranks, with the exponent of YCSB.
+    let add = |sum: &mut f64, rank: u32| {
+        *sum += f64::from(rank).powf(-0.99);
+        Some(*sum)
+    };
+    let sums: Vec<f64> = (1..=RECORDS).scan(0.0, add).collect();
+    let mut is_hit = || {
+        let drawn = f64::from(random.number()) / f64::from(u32::MAX) * sums[sums.len() - 1];
+        // A prime factor scatters the hot keys.
+        let number = sums.partition_point(|sum| *sum < drawn) as u32 * 7_919 % RECORDS;
+        let seek = newest(number);
+        let cached = engine.cached_version(without_version(&seek));
+        let read = || engine.snapshot().first_versions_and_cache(&[&seek]).unwrap().remove(0);
+        assert_eq!(cached.clone().unwrap_or_else(read).unwrap().value, value(number));
+        cached.is_some()
+    };
+    let mut count_hits = || (0..GETS).filter(|_| is_hit()).count() as u64;
+    let (first_hits, full) = (count_hits(), engine.stats());
+    let (hits, stats) = (count_hits(), engine.stats());
+    println!("{first_hits}, then {hits} of {GETS} gets, with {} bytes", stats.version_cache_bytes);
+    assert!(hits >= GETS / 2, "{hits}");
+    assert!(stats.iterator_moves - full.iterator_moves <= GETS - hits);
+    assert!(stats.version_cache_bytes <= cache_bytes);
 }
 
 #[test]

@@ -51,6 +51,29 @@ impl RocksSnapshot {
         if family == Family::Write { self.cache().first_version(seek) } else { None }
     }
 
+    /// Loads the keys of the lock family into the version cache, if that is due after a read of so many keys.
+    fn load_locks(&self, keys: usize) {
+        let latest = || -> Arc<dyn Snapshot> {
+            Arc::new(Self::new(Arc::clone(self.snapshot.borrow_owner())))
+        };
+        // The read does not depend on it, and the engine has recorded any damage.
+        let _ = self.database().versions().load_locks(keys, latest);
+    }
+
+    /// [`Snapshot::first_version`] without the cache. It opens `iter` if that is empty.
+    fn stored_first_version<'a>(
+        &'a self,
+        family: Family,
+        iter: &mut Option<DBRawIteratorWithThreadMode<'a, DB>>,
+        seek: &[u8],
+    ) -> Result<Option<VersionEntry>> {
+        let open = match iter.take() {
+            Some(open) => open,
+            None => self.prefix_iterator(family)?,
+        };
+        first_version(self.database(), iter.insert(open), seek)
+    }
+
     fn raw(&self) -> &RawSnapshot<'_> {
         self.snapshot.borrow_dependent()
     }
@@ -123,12 +146,8 @@ impl Snapshot for RocksSnapshot {
     }
 
     fn report_removed_locks(&self, count: usize) {
-        let latest = || -> Arc<dyn Snapshot> {
-            Arc::new(Self::new(Arc::clone(self.snapshot.borrow_owner())))
-        };
         if count >= REMOVED_LOCKS_MIN {
-            // The read itself has succeeded, and the engine has recorded any damage.
-            let _ = self.database().versions().load_locks(count, latest);
+            self.load_locks(count);
         }
     }
 
@@ -148,19 +167,19 @@ impl Snapshot for RocksSnapshot {
     }
 
     fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
-        let (mut stored, mut found) = (None, Vec::with_capacity(seeks.len()));
-        for seek in seeks {
-            if let Some(cached) = self.cached_first_version(family, seek) {
-                found.push(cached);
-                continue;
-            }
-            let iter = match stored.take() {
-                Some(iter) => iter,
-                None => self.prefix_iterator(family)?,
-            };
-            found.push(first_version(self.database(), stored.insert(iter), seek)?);
-        }
-        Ok(found)
+        let mut iter = None;
+        let find = |seek: &&[u8]| match self.cached_first_version(family, seek) {
+            Some(found) => Ok(found),
+            None => self.stored_first_version(family, &mut iter, seek),
+        };
+        seeks.iter().map(find).collect()
+    }
+
+    fn first_versions_and_cache(&self, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
+        self.load_locks(seeks.len());
+        let mut iter = None;
+        let mut stored = |seek: &[u8]| self.stored_first_version(Family::Write, &mut iter, seek);
+        seeks.iter().map(|seek| self.cache().first_version_and_cache(seek, &mut stored)).collect()
     }
 }
 

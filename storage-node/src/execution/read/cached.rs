@@ -1,4 +1,4 @@
-//! Answers gets from the version cache of the engine, on the thread that received them, and tells the engine which keys
+//! Answers gets from the version cache of the engine, on the thread that received them, and tells the engine which spans
 //! clients read.
 //!
 //! Invariant: a cached get passes the same checks as one on a read thread. A get that would have to wait is left to the
@@ -46,8 +46,8 @@ impl Reader {
         (!expires && target.replica().metadata_generation() == generation).then_some(value)
     }
 
-    /// Tells the engine that a write has read its key, so that the key may enter the version cache. Blocks on the
-    /// engine.
+    /// Tells the engine that a write has read its key, so that the span behind it may enter the version cache. Only a
+    /// span shows that a key which nobody has read is absent. Blocks on the engine.
     pub fn report_check(&self, target: &Target, key: &[u8]) {
         report_read(&*self.engine, target, key, 1);
     }

@@ -36,7 +36,7 @@ impl Reader {
             let index = |(target, after)| unchanged_index(engine, &target, after, version);
             ranges.into_iter().map(|range| range.and_then(index).unwrap_or(0)).collect()
         };
-        let mut indexes: Vec<u64> = self.run_job(deadline, close).await?;
+        let mut indexes: Vec<u64> = self.run_job(&self.pool, deadline, close).await?;
         for (index, confirmation) in indexes.iter_mut().zip(confirmations) {
             if let Some(confirmation) = confirmation.filter(|_| *index != 0)
                 && !confirmation.by_round(deadline).await

@@ -58,7 +58,8 @@ impl Reader {
         }
         waiting_for_intents(at.waits_on(source), deadline, || {
             let (options, at) = (options.clone(), at.clone());
-            self.read_closed(source, at.version, deadline, move |view, source, range| {
+            let (pool, version) = (&self.pool, at.version);
+            self.read_closed(pool, source, version, deadline, move |view, source, range| {
                 read_history(view, source, range, options, &at, deadline)
             })
         })

@@ -5,7 +5,6 @@
 //! So gets have one order with all other reads and writes, on any keys
 //! (`docs/internals/consistency.md`).
 
-use super::cached::report_read;
 use super::confirmation::{GetConfirmations, confirm_by_quorum};
 use super::intent_wait::waiting_for_intents;
 use super::metrics;
@@ -92,11 +91,6 @@ impl Reader {
     /// writers of their keys and no lease, and a ReadIndex round has confirmed the leadership since.
     fn read_gets(self: &Arc<Self>, gets: Vec<Get>, is_confirmed: bool, answer: impl AnswerGets) {
         let now = Instant::now();
-        // Only the job's first key is reported to the version cache, with the weight of all keys. The sample is fair:
-        // the more often a key is read, the more often it comes first.
-        let sample =
-            gets.first().and_then(|get| Some((get.target.clone(), get.keys.first()?.clone())));
-        let count: usize = gets.iter().map(|get| get.keys.len()).sum();
         let writers =
             gets.iter().map(|get| get.target.state().latches.writers(ReadKeys::Listed(&get.keys)));
         let writers: Vec<Writers> = writers.collect();
@@ -151,9 +145,6 @@ impl Reader {
         }
         self.get_after_read_index(unconfirmed, &answer);
         self.get_at_present(expiring, &answer);
-        if let Some((target, key)) = sample.filter(|_| !is_confirmed) {
-            report_read(&*self.engine, &target, &key, count);
-        }
     }
 
     /// Takes one engine snapshot for all gets. Returns a view of that snapshot for each range, and for each get the

@@ -122,15 +122,15 @@ impl ReadPool {
         Ok(())
     }
 
-    /// Runs a job and returns its result. The job does not begin once this future is dropped.
-    pub async fn run<T: Send + 'static>(
+    #[cfg(test)]
+    async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         self.run_erased(Box::new(move || Erased::new(job()))).await.map(Erased::restore)
     }
 
-    /// As [`Self::run`], compiled once for all jobs.
+    /// Runs a job and returns its result. The job does not begin once this future is dropped.
     pub(super) async fn run_erased(
         &self,
         job: Box<dyn FnOnce() -> Erased + Send>,

@@ -1,7 +1,7 @@
 //! Executes scans and reads at a timestamp, and confirms the leadership for all reads.
 
 use super::ReadPool;
-use super::cached::{report_page, report_read};
+use super::cached::report_page;
 use super::confirmation::{confirm_by_quorum, confirm_lease};
 use super::intent_wait::waiting_for_intents;
 use super::metrics;
@@ -159,13 +159,9 @@ impl Reader {
         at: ReadAt,
         deadline: Instant,
     ) -> GetResult {
-        let engine = Arc::clone(&self.engine);
-        self.read_closed(source, at.version, deadline, move |view, source, bounds| {
+        self.read_closed(&self.pool, source, at.version, deadline, move |view, source, bounds| {
             source.check_keys(bounds, &keys)?;
             view.check_version(at.version, &keys, &[])?;
-            if let (Some(target), Some(first)) = (source.leader(), keys.first()) {
-                report_read(&*engine, target, first, keys.len());
-            }
             values(view, &keys, at.context(), bytes_max)
         })
         .await
@@ -220,7 +216,7 @@ impl Reader {
         let (span, options, at) = (span.clone(), *options, ReadAt { version, ..at.clone() });
         self.await_version(source, &at, None, *deadline).await?;
         let engine = Arc::clone(&self.engine);
-        self.read_closed(source, version, *deadline, move |view, source, bounds| {
+        self.read_closed(&self.pool, source, version, *deadline, move |view, source, bounds| {
             let span = source.clip(bounds, span)?;
             view.check_version(version, &[], std::slice::from_ref(&span))?;
             let page = page(view, &span, at.context_at(version), &options)?;
@@ -379,8 +375,18 @@ impl Reader {
     }
 
     /// Runs `read` under the lease, or after a ReadIndex round. An answer also needs [`confirm_lease`].
-    pub async fn read_leased<T: Send + 'static>(
+    pub fn read_leased<T: Send + 'static>(
         &self,
+        target: &Target,
+        deadline: Instant,
+        read: impl FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static,
+    ) -> impl Future<Output = Result<T, RequestError>> {
+        self.read_leased_on(&self.pool, target, deadline, read)
+    }
+
+    pub(super) async fn read_leased_on<T: Send + 'static>(
+        &self,
+        pool: &ReadPool,
         target: &Target,
         deadline: Instant,
         read: impl FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static,
@@ -390,7 +396,7 @@ impl Reader {
             Some(view) => Ok(view.and_then(|view| read(&view))),
             None => Err(read),
         };
-        let read = match self.run_job(deadline, leased).await? {
+        let read = match self.run_job(pool, deadline, leased).await? {
             Ok(result) => {
                 metrics::CONFIRMED.with_label_values(&["lease"]).inc();
                 return result;
@@ -400,7 +406,8 @@ impl Reader {
         metrics::CONFIRMED.with_label_values(&["read_index"]).inc();
         confirm_by_quorum(target, deadline).await?;
         let range = target.clone();
-        self.run_job(deadline, move |engine| read(&RangeSnapshot::open(engine, &range)?)).await?
+        let confirmed = move |engine: &dyn Engine| read(&RangeSnapshot::open(engine, &range)?);
+        self.run_job(pool, deadline, confirmed).await?
     }
 
     /// Runs `read` on the local state and returns whether the lease held. If not, the result may only be used for a
@@ -412,7 +419,7 @@ impl Reader {
         read: impl FnOnce(&RangeSnapshot) -> T + Send + 'static,
     ) -> Result<LocalRead<T>, RequestError> {
         let target = target.clone();
-        self.run_job(deadline, move |engine| {
+        self.run_job(&self.pool, deadline, move |engine| {
             let leased = RangeSnapshot::open_leased(engine, &target);
             let is_leased = leased.is_some();
             let view = leased.unwrap_or_else(|| RangeSnapshot::open(engine, &target))?;
@@ -424,11 +431,12 @@ impl Reader {
     /// Reads the engine on a thread of the pool, and waits for that until the deadline.
     pub(super) async fn run_job<T: Send + 'static>(
         &self,
+        pool: &ReadPool,
         deadline: Instant,
         job: impl FnOnce(&dyn Engine) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let engine = Arc::clone(&self.engine);
-        let job = self.pool.run_erased(Box::new(move || Erased::new(job(&*engine))));
+        let job = pool.run_erased(Box::new(move || Erased::new(job(&*engine))));
         timeout_at(deadline, job).await.unwrap_or(Err(DEADLINE_PASSED)).map(Erased::restore)
     }
 }

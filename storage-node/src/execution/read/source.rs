@@ -3,6 +3,7 @@
 //! The two differ only in how they prove that their snapshot has every write up to the version. A leader closes the
 //! version and confirms its leadership. A follower relies on an index or a closed timestamp from its leader.
 
+use super::ReadPool;
 use super::confirmation::{Confirmation, confirm_by_quorum, is_final};
 use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
@@ -110,10 +111,11 @@ impl Reader {
         }
     }
 
-    /// Runs `read` on a read thread, with a snapshot that is complete up to `version` and the range's bounds in it.
+    /// Runs `read` on a thread of `pool`, with a snapshot that is complete up to `version` and the range's bounds in it.
     /// `NotReady` if a follower may miss writes.
     pub(super) async fn read_closed<T, Read>(
         &self,
+        pool: &ReadPool,
         source: &ReadSource,
         version: Timestamp,
         deadline: Instant,
@@ -131,10 +133,10 @@ impl Reader {
                 let read = move |view: &RangeSnapshot| {
                     read(view, &own, own.leader().expect("a clone of the leader").span())
                 };
-                return self.read_leased(target, deadline, read).await;
+                return self.read_leased_on(pool, target, deadline, read).await;
             }
         };
-        self.run_job(deadline, move |engine| {
+        self.run_job(pool, deadline, move |engine| {
             let replica = own.replica();
             // The applied index is read first, so the snapshot contains at least this index.
             let before = replica.applied_index();

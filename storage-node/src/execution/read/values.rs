@@ -34,7 +34,7 @@ pub(super) fn values(
 ) -> GetResult {
     let tombstones = &view.metadata.tombstones;
     if let [key] = keys {
-        let value = rangedb_mvcc::get(&*view.snapshot, tombstones, key, context)?;
+        let value = rangedb_mvcc::get_and_cache(&*view.snapshot, tombstones, key, context)?;
         return first_within_limit(vec![value], bytes_max);
     }
     let mut answer = Vec::with_capacity(keys.len());

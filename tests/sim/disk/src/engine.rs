@@ -70,12 +70,7 @@ impl Engine for DiskEngine {
     }
 
     fn cache_versions(&self, start: &[u8], end: &[u8], keys: usize) -> Result<()> {
-        // A load reads the disk, so writes can overtake it.
-        let snapshot = || {
-            let snapshot = self.snapshot();
-            self.store.device.wait_for_kernel();
-            snapshot
-        };
+        let snapshot = || CachedSnapshot::for_load(&self.store, &self.versions);
         self.versions.load_locks(keys, snapshot)?;
         self.versions.record_read((start, end), keys, snapshot)
     }

@@ -9,15 +9,24 @@ use rangedb_sim_tables::Tables;
 use std::sync::Arc;
 
 pub(crate) struct CachedSnapshot {
+    store: Arc<Store<Tables>>,
     tables: Tables,
     versions: Arc<VersionCache>,
     settled: u64,
 }
 
 impl CachedSnapshot {
-    pub fn new(store: &Store<Tables>, versions: &Arc<VersionCache>) -> Self {
+    pub fn new(store: &Arc<Store<Tables>>, versions: &Arc<VersionCache>) -> Self {
         let settled = versions.settled();
-        Self { tables: store.snapshot(), versions: Arc::clone(versions), settled }
+        let tables = store.snapshot();
+        Self { store: Arc::clone(store), tables, versions: Arc::clone(versions), settled }
+    }
+
+    /// The snapshot of a load. A load reads the disk, so writes can overtake it.
+    pub fn for_load(store: &Arc<Store<Tables>>, versions: &Arc<VersionCache>) -> Arc<dyn Snapshot> {
+        let snapshot = Self::new(store, versions);
+        store.device.wait_for_kernel();
+        Arc::new(snapshot)
     }
 
     fn cache(&self) -> CacheView<'_> {
@@ -54,5 +63,18 @@ impl Snapshot for CachedSnapshot {
 
     fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
         seeks.iter().map(|seek| self.first_version(family, seek)).collect()
+    }
+
+    fn first_versions_and_cache(&self, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
+        self.versions.load_locks(seeks.len(), || Self::for_load(&self.store, &self.versions))?;
+        // Writes can overtake the read before the cache gets its result. One wait stands for all keys.
+        let mut has_waited = false;
+        let mut stored = |seek: &[u8]| {
+            if !std::mem::replace(&mut has_waited, true) {
+                self.store.device.wait_for_kernel();
+            }
+            self.tables.first_version(Family::Write, seek)
+        };
+        seeks.iter().map(|seek| self.cache().first_version_and_cache(seek, &mut stored)).collect()
     }
 }

@@ -1,6 +1,6 @@
 //! Executes pages of queries.
 //!
-//! A page is a read at a version like any other until it has its snapshot. Its rows are then read on the query threads,
+//! A page is a read at a version like any other, but it takes its snapshot and reads its rows on the query threads,
 //! so other reads never wait behind it. The more pages wait there, the shorter each becomes, so queries take turns.
 
 mod page;
@@ -11,13 +11,15 @@ mod tests;
 pub use page::{KEY_INDEX, QueryOptions, QueryPage, QueryRead};
 
 use super::ReadSource;
+use super::cached::report_read;
 use super::intent_wait::waiting_for_intents;
 use super::reader::{DEADLINE_PASSED, Reader};
-use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
+use rangedb_index::Plan;
 use rangedb_service::budget::halfway;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// The query pages that wait for one thread divide this time among them, so that the last one still runs long before
 /// the gateway's attempt times out.
@@ -44,29 +46,18 @@ impl Reader {
         read: QueryRead,
         deadline: Instant,
     ) -> Result<QueryPage, RequestError> {
-        let (span, version) = (read.span, read.at.version);
         self.await_version(source, &read.at, None, deadline).await?;
-        let open = self.read_closed(source, version, deadline, move |view, source, bounds| {
-            Ok((view.clone(), source.clip(bounds, span)?))
-        });
-        let (view, span) = open.await?;
-        self.run_page(view, QueryRead { span, ..read }, deadline).await
-    }
-
-    async fn run_page(
-        &self,
-        view: RangeSnapshot,
-        request: QueryRead,
-        deadline: Instant,
-    ) -> Result<QueryPage, RequestError> {
-        view.check_version(request.at.version, &[], std::slice::from_ref(&request.span))?;
         let length = self.query_pool.length().clone();
         let queued = length.per_thread();
         if queued >= QUEUED_PER_THREAD_MAX {
             // Not `NodeOverloaded`, which would make gateways hold back other requests.
             return Err(RequestError::Overloaded("too many queries wait"));
         }
-        let job = self.query_pool.run(move || {
+        let engine = Arc::clone(&self.engine);
+        let (pool, version) = (&self.query_pool, read.at.version);
+        self.read_closed(pool, source, version, deadline, move |view, source, bounds| {
+            let request = QueryRead { span: source.clip(bounds, read.span)?, ..read };
+            view.check_version(version, &[], std::slice::from_ref(&request.span))?;
             let now = Instant::now();
             if now >= deadline {
                 return Err(DEADLINE_PASSED);
@@ -75,8 +66,14 @@ impl Reader {
             // whichever is greater: the first page of a burst finds no queue, and the last one leaves none.
             let sharing = queued.max(length.per_thread()) as u32 + 1;
             let time = (TURNS_TIME / sharing).min(PAGE_TIME_MAX);
-            page::execute(&view, &request, time.min(halfway(deadline) - now))
-        });
-        timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
+            let page = page::execute(view, &request, time.min(halfway(deadline) - now))?;
+            if let (Some(target), Plan::Scan { .. }, 1..) =
+                (source.leader(), &page.plan, page.examined)
+            {
+                report_read(&*engine, target, &request.span.start, page.examined as usize);
+            }
+            Ok(page)
+        })
+        .await
     }
 }
