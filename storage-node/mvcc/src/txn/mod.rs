@@ -31,7 +31,7 @@ pub use resolve::{
     FinalOutcome, IntentPage, commit, intents_below, mark_cached, mark_resolved, resolve,
     resolve_keys, roll_back, scan_intents,
 };
-pub use run::untouched_keys;
+pub use run::{is_untouched_in_cache, untouched_keys};
 pub use status::{
     PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, check_primary, check_secondaries, renew,
 };

@@ -1,13 +1,13 @@
-//! Checks many keys of one commit together.
+//! Checks the keys of one commit together, or in the version cache.
 //!
 //! [`prepare_write`](super::prepare_write) opens an iterator and makes two lookups for each key. Most keys of a large
 //! commit have no intent and no recent record, which one iterator for each family shows for all of them.
 
 use super::Transaction;
-use crate::key::{SpanBounds, bounds, decode_version, versioned_key};
+use crate::key::{SpanBounds, bounds, decode_version, encode_key, versioned_key};
 use crate::record::WriteRecord;
 use crate::{Result, TombstoneSet};
-use rangedb_engine::{Family, Snapshot, VersionEntry};
+use rangedb_engine::{Engine, Family, Snapshot, VersionEntry};
 use rangedb_types::{Span, Timestamp};
 
 /// For each key, whether the transaction may write it without further checks: it has no intent, no record since the
@@ -45,11 +45,29 @@ pub fn untouched_keys(
     }
     let seeks: Vec<_> = keys.iter().map(|key| versioned_key(key, Timestamp::MAX)).collect();
     let seeks: Vec<_> = seeks.iter().map(Vec::as_slice).collect();
-    let is_untouched = |newest: Option<VersionEntry>| -> Result<bool> {
-        let Some(newest) = newest else { return Ok(true) };
-        let record = WriteRecord::decode(&newest.value)?;
-        let is_old = decode_version(newest.version) < txn.id.start_ts;
-        Ok(is_old && record.kind.is_version() && record.expiry.is_none())
-    };
-    snapshot.first_versions(Family::Write, &seeks)?.into_iter().map(is_untouched).collect()
+    let found = snapshot.first_versions(Family::Write, &seeks)?;
+    found.into_iter().map(|newest| is_untouched(newest, txn)).collect()
+}
+
+/// [`untouched_keys`] of one key from the version cache of the engine, which does not block. `tombstones` must not
+/// change during the call.
+pub fn is_untouched_in_cache(
+    engine: &dyn Engine,
+    tombstones: &TombstoneSet,
+    txn: &Transaction,
+    key: &[u8],
+) -> bool {
+    let Some(newest) = engine.cached_version(&encode_key(key)) else { return false };
+    txn.two_way().is_none()
+        && tombstones.intent_over(key).is_none()
+        && tombstones.newest(key, Timestamp::MAX).is_none_or(|deleted| deleted < txn.id.start_ts)
+        && is_untouched(newest, txn).unwrap_or(false)
+}
+
+/// True if a key has no record, or its newest one is a version from before the transaction that does not expire.
+fn is_untouched(newest: Option<VersionEntry>, txn: &Transaction) -> Result<bool> {
+    let Some(newest) = newest else { return Ok(true) };
+    let record = WriteRecord::decode(&newest.value)?;
+    let is_old = decode_version(newest.version) < txn.id.start_ts;
+    Ok(is_old && record.kind.is_version() && record.expiry.is_none())
 }

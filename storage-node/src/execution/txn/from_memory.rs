@@ -14,8 +14,8 @@ use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::record::{LockRecord, WriteRecord};
 use rangedb_mvcc::txn::{
-    CheckedReads, Transaction, WriteOp, commit_intent, intents_below, mark_cached,
-    prepare_checked_write,
+    CheckedReads, Transaction, WriteOp, commit_intent, intents_below, is_untouched_in_cache,
+    mark_cached, prepare_checked_write,
 };
 use rangedb_types::{Span, Timestamp};
 use tokio::time::Instant;
@@ -102,8 +102,8 @@ fn is_unobstructed(target: &Target, transaction: &Transaction, scope: &Scope) ->
     metadata.is_some_and(|it| transaction.id.start_ts > scope.safe_point(&it.safe_points))
 }
 
-/// True if the version cache rules out a write conflict: the newest record of every key is a value from before the
-/// transaction, and the transaction began above the keys' safe point.
+/// True if the version cache rules out a write conflict: no key was written or deleted since the transaction began,
+/// which was above the keys' safe point.
 fn are_unchanged(
     reader: &Reader,
     target: &Target,
@@ -111,13 +111,16 @@ fn are_unchanged(
     writes: &[(Bytes, WriteOp)],
     scope: &Scope,
 ) -> bool {
-    let start_ts = transaction.id.start_ts;
+    let generation = target.replica().metadata_generation();
+    let Some(metadata) = target.state().metadata.get(generation) else { return false };
     let is_unchanged = |(key, _): &(Bytes, WriteOp)| {
-        reader.get_latched(target, key).flatten().is_some_and(|value| value.version < start_ts)
+        is_untouched_in_cache(&*reader.engine, &metadata.tombstones, transaction, key)
     };
+    let start_ts = transaction.id.start_ts;
     // The safe point is read last: it is raised before any record below it is removed.
     writes.len() <= CACHED_KEYS_MAX
         && writes.iter().all(is_unchanged)
+        && target.replica().metadata_generation() == generation
         && target.cached_metadata().is_some_and(|it| start_ts > scope.safe_point(&it.safe_points))
 }
 

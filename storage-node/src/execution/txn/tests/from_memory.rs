@@ -130,6 +130,20 @@ async fn the_mark_of_a_cached_version_needs_no_read_thread() {
 }
 
 #[tokio::test]
+async fn a_commit_of_keys_that_it_has_read_needs_no_read_thread_unless_they_have_changed() {
+    let node = warm_node().await;
+    let (late, id) = (node.oracle.now(), node.oracle.now());
+    assert_eq!(node.get("x", id).await.unwrap(), Some(bytes("warm")));
+    assert_eq!(node.get("c", id).await.unwrap(), None);
+    node.pool.stop();
+    node.execute(one_phase_commit(id, &["c", "x"], ReadSet::default())).await.unwrap();
+    for key in ["c", "d"] {
+        let refused = node.execute(one_phase_commit(late, &[key], ReadSet::default())).await;
+        assert!(matches!(refused, Err(RequestError::NotReady(_))), "{key} reads: {refused:?}");
+    }
+}
+
+#[tokio::test]
 async fn resolutions_share_a_proposal_and_skip_what_would_wait_or_change_nothing() {
     let node = warm_node().await;
     let ids = [(); 5].map(|()| node.oracle.now());
