@@ -35,6 +35,11 @@ export class Beginning {
     return this.#request.isolation;
   }
 
+  /** While a call asks for the token: fulfilled when the transaction has begun, or rejected with that call's error. */
+  get pending(): Promise<undefined> | undefined {
+    return this.begun ? undefined : this.#pending?.promise;
+  }
+
   /** Begins the transaction, unless it has. */
   async require(): Promise<Begun> {
     if (!this.begun) await this.carry(undefined);

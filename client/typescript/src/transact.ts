@@ -160,6 +160,8 @@ export async function transact<Returned, Result>(
       if (content.writes.length === 0) return await release(gateways, begun).then(() => result(BigInt(begun.id)));
       return await commit(gateways, begun.token, content, result, options);
     } catch (error) {
+      // The function may have thrown during its first read, as it does if another element of `Promise.all` fails.
+      beginning.pending?.then(() => release(gateways, beginning.begun)).catch(() => {});
       await release(gateways, beginning.begun);
       if (error instanceof ConflictError) run?.checkLoss();
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);

@@ -185,6 +185,28 @@ def test_the_first_read_of_a_later_run_has_the_retry_token(proxy, rival, prefix)
     assert [bool(first.begin.retry_token) for [first] in proxy.lists] == [False, True]
 
 
+@in_event_loop
+async def test_a_run_that_raises_during_its_first_read_releases_its_reservation(proxy, rival, prefix):
+    reads = []
+
+    async def lose_three_times_and_raise(txn):
+        reads.append(read := asyncio.create_task(txn.range(prefix=prefix, limit=10)))
+        if len(reads) == 4:
+            # Lets the read start.
+            await asyncio.sleep(0)
+            raise LookupError
+        await read
+        await asyncio.to_thread(rival.put, prefix + "read", "rival")
+        txn.put(prefix + "written", "lost")
+
+    async with connected(proxy.address) as db:
+        with pytest.raises(LookupError):
+            await db.transact(lose_three_times_and_raise, timeout=LIMIT)
+        assert not reads[-1].done()
+        await reads[-1]
+    assert proxy.calls[-2:] == ["Share", "Rollback"]
+
+
 def test_a_read_through_the_client_begins_the_transaction_of_its_function(client, rival, prefix):
     seen = []
 

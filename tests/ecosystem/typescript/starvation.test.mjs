@@ -3,25 +3,24 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client } from "rangedb";
-import { database, newPrefix } from "../../support/launcher.mjs";
+import { database, newPrefix, waitUntil } from "../../support/launcher.mjs";
 
 const KEYS = 2000;
 const WRITERS = 16;
 const ATTEMPTS_MAX = 10;
 const timeoutMs = 60_000;
 
-/** A transaction that reads a prefix, loses three runs, and ends the fourth with `last`. */
+/** A transaction that reads a prefix, loses three runs, and ends the fourth with `last`, which gets the read. */
 async function loseThreeRuns(fetch, last) {
   const [db, prefix] = [new Client((await database()).url, { fetch, timeoutMs }), newPrefix()];
   const rival = new Client((await database()).url, { timeoutMs });
   let runs = 0;
   return db.transact(async (txn) => {
-    await txn.range({ prefix }).toArray();
-    if (++runs <= 3) {
-      await rival.put(`${prefix}read`, "rival");
-      return txn.put(`${prefix}written`, "lost");
-    }
-    return last();
+    const read = txn.range({ prefix }).toArray();
+    if (++runs > 3) return last(read);
+    await read;
+    await rival.put(`${prefix}read`, "rival");
+    txn.put(`${prefix}written`, "lost");
   });
 }
 
@@ -54,14 +53,28 @@ describe("starvation", { concurrency: false }, () => {
       if (String(url).endsWith("/commit")) commits.push(JSON.parse(init.body).writes);
       return fetch(url, init);
     };
-    await loseThreeRuns(recording, () => {});
+    await loseThreeRuns(recording, (read) => read);
     const fail = () => Promise.reject(new RangeError());
-    await rejects(loseThreeRuns(recording, fail), RangeError);
+    await rejects(
+      loseThreeRuns(recording, (read) => read.then(fail)),
+      RangeError,
+    );
     // A release is a commit without writes. No earlier run has a reservation.
     deepEqual(
       commits.map((writes) => writes?.length ?? 0),
       [1, 1, 1, 0, 1, 1, 1, 0],
     );
+  });
+
+  it("releases the reservation of a run that throws during its first read", async () => {
+    let releases = 0;
+    const recording = (url, init) => {
+      if (String(url).endsWith("/commit") && !JSON.parse(init.body).writes) releases++;
+      return fetch(url, init);
+    };
+    const failBeside = (read) => Promise.all([read, Promise.reject(new RangeError())]);
+    await rejects(loseThreeRuns(recording, failBeside), RangeError);
+    await waitUntil("the reservation is released", () => releases === 1);
   });
 
   it("begins without its retry token at a gateway that does not know the member", async () => {
@@ -72,7 +85,7 @@ describe("starvation", { concurrency: false }, () => {
       refusals++;
       return fetch(url, { ...init, body: init.body.replace("retry_token", "unknown_member") });
     };
-    equal(await loseThreeRuns(refusing, () => "done"), "done");
+    equal(await loseThreeRuns(refusing, (read) => read.then(() => "done")), "done");
     equal(refusals, 3);
   });
 });

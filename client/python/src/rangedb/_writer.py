@@ -246,9 +246,14 @@ class Writer:
     async def _run_once(
         self, run: Function[Result], transaction: AsyncTransaction, request: transactions.BeginRequest
     ) -> tuple[Result, int]:
+        has_failed = False
+
         def accept(begun: transactions.BeginResponse) -> None:
             transaction._accept(begun)
             self._record_version(begun.id)
+            # The function has raised during its first read, as it does if another argument of `gather` fails.
+            if has_failed and begun.reserved:
+                self.gateways.runtime.clean_up(self._release(transaction))
 
         if enclosing.get():
             await self.gateways.begin_enclosing(transaction._limit.step())
@@ -261,6 +266,7 @@ class Writer:
                 await self._release(transaction)
             return result, await self._commit(transaction)
         except Exception:
+            has_failed = True
             if transaction._is_reserved:
                 await self._release(transaction)
             raise
