@@ -85,7 +85,8 @@ function gettersOf(part: Part): { bytesName: string; bytes: PropertyDescriptor; 
 }
 
 const GETTERS = { key: gettersOf("key"), value: gettersOf("value"), end: gettersOf("end") };
-const TO_JSON = { value: toJSON };
+/** A getter is part of the shape, while a value would need room in each object. */
+const TO_JSON = { get: () => toJSON };
 
 function addPart(result: Members, part: Part, data: Data | undefined): void {
   if (data === undefined) return;
@@ -133,7 +134,12 @@ export function storedOf(json: EntryJson): Stored {
 }
 
 export function entryWith(key: Data | undefined, { value, version, ttlMs }: Stored): Entry {
-  return record({ key, value }, { version, ttlMs });
+  if (typeof key !== "string" || typeof value !== "string") return record({ key, value }, { version, ttlMs });
+  // The same as `record` makes of text. A literal is faster than members that are added by name.
+  const entry = ttlMs === undefined ? { key, value, version } : { key, value, version, ttlMs };
+  Object.defineProperty(entry, "keyBytes", GETTERS.key.bytes);
+  Object.defineProperty(entry, "valueBytes", GETTERS.value.bytes);
+  return Object.defineProperty(entry, "toJSON", TO_JSON) as Entry;
 }
 
 export function entryOf(json: EntryJson): Entry {
