@@ -190,6 +190,7 @@ function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omi
 function toJson(value: unknown): string {
   if (value === null || typeof value === "boolean" || typeof value === "bigint") return String(value);
   if (typeof value === "number" && Number.isFinite(value)) return JSON.stringify(value);
+  if (typeof value === "string" && value.isWellFormed()) return JSON.stringify(value);
   if (Array.isArray(value)) return `[${Array.from(value, toJson).join(",")}]`;
   if (typeof value === "string" || value instanceof Uint8Array) {
     const bytes = toBytes(value, "query");
