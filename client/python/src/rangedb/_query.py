@@ -7,7 +7,7 @@ import base64
 import json
 from collections import deque
 from collections.abc import AsyncIterator, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -21,6 +21,9 @@ from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2 import RequestContext
 from rangedb.v1.queries_pb2 import ExecuteRequest, ExecuteResponse, QueryRequest
+
+# With options, `json.dumps` makes an encoder for each call.
+_encode = json.JSONEncoder(allow_nan=False, ensure_ascii=False).encode
 
 
 @dataclass
@@ -290,7 +293,8 @@ async def run_query(gateways: Gateways, timeout: float, request: _Request) -> Qu
         rows = await reader.open(gateway, seconds, None)
         while not reader.is_complete:
             rows.extend(await reader.read(None))
-        return replace(reader.summary, rows=rows)
+        reader.summary.rows = rows
+        return reader.summary
 
     # An attempt that is interrupted begins again, so all rows have one version.
     return await gateways.call(attempt, timeout, long=True)
@@ -303,7 +307,7 @@ def _to_json(value: object) -> str:
         value = {"base64": base64.b64encode(value).decode()}
     if isinstance(value, Decimal) and value.is_finite():
         return str(value)
-    return json.dumps(value, allow_nan=False, ensure_ascii=False)
+    return _encode(value)
 
 
 def _values_of(rows: Sequence[Any]) -> Any:
