@@ -1,7 +1,9 @@
 //! Queries: a subset of SQL over JSON values. Invariant: a parameter never becomes a part of the text.
 
 use crate::client::RESPONSE_BYTES_MAX;
+use crate::locator::Target;
 use crate::range::{StreamError, first_message, fix_version, next_message};
+use crate::read::needs_leader;
 use crate::{Client, Consistency, Error, Row, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -296,7 +298,10 @@ impl Client {
         request: &ExecuteRequest,
         latest: bool,
     ) -> Result<(ExecuteResponse, Streaming<ExecuteResponse>), Error> {
-        let opened = self.repeat(self.attempts(), |gateway, time, _| {
+        // Only the gateway knows the keys of a query.
+        let context = request.query.as_ref().and_then(|it| it.context.as_ref());
+        let target = needs_leader(context).then_some(Target::Anywhere);
+        let opened = self.repeat(self.attempts().with_target(target), |gateway, time, _| {
             let rpc = QueriesClient::new(gateway.channel.clone());
             let mut rpc = rpc.max_decoding_message_size(RESPONSE_BYTES_MAX);
             let mut call = Request::new(request.clone());

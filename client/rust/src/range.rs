@@ -3,6 +3,7 @@
 use crate::attempts::TimeShare;
 use crate::client::{key_value, timed};
 use crate::error::{AttemptError, Error, classify_status};
+use crate::read::target_of;
 use crate::sharing::{FirstAttempt, listed};
 use crate::value::expires_in;
 use crate::{Client, Consistency, Version, limits};
@@ -269,7 +270,9 @@ impl Client {
 
     async fn open_range(&self, request: &RangeRequest, may_share: bool) -> Result<Opened, Error> {
         let first = FirstAttempt::new(self, may_share);
-        let opened = self.repeat(self.attempts(), |gateway, time, _| {
+        // A longer read is likely to have several leaders.
+        let target = target_of(&request.start, request.context.as_ref()).filter(|_| may_share);
+        let opened = self.repeat(self.attempts().with_target(target), |gateway, time, _| {
             let mut shared =
                 first.share(gateway, time, &|| listed(Operation::Range(request.clone())));
             let mut rpc = key_value(gateway);

@@ -227,7 +227,11 @@ impl Client {
     }
 }
 
-/// `None` for stale reads and follower reads, whose replica the gateway chooses.
-fn target_of(key: &Bytes, context: Option<&RequestContext>) -> Option<Target> {
-    context.is_none_or(|it| it.consistency.is_none()).then(|| Target::Leader(key.clone()))
+/// False for stale reads and follower reads, whose replica the gateway chooses.
+pub(crate) fn needs_leader(context: Option<&RequestContext>) -> bool {
+    context.is_none_or(|it| it.consistency.is_none())
+}
+
+pub(crate) fn target_of(key: &Bytes, context: Option<&RequestContext>) -> Option<Target> {
+    needs_leader(context).then(|| Target::Leader(key.clone()))
 }

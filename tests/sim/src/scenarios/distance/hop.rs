@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::distances::Distances;
 use crate::scenarios::setup::{self, median_duration, timed};
 use anyhow::{Context as _, Result, ensure};
-use rangedb_client::{Client, TransactionOptions};
+use rangedb_client::{Client, Query, RangeQuery, TransactionOptions};
 use rangedb_sim_world::{Machine, network, now};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -31,6 +31,7 @@ pub async fn run() -> Result<()> {
     compare_writes(client, &cluster.client_of(first)).await?;
     move_leaders(cluster, second).await?;
     expect_hops(client, 6, 0..=0).await.context("another leader")?;
+    compare_reads(client, &cluster.client_of(second)).await?;
 
     let leader = servers[second].machine;
     leader.set_busy_percent(100);
@@ -88,6 +89,21 @@ async fn compare_writes(client: &Client, beside_leader: &Client) -> Result<()> {
         times.push(median_duration(write).await?);
     }
     ensure!(times[0] < times[1] + ROUND_TRIP / 2, "writes make a hop: {times:?}");
+    Ok(())
+}
+
+/// So do a short scan and a query.
+async fn compare_reads(client: &Client, beside_leader: &Client) -> Result<()> {
+    let mut times = Vec::new();
+    for client in [client, beside_leader] {
+        let read = async |_| {
+            client.range(RangeQuery::prefix("k").limit(10)).await?;
+            client.query(Query::new(r#"SELECT count(*) FROM "k""#)).await?;
+            anyhow::Ok(())
+        };
+        times.push(median_duration(read).await?);
+    }
+    ensure!(times[0] < times[1] + ROUND_TRIP / 2, "reads make a hop: {times:?}");
     Ok(())
 }
 
