@@ -1,6 +1,6 @@
 //! Finds the key that splits a range into halves of equal size, and the sizes of the parts. Blocks on the engine.
 //!
-//! A small range is read, which gives exact sizes. The reading ends at a part of a slice, and the engine's estimates
+//! A small range is read, which gives exact sizes. The reading ends at one and a half slices, and the engine's estimates
 //! then say where the bytes of the range are.
 
 use rangedb_engine::{Engine, Family, Snapshot};
@@ -12,8 +12,6 @@ use rangedb_types::key::{SYSTEM_PREFIX, is_system_key, prefix_end};
 
 /// A cumulative size is recorded after this many bytes.
 const STEP_BYTES: u64 = 64 << 10;
-/// A split reads at most one of so many parts of a slice.
-const READ_PARTS: u64 = 4;
 
 /// A split key, and the bytes on either side of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,8 +61,9 @@ impl SplitSearch<'_> {
         }))
     }
 
+    /// Covers a range of the default size that has grown while it waited for its split.
     const fn read_bytes_max(&self) -> u64 {
-        self.slice_bytes / READ_PARTS
+        self.slice_bytes + self.slice_bytes / 2
     }
 
     /// For a range that is too large to be read. The counted size is the better total: the engine knows only the mean
@@ -226,9 +225,9 @@ mod tests {
         SplitSearch { engine, span, counted_bytes: None, slice_bytes: SLICE_BYTES }
     }
 
-    /// With slices of 1 MiB.
+    /// It reads 240 KiB.
     fn scaled<'a>(engine: &'a dyn Engine, span: &'a Span, counted_bytes: u64) -> SplitSearch<'a> {
-        SplitSearch { engine, span, counted_bytes: Some(counted_bytes), slice_bytes: 1 << 20 }
+        SplitSearch { engine, span, counted_bytes: Some(counted_bytes), slice_bytes: 160 << 10 }
     }
 
     #[test]

@@ -91,6 +91,7 @@ impl Installation {
         rangedb_storage_node::Settings {
             // The workloads have few keys.
             dead_run_keys_min: 1,
+            slice_bytes: 32 << 10,
             raft_threads: self.plan.limits.raft_threads,
             raft_retain_entries: self.plan.limits.raft_retain_entries,
             raft_retain_total: Some(Bytes(0)),
