@@ -58,6 +58,7 @@ type Client struct {
 	changing sync.Mutex
 	cluster  clusterState
 	seen     seenVersion
+	reads    readLog
 	// The callers that are within an attempt that may be shared, and those whose result is ready while they wait for
 	// a processor.
 	sharing, woken atomic.Int32

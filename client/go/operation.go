@@ -43,6 +43,7 @@ func (c *Client) execute(ctx context.Context, b budget, operation *wire.Pipeline
 		}
 		return failed
 	})
+	c.reads.recordKeys(operation)
 	if begun != nil {
 		c.seen.record(begun.Id)
 		if result == nil {

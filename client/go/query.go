@@ -103,6 +103,8 @@ func (c *Client) runQuery(ctx context.Context, request *wire.ExecuteRequest, sum
 		}
 		part := response.GetPart()
 		if len(part.GetColumns()) > 0 {
+			// Only the gateway knows its prefix.
+			c.reads.record(Span{})
 			last.Columns, request.Query.Context = part.Columns, atVersion(request.Query.Context, part.Version)
 		}
 		rows, statistics := part.GetRows(), part.GetStatistics()

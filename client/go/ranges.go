@@ -42,6 +42,7 @@ func (c *Client) Count(ctx context.Context, span Span, options ...Option) (uint6
 	if failed := c.call(ctx, c.budget(ctx).long(), keyValue+"Range", request, &response); failed != nil {
 		return 0, failed
 	}
+	c.reads.record(span)
 	return response.Count, nil
 }
 
@@ -83,6 +84,7 @@ func (s *scan) run(ctx context.Context, whole Span, yield func(Entry) bool) *Err
 			return failed
 		}
 		if version == 0 {
+			s.client.reads.record(span)
 			version, s.read = page.Version, atVersion(s.read, page.Version)
 			if o.readVersion != nil {
 				*o.readVersion = version

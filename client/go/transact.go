@@ -57,8 +57,8 @@ func Isolation(level IsolationLevel) Option {
 //
 // The function must use the context that it gets. The client then refuses a write of the transaction's keys that
 // bypasses tx, with which the transaction would conflict in every run. The snapshot is taken at the first read, or before
-// another call with that context. A read through the client with an unrelated context may precede the snapshot, so
-// writing back its result can lose an update.
+// another call with that context. If the client has read one of the transaction's keys between the start of the function
+// and then, the function runs again, after the snapshot is taken.
 func (c *Client) Transact(ctx context.Context, run func(ctx context.Context, tx *Tx) error, options ...Option) (uint64, error) {
 	o, failed := parseOptions(options, withIsolation)
 	if failed != nil {
@@ -72,14 +72,16 @@ func (c *Client) Transact(ctx context.Context, run func(ctx context.Context, tx 
 	lifetimeMs := uint64(min(max(time.Until(end), lifetimeShortest), lifetimeLongest).Milliseconds())
 	var retryToken []byte
 	var conflict *Error
+	isEager := false
 	for {
 		if failed := c.interruption(ctx, conflict); failed != nil {
 			return 0, failed
 		}
 		bearer := c.session.Load().bearer
 		request := &wire.BeginRequest{Isolation: level, TimeoutMs: lifetimeMs, RetryToken: retryToken}
-		tx := &Tx{client: c, isolation: o.isolation, request: request, outer: c.enclosing(ctx), keys: map[string]keyUse{}}
+		tx := &Tx{client: c, isolation: o.isolation, request: request, outer: c.enclosing(ctx), isEager: isEager, keys: map[string]keyUse{}}
 		version, err := tx.runOnce(ctx, run)
+		isEager = tx.isEager
 		failed, _ := errors.AsType[*Error](err)
 		// A transaction belongs to the credentials with which it began.
 		isOfOldLogin := failed != nil && failed.Field == "token" && bearer != c.session.Load().bearer
@@ -111,6 +113,12 @@ func (tx *Tx) runOnce(ctx context.Context, run func(context.Context, *Tx) error)
 			tx.client.cleanUp(ctx, transactions+"Rollback", &wire.RollbackRequest{Token: begun.Token}, &wire.RollbackResponse{})
 		}
 	}()
+	if tx.isEager {
+		if _, failed := tx.begin(ctx); failed != nil {
+			return 0, failed
+		}
+	}
+	tx.openLog()
 	err = run(context.WithValue(ctx, enclosingKey{tx.client}, tx), tx)
 	_, failed := tx.finish()
 	// The function may have dropped the error of a method, or replaced it by its text.
@@ -132,6 +140,9 @@ func (tx *Tx) runOnce(ctx context.Context, run func(context.Context, *Tx) error)
 		// All reads used one version, so there is nothing to check.
 		return begun.Id, nil
 	}
+	if failed := tx.checkEarlyReads(); failed != nil {
+		return 0, failed
+	}
 	version, err = tx.commit(ctx, begun, writes)
 	hasCommitted = err == nil
 	return version, err
@@ -145,6 +156,7 @@ func (tx *Tx) finish() (*wire.BeginResponse, *Error) {
 		return tx.begun, tx.failed
 	}
 	tx.isDone = true
+	tx.closeLog()
 	if tx.openReads > 0 {
 		tx.failed = cmp.Or(tx.failed, invalid("run", "the function of the transaction returned during one of its reads; wait for its goroutines"))
 	}

@@ -25,6 +25,8 @@ type Tx struct {
 	request   *wire.BeginRequest
 	// The transaction of the same client whose function has started this one.
 	outer *Tx
+	// This run and all later ones begin before their function is called.
+	isEager bool
 
 	mu sync.Mutex
 	// Nil until the first read has its answer. Further reads wait until `beginning` is closed.
@@ -37,6 +39,10 @@ type Tx struct {
 	openReads     int
 	failed        *Error
 	isDone        bool
+	// What the client has read while this run had not asked for its snapshot.
+	earlyReads  []Span
+	logPosition int
+	isLogOpen   bool
 }
 
 type writeKind uint8
@@ -378,6 +384,7 @@ func (tx *Tx) execute(ctx context.Context, read *wire.PipelineOperation) (*wire.
 		return c.execute(ctx, c.budget(ctx), read)
 	}
 	tx.beginning, read.Begin = make(chan struct{}), tx.request
+	tx.closeLog()
 	tx.mu.Unlock()
 	// As a call of the function, it would wait for its own result.
 	result, failed := c.execute(context.WithValue(ctx, enclosingKey{c}, tx.outer), c.budget(ctx), read)
@@ -387,6 +394,8 @@ func (tx *Tx) execute(ctx context.Context, read *wire.PipelineOperation) (*wire.
 	if tx.begun, tx.beginning = result.GetBegun(), nil; tx.begun == nil && failed == nil {
 		failed = refusal(nil, "the gateway did not begin the transaction")
 	}
+	// After a failure, a later call takes the snapshot.
+	tx.openLog()
 	return result, failed
 }
 

@@ -251,6 +251,73 @@ func TestAMisusedTransactionDoesNotCommit(t *testing.T) {
 	equal(t, listed(p, db.Range(ctx, rangedb.Prefix(p))), "outside=1")
 }
 
+func TestAReadThroughTheClientLosesNoUpdate(t *testing.T) {
+	unrelated, db, p := connect(t, dev())
+	_, rival, _ := connect(t, dev())
+	for name, read := range map[string]func(ctx context.Context, key string) string{
+		"get": func(ctx context.Context, key string) string { return value(db.Get(ctx, key)) },
+		"many": func(ctx context.Context, key string) string {
+			return value(must(db.GetMany(ctx, []string{p, key}))[1], nil)
+		},
+		"range": func(ctx context.Context, key string) string {
+			return listed(key, db.Range(ctx, rangedb.Prefix(key)))[1:]
+		},
+		"count": func(ctx context.Context, key string) string {
+			must(db.Count(ctx, rangedb.Key(key)))
+			return value(rival.Get(ctx, key))
+		},
+		"query": func(ctx context.Context, key string) (cell string) {
+			for row, err := range db.Query(ctx, "SELECT _value FROM $1", key) {
+				cell = must(row, err).Cells[0]
+			}
+			return cell
+		},
+		"nested": func(ctx context.Context, key string) (text string) {
+			must(db.Transact(ctx, func(ctx context.Context, tx *rangedb.Tx) error {
+				text = value(tx.Get(ctx, key))
+				return nil
+			}))
+			return text
+		},
+		"overflow": func(ctx context.Context, key string) string {
+			text := value(db.Get(ctx, key))
+			for range 3 {
+				must(db.GetMany(ctx, slices.Repeat([]string{"other"}, 8000)))
+			}
+			return text
+		},
+	} {
+		for _, usesOwnContext := range []bool{true, false} {
+			key, runs := p+name, 0
+			must(db.Put(unrelated, key, []byte("1")))
+			must(db.Transact(unrelated, func(ctx context.Context, tx *rangedb.Tx) error {
+				if !usesOwnContext {
+					ctx = unrelated
+				}
+				text := read(ctx, key)
+				if runs++; runs == 1 {
+					must(rival.Increment(unrelated, key, 1))
+				}
+				return tx.Put(key, []byte(text+"0"))
+			}))
+			equal(t, fmt.Sprint(name, " ", value(db.Get(unrelated, key)), " ", runs), name+" 20 2")
+		}
+	}
+}
+
+func TestOnlyAnEarlyReadOfItsKeysRepeatsATransaction(t *testing.T) {
+	unrelated, db, p := connect(t, dev())
+	runs := 0
+	must(db.Transact(unrelated, func(ctx context.Context, tx *rangedb.Tx) error {
+		runs++
+		must(db.Get(unrelated, p+"other"))
+		must(db.Get(ctx, p+"written"))
+		must(db.Get(unrelated, p+"written"))
+		return tx.Put(p+"written", nil)
+	}))
+	equal(t, runs, 1)
+}
+
 func TestTheLastMessageOfALargeCommitHasItsReads(t *testing.T) {
 	ctx, db, p := connect(t, dev())
 	_, rival, _ := connect(t, dev())
