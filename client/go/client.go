@@ -71,8 +71,8 @@ func New(config Config) (*Client, error) {
 	if failed != nil {
 		return nil, failed
 	}
-	if config.Timeout < 0 {
-		return nil, invalid("Timeout", "the timeout is negative")
+	if config.Timeout != 0 && config.Timeout < time.Millisecond {
+		return nil, invalid("Timeout", "the timeout is %v; it must be at least a millisecond, such as 5*time.Second", config.Timeout)
 	}
 	source, key, failed := newCredentialSource(config)
 	if failed != nil {

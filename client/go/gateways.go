@@ -8,6 +8,7 @@ import (
 	"context"
 	"io"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -314,7 +315,8 @@ func (c *Client) interruption(ctx context.Context, last *Error) *Error {
 
 func (c *Client) timedOut(last *Error) *Error {
 	failed := ended(context.DeadlineExceeded, last)
-	if c.credentials.folder == "" && c.session.Load().cluster == unknownCluster {
+	// gRPC reports only in its message that nothing has accepted the connection.
+	if c.credentials.folder == "" && c.session.Load().cluster == unknownCluster && !strings.Contains(failed.Message, "Error while dialing") {
 		failed.Message += "; if the cluster uses TLS, set CertsDir or RANGEDB_CERTS_DIR to the folder with its ca.crt"
 	}
 	return failed

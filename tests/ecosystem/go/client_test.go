@@ -75,6 +75,7 @@ func TestMistakesAreRefusedBeforeAnythingIsSent(t *testing.T) {
 		lastError(db.Range(ctx, rangedb.Prefix(key), rangedb.Limit(-1))),
 		lastError(db.Query(ctx, "SELECT $1", math.NaN())),
 		errorOf(rangedb.New(rangedb.Config{Endpoints: []string{"http://127.0.0.1:8081"}})),
+		errorOf(rangedb.New(rangedb.Config{Endpoints: []string{p.address}, Timeout: 5})),
 		errorOf(rangedb.New(rangedb.Config{User: "ann", Password: "without TLS"})),
 		errorOf(rangedb.New(rangedb.Config{CertsDir: t.TempDir()})),
 	} {
@@ -433,6 +434,7 @@ func TestWithoutAGatewayAWriteFailsAsNotApplied(t *testing.T) {
 	p.server.Stop()
 	_, err := connectWith(t, rangedb.Config{Endpoints: []string{p.address}, Timeout: 200 * time.Millisecond}).Put(t.Context(), "key", nil)
 	is(t, err, rangedb.ErrUnavailable, context.DeadlineExceeded)
+	equal(t, strings.Contains(err.Error(), "refused") && strings.Contains(err.Error(), "TLS"), false)
 }
 
 func TestAClientStaysWithinOneCluster(t *testing.T) {
