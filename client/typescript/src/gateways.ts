@@ -102,6 +102,8 @@ export class Gateways {
   /** The token of the login, or while it is in progress its promise. */
   #login: Promise<string> | string | undefined;
   #isClosed = false;
+  /** Why the last attempt of any call has failed, if another one may succeed. */
+  #lastFailure: string | undefined;
   /** The key or token of the last request. Transactions that began with another one may be refused. */
   bearer: string | undefined;
   readonly closed = this.#closing.signal;
@@ -145,6 +147,11 @@ export class Gateways {
   /** The limit of a call that this caller starts, and for which others may wait. */
   sharedLimit({ deadline }: Limit): Limit {
     return { deadline: Math.max(deadline, now() + this.timeoutMs), signal: undefined };
+  }
+
+  /** Waits for a call with a `sharedLimit`, which may outlast this caller. So the caller's error names the cause. */
+  waitFor<Result>(call: Promise<Result>, limit: Limit, what: string): Promise<Result> {
+    return within(call, limit, () => (this.#lastFailure ? `${what}: ${this.#lastFailure}` : what));
   }
 
   /** Switches to the next gateway, unless another call has already left this one. */
@@ -223,7 +230,7 @@ export class Gateways {
     const { signal } = limit;
     const start = { deadline: lastStart, signal };
     const asked = call.path === LOGIN_PATH ? undefined : this.#token(limit);
-    const token = typeof asked === "object" ? await within(asked, start, "the credentials") : asked;
+    const token = typeof asked === "object" ? await this.waitFor(asked, start, "the credentials") : asked;
     this.bearer = token ?? this.bearer;
     const { operation } = call;
     if (operation && !(isRetry && call.path)) {
@@ -259,6 +266,7 @@ export class Gateways {
 
   /** Draws the consequences of an attempt for later ones. */
   #note<Result>(outcome: Outcome<Result>, gateway: string, token: string | undefined, limit: Limit): Outcome<Result> {
+    this.#lastFailure = "error" in outcome && !outcome.final ? outcome.error.message : undefined;
     if ("error" in outcome) {
       if (!outcome.final && !limit.signal?.aborted) this.leave(gateway);
       if (outcome.error instanceof NotAuthenticatedError && this.#login === token) this.#login = undefined;

@@ -80,9 +80,12 @@ export async function pause(ms: number, signals: (AbortSignal | undefined)[], ba
 }
 
 /** Waits for work that goes on if the wait ends. `what` names it in the error at the deadline. */
-export function within<Result>(work: Promise<Result>, limit: Limit, what: string): Promise<Result> {
+export function within<Result>(work: Promise<Result>, limit: Limit, what: string | (() => string)): Promise<Result> {
   const { promise, resolve, reject } = Promise.withResolvers<Result>();
-  const timeOut = (): void => reject(new UnavailableError("unavailable", `timed out while waiting for ${what}`));
+  const timeOut = (): void =>
+    reject(
+      new UnavailableError("unavailable", `timed out while waiting for ${typeof what === "string" ? what : what()}`),
+    );
   const timer = setTimeout(timeOut, Math.max(limit.deadline - now(), 0));
   work.then(resolve, reject);
   return promise.finally(onAbort([limit.signal], reject)).finally(() => clearTimeout(timer));

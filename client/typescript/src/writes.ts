@@ -13,7 +13,7 @@ import {
 import type { Call, CallOptions, Gateways } from "./gateways.js";
 import { OPERATION_LENGTH_MAX, type Operation, type ResultJson } from "./sharing.js";
 import { type Answer, jsonOf } from "./transport.js";
-import { type Limit, now, within } from "./waiting.js";
+import { type Limit, now } from "./waiting.js";
 
 export interface ConditionOptions {
   /** The key must have this version. `undefined` is refused, because it would drop the condition. */
@@ -77,7 +77,7 @@ export class Writer {
     if (admitted) await admitted;
     options.signal?.throwIfAborted();
     let began = now();
-    if (began - this.#seen.at > SEEN_AGE_MS_MAX) await within(this.#renewSeen(limit), limit, "a gateway");
+    if (began - this.#seen.at > SEEN_AGE_MS_MAX) await gateways.waitFor(this.#renewSeen(limit), limit, "a gateway");
     // Pages without TLS lack it.
     const id = crypto.randomUUID?.() ?? randomId();
     let seen: string | undefined;

@@ -32,6 +32,20 @@ async function connect(test, options) {
   return [db, newPrefix()];
 }
 
+describe("a wrong endpoint", () => {
+  for (const [name, options] of [
+    ["a first write", {}],
+    ["a login", { login: { username: "ann", password: "secret" } }],
+  ]) {
+    it(`is named if ${name} has a shorter timeout than the client`, async (test) => {
+      const fetch = () => Promise.reject(new TypeError("fetch failed", { cause: { code: "ECONNREFUSED" } }));
+      const db = new Client("http://127.0.0.1:1", { ...options, fetch, timeoutMs: HOUR_MS });
+      test.after(() => db.close());
+      await rejects(db.put("key", "", SECOND), { name: "UnavailableError", message: /127.0.0.1:1: ECONNREFUSED/ });
+    });
+  }
+});
+
 /** Runs statements in a process of their own, because some warnings appear once in a process. Returns the warnings. */
 async function warningsOf(statements) {
   const source = `
