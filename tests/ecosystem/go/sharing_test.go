@@ -43,6 +43,7 @@ func concurrently(callers int, call func(caller int)) {
 func TestSixtyFourCallersMakeAQuarterOfTheRequests(t *testing.T) {
 	c, ctx := secure(), t.Context()
 	db := connectWith(t, rangedb.Config{Endpoints: c.endpoints, CertsDir: c.certs, APIKey: c.adminKey})
+	// With fewer rounds, one list that the gateway sends back during a change of leader would decide the count.
 	const callers, rounds = 64, 20
 	// An operation that begins a transaction counts twice among the calls.
 	requests := func() int {
@@ -58,23 +59,15 @@ func TestSixtyFourCallersMakeAQuarterOfTheRequests(t *testing.T) {
 		{"get", 1, func(key string) error { return errorOf(db.Get(ctx, key)) }},
 		{"transfer", 2, func(key string) error { return transfer(ctx, db, key, key+"b") }},
 	} {
-		singly := callers * rounds * work.calls
-		count := func() int {
-			// The client has then learned its cluster and a recent version.
-			must(db.Put(ctx, "counted/", nil))
-			before := requests()
-			concurrently(callers, func(caller int) {
-				for range rounds {
-					is(t, work.run(fmt.Sprint("counted/", caller)), nil)
-				}
-			})
-			return requests() - before
-		}
-		// The count varies with the groups in which the servers answer, so the best of three runs is judged.
-		made := count()
-		for run := 1; run < 3 && made > singly/4; run++ {
-			made = count()
-		}
+		// The client has then learned its cluster and a recent version.
+		must(db.Put(ctx, "counted/", nil))
+		before := requests()
+		concurrently(callers, func(caller int) {
+			for range rounds {
+				is(t, work.run(fmt.Sprint("counted/", caller)), nil)
+			}
+		})
+		made, singly := requests()-before, callers*rounds*work.calls
 		if t.Logf("%s: %d requests for %d calls", work.name, made, singly); made < rounds || made > singly/4 {
 			t.Fail()
 		}
