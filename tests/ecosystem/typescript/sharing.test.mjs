@@ -203,11 +203,12 @@ describe("sharing", { concurrency: false }, () => {
   });
 
   it("delays no call by a get or a put of 8 MiB", async (test) => {
-    const { db, p, proxy } = await connect(test);
+    const { db, p, seen, proxy } = await connect(test);
     await db.put(`${p}large`, LARGE);
     const order = [];
     const [large] = await Promise.all(["large", "a"].map((key) => db.get(p + key).finally(() => order.push(key))));
     deepEqual([order, large === LARGE], [["a", "large"], true]);
+    equal(seen.at(-1).route, "GET /keys", "the large value was sent as JSON");
     // The upload does not end before the small calls have.
     proxy.before = async ({ route }) => void (route === "PUT /keys" && (await small));
     const written = db.put(`${p}large`, LARGE);

@@ -21,7 +21,7 @@ use rangedb_json::{ConditionalJson, ENTRY_BYTES, EntryJson, VersionNumber};
 use rangedb_proto::error::{QUEUED_METADATA, status_with_detail};
 use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::pipeline_operation::Operation;
-use rangedb_proto::v1::pipeline_result::Result as Outcome;
+use rangedb_proto::v1::pipeline_result::{Alone, Result as Outcome};
 use rangedb_proto::v1::{
     PipelineError, PipelineOperation, PipelineRequest, PipelineResponse, PipelineResult,
 };
@@ -38,6 +38,8 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 const TRACE_HEADER: &str = "traceparent";
 /// Length of a problem document beside its message and its retry token.
 const PROBLEM_BYTES: usize = 512;
+/// A get of a longer value is sent back. Its own route returns the plain bytes, which take up to six times as much in JSON.
+const VALUE_BYTES_MAX: usize = 256 << 10;
 
 /// Some results. A line with `error` is the last one: writes without a result may have been applied.
 #[derive(Serialize, ToSchema)]
@@ -165,8 +167,8 @@ impl Lines {
         if self.open == 0 {
             return None;
         }
-        let results = match self.messages.next().await? {
-            Ok(message) => message.results,
+        let results: Vec<_> = match self.messages.next().await? {
+            Ok(message) => message.results.into_iter().map(without_long_value).collect(),
             Err(status) => {
                 self.open = 0;
                 let (problem, mut text) = (Problem::from(status), Vec::new());
@@ -196,6 +198,18 @@ impl Lines {
                 Some(Text::InParts(Box::new(parts)))
             }
         }
+    }
+}
+
+/// The first read of a transaction stays, because its client would have to begin again.
+fn without_long_value(result: PipelineResult) -> PipelineResult {
+    match &result.result {
+        Some(Outcome::Get(read))
+            if read.value.len() > VALUE_BYTES_MAX && result.begun.is_none() =>
+        {
+            PipelineResult { result: Some(Outcome::Alone(Alone {})), ..result }
+        }
+        _ => result,
     }
 }
 
