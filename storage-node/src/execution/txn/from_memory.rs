@@ -68,7 +68,10 @@ impl TransactionStep {
             | Self::Prewrite { transaction, writes, commit_before: None, .. }
                 if self.reads().is_none() =>
             {
-                are_unchanged(reader, target, transaction, writes, scope)
+                // A step on a snapshot loads the intent table, without which no read waits for the new intents.
+                let is_ready = matches!(self, Self::OnePhaseCommit { .. })
+                    || target.state().intents.is_free(target.leadership, scope);
+                (is_ready && are_unchanged(reader, target, transaction, writes, scope))
                     .then(|| new_writes(writes))
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
