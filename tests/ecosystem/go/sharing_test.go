@@ -41,15 +41,9 @@ func concurrently(callers int, call func(caller int)) {
 }
 
 func TestSixtyFourCallersMakeAQuarterOfTheRequests(t *testing.T) {
-	c, ctx := secure(), t.Context()
-	db := connectWith(t, rangedb.Config{Endpoints: c.endpoints, CertsDir: c.certs, APIKey: c.adminKey})
-	// With fewer rounds, one list that the gateway sends back during a change of leader would decide the count.
+	p := newProxy(t, dev())
+	ctx, db, prefix := connect(t, p.address)
 	const callers, rounds = 64, 20
-	// An operation that begins a transaction counts twice among the calls.
-	requests := func() int {
-		return c.counter("rangedb_gateway_requests_total") - c.counter(`rangedb_gateway_requests_total{code="ok",method="begin"`) -
-			c.counter("rangedb_gateway_pipeline_operations_total") + c.counter("rangedb_gateway_share_requests_total")
-	}
 	for _, work := range []struct {
 		name  string
 		calls int
@@ -60,14 +54,14 @@ func TestSixtyFourCallersMakeAQuarterOfTheRequests(t *testing.T) {
 		{"transfer", 2, func(key string) error { return transfer(ctx, db, key, key+"b") }},
 	} {
 		// The client has then learned its cluster and a recent version.
-		must(db.Put(ctx, "counted/", nil))
-		before := requests()
+		must(db.Put(ctx, prefix, nil))
+		p.intercept(nil)
 		concurrently(callers, func(caller int) {
 			for range rounds {
-				is(t, work.run(fmt.Sprint("counted/", caller)), nil)
+				is(t, work.run(fmt.Sprint(prefix, caller)), nil)
 			}
 		})
-		made, singly := requests()-before, callers*rounds*work.calls
+		made, singly := len(p.received()), callers*rounds*work.calls
 		if t.Logf("%s: %d requests for %d calls", work.name, made, singly); made < rounds || made > singly/4 {
 			t.Fail()
 		}
