@@ -6,7 +6,7 @@
 use super::limits::set;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
+use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::{Eviction, Keyspace, ListKeyspacesRequest, RangeRequest};
 use rangedb_client::{Client, Pipeline};
@@ -165,7 +165,7 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
     for number in 0..CLIENTS {
         let own = cluster.client_of(number % cluster.gateways.len()).await?;
         let pipeline = own.with_timeout(WRITE_LIMIT).pipeline();
-        let random = StdRng::seed_from_u64(seed ^ number as u64);
+        let random = SmallRng::seed_from_u64(seed ^ number as u64);
         clients.push(tokio::spawn(operate(pipeline, random, Arc::clone(&load))));
     }
     for client in clients {
@@ -199,7 +199,7 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
 }
 
 /// Reads keys, a few of them most of the time, and writes those that are missing.
-async fn operate(pipeline: Pipeline, mut random: StdRng, load: Arc<Mutex<Load>>) -> Result<()> {
+async fn operate(pipeline: Pipeline, mut random: SmallRng, load: Arc<Mutex<Load>>) -> Result<()> {
     loop {
         let (number, value_bytes, is_measured, was_in_exact) = {
             let mut load = load.lock();
