@@ -86,11 +86,14 @@ pub(crate) fn batch_get_within<'a>(
         // True if the last round of requests returned no value because too little memory was reserved. The next round then
         // sends only one request.
         let mut is_too_small = false;
+        // `round_bytes` is a guess, so only this much of it may exceed all memory and refuse the call for good.
+        let mut round_bytes_min = ROUND_BYTES_MIN;
         let fresh = || Execution::new(Instant::now(), deadline, retry_overload);
         let mut execution = fresh();
         let mut resolver = None;
         while !found.missing.is_empty() {
-            let needed = found.bytes as u64 + round_bytes;
+            let room = dispatcher.memory.large_bytes_max().saturating_sub(found.bytes as u64);
+            let needed = found.bytes as u64 + round_bytes.min(room).max(round_bytes_min);
             if dispatcher.memory.try_grow(&mut reservation, needed).is_err() {
                 // Drop the values and read them again later: calls that hold memory while they wait for more could
                 // deadlock.
@@ -152,6 +155,7 @@ pub(crate) fn batch_get_within<'a>(
                 round_bytes =
                     (round_bytes * ROUND_GROWTH).min(MESSAGE_BYTES_MAX as u64).max(lacking);
             }
+            round_bytes_min = ROUND_BYTES_MIN.max(lacking);
             let before = found.missing.len();
             found.missing.retain(|index| found.values[*index].is_none());
             is_too_small = lacking > 0 && found.missing.len() == before;
