@@ -15,7 +15,7 @@ pub struct RaftLogSettings {
     pub file_bytes: Bytes,
     /// If the files exceed this size, old ones are purged: entries that are still needed are rewritten, and
     /// replicas that need many old entries truncate their logs. The files may temporarily take one and a half times
-    /// as much, or four times while a follower lags.
+    /// as much, and `raft_retain_total` more while a follower lags.
     pub purge_threshold: Bytes,
     /// Writes the files out before they are used. Appends are faster, but one and a half times `purge_threshold` of
     /// disk space is used from the start.

@@ -14,19 +14,18 @@ const FILES_BYTES_MIN: u64 = 256 << 20;
 
 /// A purge is postponed only if it could rewrite more than this many bytes.
 const POSTPONING_BYTES_MIN: u64 = 16 << 20;
-/// While a purge is postponed, the log files may exceed `log_purge_bytes` by at most this multiple of that setting.
-const POSTPONED_GROWTH_MAX: u64 = 3;
 
 /// True if freeing the oldest log files should wait, because it would copy some of the `live_bytes` that a follower or
 /// an apply thread still needs. A purge of raft-engine spares only about the newest quarter of the files.
+///
+/// So while there is space, a large log is copied only after three times as much was written beside it.
 pub(crate) fn postpones_purge(
     settings: &StoreSettings,
     disk: DiskState,
     files_bytes: u64,
     live_bytes: u64,
 ) -> bool {
-    let growth_max = settings.log_purge_bytes.saturating_mul(POSTPONED_GROWTH_MAX);
-    let growth_max = growth_max.min(retained_bytes_max(settings, disk, files_bytes));
+    let growth_max = retained_bytes_max(settings, disk, files_bytes);
     live_bytes > POSTPONING_BYTES_MIN.max(files_bytes / 4)
         && files_bytes.saturating_sub(settings.log_purge_bytes) < growth_max
 }
@@ -44,7 +43,7 @@ pub(crate) fn retained_bytes_max(
 }
 
 /// The ranges that stop retaining entries for absent followers: those that retain the most, until the rest is within
-/// `allowed`.
+/// `allowed`. The amounts are bytes or entries.
 pub(crate) fn ranges_to_truncate(mut kept: Vec<(u64, RangeId)>, allowed: u64) -> BTreeSet<RangeId> {
     let mut total: u64 = kept.iter().map(|(bytes, _)| bytes).sum();
     kept.sort_unstable();
@@ -87,7 +86,8 @@ mod tests {
             |disk, files: u64, live: u64| postpones_purge(&settings, disk, files << 20, live << 20);
         assert!(waits(DiskState::Normal, 128, 60));
         assert!(!waits(DiskState::Normal, 256, 60), "they are in the newest files");
-        assert!(!waits(DiskState::Normal, 384, 300) && !waits(DiskState::Low, 128, 60));
+        assert!(waits(DiskState::Normal, 1000, 900), "a kept log is not copied");
+        assert!(!waits(DiskState::Normal, 96 + 1024, 900) && !waits(DiskState::Low, 128, 60));
     }
 
     #[test]
