@@ -23,6 +23,10 @@ use std::time::Duration;
 
 /// By default the logs may keep this part of the disk for unavailable followers.
 const RETAIN_PARTS: u64 = 20;
+/// The index of the entries that are kept for unavailable followers may take this share of `memory_limit`.
+const RETAINED_INDEX_PERCENT: u64 = 4;
+/// The index of raft-engine has 48 bytes for each entry, in a vector that grows by doubling.
+const INDEX_ENTRY_BYTES: u64 = 96;
 
 /// The runtime settings of the cluster as text, as placement sent them last.
 pub type ClusterSettings = Arc<BTreeMap<String, String>>;
@@ -326,6 +330,8 @@ impl Settings {
             ..Default::default()
         };
         settings.retain_total_bytes = self.retain_total_bytes();
+        settings.retain_total_entries =
+            memory.limit.percent(RETAINED_INDEX_PERCENT) / INDEX_ENTRY_BYTES;
         settings.replica.tick = self.raft_tick.0;
         settings.replica.sync_interval = self.deferred_sync_interval();
         settings.replica.log_budget.retain_bytes = self.raft_retain.0;

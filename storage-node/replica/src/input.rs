@@ -74,8 +74,8 @@ impl Input {
 /// only if the support epoch ends too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The log is committed up to this entry.
-    Commit(LogPosition),
+    /// The log is committed up to this entry, and some member may lack the entries after `needed_after`.
+    Commit { committed: LogPosition, needed_after: u64 },
     /// The leader of this term will never again count the follower towards a lease, so the follower may vote.
     Release { term: u64 },
 }

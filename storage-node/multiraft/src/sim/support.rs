@@ -204,7 +204,8 @@ fn a_release_that_is_lost_with_its_stream_is_replaced_by_the_end_of_the_epoch() 
 #[test]
 fn a_late_release_ends_no_newer_binding() {
     let (mut cluster, at) = SimCluster::idle();
-    let notice = RangeNotice { range_id: LEFT.get(), term: cluster.term(at) - 1, commit_index: 0 };
+    let term = cluster.term(at) - 1;
+    let notice = RangeNotice { range_id: LEFT.get(), term, ..RangeNotice::default() };
     for running in cluster.nodes.iter().filter_map(|node| node.running.as_ref()) {
         running.store.receive_notices(vec![notice]);
     }

@@ -16,6 +16,8 @@ pub struct StoreSettings {
     pub inbox_bytes: u64,
     /// Maximum bytes that the logs of all ranges may retain for followers that are away.
     pub retain_total_bytes: u64,
+    /// The same as a number of entries, which limits the memory of the log's index.
+    pub retain_total_entries: u64,
     /// The size of the log files above which a purge rewrites old entries.
     pub log_purge_bytes: u64,
     /// Time between two rounds of log compaction.
@@ -32,6 +34,7 @@ impl Default for StoreSettings {
             apply_queue_bytes: 64 << 20,
             inbox_bytes: 64 << 20,
             retain_total_bytes: 0,
+            retain_total_entries: 1 << 20,
             log_purge_bytes: rangedb_raft_log::RaftLogSettings::default().purge_threshold.0,
             log_compaction_interval: Duration::from_secs(1),
             dead_run_keys_min: rangedb_mvcc::DEAD_RUN_KEYS_MIN,

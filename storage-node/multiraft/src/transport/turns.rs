@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn only_other_ranges_overtake_a_large_message() {
-        let release = wire::RangeNotice { range_id: 1, term: 1, commit_index: 0 };
+        let release = wire::RangeNotice { range_id: 1, term: 1, ..Default::default() };
         let release = Queued::Attachment(Attachment::Notice(release));
         let mut queued = vec![append(1, 1, 1024), append(1, 2, 1), release];
         queued.extend([append(2, 1, 512), append(3, 1, 100), append(4, 1, 2)]);

@@ -13,11 +13,19 @@ const LARGE_LOG_BYTES: u64 = 128 << 10;
 /// What determines how much of the log is kept.
 ///
 /// Invariant: the log after the position of a snapshot is kept until the snapshot is sent.
-#[derive(Default)]
 pub(super) struct LogRetention {
     pub sizer: LogSizer,
     /// The snapshots that are being sent: the index of each, by the id of the receiving replica.
     pub snapshots_sending: HashMap<u64, u64>,
+    /// The index after which some member may lack entries, as this or another leader has last announced it.
+    pub announced: u64,
+}
+
+impl LogRetention {
+    /// A replica that starts does not know what the others lack, and keeps its whole log until a leader does.
+    pub fn keeping_after(truncated: u64) -> Self {
+        Self { sizer: LogSizer::default(), snapshots_sending: HashMap::new(), announced: truncated }
+    }
 }
 
 impl Replica {
@@ -53,7 +61,7 @@ impl Replica {
                 self.options.log_budget,
             )
         }?;
-        let needed = self.min_matched_in_log().filter(|_| keep_for_lagging);
+        let needed = self.needed_after().filter(|_| keep_for_lagging);
         let target = target.min(needed.unwrap_or(u64::MAX));
         if target <= truncated.index {
             return None;
@@ -64,10 +72,14 @@ impl Replica {
     }
 
     /// The truncation to write before the log store purges its old files, so that the purge need not copy a large log.
-    /// A leader keeps the entries that any follower lacks.
-    pub fn compaction_before_purge(&self, durable: u64) -> Option<LogChange> {
+    /// A leader keeps the entries that any follower lacks; other replicas do so only with `keep_for_lagging`.
+    pub fn compaction_before_purge(
+        &self,
+        durable: u64,
+        keep_for_lagging: bool,
+    ) -> Option<LogChange> {
         self.large_log_bytes()?;
-        self.compaction(durable.min(self.min_matched().unwrap_or(u64::MAX)), true, true)
+        self.compaction(durable.min(self.min_matched().unwrap_or(u64::MAX)), true, keep_for_lagging)
     }
 
     /// The size of the log, if it is at least `LARGE_LOG_BYTES`.
@@ -83,7 +95,10 @@ impl Replica {
             || self.apply.applied.index < durable
             || self.large_log_bytes().is_some()
             || !self.log_retention.snapshots_sending.is_empty()
-            || self.min_matched().is_some_and(|matched| matched < durable)
+            || self
+                .min_matched()
+                .or_else(|| self.needed_after())
+                .is_some_and(|index| index < durable)
     }
 
     /// Call after the change that `compaction` returned was written.
@@ -96,17 +111,14 @@ impl Replica {
         self.node.mut_store().truncated = position;
     }
 
-    /// The size of the log that is only needed by lagging followers; 0 unless this replica leads.
+    /// The size of the log that is only needed by lagging followers.
     pub fn bytes_for_lagging_followers(&self) -> u64 {
-        let needed = self.min_matched_in_log().filter(|needed| *needed < self.last_index());
+        let needed = self.needed_after().filter(|needed| *needed < self.last_index());
         needed.map_or(0, |needed| self.log_retention.sizer.bytes_after(needed))
     }
 
-    /// The smallest acknowledged index of all followers that the log can still serve. Followers that need truncated
-    /// entries get a snapshot in any case.
-    fn min_matched_in_log(&self) -> Option<u64> {
-        let truncated = self.node.store().truncated.index;
-        let followers = self.node.raft.prs().iter().filter(|_| self.is_leader());
-        followers.map(|(_, progress)| progress.matched).filter(|index| *index >= truncated).min()
+    /// The same as a number of entries. Unlike the size, it includes those from before the start of the process.
+    pub fn entries_for_lagging_followers(&self) -> u64 {
+        self.needed_after().map_or(0, |needed| self.last_index().saturating_sub(needed))
     }
 }

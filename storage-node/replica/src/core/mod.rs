@@ -21,6 +21,7 @@ mod leader_transfer;
 mod leadership;
 mod lost_entries;
 mod message_check;
+mod needed_log;
 mod propose;
 mod quiescence;
 mod ready;
@@ -99,6 +100,7 @@ impl Replica {
         let config = options.raft_config(replica_id, applied.index);
         let persistence =
             PersistenceState { in_flight: None, stored_hard_state: storage.hard_state.clone() };
+        let log_retention = LogRetention::keeping_after(storage.truncated.index);
         // Batched appends stay off: raft-rs 0.7 adds entries to a queued append without entries without checking its
         // previous index, so that followers acknowledge entries that they do not have.
         let mut node = RawNode::new(&config, storage, logger)?;
@@ -121,7 +123,7 @@ impl Replica {
             reads: ReadIndexQueue::default(),
             persistence,
             apply: ApplyProgress::new(applied, ApplyBudget::new(u64::MAX)),
-            log_retention: LogRetention::default(),
+            log_retention,
             quiescence: QuiescenceState::default(),
             support,
             notices: Vec::new(),
@@ -296,6 +298,7 @@ impl Replica {
             return;
         }
         self.record_message_of(ReplicaId(message.from), now);
+        self.record_needed_log_of(&message);
         if kind == T::MsgAppend && self.must_refuse_entries() {
             // This follower is too far behind with applying, so it drops the append. The leader sends it again.
             return;

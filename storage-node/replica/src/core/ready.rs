@@ -99,7 +99,8 @@ impl Replica {
         let has_new_vote =
             ready.hs().is_some_and(|state| state.term != stored.term || state.vote != stored.vote);
         let mut effects = Effects { must_sync: ready.must_sync(), ..Effects::default() };
-        effects.send_now = self.route_messages(ready.take_messages(), now);
+        let messages = self.with_needed_log(ready.take_messages());
+        effects.send_now = self.route_messages(messages, now);
         let mut deferred = ready.take_persisted_messages();
         if has_new_vote {
             // A new term or vote must be on disk before any message is sent. raft-rs does not ensure this in all cases.
@@ -246,7 +247,8 @@ impl Replica {
         if in_flight.snapshot.is_some() {
             self.node.advance_apply_to(self.apply.applied.index);
         }
-        self.send_in_order(&mut send, light.take_messages());
+        let messages = self.with_needed_log(light.take_messages());
+        self.send_in_order(&mut send, messages);
         let committed = light.take_committed_entries();
         Persisted { send, apply: self.hand_over_committed(committed) }
     }

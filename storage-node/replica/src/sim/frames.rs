@@ -24,7 +24,13 @@ impl Cluster {
         let notices: Vec<_> = replicas.flat_map(crate::Replica::take_notices).collect();
         for (member, notice) in notices {
             let input = match notice {
-                Notice::Commit(position) => Input::Committed(position),
+                Notice::Commit { committed, needed_after } => {
+                    let node = self.nodes.get_mut(&member.node_id.get());
+                    if let Some(replica) = node.and_then(|it| it.replica.as_mut()) {
+                        replica.record_needed_log(committed.term, needed_after);
+                    }
+                    Input::Committed(committed)
+                }
                 Notice::Release { term } => Input::Release { term },
             };
             self.step_if_running(member.node_id.get(), input);

@@ -1,13 +1,16 @@
 //! Log compaction while a follower is down.
 
 use super::Cluster;
+use crate::Input;
 use rangedb_raft_log::LogChange;
+use rangedb_types::ReplicaId;
+use std::time::Duration;
 
 const WRITES: u64 = 300;
 
-/// The index up to which the leader would truncate its log, if the node's log files exceed their limit.
-fn truncation(cluster: &mut Cluster, leader: u64, keep_for_lagging: bool) -> Option<u64> {
-    let replica = cluster.replica(leader);
+/// The index up to which a replica would truncate its log, if the node's log files exceed their limit.
+fn truncation(cluster: &mut Cluster, id: u64, keep_for_lagging: bool) -> Option<u64> {
+    let replica = cluster.replica(id);
     match replica.compaction(u64::MAX, true, keep_for_lagging) {
         Some(LogChange::Truncate { position, .. }) => Some(position.index),
         None => None,
@@ -46,9 +49,9 @@ fn entries_that_a_follower_lacks_are_kept_while_there_is_disk_space() {
 
 #[test]
 fn large_logs_are_cut_before_a_purge_except_for_what_a_follower_lacks() {
-    let cut = |cluster: &mut Cluster, id: u64| match cluster
+    let cut = |cluster: &mut Cluster, id: u64, keep_for_lagging: bool| match cluster
         .replica(id)
-        .compaction_before_purge(u64::MAX)
+        .compaction_before_purge(u64::MAX, keep_for_lagging)
     {
         Some(LogChange::Truncate { position, .. }) => Some(position.index),
         _ => None,
@@ -58,13 +61,121 @@ fn large_logs_are_cut_before_a_purge_except_for_what_a_follower_lacks() {
     let (behind, current) = (1 + leader % 3, 1 + (leader + 1) % 3);
     cluster.propose(leader, 1);
     cluster.deliver_all();
-    assert_eq!(cut(&mut cluster, leader), None, "the log is small");
+    assert_eq!(cut(&mut cluster, leader, false), None, "the log is small");
     let needed = cluster.replica(behind).last_index();
     cluster.crash(behind, false);
     for value in 2..=15 * WRITES {
         cluster.propose(leader, value);
         cluster.deliver_all();
     }
-    assert_eq!(cut(&mut cluster, leader), Some(needed));
-    assert!(cut(&mut cluster, current) > Some(14 * WRITES));
+    assert_eq!(cut(&mut cluster, leader, false), Some(needed));
+    assert_eq!(cut(&mut cluster, current, true), Some(needed));
+    assert!(cut(&mut cluster, current, false) > Some(14 * WRITES));
+}
+
+/// An idle range of three replicas, one of which has missed `WRITES` entries.
+struct Absence {
+    cluster: Cluster,
+    leader: u64,
+    current: u64,
+    absent: u64,
+    /// The end of the absent follower's log.
+    needed: u64,
+}
+
+impl Absence {
+    fn new() -> Self {
+        let mut cluster = Cluster::voters(3);
+        cluster.has_frames = true;
+        let leader = cluster.elect();
+        let (absent, current) = (1 + leader % 3, 1 + (leader + 1) % 3);
+        cluster.propose(leader, 1);
+        let mut this = Self { cluster, leader, current, absent, needed: 0 };
+        this.run();
+        assert_eq!([leader, current, absent].map(|id| this.kept_entries(id)), [0; 3]);
+        this.needed = this.cluster.replica(absent).last_index();
+        this.cluster.crash(absent, false);
+        for value in 0..WRITES {
+            this.cluster.propose(leader, 2 + value);
+            this.cluster.deliver_all();
+        }
+        this.run();
+        assert_eq!([leader, current].map(|id| this.kept_entries(id)), [WRITES; 2]);
+        this
+    }
+
+    /// Lets three seconds pass.
+    fn run(&mut self) {
+        self.cluster.deliver_all();
+        for _ in 0..30 {
+            self.cluster.tick();
+            self.cluster.deliver_all();
+        }
+    }
+
+    fn review(&mut self, dead_after: Duration) {
+        let now = self.cluster.now;
+        self.cluster.replica(self.leader).review_absent_followers(dead_after, now);
+        self.run();
+    }
+
+    fn kept_entries(&mut self, id: u64) -> u64 {
+        self.cluster.replica(id).entries_for_lagging_followers()
+    }
+}
+
+#[test]
+fn a_new_leader_and_the_old_one_keep_what_an_absent_follower_lacks() {
+    let mut test = Absence::new();
+    test.cluster.step(test.leader, Input::TransferLeader { to: ReplicaId(test.current) });
+    test.run();
+    assert_eq!(test.cluster.leader(), Some(test.current));
+    for id in [test.leader, test.current] {
+        assert_eq!(truncation(&mut test.cluster, id, true), Some(test.needed));
+    }
+}
+
+#[test]
+fn replicas_that_restart_during_an_absence_keep_their_logs() {
+    let mut test = Absence::new();
+    test.cluster.start(test.leader);
+    test.cluster.start(test.current);
+    test.cluster.elect();
+    test.run();
+    for id in [test.leader, test.current] {
+        assert!(truncation(&mut test.cluster, id, true) <= Some(test.needed));
+    }
+}
+
+#[test]
+fn an_idle_range_keeps_nothing_once_the_follower_has_caught_up() {
+    let mut test = Absence::new();
+    test.cluster.start(test.absent);
+    // As the host does when the status of a node changes.
+    let now = test.cluster.now;
+    test.cluster.replica(test.leader).wake(now);
+    test.run();
+    test.review(Duration::MAX);
+    assert_eq!([test.leader, test.current, test.absent].map(|id| test.kept_entries(id)), [0; 3]);
+}
+
+#[test]
+fn nothing_is_kept_for_a_dead_follower() {
+    let (mut test, dead_after) = (Absence::new(), Duration::from_secs(5));
+    for kept in [WRITES, WRITES, 0] {
+        test.review(dead_after);
+        assert_eq!([test.leader, test.current].map(|id| test.kept_entries(id)), [kept; 2]);
+    }
+}
+
+#[test]
+fn a_follower_keeps_nothing_under_a_leader_that_announces_no_index() {
+    let mut test = Absence::new();
+    test.cluster.propose(test.leader, 2 + WRITES);
+    test.cluster.process(test.leader);
+    for mut message in std::mem::take(&mut test.cluster.network) {
+        message.reject_hint = 0;
+        test.cluster.deliver(message);
+    }
+    assert_eq!(test.kept_entries(test.current), 0);
 }

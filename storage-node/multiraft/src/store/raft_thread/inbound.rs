@@ -72,7 +72,12 @@ impl RaftThread {
     /// a committed entry. The sender need not be checked: a release names a term, which has only one leader, and a
     /// commit notice has no effect unless the log has exactly that entry.
     pub(super) fn handle_notices(&mut self, notices: Vec<RangeNotice>, now: MonotonicTime) {
-        for RangeNotice { range_id, term, commit_index } in notices {
+        for RangeNotice { range_id, term, commit_index, needed_after } in notices {
+            if commit_index > 0
+                && let Some(driver) = self.replicas.get_mut(&RangeId(range_id))
+            {
+                driver.core.record_needed_log(term, needed_after);
+            }
             let input = match commit_index {
                 0 => Input::Release { term },
                 index => Input::Committed(LogPosition { index, term }),

@@ -23,8 +23,8 @@ use crate::transport::{Attachment, Outbound};
 use active_replicas::ActiveReplicas;
 use rangedb_host::fault_point;
 use rangedb_raft_log::{LogChange, LogWrite};
-use rangedb_replica::Input;
 use rangedb_replica::apply::CommittedEntry;
+use rangedb_replica::{Input, Replica};
 use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId, invariant, planted};
 use replica_driver::ReplicaDriver;
 use splits::PendingVotes;
@@ -398,11 +398,16 @@ impl RaftThread {
     ) -> Result<()> {
         let mut durable = std::mem::take(&mut self.retaining);
         durable.extend(changed);
-        let kept = durable.keys().filter_map(|id| {
-            Some((self.replicas.get(id)?.core.bytes_for_lagging_followers(), *id))
-        });
-        let kept: Vec<_> = kept.filter(|(bytes, _)| *bytes > 0).collect();
-        let to_cut = retention::ranges_to_truncate(kept, keep_bytes);
+        self.review_absent_followers(&durable);
+        let over_limit = |amount: fn(&Replica) -> u64, allowed: u64| {
+            let kept =
+                durable.keys().filter_map(|id| Some((amount(&self.replicas.get(id)?.core), *id)));
+            retention::ranges_to_truncate(kept.filter(|(it, _)| *it > 0).collect(), allowed)
+        };
+        let keep_entries =
+            self.shared.settings.retain_total_entries / self.shared.raft_threads.len() as u64;
+        let mut to_cut = over_limit(Replica::bytes_for_lagging_followers, keep_bytes);
+        to_cut.extend(over_limit(Replica::entries_for_lagging_followers, keep_entries));
         let mut log = LogWrite::default();
         for (range_id, index) in &durable {
             let Some(driver) = self.replicas.get_mut(range_id) else { continue };
@@ -413,8 +418,9 @@ impl RaftThread {
             let for_absent = keep_bytes > 0
                 && !to_cut.contains(range_id)
                 && driver.core.bytes_for_lagging_followers() <= driver.snapshot_bytes();
-            let early =
-                before_purge.as_ref().and_then(|_| driver.core.compaction_before_purge(*index));
+            let early = before_purge
+                .as_ref()
+                .and_then(|_| driver.core.compaction_before_purge(*index, for_absent));
             let change = early.or_else(|| driver.core.compaction(*index, force, for_absent));
             let Some(change) = change else { continue };
             if let LogChange::Truncate { position, .. } = &change {
@@ -431,6 +437,20 @@ impl RaftThread {
             let _ = reply.try_send(sizes.sum());
         }
         Ok(())
+    }
+
+    /// Lets the leaders among these ranges end the keeping of logs for followers that have returned or are dead.
+    fn review_absent_followers(&mut self, ranges: &IdMap<RangeId, u64>) {
+        if self.shared.settings.retain_total_bytes == 0 {
+            return;
+        }
+        let (dead_after, now) = (self.shared.peers.dead_after(), self.shared.clock.now());
+        for range_id in ranges.keys() {
+            let driver = self.replicas.get_mut(range_id);
+            if driver.is_some_and(|it| it.core.review_absent_followers(dead_after, now)) {
+                self.check_ready.insert(*range_id);
+            }
+        }
     }
 
     fn stop(&mut self) {

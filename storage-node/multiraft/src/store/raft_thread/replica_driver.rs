@@ -26,8 +26,6 @@ const PEERS_MAX: usize = 64;
 /// it was removed.
 const STALE_CHECKS_PER_LOOKUP: u8 = 6;
 
-/// Assumed size of a range that is not measured yet.
-const SIZE_UNKNOWN_BYTES: u64 = 64 << 20;
 /// The cost of a snapshot, in bytes of log, that is assumed for even the smallest range.
 const SNAPSHOT_BYTES_MIN: u64 = 16 << 20;
 
@@ -104,9 +102,10 @@ impl ReplicaDriver {
     }
 
     /// The size of missing log above which a snapshot is less work for a follower, so that retaining more log is of no
-    /// use. It is twice the range's size, because a snapshot is written twice.
+    /// use. It is twice the range's size, because a snapshot is written twice. A range that is not measured yet may
+    /// have any size.
     pub fn snapshot_bytes(&self) -> u64 {
-        let size = self.handle.size_bytes().unwrap_or(SIZE_UNKNOWN_BYTES);
+        let size = self.handle.size_bytes().unwrap_or(u64::MAX);
         size.saturating_mul(2).max(SNAPSHOT_BYTES_MIN)
     }
 
@@ -207,11 +206,13 @@ impl ReplicaDriver {
     pub fn take_notices(&mut self, attach: &mut Vec<(NodeId, Attachment)>) {
         let range_id = self.handle.range_id().get();
         for (member, notice) in self.core.take_notices() {
-            let (term, commit_index) = match notice {
-                Notice::Commit(position) => (position.term, position.index),
-                Notice::Release { term } => (term, 0),
+            let (term, commit_index, needed_after) = match notice {
+                Notice::Commit { committed, needed_after } => {
+                    (committed.term, committed.index, needed_after)
+                }
+                Notice::Release { term } => (term, 0, 0),
             };
-            let notice = RangeNotice { range_id, term, commit_index };
+            let notice = RangeNotice { range_id, term, commit_index, needed_after };
             attach.push((member.node_id, Attachment::Notice(notice)));
         }
     }
