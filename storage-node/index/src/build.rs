@@ -14,6 +14,8 @@ pub(crate) const UNPARSED: u8 = 0xfe;
 
 /// Fewer removed versions are not worth a new build.
 const WORN_REMOVALS_MIN: u64 = 256;
+/// Indexing a version costs about as much as passing so many entries.
+const READS_PER_VERSION: u64 = 4;
 /// The length of the end of an encoded key.
 const TERMINATOR_BYTES: usize = 2;
 
@@ -73,6 +75,8 @@ pub(crate) struct Build {
     removals: AtomicU64,
     /// The sum of both counts when they were last taken for the record.
     stored_sum: AtomicU64,
+    /// The entries or rows that queries have read because they needed only a part of the build.
+    partial_reads: AtomicU64,
     /// It was made by an earlier run, whose last removals may not be counted.
     is_loaded: bool,
 }
@@ -89,6 +93,7 @@ impl Build {
             entries: AtomicU64::new(0),
             removals: AtomicU64::new(0),
             stored_sum: AtomicU64::new(0),
+            partial_reads: AtomicU64::new(0),
             is_loaded: false,
         }
     }
@@ -157,6 +162,19 @@ impl Build {
     /// True if half of its versions may be gone. A new build then reads no more versions than were removed.
     pub fn is_worn(&self) -> bool {
         self.removals.load(Relaxed) >= (self.entries() / 2).max(WORN_REMOVALS_MIN)
+    }
+
+    pub fn count_partial_reads(&self, count: u64) {
+        self.partial_reads.fetch_add(count, Relaxed);
+    }
+
+    pub fn forget_partial_reads(&self) {
+        self.partial_reads.store(0, Relaxed);
+    }
+
+    /// True if queries of its parts have cost more than a build for each part would.
+    pub fn is_worth_dividing(&self) -> bool {
+        self.partial_reads.load(Relaxed) > self.entries() * READS_PER_VERSION
     }
 
     pub fn may_have_stale_entries(&self) -> bool {

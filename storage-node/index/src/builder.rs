@@ -67,7 +67,7 @@ impl Builder {
         let replicas = if defined.is_empty() { Vec::new() } else { replicas() };
         let mut changes = self.indexes.lock_changes();
         let table = self.indexes.table.read();
-        let review = review(&table, &defined, &replicas, has_space);
+        let mut review = review(&table, &defined, &replicas, has_space);
         self.must_compact |= table
             .indexes
             .iter()
@@ -80,6 +80,8 @@ impl Builder {
         if !counts.is_empty() {
             self.engine.write(&counts, Durability::Buffered)?;
         }
+        let occupied = review.orphans.iter().filter(|build| self.has_versions(build));
+        review.kept.extend(occupied.map(|build| build.id));
         let is_removed = |build: &Build| !review.kept.contains(&build.id);
         self.indexes.remove(&*self.engine, &mut changes, Durability::Buffered, is_removed)?;
         self.wanted = review.wanted.into();
@@ -108,6 +110,13 @@ impl Builder {
             self.indexes.remove(&*self.engine, &mut changes, Durability::Buffered, is_failed)?;
         }
         continued
+    }
+
+    /// False also if the span cannot be read, because a build may always be removed.
+    fn has_versions(&self, build: &Build) -> bool {
+        let snapshot = self.engine.snapshot();
+        let iter = snapshot.iterator(Family::Write, &build.bounds.lower, &build.bounds.upper);
+        iter.and_then(|mut iter| iter.seek_to_first()).unwrap_or(false)
     }
 
     /// Deletes some entries of a removed build. False if there is none.

@@ -35,7 +35,8 @@ pub(crate) fn visit_keys(
     } else {
         [&interval.lower, &interval.upper].map(|fields| [&head[..], &fields[..]].concat())
     };
-    let may_record = checks_rows && (interval.is_point || build.bounds == *keys);
+    let is_partial = !interval.is_point && build.bounds != *keys;
+    let may_record = checks_rows && !is_partial;
     let snapshot = skipper.source.snapshot;
     let (mut iter, mut outside) = (snapshot.iterator(FAMILY, &lower, &upper)?, 0);
     iter.seek_to_first()?;
@@ -44,6 +45,9 @@ pub(crate) fn visit_keys(
             UnreadEntries { build, lower: &lower, upper: &upper, reverse: false, may_record };
         if !skipper.skip(&mut *iter, unread)? {
             return Ok(true);
+        }
+        if is_partial {
+            build.count_partial_reads(1);
         }
         let (fields, key) = entries::split(iter.key(), iter.value())?;
         let is_before = key < keys.lower.as_slice();

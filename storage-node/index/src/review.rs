@@ -1,7 +1,7 @@
-//! Decides which builds a node keeps and which it makes, from the spans of its replicas. Pure.
+//! Decides which builds a node keeps and which it makes, from the spans of its replicas.
 //!
-//! The aim is one build for each index and replica. Whatever covers a replica meanwhile is kept: after a split both
-//! halves use the old build, and after a merge the range uses both.
+//! A build belongs to its keys, not to a replica: after a split both halves use the old build, and after a merge the
+//! range uses both. New builds are made for keys without one, and in place of builds that have become too costly.
 
 use crate::build::{Build, Index};
 use crate::table::{Table, cover};
@@ -37,6 +37,9 @@ pub(crate) struct WantedBuild {
 pub(crate) struct Review {
     /// All other builds are to be removed.
     pub kept: HashSet<BuildId>,
+    /// Builds outside all replicas. The list of replicas may lack one that a split or merge is changing, so they are
+    /// to be kept while the engine has their keys.
+    pub orphans: Vec<Arc<Build>>,
     /// The most urgent one first.
     pub wanted: Vec<WantedBuild>,
     pub progress: Vec<IndexProgress>,
@@ -50,33 +53,79 @@ pub(crate) fn review(
     has_space: bool,
 ) -> Review {
     let mut review = Review::default();
+    let is_usable = |build: &Arc<Build>| has_space || (build.is_ready() && !build.is_worn());
     for index in defined {
         let (own, prefix) = (table.of_index(index), Span::of_prefix(&index.definition.prefix));
+        let builds_in = |span: &Span| -> Vec<Arc<Build>> {
+            let bounds = bounds(span);
+            let present = own.into_iter().flat_map(|own| own.overlapping(&bounds));
+            present.filter(|build| is_usable(build)).cloned().collect()
+        };
         let mut progress = IndexProgress { index_id: index.definition.id, ..Default::default() };
+        let mut in_replicas = HashSet::new();
         for span in replicas.iter().filter_map(|replica| replica.intersect(&prefix)) {
-            let bounds = bounds(&span);
-            let present = own.into_iter().flat_map(|own| own.overlapping(&bounds)).cloned();
-            let (ready, unfinished): (Vec<_>, Vec<_>) = present
-                .filter(|build| has_space || (build.is_ready() && !build.is_worn()))
-                .partition(|build| build.is_ready());
-            let pieces = cover(&ready, &bounds).unwrap_or_default();
-            let running = unfinished.iter().find(|build| build.span == span);
-            for build in pieces.iter().map(|(build, _)| build).chain(running) {
+            let present = builds_in(&span);
+            in_replicas.extend(present.iter().map(|build| build.id));
+            let (ready, running): (Vec<_>, Vec<_>) =
+                present.into_iter().partition(|build| build.is_ready());
+            let gaps = without(&span, ready.iter().map(|build| &build.span));
+            let served = served_spans(&ready, span.clone().without(&gaps));
+            for build in served.iter().map(|(build, _)| build).chain(&running) {
                 if review.kept.insert(build.id) {
                     progress.entries += build.entries();
                 }
             }
             progress.replicas += 1;
-            progress.ready_replicas += u64::from(!pieces.is_empty());
-            let is_settled = |build: &Build| build.span == span && !build.is_worn();
-            if has_space && running.is_none() && !pieces.iter().any(|(it, _)| is_settled(it)) {
-                let is_replacement = !pieces.is_empty();
+            progress.ready_replicas += u64::from(gaps.is_empty());
+            let mut settled = settled_spans(&served);
+            settled.extend(running.iter().map(|build| &build.span));
+            for span in without(&span, settled).into_iter().filter(|_| has_space) {
+                let is_replacement = !gaps.iter().any(|gap| gap.overlaps(&span));
                 review.wanted.push(WantedBuild { index: Arc::clone(index), span, is_replacement });
             }
         }
+        let is_orphan = |build: &Arc<Build>| !in_replicas.contains(&build.id) && !build.is_worn();
+        review.orphans.extend(builds_in(&prefix).into_iter().filter(is_orphan));
         progress.needs_space = !has_space && progress.ready_replicas < progress.replicas;
         review.progress.push(progress);
     }
     review.wanted.sort_by_key(|wanted| wanted.is_replacement);
     review
+}
+
+/// The parts of a span outside all others, which may overlap.
+fn without<'a>(span: &Span, others: impl IntoIterator<Item = &'a Span>) -> Vec<Span> {
+    let mut others: Vec<Span> = others.into_iter().cloned().collect();
+    others.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+    span.clone().without(&others)
+}
+
+/// Divides spans without gaps among the builds, as a query does.
+fn served_spans(ready: &[Arc<Build>], covered: Vec<Span>) -> Vec<(Arc<Build>, Span)> {
+    let mut served = Vec::new();
+    for mut rest in covered {
+        for (build, _) in cover(ready, &bounds(&rest)).expect("the gaps are left out") {
+            let span = rest.intersect(&build.span).expect("the build has the next key");
+            rest.start.clone_from(&span.end);
+            served.push((build, span));
+        }
+    }
+    served
+}
+
+/// The spans in one replica that need no new build.
+fn settled_spans(served: &[(Arc<Build>, Span)]) -> Vec<&Span> {
+    let mut settled = Vec::new();
+    for (build, span) in served {
+        let is_whole = build.span == *span;
+        if is_whole {
+            // These queries chose a part of the replica, which no other build would make cheaper.
+            build.forget_partial_reads();
+        }
+        let is_costly = build.is_worn() || (!is_whole && build.is_worth_dividing());
+        if !is_costly {
+            settled.push(span);
+        }
+    }
+    settled
 }

@@ -285,6 +285,9 @@ impl<'a> WalkEntries<'a> {
     ) -> Result<bool> {
         let build = &*self.index.build;
         let may_record = build.bounds == self.keys;
+        if !may_record {
+            build.count_partial_reads(1);
+        }
         self.skipper.skip(iter, UnreadEntries { build, lower, upper, reverse, may_record })
     }
 }

@@ -28,7 +28,7 @@ const ERROR_PAUSE: Duration = Duration::from_secs(10);
 
 rangedb_types::metrics! {
     static BUILDS: IntCounter("rangedb_node_index_builds_total"),
-        "Builds of a secondary index for one replica that this node has completed";
+        "Builds of a secondary index for one span of keys that this node has completed";
     static ENTRIES: IntGauge("rangedb_node_index_entries"),
         "Upper estimate of the entries of all secondary indexes on this node";
     static WAITING: IntGauge("rangedb_node_index_builds_waiting"),

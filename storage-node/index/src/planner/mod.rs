@@ -97,11 +97,7 @@ impl Indexes {
                 continue;
             };
             intervals.extend(occupied(source, &pieces, misfits)?);
-            let is_part = pieces.iter().any(|(build, piece)| build.bounds != *piece);
-            if is_part
-                && !intervals.iter().all(|it| it.is_point)
-                && !keys.reaches(SMALL_PART_KEYS)?
-            {
+            if !intervals.iter().all(|it| it.is_point) && keys.is_small_part(&pieces)? {
                 why = FEW_KEYS;
                 continue;
             }
@@ -268,6 +264,19 @@ impl<'a> KeyCount<'a> {
     /// True unless a scan is cheaper than reading so many candidates.
     fn favours_lookup(&mut self, candidates: usize) -> Result<bool> {
         Ok(candidates <= FEW_CANDIDATES || self.reaches(candidates * ROWS_PER_CANDIDATE)?)
+    }
+
+    /// True if a piece is only a part of its build, and the span has so few keys that it is scanned. The scan then counts
+    /// against that build.
+    fn is_small_part(&mut self, pieces: &[Piece]) -> Result<bool> {
+        let mut parts = pieces.iter().filter(|(build, piece)| build.bounds != *piece).peekable();
+        if parts.peek().is_none() || self.reaches(SMALL_PART_KEYS)? {
+            return Ok(false);
+        }
+        for (build, _) in parts {
+            build.count_partial_reads(SMALL_PART_KEYS as u64);
+        }
+        Ok(true)
     }
 
     /// True if the span has at least so many keys, or too many bytes to count them.

@@ -1,8 +1,6 @@
 //! Chooses a [walk](crate::walk) for a query that needs only the first rows of some order.
 
-use super::{
-    CANDIDATES_MAX, KeyCount, Plan, ROWS_PER_CANDIDATE, SMALL_PART_KEYS, occupied, ready_in,
-};
+use super::{CANDIDATES_MAX, KeyCount, Plan, ROWS_PER_CANDIDATE, occupied, ready_in};
 use crate::build::Index;
 use crate::index_order::IndexOrder;
 use crate::indexes::Indexes;
@@ -87,7 +85,7 @@ impl Indexes {
             if let Some((build, piece)) = pieces.first()
                 && let Some(index) = IndexOrder::new(build, query, order)
                 && let Some(span) = build.span.intersect(span)
-                && (build.bounds == *piece || keys.reaches(SMALL_PART_KEYS)?)
+                && !keys.is_small_part(&pieces[..1])?
             {
                 // A row on which the filter fails has no place in the order.
                 let misfits =

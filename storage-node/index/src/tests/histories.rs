@@ -184,9 +184,8 @@ fn a_write_that_overlaps_the_start_of_a_build_gets_its_entry() {
                 written.store(number + 1, Ordering::Release);
             }
         });
-        for build in 0..BUILDS {
-            // Other bounds need another build.
-            node.replicas = vec![span(0, WRITES_MAX + build)];
+        for _ in 0..BUILDS {
+            node.remove_builds();
             node.define(&["a"]);
             node.settle();
             let versions = written.load(Ordering::Acquire);

@@ -1,10 +1,12 @@
 //! Tests of indexes on every engine.
 
+mod bounds;
 mod histories;
 mod plans;
 mod upkeep;
 mod walks;
 
+use crate::build::Build;
 use crate::entries::{self, FAMILY};
 use crate::{Builder, Index, IndexDefinition, IndexedEngine, Indexes, PageSource, Plan, Step};
 use rangedb_engine::{
@@ -92,6 +94,29 @@ impl Node {
                 return;
             }
         }
+    }
+
+    /// Settles, and returns the number of versions that new builds have read.
+    fn settle_counting(&mut self) -> u64 {
+        let newest = self.builds().iter().map(|build| build.id).max();
+        self.settle();
+        self.builds().iter().filter(|it| Some(it.id) > newest).map(|it| it.entries()).sum()
+    }
+
+    fn builds(&self) -> Vec<Arc<Build>> {
+        self.indexes.table.read().builds().cloned().collect()
+    }
+
+    fn remove_builds(&self) {
+        let mut changes = self.indexes.lock_changes();
+        self.indexes.remove(&*self.engine, &mut changes, Durability::Buffered, |_| true).unwrap();
+    }
+
+    /// Removes versions as the removal of a replica does.
+    fn clear(&self, span: &Span) {
+        let (mut batch, bounds) = (WriteBatch::new(), rangedb_mvcc::bounds(span));
+        batch.delete_span(Family::Write, &bounds.lower, &bounds.upper);
+        self.write(&batch);
     }
 
     fn write(&self, batch: &WriteBatch) {

@@ -171,6 +171,7 @@ fn a_walk_gives_way_to_a_scan_and_begins_again_if_its_build_has_other_bounds() {
     let middle = key(500).into_bytes();
     let left = Span { start: Vec::new(), end: middle.clone() };
     node.replicas = vec![left, Span { start: middle.clone(), end: Vec::new() }];
+    node.remove_builds();
     node.settle();
     let Plan::Walk(walk) = plan(&node, &query, &begun) else { panic!("two builds serve") };
     assert_eq!((walk.span.end, walk.progress.examined), (middle, 0));

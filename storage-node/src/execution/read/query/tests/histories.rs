@@ -87,8 +87,9 @@ impl OrderHistory {
                 );
                 self.store.apply(garbage.unwrap().removals);
             }
-            63 => self.store.build(&halves()),
-            64..68 => self.store.build(&[Span::all()]),
+            63 => self.store.rebuild(self.indexes, &halves()),
+            64..66 => self.store.rebuild(self.indexes, &[Span::all()]),
+            66..68 => self.store.build(&[Span::all()]),
             68..73 => {
                 self.held.clear();
                 self.store.start(self.indexes);

@@ -57,6 +57,10 @@ impl OrderStore {
             Arc::new(Indexes::load(&*self.plain.snapshot(), FeatureGate::default()).unwrap());
         self.engine =
             Arc::new(IndexedEngine::new(Arc::clone(&self.plain), Arc::clone(&self.indexes)));
+        self.define(names);
+    }
+
+    fn define(&self, names: &[&str]) {
         let index = |name: &&str| {
             let fields = name.split(',').map(str::to_owned).collect();
             let (name, prefix) = ((*name).to_owned(), "o/".into());
@@ -66,8 +70,20 @@ impl OrderStore {
         self.indexes.define(names.iter().map(index).collect());
     }
 
+    fn builder(&self) -> Builder {
+        Builder::new(Arc::clone(&self.engine), Arc::clone(&self.indexes))
+    }
+
+    /// Replaces all builds by one for each index and replica.
+    fn rebuild(&self, names: &[&str], replicas: &[Span]) {
+        self.define(&[]);
+        self.builder().review(Vec::new, true).unwrap();
+        self.define(names);
+        self.build(replicas);
+    }
+
     fn build(&self, replicas: &[Span]) {
-        let mut builder = Builder::new(Arc::clone(&self.engine), Arc::clone(&self.indexes));
+        let mut builder = self.builder();
         loop {
             builder.review(|| replicas.to_vec(), true).unwrap();
             if builder.step().unwrap() == Step::Idle {
