@@ -14,6 +14,8 @@ pub(crate) const UNPARSED: u8 = 0xfe;
 
 /// Fewer removed versions are not worth a new build.
 const WORN_REMOVALS_MIN: u64 = 256;
+/// A build with fewer entries is not measured, so that a review of many small ranges stays short.
+const GROWN_ENTRIES_MIN: u64 = 256;
 /// Indexing a version costs about as much as passing so many entries.
 const READS_PER_VERSION: u64 = 4;
 /// The length of the end of an encoded key.
@@ -75,6 +77,8 @@ pub(crate) struct Build {
     removals: AtomicU64,
     /// The sum of both counts when they were last taken for the record.
     stored_sum: AtomicU64,
+    /// The entries when it became ready; 0 if that was in an earlier run.
+    first_entries: AtomicU64,
     /// The entries or rows that queries have read because they needed only a part of the build.
     partial_reads: AtomicU64,
     /// It was made by an earlier run, whose last removals may not be counted.
@@ -93,6 +97,7 @@ impl Build {
             entries: AtomicU64::new(0),
             removals: AtomicU64::new(0),
             stored_sum: AtomicU64::new(0),
+            first_entries: AtomicU64::new(0),
             partial_reads: AtomicU64::new(0),
             is_loaded: false,
         }
@@ -138,6 +143,7 @@ impl Build {
     }
 
     pub fn set_ready(&self) {
+        self.first_entries.store(self.entries(), Relaxed);
         self.is_ready.store(true, Release);
     }
 
@@ -162,6 +168,11 @@ impl Build {
     /// True if half of its versions may be gone. A new build then reads no more versions than were removed.
     pub fn is_worn(&self) -> bool {
         self.removals.load(Relaxed) >= (self.entries() / 2).max(WORN_REMOVALS_MIN)
+    }
+
+    /// True if half of its versions are newer than it. New builds then read at most twice as many as were written.
+    pub fn has_doubled(&self) -> bool {
+        self.entries() >= (2 * self.first_entries.load(Relaxed)).max(GROWN_ENTRIES_MIN)
     }
 
     pub fn count_partial_reads(&self, count: u64) {

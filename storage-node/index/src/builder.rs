@@ -1,15 +1,17 @@
 //! Makes and removes the builds of a node, in short steps.
 //!
-//! A node has one builder.
+//! A node has one builder. It makes one build at a time, of at most a slice, so a restart loses no more work than that.
 
 use crate::build::Build;
 use crate::entries::{self, FAMILY, HEAD_BYTES, PutVersion};
 use crate::indexes::{Indexes, compact_entries};
-use crate::review::{WantedBuild, review};
+use crate::review::{SpanSizes, WantedBuild, review};
 use rangedb_engine::{Durability, Engine, Family, WriteBatch};
 use rangedb_mvcc::Result;
+use rangedb_mvcc::slices::Slicer;
 use rangedb_mvcc::state::{BuildId, BuildRecord};
 use rangedb_types::Span;
+use std::cell::LazyCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ struct BackfillPage {
 pub struct Builder {
     engine: Arc<dyn Engine>,
     indexes: Arc<Indexes>,
+    slice_bytes: u64,
     wanted: VecDeque<WantedBuild>,
     backfill: Option<Backfill>,
     /// An index was dropped, and its space is not freed yet.
@@ -53,9 +56,9 @@ pub struct Builder {
 }
 
 impl Builder {
-    pub fn new(engine: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
+    pub fn new(engine: Arc<dyn Engine>, indexes: Arc<Indexes>, slice_bytes: u64) -> Self {
         let wanted = VecDeque::new();
-        Self { engine, indexes, wanted, backfill: None, must_compact: false }
+        Self { engine, indexes, slice_bytes, wanted, backfill: None, must_compact: false }
     }
 
     /// Removes the builds that are not needed, and plans the next steps. `replicas` returns the spans of the node's
@@ -65,9 +68,13 @@ impl Builder {
         self.indexes.find_garbage(&*self.engine, &mut self.indexes.lock_changes())?;
         let Some(defined) = self.indexes.defined() else { return Ok(()) };
         let replicas = if defined.is_empty() { Vec::new() } else { replicas() };
+        let engine = &*self.engine;
+        let slicer = LazyCell::new(|| Slicer::new(engine));
+        let bytes_of = |span: &Span| slicer.bytes(span);
+        let sizes = SpanSizes { slice_bytes: self.slice_bytes, bytes_of: &bytes_of };
         let mut changes = self.indexes.lock_changes();
         let table = self.indexes.table.read();
-        let mut review = review(&table, &defined, &replicas, has_space);
+        let mut review = review(&table, &defined, &replicas, has_space, sizes);
         self.must_compact |= table
             .indexes
             .iter()
@@ -99,9 +106,12 @@ impl Builder {
             compact_entries(&*self.engine)?;
             return Ok(Step::Worked);
         }
-        let Some(backfill) = self.backfill.take().or_else(|| self.begin_build()) else {
-            return Ok(Step::Idle);
-        };
+        if self.backfill.is_none()
+            && let Some(wanted) = self.take_wanted_slice()?
+        {
+            self.backfill = self.begin_build(wanted);
+        }
+        let Some(backfill) = self.backfill.take() else { return Ok(Step::Idle) };
         let id = backfill.build.id;
         let continued = self.continue_build(backfill);
         if continued.is_err() {
@@ -142,8 +152,24 @@ impl Builder {
         Ok(true)
     }
 
-    fn begin_build(&mut self) -> Option<Backfill> {
-        let WantedBuild { index, span, .. } = self.wanted.pop_front()?;
+    /// Takes the first slice of the most urgent span. Only that one is searched, because a review plans the rest anew.
+    fn take_wanted_slice(&mut self) -> Result<Option<WantedBuild>> {
+        let Some(mut wanted) = self.wanted.pop_front() else { return Ok(None) };
+        let slicer = Slicer::new(&*self.engine);
+        let bytes = slicer.bytes(&wanted.span);
+        let slices = bytes.div_ceil(self.slice_bytes.max(1));
+        if slices > 1
+            && let Some(end) = slicer.key_after(&wanted.span, bytes / slices)?
+        {
+            let mut rest = wanted.clone();
+            rest.span.start.clone_from(&end);
+            wanted.span.end = end;
+            self.wanted.push_front(rest);
+        }
+        Ok(Some(wanted))
+    }
+
+    fn begin_build(&self, WantedBuild { index, span, .. }: WantedBuild) -> Option<Backfill> {
         let mut changes = self.indexes.lock_changes();
         let next_id = changes.next_id.as_mut()?;
         let build = Arc::new(Build::new(BuildId(*next_id), index, span, &self.indexes.run_memory));

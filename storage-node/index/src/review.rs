@@ -11,6 +11,20 @@ use rangedb_types::Span;
 use std::collections::HashSet;
 use std::sync::Arc;
 
+/// A build that has grown beyond so many slices is divided.
+const BUILD_SLICES_MAX: u64 = 2;
+/// A query seeks in each build, so a replica with more builds joins the small ones.
+const UNJOINED_BUILDS_MAX: usize = 16;
+/// So many small builds fit into a slice.
+const SMALL_BUILDS_PER_SLICE: u64 = 4;
+
+/// Measures the data of a node.
+#[derive(Clone, Copy)]
+pub(crate) struct SpanSizes<'a> {
+    pub slice_bytes: u64,
+    pub bytes_of: &'a dyn Fn(&Span) -> u64,
+}
+
 /// How far a node has built one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IndexProgress {
@@ -24,7 +38,8 @@ pub struct IndexProgress {
     pub needs_space: bool,
 }
 
-/// A build that is to be made.
+/// A span that is to get a build for each of its slices.
+#[derive(Clone)]
 pub(crate) struct WantedBuild {
     pub index: Arc<Index>,
     pub span: Span,
@@ -51,6 +66,7 @@ pub(crate) fn review(
     defined: &[Arc<Index>],
     replicas: &[Span],
     has_space: bool,
+    sizes: SpanSizes<'_>,
 ) -> Review {
     let mut review = Review::default();
     let is_usable = |build: &Arc<Build>| has_space || (build.is_ready() && !build.is_worn());
@@ -77,7 +93,7 @@ pub(crate) fn review(
             }
             progress.replicas += 1;
             progress.ready_replicas += u64::from(gaps.is_empty());
-            let mut settled = settled_spans(&served);
+            let mut settled = settled_spans(&served, sizes);
             settled.extend(running.iter().map(|build| &build.span));
             for span in without(&span, settled).into_iter().filter(|_| has_space) {
                 let is_replacement = !gaps.iter().any(|gap| gap.overlaps(&span));
@@ -114,15 +130,23 @@ fn served_spans(ready: &[Arc<Build>], covered: Vec<Span>) -> Vec<(Arc<Build>, Sp
 }
 
 /// The spans in one replica that need no new build.
-fn settled_spans(served: &[(Arc<Build>, Span)]) -> Vec<&Span> {
+fn settled_spans<'a>(served: &'a [(Arc<Build>, Span)], sizes: SpanSizes<'_>) -> Vec<&'a Span> {
+    let SpanSizes { slice_bytes, bytes_of } = sizes;
+    let may_join = served.len() > UNJOINED_BUILDS_MAX;
+    let is_small = |span: &Span| may_join && bytes_of(span) < slice_bytes / SMALL_BUILDS_PER_SLICE;
+    let small: Vec<bool> = served.iter().map(|(_, span)| is_small(span)).collect();
     let mut settled = Vec::new();
-    for (build, span) in served {
+    for (at, (build, span)) in served.iter().enumerate() {
         let is_whole = build.span == *span;
         if is_whole {
             // These queries chose a part of the replica, which no other build would make cheaper.
             build.forget_partial_reads();
         }
-        let is_costly = build.is_worn() || (!is_whole && build.is_worth_dividing());
+        let has_small_neighbour = (at > 0 && small[at - 1]) || small.get(at + 1) == Some(&true);
+        let is_costly = build.is_worn()
+            || (!is_whole && build.is_worth_dividing())
+            || (small[at] && has_small_neighbour)
+            || (build.has_doubled() && bytes_of(&build.span) / BUILD_SLICES_MAX > slice_bytes);
         if !is_costly {
             settled.push(span);
         }

@@ -50,8 +50,9 @@ impl IndexUpkeep {
         engine: Arc<dyn Engine>,
         indexes: Arc<Indexes>,
         backlog: WriteBacklog,
+        slice_bytes: u64,
     ) -> Self {
-        let builder = Arc::new(Mutex::new(Builder::new(engine, Arc::clone(&indexes))));
+        let builder = Arc::new(Mutex::new(Builder::new(engine, Arc::clone(&indexes), slice_bytes)));
         Self { store, indexes, builder, backlog }
     }
 

@@ -141,8 +141,13 @@ impl SharedParts {
         );
         background.run(sender.run());
         background.run(backlog.clone().keep_sampling(store.clone(), self.engine()));
-        let indexes =
-            IndexUpkeep::new(store.clone(), self.engine(), Arc::clone(&states.indexes), backlog);
+        let indexes = IndexUpkeep::new(
+            store.clone(),
+            self.engine(),
+            Arc::clone(&states.indexes),
+            backlog,
+            context.settings.slice_bytes,
+        );
         engine_writers.run(indexes.run());
         let (trimmed, store, changes) =
             (Arc::clone(states), store.clone(), store.replica_changes());

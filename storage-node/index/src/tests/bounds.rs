@@ -96,3 +96,12 @@ fn a_small_range_gets_a_build_that_it_can_walk() {
         assert_eq!(describe(&plan.unwrap()), expected);
     }
 }
+
+#[test]
+fn the_builds_of_many_small_ranges_are_joined_after_their_merge() {
+    let mut node = indexed(600, equal_parts(600, 40));
+    node.replicas = equal_parts(600, 4);
+    assert_eq!((node.settle_counting(), node.builds().len()), (0, 40));
+    node.replicas = equal_parts(600, 1);
+    assert_eq!((node.settle_counting(), node.builds().len()), (600, 1));
+}

@@ -15,6 +15,8 @@ const VALUES: u32 = 80;
 /// A history has at least so many events, and so many lookups.
 const EVENTS: usize = 1_200;
 const LOOKUPS: usize = 300;
+/// So a replica soon has several builds.
+const SLICE_BYTES: u64 = 512 << 10;
 const INDEXES: [&[&str]; 4] = [&["a"], &["a", "a,b"], &["a,b"], &[]];
 
 /// The field `a` of every version in the engine, by the number of its key and its version.
@@ -152,7 +154,8 @@ fn every_matching_version_is_a_candidate_in_random_histories() {
     let seed: u64 = given.unwrap_or_else(rand::random);
     eprintln!("seed: RANGEDB_TEST_SEED={seed}");
     for (offset, kind) in (0..).zip(EngineKind::ALL) {
-        let (node, random) = (Node::new(kind), StdRng::seed_from_u64(seed.wrapping_add(offset)));
+        let node = Node::with_slices(kind, SLICE_BYTES);
+        let random = StdRng::seed_from_u64(seed.wrapping_add(offset));
         let held = (node.engine.snapshot(), Model::new());
         let mut history =
             History { node, random, model: Model::new(), held, defined: INDEXES[1], lookups: 0 };

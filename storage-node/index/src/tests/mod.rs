@@ -3,6 +3,7 @@
 mod bounds;
 mod histories;
 mod plans;
+mod slices;
 mod upkeep;
 mod walks;
 
@@ -13,6 +14,7 @@ use rangedb_engine::{
     Durability, Engine, EngineKind, EngineSettings, Family, Snapshot, WriteBatch,
 };
 use rangedb_mvcc::key::versioned_key;
+use rangedb_mvcc::slices::SLICE_BYTES;
 use rangedb_mvcc::{ReadContext, TombstoneSet};
 use rangedb_query::{Dialect, Query};
 use rangedb_types::{FeatureGate, FeatureLevel, RequestId, Span, Timestamp};
@@ -28,6 +30,7 @@ struct Node {
     indexes: Arc<Indexes>,
     builder: Builder,
     replicas: Vec<Span>,
+    slice_bytes: u64,
     version: u64,
     folder: TempDir,
 }
@@ -49,25 +52,33 @@ fn add_put(batch: &mut WriteBatch, key: &str, value: &str, version: u64) {
 
 impl Node {
     fn new(kind: EngineKind) -> Self {
+        Self::with_slices(kind, SLICE_BYTES)
+    }
+
+    fn with_slices(kind: EngineKind, slice_bytes: u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("engine");
         std::fs::create_dir(&path).unwrap();
         let inner = rangedb_engine::open(kind, &path, &EngineSettings::default()).unwrap();
-        let (engine, indexes, builder) = Self::start(&inner);
-        Self { inner, engine, indexes, builder, replicas: vec![Span::all()], version: 0, folder }
+        let (engine, indexes, builder) = Self::start(&inner, slice_bytes);
+        let replicas = vec![Span::all()];
+        Self { inner, engine, indexes, builder, replicas, slice_bytes, version: 0, folder }
     }
 
-    fn start(inner: &Arc<dyn Engine>) -> (Arc<dyn Engine>, Arc<Indexes>, Builder) {
+    fn start(
+        inner: &Arc<dyn Engine>,
+        slice_bytes: u64,
+    ) -> (Arc<dyn Engine>, Arc<Indexes>, Builder) {
         let indexes = Arc::new(Indexes::load(&*inner.snapshot(), FeatureGate::default()).unwrap());
         let engine: Arc<dyn Engine> =
             Arc::new(IndexedEngine::new(Arc::clone(inner), Arc::clone(&indexes)));
-        let builder = Builder::new(Arc::clone(&engine), Arc::clone(&indexes));
+        let builder = Builder::new(Arc::clone(&engine), Arc::clone(&indexes), slice_bytes);
         (engine, indexes, builder)
     }
 
     /// Loses all that is not in the engine.
     fn restart(&mut self) {
-        (self.engine, self.indexes, self.builder) = Self::start(&self.inner);
+        (self.engine, self.indexes, self.builder) = Self::start(&self.inner, self.slice_bytes);
     }
 
     /// Each index is named after its fields, which are separated by commas.

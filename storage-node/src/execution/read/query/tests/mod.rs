@@ -10,6 +10,7 @@ use crate::execution::error::RequestError;
 use crate::execution::state::RangeMetadata;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, WriteBatch};
 use rangedb_index::{Builder, Index, IndexDefinition, IndexedEngine, Indexes, Step, WalkProgress};
+use rangedb_mvcc::slices::SLICE_BYTES;
 use rangedb_mvcc::{Mutation, TombstoneSet};
 use rangedb_query::{Cells, Dialect, Merger, Query};
 use rangedb_types::{FeatureGate, FeatureLevel, RequestId, Span, Timestamp};
@@ -71,7 +72,7 @@ impl OrderStore {
     }
 
     fn builder(&self) -> Builder {
-        Builder::new(Arc::clone(&self.engine), Arc::clone(&self.indexes))
+        Builder::new(Arc::clone(&self.engine), Arc::clone(&self.indexes), SLICE_BYTES)
     }
 
     /// Replaces all builds by one for each index and replica.
