@@ -7,12 +7,12 @@ use crate::intervals::Interval;
 use crate::outdated::EntrySkipper;
 use crate::table::Piece;
 use bytes::Bytes;
-use rangedb_mvcc::Result;
 use rangedb_mvcc::key::encode_key;
+use rangedb_mvcc::{Result, SpanBounds};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A lookup of more candidates ends its count, and a scan is chosen.
+/// A lookup of more candidates ends its count.
 const CANDIDATE_BYTES_MAX: usize = 4 << 20;
 
 /// Ascending and distinct.
@@ -44,8 +44,34 @@ impl Lookup {
         limit: usize,
         checks_rows: bool,
     ) -> Result<Option<CandidateKeys>> {
+        let (keys, pieces) = self.read_pieces(skipper, limit, checks_rows)?;
+        Ok((pieces == self.pieces.len()).then(|| in_key_order(keys)))
+    }
+
+    /// The keys that may match in as many of the first pieces as have at most `limit` entries together, and the bounds of
+    /// these pieces. `None` if the first one has more.
+    pub fn leading_candidates(
+        &self,
+        skipper: &mut EntrySkipper<'_>,
+        limit: usize,
+    ) -> Result<Option<(CandidateKeys, SpanBounds)>> {
+        let (keys, pieces) = self.read_pieces(skipper, limit, true)?;
+        Ok(self.pieces[..pieces].last().map(|(_, last)| {
+            let lower = self.pieces[0].1.lower.clone();
+            (in_key_order(keys), SpanBounds { lower, upper: last.upper.clone() })
+        }))
+    }
+
+    /// Reads pieces until one exceeds the limits. Returns the keys of those before it, and their number.
+    fn read_pieces(
+        &self,
+        skipper: &mut EntrySkipper<'_>,
+        limit: usize,
+        checks_rows: bool,
+    ) -> Result<(Vec<Vec<u8>>, usize)> {
         let (mut keys, mut bytes) = (Vec::new(), 0);
-        for piece in &self.pieces {
+        for (at, piece) in self.pieces.iter().enumerate() {
+            let before = keys.len();
             for interval in &self.intervals {
                 let mut add = |key: Vec<u8>| {
                     bytes += key.len();
@@ -53,13 +79,12 @@ impl Lookup {
                     keys.len() <= limit && bytes <= CANDIDATE_BYTES_MAX
                 };
                 if !visit_keys(skipper, piece, interval, checks_rows, &mut add)? {
-                    return Ok(None);
+                    keys.truncate(before);
+                    return Ok((keys, at));
                 }
             }
         }
-        keys.sort_unstable();
-        keys.dedup();
-        Ok(Some(keys))
+        Ok((keys, self.pieces.len()))
     }
 
     /// The first `count` keys that may match, of a lookup that [has key order](Self::has_key_order).
@@ -90,4 +115,10 @@ impl Lookup {
         }
         Ok(keys.into_iter().collect())
     }
+}
+
+fn in_key_order(mut keys: Vec<Vec<u8>>) -> CandidateKeys {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
 }

@@ -1,7 +1,8 @@
 //! Chooses how one page of a query finds its rows: by the candidates of an index, by a walk, or by a scan.
 //!
 //! There are no stored statistics. The planner reads the candidates of every fitting index up to a limit, and raises the
-//! limit until an index stays within it, or a scan is cheaper.
+//! limit until an index stays within it, or a scan is cheaper. If all exceed the last limit, the plan covers only the
+//! first builds of the span.
 //!
 //! Invariant: the plan depends only on keys inside the span, so it tells its caller nothing about other keys.
 
@@ -10,6 +11,7 @@ mod walks;
 
 use crate::build::{Build, Index};
 use crate::current_keys::has_entries;
+use crate::entries::FAMILY;
 use crate::indexes::Indexes;
 use crate::intervals::{Interval, Intervals, intervals};
 use crate::outdated::{EntrySkipper, PageSource};
@@ -18,6 +20,7 @@ use crate::walk::Walk;
 use bytes::Bytes;
 use lookup::{CandidateKeys, Lookup};
 use rangedb_engine::{Family, Iter, Snapshot};
+use rangedb_mvcc::key::decode_key;
 use rangedb_mvcc::state::BuildRecord;
 use rangedb_mvcc::{PAGE_WORK_BYTES_MAX, Result, SpanBounds, bounds};
 use rangedb_query::Query;
@@ -26,6 +29,7 @@ use std::sync::Arc;
 
 /// The limits of the candidates, round by round.
 const CANDIDATES_MAX: [usize; 4] = [128, 1_024, 8_192, 50_000];
+const PLAN_CANDIDATES_MAX: usize = CANDIDATES_MAX[CANDIDATES_MAX.len() - 1];
 /// A scan passes about this many rows in the time in which one candidate is read.
 const ROWS_PER_CANDIDATE: usize = 5;
 /// So few candidates are read whatever a scan would cost.
@@ -71,14 +75,16 @@ impl Indexes {
         query: &Query,
         first: Option<usize>,
     ) -> Result<Plan> {
-        self.plan_among(source, query, first, |_| true)
+        self.plan_among(source, query, first, true, |_| true)
     }
 
+    /// `may_divide` allows a lookup of only the first builds, if the span has too many candidates.
     fn plan_among(
         &self,
         source: PageSource<'_>,
         query: &Query,
         first: Option<usize>,
+        may_divide: bool,
         is_allowed: impl Fn(&Index) -> bool,
     ) -> Result<Plan> {
         let PageSource { snapshot, span, .. } = source;
@@ -105,10 +111,14 @@ impl Indexes {
             lookups.push(Lookup { index, intervals, pieces });
         }
         if lookups.is_empty() {
-            Ok(Plan::Scan { reason: why })
-        } else {
-            choose(&mut EntrySkipper::new(source), &lookups, first, keys, !query.is_explain)
+            return Ok(Plan::Scan { reason: why });
         }
+        let skipper = &mut EntrySkipper::new(source);
+        let plan = match choose(skipper, &lookups, first, keys, !query.is_explain)? {
+            None if may_divide => leading(skipper, &lookups)?,
+            plan => plan,
+        };
+        Ok(plan.unwrap_or(Plan::Scan { reason: TOO_MANY }))
     }
 
     /// The indexes whose prefix all keys of the span have, with their builds there.
@@ -160,51 +170,73 @@ fn ready_in(
     Ok(ready)
 }
 
+/// `None` if the span is large, and every lookup has more candidates than a plan may have.
 fn choose(
     skipper: &mut EntrySkipper<'_>,
     lookups: &[Lookup],
     first: Option<usize>,
     mut rows: KeyCount<'_>,
     may_repeat: bool,
-) -> Result<Plan> {
+) -> Result<Option<Plan>> {
     // A query with a selective index does not pay for the outdated entries of another one.
     if lookups.len() > 1
         && let Some((lookup, keys)) = fewest(skipper, lookups, CANDIDATES_MAX[0], false)?
         && rows.favours_lookup(keys.len())?
     {
-        return Ok(lookup.plan(keys, None));
+        return Ok(Some(lookup.plan(keys, None)));
     }
     let span = skipper.source.span;
     let repetition = || lookups[0].plan(Vec::new(), Some(span.start.clone()));
     if let Some(count) = first
         && let Some(plan) = farthest(skipper, lookups, count)?
     {
-        return Ok(if may_repeat && skipper.is_worth_repeating() { repetition() } else { plan });
+        let repeats = may_repeat && skipper.is_worth_repeating();
+        return Ok(Some(if repeats { repetition() } else { plan }));
     }
     let may_end_early = first.is_some_and(|count| count <= UNCOUNTED_CANDIDATES_MAX);
-    let mut exceeded = 0;
+    let (scan, mut exceeded) = (Plan::Scan { reason: TOO_MANY }, 0);
     for limit in CANDIDATES_MAX {
         if !may_end_early && !rows.reaches(exceeded * ROWS_PER_CANDIDATE)? {
-            break;
+            return Ok(Some(scan));
         }
         let best = fewest(skipper, lookups, limit, true)?;
         if may_repeat && skipper.is_worth_repeating() {
-            return Ok(repetition());
+            return Ok(Some(repetition()));
         }
         match best {
             Some((lookup, mut keys)) if may_end_early => {
                 let resume = keys.get(UNCOUNTED_CANDIDATES_MAX).cloned();
                 keys.truncate(UNCOUNTED_CANDIDATES_MAX);
-                return Ok(lookup.plan(keys, resume));
+                return Ok(Some(lookup.plan(keys, resume)));
             }
             Some((lookup, keys)) if rows.favours_lookup(keys.len())? => {
-                return Ok(lookup.plan(keys, None));
+                return Ok(Some(lookup.plan(keys, None)));
             }
-            Some(_) => break,
+            Some(_) => return Ok(Some(scan)),
             None => exceeded = limit,
         }
     }
-    Ok(Plan::Scan { reason: TOO_MANY })
+    Ok(None)
+}
+
+/// The lookup that covers most of the span with the candidates of its first builds, unless a scan of these is cheaper.
+fn leading(skipper: &mut EntrySkipper<'_>, lookups: &[Lookup]) -> Result<Option<Plan>> {
+    let mut best: Option<(&Lookup, CandidateKeys, SpanBounds)> = None;
+    for lookup in lookups.iter().filter(|it| it.pieces.len() > 1) {
+        if let Some((keys, covered)) = lookup.leading_candidates(skipper, PLAN_CANDIDATES_MAX)?
+            && best.as_ref().is_none_or(|(_, _, best)| best.upper < covered.upper)
+        {
+            best = Some((lookup, keys, covered));
+        }
+    }
+    let Some((lookup, keys, covered)) = best else { return Ok(None) };
+    let PageSource { snapshot, span, .. } = skipper.source;
+    if !KeyCount::new(snapshot, &covered).favours_lookup(keys.len())? {
+        return Ok(None);
+    }
+    let has_rest = covered.upper < bounds(span).upper;
+    let resume = has_rest.then(|| decode_key(FAMILY, &covered.upper)).transpose()?;
+    Ok(Some(lookup.plan(keys, resume)))
 }
 
 /// The lookup with the fewest candidates, unless all have more than `limit`.

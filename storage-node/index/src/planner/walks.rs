@@ -1,6 +1,6 @@
 //! Chooses a [walk](crate::walk) for a query that needs only the first rows of some order.
 
-use super::{CANDIDATES_MAX, KeyCount, Plan, ROWS_PER_CANDIDATE, occupied, ready_in};
+use super::{KeyCount, PLAN_CANDIDATES_MAX, Plan, ROWS_PER_CANDIDATE, occupied, ready_in};
 use crate::build::Index;
 use crate::index_order::IndexOrder;
 use crate::indexes::Indexes;
@@ -14,7 +14,7 @@ use rangedb_query::{FieldPath, Fields, Query, RowOrder};
 use rangedb_types::Span;
 
 /// A walk of an index may examine as many rows in vain as a lookup may have candidates.
-const SURPLUS_ROWS_MAX: usize = CANDIDATES_MAX[CANDIDATES_MAX.len() - 1];
+const SURPLUS_ROWS_MAX: usize = PLAN_CANDIDATES_MAX;
 
 impl Indexes {
     /// As [`Self::plan`], but the page may also begin or continue a walk.
@@ -32,7 +32,8 @@ impl Indexes {
             let used = walk.index.as_ref().map_or(&[][..], |it| restricted(&it.fields, query));
             let adds =
                 |it: &Index| restricted(&it.fields, query).iter().any(|it| !used.contains(it));
-            if let lookup @ Plan::Index { .. } = self.plan_among(source, query, None, adds)? {
+            let lookup = self.plan_among(source, query, None, false, adds)?;
+            if matches!(lookup, Plan::Index { .. }) {
                 return Ok(lookup);
             }
         }

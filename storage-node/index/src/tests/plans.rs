@@ -1,7 +1,8 @@
 //! The choices of the planner.
 
-use super::{Node, describe, span};
-use rangedb_engine::EngineKind;
+use super::{Node, add_put, describe, key, span};
+use crate::Plan;
+use rangedb_engine::{EngineKind, WriteBatch};
 
 const ROWS: usize = 3_000;
 
@@ -85,4 +86,41 @@ fn the_work_of_a_lookup_follows_its_candidates() {
     assert_eq!(describe(&node.plan(&span(1_500, 1_505), "every = TRUE")), "every: 5");
     let moves = node.engine.stats().iterator_moves - before;
     assert!((15..100).contains(&moves), "{moves}");
+}
+
+#[test]
+fn a_span_with_too_many_candidates_for_one_plan_is_looked_up_build_by_build() {
+    const BUILDS: usize = 4;
+    const BUILD_ROWS: usize = 2_400;
+    // With such keys, the candidates of three builds fit into a plan, and those of four do not.
+    let long_key = |number: usize| key(number) + &"k".repeat(4_000);
+    let mut node = Node::new(EngineKind::RocksDb);
+    for first in (0..BUILDS).map(|build| build * BUILD_ROWS) {
+        let mut batch = WriteBatch::new();
+        for number in first..first + BUILD_ROWS {
+            add_put(&mut batch, &long_key(number), &format!(r#"{{"a":{}}}"#, number % 8), 1);
+        }
+        node.write(&batch);
+    }
+    node.replicas = (0..BUILDS).map(|it| span(it * BUILD_ROWS, (it + 1) * BUILD_ROWS)).collect();
+    node.define(&["a"]);
+    node.settle();
+
+    let all = span(0, BUILDS * BUILD_ROWS);
+    let expected: Vec<_> = (0..BUILDS * BUILD_ROWS).step_by(8).map(long_key).collect();
+    for filter in ["a = 0", "a < 1"] {
+        let (mut rest, mut found, mut counts) = (all.clone(), Vec::new(), Vec::new());
+        loop {
+            let Plan::Index { keys, resume, .. } = node.plan(&rest, filter) else {
+                panic!("{filter} scans after {counts:?}")
+            };
+            counts.push(keys.len());
+            found.extend(keys);
+            let Some(resume) = resume else { break };
+            rest.start = resume;
+        }
+        assert_eq!(counts, [900, 300], "{filter}");
+        assert!(found.iter().map(|it| &it[..]).eq(expected.iter().map(String::as_bytes)));
+    }
+    assert_eq!(describe(&node.plan(&all, "a < 3")), "the filter matches too many rows");
 }

@@ -113,7 +113,10 @@ pub(super) fn execute(
             Plan::Index { keys, resume, .. } => {
                 let end = resume.as_ref().unwrap_or(&rest.end).clone();
                 match (rows.look_up(&Span { start: rest.start.clone(), end }, keys)?, resume) {
-                    (None, Some(next)) if Instant::now() < planning_ends_at => {
+                    // A walk must not follow in this page, because it would count the rows of the lookup as its own.
+                    (None, Some(next))
+                        if options.walk.is_none() && Instant::now() < planning_ends_at =>
+                    {
                         rest.start.clone_from(next)
                     }
                     (ended, _) => break (ended.or_else(|| resume.clone()), None),
