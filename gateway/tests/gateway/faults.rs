@@ -253,6 +253,40 @@ async fn equal_replicas_are_consistent_after_the_start_of_their_check_was_repeat
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_verification_continues_at_its_key_after_a_lost_attempt_and_a_change_of_leader() {
+    let fake = Fake::start(3).await;
+    let server = fake.gateway(fake.settings()).await;
+    let mut admin = client(&server).await.admin();
+    *fake.store.slice_ends.lock() = vec!["f", "m"];
+    *fake.store.after_check.lock() = Some(|store| {
+        store.set_leader(1, 2);
+        store.inject(2, [Fault::ApplyAndBreak]);
+    });
+    let verified = admin.verify_range(VerifyRangeRequest { range_id: 1 }).await.unwrap();
+    let verified = verified.into_inner();
+    assert!(verified.consistent && verified.replicas.len() == 3, "{verified:?}");
+    assert!(verified.replicas.iter().all(|replica| replica.entries == 9), "{verified:?}");
+    let checked = fake.store.checked_slices.lock().clone();
+    assert_eq!(checked, ["", "f", "m"].map(|start| (1, start.to_owned())));
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_verification_follows_its_keys_into_the_range_that_a_split_has_created() {
+    let fake = Fake::start(3).await;
+    let server = fake.gateway(fake.settings()).await;
+    let mut admin = client(&server).await.admin();
+    *fake.store.slice_ends.lock() = vec!["f", "m"];
+    *fake.store.after_check.lock() = Some(|store| store.split(&["m"]));
+    let verified = admin.verify_range(VerifyRangeRequest { range_id: 1 }).await.unwrap();
+    let verified = verified.into_inner();
+    assert!(verified.consistent && verified.replicas.len() == 3, "{verified:?}");
+    let checked = fake.store.checked_slices.lock().clone();
+    assert_eq!(checked, [(1, ""), (1, "f"), (2, "m")].map(|(id, start)| (id, start.to_owned())));
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_administration_client_that_is_kept_fails_over_to_the_next_gateway() {
     let fake = Fake::start(1).await;
     let mut servers =

@@ -2,8 +2,8 @@
 
 use crate::Result;
 use crate::state::replicated_spans;
-use rangedb_engine::Snapshot;
-use rangedb_types::RangeDescriptor;
+use rangedb_engine::{Family, Snapshot};
+use rangedb_types::{RangeDescriptor, Span};
 use std::hash::Hasher as _;
 use twox_hash::XxHash64;
 
@@ -21,9 +21,22 @@ pub struct RangeChecksum {
 /// on every machine: it is the xxHash64 (seed 0) over every entry of [`replicated_spans`] in their order, each
 /// as family number, key length, value length (32-bit big-endian), key, value.
 pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<RangeChecksum> {
+    slice_checksum(snapshot, range, &range.span)
+}
+
+/// As [`checksum`], for the records of a part of the range's keys. A range tombstone belongs to its first key.
+///
+/// Every slice hashes the range's own state, so that no split or merge between two slices can hide it. Only the first
+/// slice counts it, so that the sizes of all slices add up to that of the range.
+pub fn slice_checksum(
+    snapshot: &dyn Snapshot,
+    range: &RangeDescriptor,
+    slice: &Span,
+) -> Result<RangeChecksum> {
     let mut hasher = XxHash64::with_seed(0);
     let mut sum = RangeChecksum::default();
-    for span in replicated_spans(range) {
+    for span in replicated_spans(&RangeDescriptor { span: slice.clone(), ..range.clone() }) {
+        let is_counted = span.family != Family::Meta || slice.start == range.span.start;
         let mut iter = snapshot.iterator(span.family, &span.lower, &span.upper)?;
         let mut valid = iter.seek_to_first()?;
         while valid {
@@ -35,8 +48,10 @@ pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<Rang
             hasher.write(&head);
             hasher.write(key);
             hasher.write(value);
-            sum.entries += 1;
-            sum.bytes += (key.len() + value.len()) as u64;
+            if is_counted {
+                sum.entries += 1;
+                sum.bytes += (key.len() + value.len()) as u64;
+            }
             valid = iter.next()?;
         }
     }

@@ -31,7 +31,7 @@ pub mod txn;
 mod work;
 mod write;
 
-pub use checksum::{RangeChecksum, checksum};
+pub use checksum::{RangeChecksum, checksum, slice_checksum};
 pub use condition::{
     Condition, ConditionError, DeleteRangeProgress, ExpectedWrite, check_condition, current_value,
     find_delete_range, find_request, is_other_write,

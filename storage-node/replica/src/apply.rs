@@ -4,8 +4,8 @@
 //! caller writes the range state (descriptor and applied position) in the same batch as the data.
 
 use super::command::{
-    BOUNDARY, BoundaryChange, DamagedEntry, MergeId, MergePlan, SplitPlan, decode, decode_boundary,
-    decode_change_context,
+    BOUNDARY, BoundaryChange, CheckPlan, DamagedEntry, MergeId, MergePlan, SplitPlan, decode,
+    decode_boundary, decode_change_context, decode_check,
 };
 use super::halt::{Halt, split_feature_level};
 use super::membership::is_valid_change;
@@ -74,8 +74,8 @@ pub enum Outcome {
     ConfChanged(ConfChangeV2),
     /// As `ConfChanged`, and this replica was removed from the range. No further entries may be applied.
     Removed(ConfChangeV2),
-    /// The batch must be written, and then the checksum of the range computed.
-    ConsistencyCheck { check_id: u64 },
+    /// The batch must be written, and then the checksum of the range or its slice computed.
+    ConsistencyCheck(CheckPlan),
     /// The descriptor or the freeze has changed and must be written with the batch.
     DescriptorChanged,
     /// The range was split.
@@ -186,7 +186,7 @@ impl Applier {
             self.freed_bytes += write.freed_bytes;
         }
         let outcome = match command.consistency_check {
-            Some(check) => Outcome::ConsistencyCheck { check_id: check.check_id },
+            Some(check) => Outcome::ConsistencyCheck(decode_check(check)),
             None if metadata_changed => Outcome::MetadataChanged,
             None => Outcome::Done,
         };

@@ -6,10 +6,10 @@ use prost::Message as _;
 use rangedb_engine::Family;
 use rangedb_proto::internal::v1::{
     ConsistencyCheck, RaftCommand, RaiseVersion, RangeFreeze, RangeMerge, RangeSplit, RangeThaw,
-    ReplicaChangeContext, WriteCommand, range_split,
+    ReplicaChangeContext, WriteCommand, consistency_check, range_split,
 };
 use rangedb_raft_log::LogPosition;
-use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId};
+use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId, Span};
 
 /// Marks, in `Entry::context`, a log entry that changes the bounds of the range. Earlier entries are written to the
 /// engine before such an entry is applied.
@@ -76,9 +76,40 @@ pub fn encode_writes(
     encode(level, &RaftCommand { epoch_version, writes, ..RaftCommand::default() })
 }
 
-pub fn encode_check(level: FeatureLevel, epoch_version: u64, check_id: u64) -> Vec<u8> {
-    let consistency_check = Some(ConsistencyCheck { check_id });
+/// The parameters of a consistency check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckPlan {
+    pub check_id: u64,
+    /// `None`: the whole range. A slice needs feature level 6.
+    pub slice: Option<CheckedSlice>,
+}
+
+/// The part of a range that a consistency check covers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedSlice {
+    pub span: Span,
+    /// The slice belongs to a periodic comparison, which any leader continues at its end.
+    pub is_periodic: bool,
+}
+
+/// Encodes a check that was planned for the bounds of `epoch_version`.
+pub fn encode_check(level: FeatureLevel, epoch_version: u64, plan: CheckPlan) -> Vec<u8> {
+    debug_assert!(plan.slice.is_none() || level >= FeatureLevel::SIXTH, "slices need level 6");
+    let slice = plan.slice.map(|CheckedSlice { span, is_periodic }| consistency_check::Slice {
+        start: span.start.into(),
+        end: span.end.into(),
+        is_periodic,
+    });
+    let consistency_check = Some(ConsistencyCheck { check_id: plan.check_id, slice });
     encode(level, &RaftCommand { epoch_version, consistency_check, ..RaftCommand::default() })
+}
+
+pub fn decode_check(check: ConsistencyCheck) -> CheckPlan {
+    let slice = check.slice.map(|slice| CheckedSlice {
+        span: Span { start: slice.start.into(), end: slice.end.into() },
+        is_periodic: slice.is_periodic,
+    });
+    CheckPlan { check_id: check.check_id, slice }
 }
 
 /// Identifies the merge for which a range is frozen.

@@ -1,6 +1,6 @@
 //! The events that a replica handles.
 
-use super::command::BoundaryChange;
+use super::command::{BoundaryChange, CheckPlan};
 use super::membership::ReplicaChangeKind;
 use super::proposals::{ProposeReply, WriteProposal};
 use super::read_index::ReadReply;
@@ -29,8 +29,10 @@ pub enum Input {
     Propose(WriteProposal),
     /// Confirms a read with a quorum.
     Read(ReadReply),
+    /// The check has no effect unless the range still has the bounds of `epoch_version` when it is applied.
     ConsistencyCheck {
-        check_id: u64,
+        epoch_version: u64,
+        plan: CheckPlan,
         reply: ProposeReply,
     },
     ChangeReplicas {

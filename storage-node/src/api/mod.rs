@@ -28,6 +28,7 @@ pub use flow_control::ResponseStream;
 
 use crate::execution::deadlock::Detector;
 use crate::execution::{RequestError, not_leader, propose_error};
+use crate::health::damage::{CheckScope, CheckStarter};
 use crate::space::gc::{Abandoned, Reclaimer};
 use futures::stream::BoxStream;
 use rangedb_host::blocking;
@@ -56,6 +57,7 @@ pub struct NodeService {
     pub detector: Arc<Detector>,
     pub abandoned: Arc<Abandoned>,
     pub reclaimer: Arc<Reclaimer>,
+    pub checks: CheckStarter,
 }
 
 impl NodeService {
@@ -86,21 +88,33 @@ impl NodeService {
         Err(Status::deadline_exceeded(message))
     }
 
-    async fn start_check(&self, range_id: RangeId, check_id: u64) -> Result<(), RequestError> {
+    /// Returns the requested keys that the check leaves out.
+    async fn start_check(
+        &self,
+        request: wire::StartConsistencyCheckRequest,
+    ) -> Result<Option<Span>, RequestError> {
+        let range_id = RangeId(request.range_id);
         let replica = self.store.replica(range_id).ok_or(RequestError::RangeNotFound(range_id))?;
         if replica.leadership().is_none() {
             return Err(not_leader(&*replica));
         }
-        let proposed = replica.consistency_check(check_id);
+        let keys = match request.keys {
+            Some(keys) => Span { start: keys.start.into(), end: keys.end.into() },
+            None => replica.descriptor().span.clone(),
+        };
+        let scope = if request.by_slices {
+            CheckScope::Requested(keys.clone())
+        } else {
+            CheckScope::WholeRange
+        };
+        let proposed = self.checks.start(&replica, request.check_id, scope);
         match tokio::time::timeout(CHECK_START_MAX, proposed).await {
-            Ok(Ok(())) => Ok(()),
+            Ok(Ok(rest)) => Ok(rest),
             // A check changes nothing, so starting another one is safe.
             Ok(Err(ProposeError::OutcomeUnknown | ProposeError::Stopping)) | Err(_) => Err(
                 RequestError::NotReady("the outcome of the check is unknown; start another one"),
             ),
-            Ok(Err(error)) => {
-                Err(propose_error(&error, &*replica, &self.store, &replica.descriptor().span))
-            }
+            Ok(Err(error)) => Err(propose_error(&error, &*replica, &self.store, &keys)),
         }
     }
 }
@@ -212,16 +226,20 @@ impl Node for NodeService {
         request: Request<wire::StartConsistencyCheckRequest>,
     ) -> Result<Response<wire::StartConsistencyCheckResponse>, Status> {
         let request = request.into_inner();
-        let range_id = RangeId(request.range_id);
-        let error = self.start_check(range_id, request.check_id).await.err();
+        let (range_id, check_id) = (RangeId(request.range_id), request.check_id);
+        let (rest, error) = match self.start_check(request).await {
+            Ok(rest) => (rest, None),
+            Err(error) => (None, Some(error)),
+        };
         let replica = self.store.replica(range_id);
         Ok(Response::new(wire::StartConsistencyCheckResponse {
             index: replica
                 .as_ref()
-                .and_then(|replica| replica.checks().index_of(request.check_id))
+                .and_then(|replica| replica.checks().index_of(check_id))
                 .unwrap_or_default(),
             range: replica.map(|replica| (&*replica.descriptor()).into()),
             error: error.map(encode::node_error),
+            rest: rest.map(|it| wire::UncheckedKeys { start: it.start.into(), end: it.end.into() }),
         }))
     }
 }

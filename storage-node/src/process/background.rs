@@ -14,7 +14,7 @@ use crate::execution::deadlock::{DetectorClient, WaitForEdges, WaitForReporter};
 use crate::execution::indexes::IndexUpkeep;
 use crate::execution::keyspaces::KnownRules;
 use crate::execution::txn::TransactionExecutor;
-use crate::health::damage::{DamageReport, DamageTasks};
+use crate::health::damage::{CheckStarter, DamageReport, DamageTasks};
 use crate::health::metrics::{self, MetricSampler};
 use crate::health::placement_contact::{self, PlacementContact};
 use crate::health::watchdog::{self, Stall, Watchdog};
@@ -67,10 +67,16 @@ impl SharedParts {
             folder: opened.data_dir.files(),
             identity: self.connections.identity,
             addresses: Arc::clone(&self.connections.addresses),
+            checks: self.check_starter(context),
             comparison_interval: context.settings.comparison_interval.0,
             restart: context.restart.clone(),
         };
         HealthReports { stalled, damage: damage.start(background) }
+    }
+
+    pub(super) fn check_starter(&self, context: &Context) -> CheckStarter {
+        let levels = self.opened.data_dir.levels().clone();
+        CheckStarter { engine: self.engine(), levels, slice_bytes: context.settings.slice_bytes }
     }
 
     fn start_placement_checks(&self, context: &Context) {

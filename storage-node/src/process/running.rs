@@ -237,7 +237,15 @@ impl SharedParts {
         let detector = Detector::new(self.replicas(), background.clone());
         let (states, abandoned) = (Arc::clone(&self.states), Arc::clone(&self.abandoned));
         let reclaimer = Arc::new(Reclaimer { store: store.clone(), engine: self.engine(), states });
-        let node = NodeService { dispatcher, store: store.clone(), detector, abandoned, reclaimer };
+        let checks = self.check_starter(context);
+        let node = NodeService {
+            dispatcher,
+            store: store.clone(),
+            detector,
+            abandoned,
+            reclaimer,
+            checks,
+        };
         let node = NodeServer::new(node)
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);

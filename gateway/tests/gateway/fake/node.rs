@@ -2,13 +2,14 @@
 
 use super::store::{Fault, Store, invalid, refusal};
 use futures::stream::{BoxStream, StreamExt as _};
+use rangedb_proto::internal::v1::node_error::Kind;
 use rangedb_proto::internal::v1::node_server::{Node, NodeServer};
 use rangedb_proto::internal::v1::{
     ChangedSpans, CompactRequest, CompactResponse, DataRequest, DataRequests, DataResponse,
-    DataResponses, DeadlockFound, NotifyChangesRequest, ReclaimRequest, ReclaimResponse,
-    ReplicaChecksumRequest, ReplicaChecksumResponse, StartConsistencyCheckRequest,
+    DataResponses, DeadlockFound, EpochMismatch, NodeError, NotifyChangesRequest, ReclaimRequest,
+    ReclaimResponse, ReplicaChecksumRequest, ReplicaChecksumResponse, StartConsistencyCheckRequest,
     StartConsistencyCheckResponse, TakeAbandonedIntentsRequest, TakeAbandonedIntentsResponse,
-    WaitForReport,
+    UncheckedKeys, WaitForReport,
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -134,7 +135,7 @@ impl Node for FakeNode {
         &self,
         request: Request<StartConsistencyCheckRequest>,
     ) -> Result<Response<StartConsistencyCheckResponse>, Status> {
-        let StartConsistencyCheckRequest { range_id, check_id } = request.into_inner();
+        let StartConsistencyCheckRequest { range_id, check_id, keys, .. } = request.into_inner();
         self.store.checks.lock().push(check_id);
         if matches!(self.store.next_fault(self.node), Some(Fault::ApplyAndBreak)) {
             return Err(Status::unavailable("a fake break"));
@@ -146,13 +147,46 @@ impl Node for FakeNode {
             .find(|route| route.range.as_ref().is_some_and(|range| range.range_id == range_id));
         let route = route.ok_or_else(|| Status::not_found("no such range"))?;
         let leads = route.leader_replica_id == range_id * 10 + self.node;
-        let error = (!leads).then(|| rangedb_proto::internal::v1::NodeError {
+        let error = (!leads).then(|| NodeError {
             message: "a fake refusal".to_owned(),
-            kind: Some(rangedb_proto::internal::v1::node_error::Kind::NotLeader(
-                rangedb_proto::internal::v1::NotLeader { range_id, leader: None, range: None },
-            )),
+            kind: Some(Kind::NotLeader(rangedb_proto::internal::v1::NotLeader {
+                range_id,
+                leader: None,
+                range: None,
+            })),
             ..Default::default()
         });
-        Ok(Response::new(StartConsistencyCheckResponse { range: route.range, error, index: 0 }))
+        let range = route.range.unwrap();
+        let keys = keys.unwrap_or_else(|| UncheckedKeys {
+            start: range.start.clone(),
+            end: range.end.clone(),
+        });
+        if !rangedb_types::is_before_end(&keys.start, &range.end) {
+            let kind = Some(Kind::EpochMismatch(EpochMismatch::default()));
+            let error = Some(NodeError { kind, ..NodeError::default() });
+            return Ok(Response::new(StartConsistencyCheckResponse {
+                error,
+                ..Default::default()
+            }));
+        }
+        let rest = if leads { check_slice(&self.store, range_id, keys) } else { None };
+        Ok(Response::new(StartConsistencyCheckResponse {
+            range: Some(range),
+            error,
+            index: 0,
+            rest,
+        }))
     }
+}
+
+/// Records a check of the first slice of `keys`, and returns the others.
+fn check_slice(store: &Store, range_id: u64, keys: UncheckedKeys) -> Option<UncheckedKeys> {
+    let start = String::from_utf8(keys.start.to_vec()).unwrap();
+    let end = store.slice_ends.lock().iter().copied().find(|end| *end > start.as_str());
+    store.checked_slices.lock().push((range_id, start));
+    let after_check = store.after_check.lock().take();
+    if let Some(change) = after_check {
+        change(store);
+    }
+    end.map(|end| UncheckedKeys { start: end.into(), end: keys.end })
 }

@@ -66,6 +66,12 @@ pub struct Store {
     pub levels_down: AtomicBool,
     /// The ids of the consistency checks that were started.
     pub checks: Mutex<Vec<u64>>,
+    /// The keys at which the slices of consistency checks end, in order.
+    pub slice_ends: Mutex<Vec<&'static str>>,
+    /// The range and the first key of each check that a leader has answered.
+    pub checked_slices: Mutex<Vec<(u64, String)>>,
+    /// Runs once, after the next of those checks.
+    pub after_check: Mutex<Option<fn(&Self)>>,
     pub addresses: watch::Sender<wire::NodeAddresses>,
     pub changes: watch::Sender<wire::RangeChanges>,
     nodes: u64,
@@ -87,6 +93,9 @@ impl Store {
             jobs_down: AtomicBool::new(false),
             levels_down: AtomicBool::new(false),
             checks: Mutex::default(),
+            slice_ends: Mutex::default(),
+            checked_slices: Mutex::default(),
+            after_check: Mutex::default(),
             addresses: watch::channel(wire::NodeAddresses::default()).0,
             changes: watch::channel(wire::RangeChanges::default()).0,
             nodes,

@@ -204,6 +204,10 @@ impl Store {
         self.shared.checksums.subscribe()
     }
 
+    pub fn unfinished_comparisons(&self) -> &consistency_checks::UnfinishedComparisons {
+        &self.shared.unfinished_comparisons
+    }
+
     /// Transfers the leadership of every range to a follower that has caught up, as far as possible within `limit`.
     pub async fn drain_leaders(&self, limit: Duration) {
         let deadline = tokio::time::Instant::now() + limit;

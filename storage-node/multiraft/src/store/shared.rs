@@ -10,7 +10,7 @@ use super::placeholders::Placeholders;
 use super::raft_task::{RaftTask, RaftTaskSender, SplitReplica};
 use super::replicas::change_feeds::ChangeFeeds;
 use super::replicas::changed_ranges::ChangedRanges;
-use super::replicas::consistency_checks::ComputedChecksum;
+use super::replicas::consistency_checks::{ComputedChecksum, UnfinishedComparisons};
 use super::replicas::read_rounds::ReadRounds;
 use super::replicas::registry::Registry;
 use super::replicas::removal_candidates::RemovalCandidates;
@@ -67,6 +67,7 @@ pub struct Shared {
     pub halted: HaltedReplicas,
     pub damaged: DamagedReplicas,
     pub checksums: broadcast::Sender<ComputedChecksum>,
+    pub unfinished_comparisons: UnfinishedComparisons,
     pub recovery_points: RecoveryPoints,
     /// The number of replicas that do not vote after a power failure.
     pub rejoining: AtomicU64,

@@ -14,7 +14,7 @@ use super::network::peers::PeerStates;
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::raft_thread::RaftThread;
 use super::replicas::change_feeds::ChangeFeeds;
-use super::replicas::consistency_checks::UNCOMPARED_MAX;
+use super::replicas::consistency_checks::{UNCOMPARED_MAX, UnfinishedComparisons};
 use super::replicas::read_rounds::ReadRounds;
 use super::settings::StoreSettings;
 use super::shared::Shared;
@@ -122,6 +122,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         halted: HaltedReplicas::default(),
         damaged: DamagedReplicas::default(),
         checksums: broadcast::Sender::new(UNCOMPARED_MAX),
+        unfinished_comparisons: UnfinishedComparisons::default(),
         recovery_points: RecoveryPoints::default(),
         rejoining: AtomicU64::new(0),
         work: WorkCounters::default(),

@@ -191,8 +191,8 @@ impl Replica {
                 self.proposals.add_write(write);
             }
             Input::Read(reply) => self.add_read(reply),
-            Input::ConsistencyCheck { check_id, reply } => {
-                self.propose_consistency_check(check_id, reply);
+            Input::ConsistencyCheck { epoch_version, plan, reply } => {
+                self.propose_consistency_check(epoch_version, plan, reply);
             }
             Input::ChangeReplicas { epoch, changes, leave_joint } => {
                 self.propose_replica_change(epoch, &changes, leave_joint);

@@ -3,8 +3,8 @@
 use super::Replica;
 use super::group_commit::Pace;
 use crate::command::{
-    BOUNDARY, BoundaryChange, DEFERRABLE, encode_boundary, encode_change_context, encode_check,
-    encode_writes, is_deferrable,
+    BOUNDARY, BoundaryChange, CheckPlan, DEFERRABLE, encode_boundary, encode_change_context,
+    encode_check, encode_writes, is_deferrable,
 };
 use crate::error::ProposeError;
 use crate::membership::{self, MembershipError, ReplicaChangeKind};
@@ -98,13 +98,18 @@ impl Replica {
         !sequence.is_broken() && self.leadership.pending_boundary_change.is_none()
     }
 
-    pub(super) fn propose_consistency_check(&mut self, check_id: u64, reply: ProposeReply) {
+    pub(super) fn propose_consistency_check(
+        &mut self,
+        epoch_version: u64,
+        plan: CheckPlan,
+        reply: ProposeReply,
+    ) {
         if !self.leadership_established() {
             reply(Err(ProposeError::NotLeader));
             return;
         }
-        let (level, version) = (self.feature_gate.active(), self.descriptor.epoch.version);
-        self.propose(&[], encode_check(level, version, check_id), reply.into());
+        let data = encode_check(self.feature_gate.active(), epoch_version, plan);
+        self.propose(&[], data, reply.into());
     }
 
     /// Proposes a change of the range's bounds. It has an entry of its own, so that all earlier writes were

@@ -2,7 +2,7 @@
 
 use super::{Cluster, write_of};
 use crate::Input;
-use crate::command::is_deferrable;
+use crate::command::{CheckPlan, is_deferrable};
 use raft::eraftpb::{Message, MessageType};
 use rangedb_engine::Family;
 use rangedb_types::ReplicaId;
@@ -84,7 +84,11 @@ fn a_sync_is_deferred_only_if_leader_and_replica_allow_it() {
             let defers = nodes.contains(&leader) && nodes.contains(&id);
             assert_eq!(cluster.unsynced_entries(id), u64::from(defers), "{id} of {nodes:?}");
         }
-        cluster.step(leader, Input::ConsistencyCheck { check_id: 1, reply: Box::new(|_| {}) });
+        let plan = CheckPlan { check_id: 1, slice: None };
+        cluster.step(
+            leader,
+            Input::ConsistencyCheck { epoch_version: 1, plan, reply: Box::new(|_| {}) },
+        );
         cluster.pass_ticks(2);
         assert!((1..=3).all(|id| cluster.unsynced_entries(id) == 0), "other entries sync all");
     }

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 /// Maximum number of comparisons at a time.
 const RUNNING_MAX: usize = 8;
-/// How long another replica may take to compute its checksum, and the limit of the whole call.
+/// How long another replica may take to compute the checksum of a slice, and the limit of the whole call.
 const CHECKSUM_WAIT_MS: u32 = 30_000;
 const CALL_LIMIT: Duration = Duration::from_secs(35);
 
@@ -45,6 +45,7 @@ impl Comparer {
         self,
         mut checksums: broadcast::Receiver<ComputedChecksum>,
         results: mpsc::Sender<Compared>,
+        compared_ids: broadcast::Sender<u64>,
     ) {
         let mut running = FuturesUnordered::new();
         loop {
@@ -55,6 +56,8 @@ impl Comparer {
                     Err(RecvError::Closed) => return,
                 },
                 Some(compared) = running.next() => {
+                    // The schedule listens only during a check; the send error is ignored.
+                    let _ = compared_ids.send(compared.0.check_id);
                     // The monitor ends only when the node stops; the send error is ignored.
                     let _ = results.send(compared).await;
                 }

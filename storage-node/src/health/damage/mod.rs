@@ -3,6 +3,7 @@
 //! Invariants: no data is deleted before the replicas that need it are marked durably; a replica is marked only after
 //! another node has led its range, or a majority of the voters has another checksum.
 
+mod checks;
 mod comparison;
 mod files;
 mod journal;
@@ -10,6 +11,7 @@ mod majority;
 mod monitor;
 mod schedule;
 
+pub use checks::{CheckScope, CheckStarter};
 pub use files::open_engine;
 
 use rangedb_engine::Engine;
@@ -21,13 +23,13 @@ use rangedb_raft_log::RaftLog;
 use rangedb_service::data_dir::FolderFiles;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// What is or recently was damaged, as sentences.
 pub type DamageReport = Vec<(DamageState, String)>;
 
-/// Maximum number of finished comparisons that wait for the monitor.
+/// Maximum number of finished comparisons that wait for the monitor, or for the schedule.
 const COMPARED_MAX: usize = 64;
 
 /// What the tasks of this module need.
@@ -38,6 +40,7 @@ pub struct DamageTasks {
     pub folder: FolderFiles,
     pub identity: NodeIdentity,
     pub addresses: Arc<AddressBook>,
+    pub checks: CheckStarter,
     /// Zero: this node starts no comparisons.
     pub comparison_interval: Duration,
     /// Cancelled to restart the node.
@@ -47,13 +50,19 @@ pub struct DamageTasks {
 impl DamageTasks {
     /// Starts the tasks. Returns the sentences that the node reports to placement.
     pub fn start(self, tasks: &Tasks) -> watch::Receiver<DamageReport> {
+        let compared_ids = broadcast::Sender::new(COMPARED_MAX);
         if !self.comparison_interval.is_zero() {
-            let checks = schedule::start_checks(self.store.clone(), self.comparison_interval);
-            tasks.run(checks);
+            let schedule = schedule::ComparisonSchedule {
+                store: self.store.clone(),
+                starter: self.checks.clone(),
+                compared_ids: compared_ids.clone(),
+                interval: self.comparison_interval,
+            };
+            tasks.run(schedule.run());
         }
         let (sender, compared) = mpsc::channel(COMPARED_MAX);
         let comparer = comparison::Comparer::new(self.identity, Arc::clone(&self.addresses));
-        let comparisons = comparer.run(self.store.subscribe_checksums(), sender);
+        let comparisons = comparer.run(self.store.subscribe_checksums(), sender, compared_ids);
         tasks.run(comparisons);
         let (report, reported) = watch::channel(Vec::new());
         tasks.spawn(|stop| monitor::DamageMonitor::new(self, report).run(compared, stop));

@@ -14,7 +14,7 @@ use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
 use rangedb_proto::v1::DamageState::{self, Present, Repaired, Unrepairable};
-use rangedb_types::{Random as _, RangeId, ReplicaId, ReplicaRole};
+use rangedb_types::{Random as _, RangeId, ReplicaId, ReplicaRole, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +54,8 @@ pub(super) struct DamageMonitor {
     led_elsewhere: BTreeSet<(u64, RangeId)>,
     /// The time of the last transfers, and the engine's errors until then.
     transferred: Option<(Instant, u64)>,
-    /// Replicas whose last comparison found differences and no majority.
-    undecided: BTreeMap<RangeId, ReplicaId>,
+    /// Replicas whose last comparison found differences and no majority, with a span around the slices that differed.
+    undecided: BTreeMap<RangeId, (ReplicaId, Span)>,
 }
 
 impl DamageMonitor {
@@ -115,10 +115,10 @@ impl DamageMonitor {
         let before = std::mem::replace(&mut self.counted, totals);
         let [tables, entries, snapshots] = std::array::from_fn(|at| totals[at] - before[at]);
         if entries > 0 {
-            self.record(entries, "an entry of the Raft log had a wrong checksum".to_owned());
+            self.record(entries, "an entry of the Raft log had a wrong checksum".to_owned(), None);
         }
         if snapshots > 0 {
-            self.record(snapshots, "the file of a snapshot had a wrong checksum".to_owned());
+            self.record(snapshots, "the file of a snapshot had a wrong checksum".to_owned(), None);
         }
         if tables > 0 {
             let file = engine.files.iter().find(|file| engine.last_error.contains(&file.name()));
@@ -127,7 +127,7 @@ impl DamageMonitor {
                 None => format!("the engine reported `{}`", engine.last_error),
             };
             self.unlocated = file.is_none().then(|| what.clone());
-            self.record(tables, what);
+            self.record(tables, what, None);
         }
         if let Some(detail) = engine.unrepairable {
             (self.unlocated, self.has_damaged_page) = (Some(detail), true);
@@ -135,10 +135,16 @@ impl DamageMonitor {
         engine.files
     }
 
-    fn record(&mut self, count: u64, what: String) {
+    /// `keys`: those of a failed comparison. Its bounds are logged although they are keys, because nothing else says
+    /// where a large range differs. Debug bundles remove them, by the name of the field and by the backticks.
+    fn record(&mut self, count: u64, what: String, keys: Option<&Span>) {
         if what != self.journal.last || self.time_since_detection() >= REPORT_TIME {
+            let key_span = keys.map(|Span { start, end }| {
+                format!("`{}`..`{}`", start.escape_ascii(), end.escape_ascii())
+            });
             tracing::error!(
                 what,
+                key_span,
                 "damaged data was detected; see `rangedb-cli admin cluster status`"
             );
         }
@@ -232,21 +238,23 @@ impl DamageMonitor {
         match agreement {
             Agreement::Unknown => {}
             Agreement::Confirmed => {
-                self.undecided.remove(&range_id);
+                if let Some((id, keys)) = self.undecided.remove(&range_id)
+                    && let Some(keys) = unconfirmed(&keys, &own.range.span, &own.span)
+                {
+                    self.undecided.insert(range_id, (id, keys));
+                }
             }
             Agreement::Undecided => {
-                self.undecided.insert(range_id, replica_id);
-                self.record(
-                    1,
-                    format!("the replicas of range {range_id} differed without a majority"),
-                );
+                let earlier = self.undecided.remove(&range_id).map(|(_, keys)| keys);
+                let keys = earlier.into_iter().fold(own.span.clone(), Span::hull);
+                self.undecided.insert(range_id, (replica_id, keys));
+                let what = format!("the replicas of range {range_id} differed without a majority");
+                self.record(1, what, Some(&own.span));
             }
             Agreement::Outvoted => {
                 self.undecided.remove(&range_id);
-                self.record(
-                    1,
-                    format!("its replica of range {range_id} differed from the majority"),
-                );
+                let what = format!("its replica of range {range_id} differed from the majority");
+                self.record(1, what, Some(&own.span));
                 // The range may have split or merged since the check, or do so before the node stops.
                 self.journal.outvoted.push(own.range.span.clone());
                 self.store_journal().await;
@@ -267,7 +275,7 @@ impl DamageMonitor {
     /// Adds the sentences that are not about single files.
     fn describe_replicas(&mut self, report: &mut DamageReport) {
         let store = &self.node.store;
-        self.undecided.retain(|range_id, replica_id| {
+        self.undecided.retain(|range_id, (replica_id, _)| {
             store.replica(*range_id).is_some_and(|replica| replica.replica_id() == *replica_id)
         });
         if !self.undecided.is_empty() {
@@ -304,6 +312,12 @@ impl DamageMonitor {
     }
 }
 
+/// A span around the `undecided` keys that are still in the range, and not in the slice that a majority has confirmed.
+fn unconfirmed(undecided: &Span, range: &Span, confirmed: &Span) -> Option<Span> {
+    let parts = undecided.intersect(range)?.without(std::slice::from_ref(confirmed));
+    parts.into_iter().reduce(Span::hull)
+}
+
 const REPLACE_NODE: &str = "add a node with an empty data folder, then drain and remove this one (for a server: `admin servers remove`)";
 
 /// `waiting`: the ranges of the file that no other node has led yet.
@@ -329,5 +343,20 @@ fn name_ranges(ids: &[RangeId]) -> String {
         (1, named) => format!("range {named}"),
         (..=NAMED_MAX, named) => format!("ranges {named}"),
         (count, named) => format!("ranges {named} and {} more", count - NAMED_MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_difference_is_reported_until_its_own_keys_are_confirmed() {
+        let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
+        let (differing, all) = (span("c", "f"), Span::all());
+        assert_eq!(unconfirmed(&differing, &all, &span("f", "")), Some(span("c", "f")));
+        assert_eq!(unconfirmed(&differing, &all, &span("", "d")), Some(span("d", "f")));
+        assert_eq!(unconfirmed(&differing, &all, &span("b", "g")), None);
+        assert_eq!(unconfirmed(&differing, &span("", "d"), &span("", "d")), None, "after a split");
     }
 }

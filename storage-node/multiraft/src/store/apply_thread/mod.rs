@@ -13,7 +13,7 @@ use super::disk::range_state;
 use super::faults::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender, SplitReplica};
 use super::replicas::change_feeds::ChangedKeys;
-use super::replicas::consistency_checks::{ChecksumResult, ComputedChecksum};
+use super::replicas::consistency_checks::{CheckPlan, ChecksumResult, ComputedChecksum};
 use super::replicas::handle::ReplicaHandle;
 use super::shared::Shared;
 use super::task_queue::TaskReceiver;
@@ -315,9 +315,9 @@ impl ApplyThread {
                 self.write()?;
                 self.destroy(range_id)?;
             }
-            Outcome::ConsistencyCheck { check_id } => {
+            Outcome::ConsistencyCheck(plan) => {
                 self.write()?;
-                self.start_checksum(range_id, check_id);
+                self.start_checksum(range_id, plan);
             }
             Outcome::DescriptorChanged => {
                 effects.bounds_changed = true;
@@ -467,22 +467,24 @@ impl ApplyThread {
     }
 
     /// Computes a checksum of the range's current contents, on a separate thread.
-    fn start_checksum(&self, range_id: RangeId, check_id: u64) {
+    fn start_checksum(&self, range_id: RangeId, CheckPlan { check_id, slice }: CheckPlan) {
         let Some(range) = self.ranges.get(&range_id) else { return };
         let snapshot = self.engine.snapshot();
         let (handle, applier) = (Arc::clone(&range.handle), range.applier.clone());
         handle.checks().begin(check_id, applier.applied.index);
+        self.shared.unfinished_comparisons.record(&applier.descriptor.span, slice.as_ref());
+        let span = slice.map_or_else(|| applier.descriptor.span.clone(), |slice| slice.span);
         let checksums = self.shared.checksums.clone();
         let compute = move || {
             let applied_index = applier.applied.index;
-            match rangedb_mvcc::checksum(snapshot.as_ref(), &applier.descriptor) {
+            match rangedb_mvcc::slice_checksum(snapshot.as_ref(), &applier.descriptor, &span) {
                 Ok(RangeChecksum { checksum, entries, .. }) => {
                     let result = ChecksumResult { applied_index, checksum, entries };
                     handle.checks().add(check_id, result);
                     let (replica_id, range) = (applier.replica_id, applier.descriptor);
+                    let computed = ComputedChecksum { check_id, replica_id, range, span, result };
                     // There is no receiver while the node starts or stops; the send error is ignored.
-                    let _ =
-                        checksums.send(ComputedChecksum { check_id, replica_id, range, result });
+                    let _ = checksums.send(computed);
                 }
                 Err(error) => tracing::error!(%range_id, %error, "cannot compute a checksum"),
             }

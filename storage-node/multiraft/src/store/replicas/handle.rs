@@ -15,7 +15,7 @@ use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_raft_log::RaftLog;
 use rangedb_replica::apply::{Applier, Freeze};
-use rangedb_replica::command::BoundaryChange;
+use rangedb_replica::command::{BoundaryChange, CheckPlan};
 use rangedb_replica::lease::Lease;
 use rangedb_replica::proposals::{CommitReply, Sequence, WriteProposal};
 use rangedb_replica::support::SupportRound;
@@ -437,9 +437,14 @@ impl ReplicaHandle {
         self.applied_index.load(Ordering::Acquire)
     }
 
-    /// Proposes that every replica computes the checksum of its contents at the same log index.
-    pub async fn consistency_check(&self, check_id: u64) -> Result<(), ProposeError> {
-        let input = |reply| Input::ConsistencyCheck { check_id, reply };
+    /// Proposes that every replica computes the checksum of its contents at the same log index. Fails if the range
+    /// has other bounds by then than those of `epoch_version`.
+    pub async fn consistency_check(
+        &self,
+        epoch_version: u64,
+        plan: CheckPlan,
+    ) -> Result<(), ProposeError> {
+        let input = |reply| Input::ConsistencyCheck { epoch_version, plan, reply };
         self.call(input, ProposeError::Overloaded, ProposeError::OutcomeUnknown).await
     }
 
