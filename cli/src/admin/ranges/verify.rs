@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// Minimum timeout of a verification, which reads all data of a range.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The default timeout is no limit in practice: the gateway limits the time of each slice of a range.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -82,9 +84,11 @@ impl VerificationJson {
 pub async fn run(range_ids: Vec<u64>, mut admin: Admin) -> Result<(), Failure> {
     let mut results = Vec::with_capacity(range_ids.len());
     let progress = Progress::spinner("verifying ranges");
+    let timeout_min =
+        if admin.options.timeout.is_some() { VERIFY_TIMEOUT } else { DEFAULT_TIMEOUT };
     for &range_id in &range_ids {
         progress.set_count(results.len(), range_ids.len());
-        let request = admin.slow_request(VerifyRangeRequest { range_id }, VERIFY_TIMEOUT);
+        let request = admin.slow_request(VerifyRangeRequest { range_id }, timeout_min);
         let response = read(admin.client.verify_range(request).await)?;
         results.push(VerificationJson::new(range_id, &response));
     }

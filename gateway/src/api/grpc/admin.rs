@@ -196,7 +196,7 @@ impl Admin for AdminService {
         request: Request<VerifyRangeRequest>,
     ) -> Result<Response<VerifyRangeResponse>, Status> {
         let request = Authorized::check(request)?;
-        let deadline = deadline::for_long_call(request.metadata(), VERIFY_TIMEOUT)?;
+        let deadline = deadline::for_steps(request.metadata(), VERIFY_TIMEOUT)?;
         let range = RangeId(request.into_inner().range_id);
         Ok(Response::new(verify_range(&self.dispatcher, range, deadline).await?))
     }
