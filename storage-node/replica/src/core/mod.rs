@@ -298,7 +298,6 @@ impl Replica {
             return;
         }
         self.record_message_of(ReplicaId(message.from), now);
-        self.record_needed_log_of(&message);
         if kind == T::MsgAppend && self.must_refuse_entries() {
             // This follower is too far behind with applying, so it drops the append. The leader sends it again.
             return;
@@ -340,6 +339,7 @@ impl Replica {
     }
 
     fn step_raft(&mut self, message: Message, now: MonotonicTime) {
+        self.record_needed_log_of(&message);
         let vote_before = self.vote();
         match self.node.step(message) {
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => {}
