@@ -4,8 +4,8 @@ use delegate::delegate;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
-    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, ReplicaHandle,
-    Sequence, Store, SupportRound, WrittenKeys,
+    IndexCursor, Leadership, LogSearch, ProposeError, QuorumSpace, ReadBarrier, ReadError,
+    ReplicaHandle, Sequence, Store, SupportRound, WrittenKeys,
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
@@ -84,6 +84,12 @@ pub trait LocalReplica: Send + Sync {
     /// The keys written by the applied log entries above `after`, up to `last`; `None` if the log cannot provide them.
     /// Blocks on the log.
     fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys>;
+
+    /// Plans a search of the logs for the versions above a timestamp, up to an applied index; `None` if the logs cannot
+    /// provide them.
+    fn log_search(&self, _above: Timestamp, _applied: u64) -> Option<LogSearch> {
+        None
+    }
 }
 
 impl LocalReplicas for Store {
@@ -117,6 +123,7 @@ impl LocalReplica for ReplicaHandle {
             fn metadata_generation(&self) -> u64;
             fn index_cursor(&self) -> IndexCursor;
             fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys>;
+            fn log_search(&self, above: Timestamp, applied: u64) -> Option<LogSearch>;
         }
     }
 

@@ -3,6 +3,7 @@
 //!
 //! `RANGEDB_TEST_ROUNDS` sets the number of watches or ranges.
 
+mod bounds;
 mod commands;
 mod cut_off;
 mod gateway;

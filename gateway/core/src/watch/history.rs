@@ -5,7 +5,7 @@
 //! and 9, the changes up to 7 are returned, and a change at 8 waits for the first part. A large version is returned in
 //! several pages.
 //!
-//! A node finds changes cheaply in its Raft log if the request has a [`LogCursor`]. Otherwise the node scans the span.
+//! A node finds changes cheaply in its Raft log if the request has a [`LogCursor`]. Otherwise it may scan the span.
 //!
 //! Invariants: the changes that are returned are complete up to [`HistoryReader::reached`], and those beyond it belong to
 //! the next version. A page above [`CALL_BYTES`] is requested only with reserved memory. Changes are held back only while

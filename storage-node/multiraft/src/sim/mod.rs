@@ -26,6 +26,7 @@ mod node;
 mod placement;
 mod power;
 mod random;
+mod recent_writes;
 mod recovery;
 mod regressions;
 mod restarts;

@@ -41,6 +41,7 @@ pub use replicas::changed_ranges::ReplicaChanges;
 pub use replicas::commit_answer::ReadBarrier;
 pub use replicas::handle::{Leadership, ReplicaHandle, ReplicaStatus};
 pub use replicas::range_indexes::{IndexCursor, RangeIndexes};
+pub use replicas::recent_writes::LogSearch;
 pub use replicas::removal_candidates::{RemovalCandidates, may_await_merge, proves_removal};
 pub use replicas::{closed_timestamps, consistency_checks, handle};
 pub use settings::StoreSettings;

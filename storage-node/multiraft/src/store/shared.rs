@@ -12,6 +12,7 @@ use super::replicas::change_feeds::ChangeFeeds;
 use super::replicas::changed_ranges::ChangedRanges;
 use super::replicas::consistency_checks::{ComputedChecksum, UnfinishedComparisons};
 use super::replicas::read_rounds::ReadRounds;
+use super::replicas::recent_writes::LogTails;
 use super::replicas::registry::Registry;
 use super::replicas::removal_candidates::RemovalCandidates;
 use super::settings::StoreSettings;
@@ -47,6 +48,7 @@ pub struct Shared {
     /// The ranges whose replicas have changed, for reports to placement and other background work.
     pub changed_ranges: Arc<ChangedRanges>,
     pub change_feeds: ChangeFeeds,
+    pub log_tails: LogTails,
     /// Limits the committed entries of all replicas that wait for the apply threads.
     pub apply_budget: ApplyBudget,
     pub dead_runs: Arc<DeadRunPool>,

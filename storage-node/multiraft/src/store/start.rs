@@ -16,6 +16,7 @@ use super::raft_thread::RaftThread;
 use super::replicas::change_feeds::ChangeFeeds;
 use super::replicas::consistency_checks::{UNCOMPARED_MAX, UnfinishedComparisons};
 use super::replicas::read_rounds::ReadRounds;
+use super::replicas::recent_writes::LogTails;
 use super::settings::StoreSettings;
 use super::shared::Shared;
 use super::task_queue::{TaskReceiver, task_queue};
@@ -110,6 +111,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         changed: Arc::new(Notify::new()),
         changed_ranges: Arc::default(),
         change_feeds: ChangeFeeds::default(),
+        log_tails: LogTails::default(),
         applied_ranges: Mutex::default(),
         registry: RwLock::default(),
         placeholders: Arc::default(),

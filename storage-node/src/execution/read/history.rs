@@ -12,7 +12,7 @@ use rangedb_mvcc::history::{
     HistoryPage, HistoryQuery, Position, check_settled, history_by_scan, history_of_keys,
 };
 use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
-use rangedb_types::{RangeId, Span, planted};
+use rangedb_types::{RangeId, Span, Timestamp, planted};
 use tokio::time::Instant;
 
 /// Maximum number of records that the scan for one page visits. The caller requests the remaining keys with the next
@@ -122,16 +122,20 @@ fn check_changes_kept(
     spans: &[Span],
     position: &Position,
 ) -> Result<(), RequestError> {
-    // A position in the middle of a version still needs the remaining changes of that version.
-    let after = if position.from_key.is_some() { position.after.prev() } else { position.after };
     let state = &view.metadata.safe_points;
-    if after < state.newest_discarded(spans) {
+    if last_complete(position) < state.newest_discarded(spans) {
         return Err(RequestError::TooOld { oldest: state.of_spans(spans) });
     }
     Ok(())
 }
 
-/// Searches the log up to the `applied` index if the cursor allows that, and otherwise scans the spans.
+/// The version up to which the reader has all changes. A position in the middle of a version still needs the rest of it.
+fn last_complete(position: &Position) -> Timestamp {
+    if position.from_key.is_some() { position.after.prev() } else { position.after }
+}
+
+/// Searches the log up to the `applied` index, from the reader's cursor or else from a place that the replica knows. If
+/// neither is possible, scans the spans.
 fn find_changes(
     view: &RangeSnapshot,
     source: &ReadSource,
@@ -144,19 +148,30 @@ fn find_changes(
     let is_valid = |log: &LogCursor| {
         (log.range_id, log.bounds_version) == (replica.range_id(), bounds_version)
     };
-    let after = log.filter(is_valid).map(|log| log.index);
-    let written = after.and_then(|after| {
-        let written = replica.written_keys(after, applied, query.until)?;
-        Some((after, written))
+    let mut written = log.filter(is_valid).and_then(|log| {
+        let written = replica.written_keys(log.index, applied, query.until)?;
+        Some((written, Some(log.index)))
     });
-    if let Some((after, written)) = written {
+    if written.is_none()
+        && let Some(search) = replica.log_search(last_complete(query.position), applied)
+    {
+        // The log has the writes of the whole range, so a span with few records is cheaper to scan.
+        let records_max = search.cost_records().min(query.records_max);
+        let page = history_by_scan(snapshot, tombstones, &HistoryQuery { records_max, ..*query })?;
+        if page.searched_end.is_none() {
+            metrics::HISTORIES.with_label_values(&["scan"]).inc();
+            return Ok((page, 0));
+        }
+        written = search.run(query.until);
+    }
+    if let Some((written, after)) = written {
         metrics::HISTORIES.with_label_values(&["log"]).inc();
         let page = history_of_keys(snapshot, tombstones, &written.keys, query)?;
         // The next request must resume before the first log entry with a version above `query.until`, because this page
         // omits such versions.
         let first_above = written.first_above.filter(|_| !planted!("watch-skips-newer-entries"));
-        let next = first_above.map_or(applied, |index| index - 1).max(after);
-        return Ok((page, next));
+        let next = first_above.map_or(applied, |index| index - 1);
+        return Ok((page, after.map_or(0, |after| next.max(after))));
     }
     metrics::HISTORIES.with_label_values(&["scan"]).inc();
     Ok((history_by_scan(snapshot, tombstones, query)?, 0))

@@ -188,11 +188,14 @@ impl ApplyThread {
         }
         let handle = Arc::clone(&range.handle);
         handle.set_unmerged_since(&range.applier.descriptor);
+        let replica = self.shared.registry.read().get(right_range.range_id).cloned();
+        let right_writes = replica.as_ref().map(|replica| &replica.recent_writes);
+        let left_writes = (&handle.recent_writes, &range.applier);
+        self.shared.log_tails.add_merge(left_writes, (right_writes, right));
         let merged = (left, range.applier.level);
         range_state::apply_merge(self.engine.as_ref(), &mut self.batch, merged, right)?;
         self.effects.entry(left).or_default().bounds_changed = true;
         self.answers.push((merge.replies, Ok(())));
-        let replica = self.shared.registry.read().get(right_range.range_id).cloned();
         let right_bytes = replica.and_then(|replica| replica.size_bytes());
         let sizes = handle.size_bytes().zip(right_bytes);
         if let Some((left, right)) = sizes {

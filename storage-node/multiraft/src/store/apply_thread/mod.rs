@@ -69,6 +69,9 @@ fn apply_one(
     let (bytes_before, freed) = (batch.data_bytes(), range.applier.freed_bytes);
     let (first, largest_commit) = (batch.len(), range.applier.largest_commit);
     let applied = range.applier.apply(entry, supported, batch);
+    if applied.is_ok() {
+        range.handle.recent_writes.add_entry(&range.applier, entry.data.len());
+    }
     if range.applier.largest_commit > largest_commit {
         range.handle.mark_written();
     }
@@ -159,6 +162,7 @@ impl ApplyThread {
                 self.write()?;
                 let pool = &self.shared.dead_runs;
                 handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor, pool);
+                self.shared.log_tails.register(&handle.recent_writes, &applier);
                 handle.publish_applied(&applier);
                 // An installed snapshot may contain other fences and range tombstones, so cached ones are invalidated.
                 // Two increments leave the generation even, which means that no write is in progress.
@@ -355,6 +359,8 @@ impl ApplyThread {
         for part in &split.created {
             self.inherit_recovery_point(&handle, part.descriptor.range_id);
         }
+        let new_ids = split.created.iter().map(|it| it.descriptor.range_id).collect();
+        self.shared.log_tails.add_split(&handle.recent_writes, &range.applier, new_ids);
         handle.set_size(split.left_bytes);
         let engine = self.engine.as_ref();
         let created = range_state::split_off(engine, &mut self.batch, &range.applier, split)?;

@@ -7,6 +7,7 @@ use super::consistency_checks::{ChecksumResult, ConsistencyChecks};
 use super::range_indexes::{IndexCursor, IndexVersions};
 use super::range_size::RangeSize;
 use super::read_rounds::ReadRounds;
+use super::recent_writes::{LogSearch, RecentWrites};
 use crate::store::metrics::{self, WaitingProposal};
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use parking_lot::RwLock;
@@ -108,15 +109,10 @@ pub struct ReplicaHandle {
     checks: ConsistencyChecks,
     closed_timestamps: ClosedTimestampTracker,
     change_marker: ChangeMarker,
-    /// The node's Raft log, which the handle only reads. `None` in tests.
-    log: Option<Arc<dyn RaftLog>>,
+    pub(crate) recent_writes: RecentWrites,
 }
 
 const RECENTLY_WRITTEN_SECONDS: u64 = 300;
-/// The maximum size of the log entries that `written_keys` reads. Beyond that, scanning the range is faster.
-const WRITTEN_BYTES_MAX: u64 = 32 << 20;
-/// The size of the log entries that `written_keys` holds in memory at a time.
-const WRITTEN_PAGE_BYTES: u64 = 4 << 20;
 
 impl ReplicaHandle {
     pub(crate) fn new(
@@ -153,7 +149,7 @@ impl ReplicaHandle {
             checks: ConsistencyChecks::default(),
             closed_timestamps: ClosedTimestampTracker::default(),
             change_marker,
-            log,
+            recent_writes: RecentWrites::new(replica_id, log),
         }
     }
 
@@ -162,17 +158,13 @@ impl ReplicaHandle {
     /// `None` if those entries are truncated, unreadable or too large, or if one of them changes the range's bounds.
     /// Blocks while it reads the log.
     pub fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {
-        let (mut written, mut bytes, mut next) = (WrittenKeys::default(), 0, after + 1);
-        while next <= last {
-            let log = self.log.as_ref()?;
-            let entries = log.entries(self.replica_id, next, last + 1, WRITTEN_PAGE_BYTES).ok()?;
-            bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
-            next = entries.last()?.index + 1;
-            if bytes > WRITTEN_BYTES_MAX || !written.add(&entries, above) {
-                return None;
-            }
-        }
-        Some(written)
+        self.recent_writes.written_keys(after, last, above)
+    }
+
+    /// Plans a search for the keys with versions above `above`, in a snapshot of the engine whose applied index is
+    /// `applied`. `None` if the logs cannot tell.
+    pub fn log_search(&self, above: Timestamp, applied: u64) -> Option<LogSearch> {
+        self.recent_writes.search(above, applied)
     }
 
     pub fn range_id(&self) -> RangeId {

@@ -10,5 +10,6 @@ pub mod handle;
 pub mod range_indexes;
 mod range_size;
 pub mod read_rounds;
+pub mod recent_writes;
 pub mod registry;
 pub mod removal_candidates;
