@@ -213,7 +213,7 @@ impl Reader {
             Ok(found) => return Ok(found),
             Err(unordered) => unordered,
         };
-        self.close_and_await(target, version, Some(&keys), deadline).await?;
+        self.close_and_await(target, version, Some(ReadKeys::Listed(&keys)), deadline).await?;
         let at = ReadAt { version, ..ReadAt::default() };
         self.get_at_closed(&ReadSource::Leader(target.clone()), keys, bytes_max, at, deadline).await
     }

@@ -6,7 +6,7 @@
 //!   or after the request arrived (ReadIndex), and if the bounds were still those of the request.
 //! * What was read under the lease is answered only with a `confirmation`, which needs no clock.
 //! * Before a read at T is served, the range is closed at T: no write gets a timestamp at or below T any more, and
-//!   those in flight have ended. So every page at T shows the same state.
+//!   those in flight that have keys of the read have ended. So every page at T shows the same state.
 //! * A read of the latest state waits for the writes that hold latches on its keys when it begins.
 //! * The range metadata (fences, range tombstones, safe point) used with a snapshot belongs to that snapshot.
 //! * The async runtime is never blocked.

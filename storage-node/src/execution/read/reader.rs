@@ -140,7 +140,7 @@ impl Reader {
         at: ReadAt,
         deadline: Instant,
     ) -> GetResult {
-        self.await_version(source, &at, Some(&keys), deadline).await?;
+        self.await_version(source, &at, Some(ReadKeys::Listed(&keys)), deadline).await?;
         if let Some(target) = source.leader()
             && let Some(values) = self.get_cached_at(target, &keys, bytes_max, &at)
         {
@@ -184,7 +184,7 @@ impl Reader {
         let writers = target.state().latches.writers(keys);
         self.await_writers(target, keys, writers, scan.deadline).await?;
         // No acknowledged write is above `version`. Later pages are read at the same version and must show the same
-        // state, so the first page must wait for writes in flight, too.
+        // state, so the first page must wait for the writes in flight in the span, too.
         let mut version = latest_version(target, seen);
         let is_at_limit = |page: &Page| page.count > 0 && page.count == scan.options.limit;
         for attempt in 0..LATEST_ATTEMPTS_MAX {
@@ -214,7 +214,7 @@ impl Reader {
     async fn scan_at(&self, scan: &Scan, version: Timestamp) -> Result<Page, RequestError> {
         let Scan { source, span, options, at, deadline } = scan;
         let (span, options, at) = (span.clone(), *options, ReadAt { version, ..at.clone() });
-        self.await_version(source, &at, None, *deadline).await?;
+        self.await_version(source, &at, Some(ReadKeys::Span(&span)), *deadline).await?;
         let engine = Arc::clone(&self.engine);
         self.read_closed(&self.pool, source, version, *deadline, move |view, source, bounds| {
             let span = source.clip(bounds, span)?;
@@ -246,7 +246,7 @@ impl Reader {
         let Scan { span, options, at, deadline, .. } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
         let (engine, range) = (Arc::clone(&self.engine), target.clone());
-        self.close_and_await(target, version, None, *deadline).await?;
+        self.close_and_await(target, version, Some(ReadKeys::Span(&span)), *deadline).await?;
         self.read_leased(target, *deadline, move |view| {
             let snapshot = &*view.snapshot;
             // Later pages are read at the same version, which must therefore be readable in the whole span.
@@ -329,7 +329,7 @@ impl Reader {
         &self,
         target: &Target,
         version: Timestamp,
-        keys: Option<&[Bytes]>,
+        keys: Option<ReadKeys<'_>>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let start = target.state().timestamp_gate.begin_read(target.term(), version);
@@ -347,8 +347,11 @@ impl Reader {
         // The writers are listed after the gate has closed. Every write that it has admitted at or below `version` holds
         // its latch by then, until it is applied. So either of the two waits is enough.
         let latches = &target.state().latches;
-        let keys = keys.map(|it| if planted!("get-awaits-first-key") { &it[..1] } else { it });
-        let writers = keys.map(ReadKeys::Listed).map(|keys| (keys, latches.writers(keys)));
+        let keys = keys.map(|keys| match keys {
+            ReadKeys::Listed(it) if planted!("get-awaits-first-key") => ReadKeys::Listed(&it[..1]),
+            keys => keys,
+        });
+        let writers = keys.map(|keys| (keys, latches.writers(keys)));
         if writers.is_some_and(|(_, writers)| writers.is_empty()) {
             return Ok(());
         }

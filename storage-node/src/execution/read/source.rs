@@ -8,6 +8,7 @@ use super::confirmation::{Confirmation, confirm_by_quorum, is_final};
 use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
+use crate::execution::latch::ReadKeys;
 use crate::execution::replica::LocalReplica;
 use crate::execution::target::Target;
 use bytes::Bytes;
@@ -78,13 +79,13 @@ impl ReadSource {
 }
 
 impl Reader {
-    /// Waits for the writes that a read of `keys`, or else of a span, must show, and confirms the leader's lease. Call
-    /// it before [`Self::read_closed`].
+    /// Waits for the writes that a read of `keys`, or else of the whole range, must show, and confirms the leader's
+    /// lease. Call it before [`Self::read_closed`].
     pub(super) async fn await_version(
         &self,
         source: &ReadSource,
         at: &ReadAt,
-        keys: Option<&[Bytes]>,
+        keys: Option<ReadKeys<'_>>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         match source {

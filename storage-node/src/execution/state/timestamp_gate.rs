@@ -1,8 +1,8 @@
 //! Orders reads and writes of one range by timestamp, on its leader.
 //!
 //! A write may get a timestamp only if no read at or above it has been served. A read at T may start only when no write
-//! at or below T is in flight. Both decisions are made under one lock. A get may start earlier, once the latches show
-//! that none of these writes has one of its keys.
+//! at or below T is in flight. Both decisions are made under one lock. A get or scan may start earlier, once the latches
+//! show that none of these writes has one of its keys.
 //!
 //! **A new term begins with an empty state.** A leader fetches timestamps only while it leads, so every timestamp of a
 //! term was allocated after that leadership began. Every read of an earlier term was confirmed, by lease or quorum,

@@ -112,6 +112,34 @@ async fn a_get_at_a_version_waits_only_for_writes_of_its_keys() {
 }
 
 #[tokio::test]
+async fn a_scan_waits_only_for_writes_in_its_span_and_is_repeatable() {
+    let node = TestNode::start();
+    node.put("b", "old").await;
+    node.replica.hold_proposals();
+    node.replica.commits_held.store(true, Ordering::SeqCst);
+    let written = node.put("a", "new").await;
+    let scan = async |start: &str, version: Timestamp, time: Duration| {
+        let scan = Scan {
+            source: ReadSource::Leader(node.target()),
+            span: Span { start: start.into(), end: "z".into() },
+            options: ScanOptions::default(),
+            at: ReadAt { version, ..ReadAt::default() },
+            deadline: Instant::now() + time,
+        };
+        node.reader.scan(scan).await.map(|(page, version)| (page.entries.len(), version))
+    };
+    assert_eq!(scan("b", Timestamp::ZERO, SOON).await, Ok((1, written)));
+    assert_eq!(scan("b", written, SOON).await, Ok((1, written)));
+    assert!(scan("a", written, SHORT).await.is_err());
+    let gate = &node.state().timestamp_gate;
+    assert!(gate.begin_write(node.target().term(), written).is_err(), "the scan has closed it");
+    assert!(!gate.close(node.target().term(), written), "followers must wait for the write");
+    node.replica.release_proposals();
+    assert_eq!(scan("a", written, SOON).await, Ok((2, written)));
+    assert_eq!(scan("b", written, SOON).await, Ok((1, written)));
+}
+
+#[tokio::test]
 async fn nothing_overtakes_a_write_that_is_acknowledged_and_not_applied() {
     let node = TestNode::start();
     node.put("b", "old").await;
