@@ -7,14 +7,16 @@ use rangedb_types::{Span, Touching, merge_spans};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-type EntryStream<'a, E> = BoxStream<'a, Result<Entry, E>>;
+pub(crate) type EntryStream<'a, E> = BoxStream<'a, Result<Entry, E>>;
+/// Compares what one state has of a key with an entry of the state that it is to become.
+pub type IsSame = fn(Option<&Entry>, &Entry) -> bool;
 
 /// Calls `combine` once for each key of two streams that are ordered by key.
-pub(crate) fn join<'a, E: Send + 'a>(
+pub(crate) fn join<'a, T: Send + 'a, E: Send + 'a>(
     left: EntryStream<'a, E>,
     right: EntryStream<'a, E>,
-    combine: impl Fn(Option<Entry>, Option<Entry>) -> Option<Entry> + Copy + Send + 'a,
-) -> EntryStream<'a, E> {
+    combine: impl Fn(Option<Entry>, Option<Entry>) -> Option<T> + Copy + Send + 'a,
+) -> BoxStream<'a, Result<T, E>> {
     let sides = [left, right].map(|entries| (entries.fuse(), None::<Entry>));
     let next = stream::try_unfold(sides, move |mut sides| async move {
         loop {
@@ -38,20 +40,24 @@ pub(crate) fn join<'a, E: Send + 'a>(
     next.boxed()
 }
 
-/// The puts and deletes that turn one state into another; all three are ordered by key. `is_same` compares what `from`
-/// has of a key with an entry of `to`.
+/// The puts and deletes that turn one state into another; all three are ordered by key.
 pub fn difference<'a, E: Send + 'a>(
     from: EntryStream<'a, E>,
     to: EntryStream<'a, E>,
-    is_same: fn(Option<&Entry>, &Entry) -> bool,
+    is_same: IsSame,
 ) -> EntryStream<'a, E> {
-    // Copies, because a slice would keep the unchanged keys around it in memory.
+    join(from, to, move |from, to| change(from, to, is_same))
+}
+
+/// The put or delete that turns one state of a key into another.
+pub(crate) fn change(from: Option<Entry>, to: Option<Entry>, is_same: IsSame) -> Option<Entry> {
+    // Copies, because shared bytes would keep the unchanged keys around them in memory.
     let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
-    join(from, to, move |from, to| match to {
+    match to {
         Some(to) if is_same(from.as_ref(), &to) => None,
         Some(to) => Some(Entry { key: copy(&to.key), value: copy(&to.value), ..to }),
         None => from.map(|from| Entry::delete(copy(&from.key))),
-    })
+    }
 }
 
 /// The effect of consecutive changes: first delete `deleted_spans`, then write `keys`.

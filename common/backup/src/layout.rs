@@ -45,6 +45,10 @@ pub(crate) fn index(version: Timestamp, part: usize) -> String {
     format!("{}/index/{part}", backup(version))
 }
 
+pub(crate) fn slice_index(version: Timestamp, part: usize, slice: usize) -> String {
+    format!("{}-{slice}", index(version, part))
+}
+
 pub(crate) fn data_folder(version: Timestamp, part: usize) -> String {
     format!("{}/data/{part}", backup(version))
 }

@@ -14,25 +14,29 @@ mod folder;
 mod layout;
 mod log;
 mod merge;
+mod part;
 mod reader;
 mod records;
 mod s3;
+mod sliced;
 mod store;
 mod verify;
 mod writer;
 
 pub use archive::Archive;
 pub use catalog::{Catalog, INCREMENTALS_MAX};
-pub use changes::{ChangeSet, difference};
+pub use changes::{ChangeSet, IsSame, difference};
 pub use envelope::EncryptionKey;
 pub use error::{Error, Result};
 pub use layout::MetadataFile;
 pub use log::{ChangeLog, ChangeLogReader, LogFile};
 pub use merge::{LogMerger, MergeReport};
+pub use part::{FILE_BYTES, PartWriter};
 pub use reader::{data_files, read_data, read_metadata, read_state};
 pub use records::{
     Checkpoint, DataFile, Entry, EntryKind, LogChanges, Manifest, MetadataChange, Rewrite,
 };
+pub use sliced::SlicedEntries;
 pub use store::Store;
 pub use verify::Verifier;
-pub use writer::{BackupWriter, FILE_BYTES};
+pub use writer::BackupWriter;

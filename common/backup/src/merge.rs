@@ -8,8 +8,8 @@
 use crate::error::{Error, Result};
 use crate::layout::hour_of;
 use crate::log::{ChangeLog, LogFile};
+use crate::part::FILE_BYTES;
 use crate::records::{Entry, LogChanges, MetadataChange};
-use crate::writer::FILE_BYTES;
 use rangedb_types::Timestamp;
 use std::cmp::Reverse;
 

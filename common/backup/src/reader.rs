@@ -29,26 +29,27 @@ pub fn data_files(
     files.try_filter(move |file| ready(span.overlaps(&span_of(file)))).boxed()
 }
 
-/// Readers join the files of backups by key, so files out of order would bring back replaced values.
 pub(crate) async fn read_index(archive: &Archive, name: &str, part: &Span) -> Result<Index> {
-    let index: Index = archive.read(name).await?;
+    let index = archive.read(name).await?;
+    match problem_of(&index, part) {
+        Some(why) => Err(Error::Damaged { file: archive.store.shown(name), why }),
+        None => Ok(index),
+    }
+}
+
+/// Why an index is not that of a span. Readers join the files of backups by key, so files out of order would bring back
+/// replaced values.
+pub(crate) fn problem_of(index: &Index, span: &Span) -> Option<&'static str> {
     let differs = |own: &Option<Vec<u8>>, bound: &[u8]| own.as_ref().is_some_and(|it| it != bound);
-    if differs(&index.start, &part.start) || differs(&index.end, &part.end) {
-        return Err(Error::Damaged {
-            file: archive.store.shown(name),
-            why: "it belongs to another plan",
-        });
+    if differs(&index.start, &span.start) || differs(&index.end, &span.end) {
+        return Some("it belongs to another plan");
     }
     let is_valid = |file: &DataFile| {
-        file.name.len() <= NAME_BYTES_MAX && file.start < file.end && part.covers(&span_of(file))
+        file.name.len() <= NAME_BYTES_MAX && file.start < file.end && span.covers(&span_of(file))
     };
-    if index.files.iter().all(is_valid) && index.files.is_sorted_by(|a, b| a.end <= b.start) {
-        return Ok(index);
-    }
-    Err(Error::Damaged {
-        file: archive.store.shown(name),
-        why: "its files are invalid or out of order",
-    })
+    let is_ordered = index.files.is_sorted_by(|a, b| a.end <= b.start);
+    (!is_ordered || !index.files.iter().all(is_valid))
+        .then_some("its files are invalid or out of order")
 }
 
 fn span_of(file: &DataFile) -> Span {

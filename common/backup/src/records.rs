@@ -174,12 +174,12 @@ impl Manifest {
     }
 }
 
-/// The data files of one part, in key order.
+/// The data files of one part, or of a slice of it, in key order.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Index {
     #[prost(message, repeated, tag = "1")]
     pub files: Vec<DataFile>,
-    /// The span of the part in the plan of its writer. Releases before 0.5.0 wrote neither.
+    /// The span of the slice, or of the part in the plan of its writer. Releases before 0.5.0 wrote neither.
     #[prost(bytes = "vec", optional, tag = "2")]
     pub start: Option<Vec<u8>>,
     #[prost(bytes = "vec", optional, tag = "3")]

@@ -1,25 +1,20 @@
 //! Writes a backup, or continues one.
 //!
-//! Invariants: the plan, an index and the manifest are written only if they do not exist, and data files have random
-//! names; an index follows its data files, and the manifest follows everything else.
+//! Invariants: the plan, the index of a part and the manifest are written only if they do not exist, and data files have
+//! random names; an index follows its data files, and the manifest follows everything else.
 //!
 //! An object store that ignores `If-None-Match` lets a late writer replace one of those files. Its index of the same part is
 //! as good as the first, so its data files are kept there. An index of another plan is an error.
 
 use crate::archive::Archive;
-use crate::envelope::random_bytes;
 use crate::error::{Error, Result};
 use crate::layout::{self, MetadataFile};
+use crate::part::PartWriter;
 use crate::reader::read_index;
-use crate::records::{DataFile, Entries, Entry, Index, Manifest, Rewrite};
-use futures::{Stream, TryStreamExt as _};
+use crate::records::{Manifest, Rewrite};
 use object_store::PutMode;
-use rangedb_types::key::next_key;
 use rangedb_types::{Span, Timestamp};
 use std::collections::HashMap;
-
-/// A file ends with the entry with which its entries use this much memory.
-pub const FILE_BYTES: u64 = 4 << 20;
 
 /// A backup that is being written.
 pub struct BackupWriter {
@@ -68,53 +63,9 @@ impl BackupWriter {
         self.plan.parts()
     }
 
-    /// The size of the keys and values of a part; `None` if it is not written yet.
-    pub async fn written_bytes(&self, part: usize) -> Result<Option<u64>> {
-        match self.archive.read::<Index>(&layout::index(self.version, part)).await {
-            Ok(index) => Ok(Some(index.files.iter().map(|file| file.size_bytes).sum())),
-            Err(Error::Missing { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Writes all entries of a part. They are ordered by key.
-    pub async fn write_part<E: From<Error>>(
-        &self,
-        part: usize,
-        mut entries: impl Stream<Item = Result<Entry, E>> + Unpin,
-    ) -> Result<(), E> {
-        let bounds = &self.plan.bounds;
-        let start = Some(bounds[..part].last().cloned().unwrap_or_default());
-        let end = Some(bounds.get(part).cloned().unwrap_or_default());
-        let (mut index, mut file, mut bytes) =
-            (Index { files: Vec::new(), start, end }, Vec::new(), 0);
-        while let Some(entry) = entries.try_next().await? {
-            bytes += entry.memory_bytes();
-            file.push(entry);
-            if bytes >= FILE_BYTES {
-                index.files.extend(self.write_file(part, std::mem::take(&mut file)).await?);
-                bytes = 0;
-            }
-        }
-        index.files.extend(self.write_file(part, file).await?);
-        self.archive.write(&layout::index(self.version, part), index, PutMode::Create).await?;
-        Ok(())
-    }
-
-    async fn write_file(&self, part: usize, entries: Vec<Entry>) -> Result<Option<DataFile>> {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(None) };
-        let random = u128::from_be_bytes(random_bytes());
-        let mut file = DataFile {
-            name: format!("{}/{random:032x}", layout::data_folder(self.version, part)),
-            start: first.key.to_vec(),
-            end: next_key(&last.key),
-            entries: entries.len() as u64,
-            size_bytes: entries.iter().map(Entry::size_bytes).sum(),
-            stored_bytes: 0,
-        };
-        let content = Entries { entries };
-        file.stored_bytes = self.archive.write(&file.name, content, PutMode::Overwrite).await?;
-        Ok(Some(file))
+    /// Begins or continues one of the [parts](Self::parts).
+    pub async fn open_part(&self, part: usize, span: Span) -> Result<PartWriter<'_>> {
+        PartWriter::open(&self.archive, self.version, part, span).await
     }
 
     pub async fn write_metadata(&self, file: MetadataFile, snapshot: Vec<u8>) -> Result<()> {

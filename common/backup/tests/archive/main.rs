@@ -1,8 +1,10 @@
 //! Backups and change logs in a folder, compared with a map.
 
 mod merging;
+mod slices;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use proptest::prelude::*;
 use rangedb_backup::*;
@@ -28,6 +30,17 @@ async fn archive(folder: &Path) -> Result<Archive> {
     Archive::create(store, CLUSTER, EncryptionKey::from_bytes(&[7; 32])?).await
 }
 
+/// Writes a part as one slice.
+async fn write_part(
+    writer: &BackupWriter,
+    part: usize,
+    entries: BoxStream<'_, Result<Entry>>,
+) -> Result<()> {
+    let (part, span) = writer.parts().swap_remove(part);
+    let mut entries = SlicedEntries::new(entries, u64::MAX);
+    writer.open_part(part, span).await?.write_slice(&mut entries).await
+}
+
 async fn back_up(archive: &Archive, version: u64, parent: u64, state: &State) -> Result<Manifest> {
     let chain = Catalog::read(archive).await?.chain(Timestamp(parent))?;
     let bounds = vec![vec![(version % 7) as u8 + 1]];
@@ -37,7 +50,8 @@ async fn back_up(archive: &Archive, version: u64, parent: u64, state: &State) ->
         let entries: Vec<_> = state.values().filter(|it| span.contains(&it.key)).cloned().collect();
         let (old, new) =
             (read_state(archive, &chain, &span), stream::iter(entries).map(Ok).boxed());
-        writer.write_part(part, difference(old, new, |old, new| old == Some(new))).await?;
+        let changes = difference(old, new, |old, new| old == Some(new));
+        write_part(&writer, part, changes).await?;
     }
     for file in MetadataFile::ALL {
         writer.write_metadata(file, b"metadata".to_vec()).await?;
@@ -149,12 +163,12 @@ async fn parts_of_two_plans_make_no_backup() -> Result<()> {
     let begin = async |bound: u8| {
         BackupWriter::begin(&archive, Timestamp(10), Timestamp::ZERO, vec![vec![bound]]).await
     };
-    let only = |key: u8| stream::iter([Ok::<_, Error>(put(key, 1))]);
-    begin(2).await?.write_part(0, only(1)).await?;
+    let only = |key: u8| stream::iter([Ok::<_, Error>(put(key, 1))]).boxed();
+    write_part(&begin(2).await?, 0, only(1)).await?;
     // A store without conditional writes lets a late writer replace the plan. No part has the key 2.
     std::fs::remove_file(folder.path().join(format!("{CLUSTER}/base/10/PLAN"))).unwrap();
     let writer = begin(3).await?;
-    writer.write_part(1, only(3)).await?;
+    write_part(&writer, 1, only(3)).await?;
     assert!(matches!(writer.finish().await, Err(Error::Damaged { .. })));
     Ok(())
 }

@@ -6,12 +6,12 @@ use super::run::{Activity, Run};
 use crate::runner::JobError;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{
-    Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,
+    Archive, BackupWriter, Catalog, Manifest, MetadataFile, SlicedEntries, read_state,
 };
 use rangedb_jobs::backup::{JobState, Location, Task};
 use rangedb_types::{Span, Timestamp, planted};
 
-/// Ranges share a part until it has this size. An interrupted backup repeats the parts that were not finished.
+/// Ranges share a part until it has this size.
 const PART_BYTES_MIN: u64 = 8 << 20;
 /// Parts of a full backup that are written at the same time.
 const CONCURRENT_PARTS_MAX: usize = 3;
@@ -85,22 +85,30 @@ impl Backup<'_> {
     }
 
     async fn write_part(&self, part: usize, span: Span) -> Result<(), JobError> {
-        if let Some(bytes) = self.writer.written_bytes(part).await? {
-            self.run.add_done(bytes);
-            return Ok(());
-        }
+        let mut writer = self.writer.open_part(part, span).await?;
+        self.run.add_done(writer.written_bytes());
+        let Some(rest) = writer.rest().cloned() else { return Ok(()) };
         let version = if planted!("backup-reads-present") {
             self.run.jobs.now().await?
         } else {
             self.version
         };
-        let mut entries = numbered_entries(self.run, &span, version);
-        if !self.chain.is_empty() {
-            let earlier = read_state(self.archive, &self.chain, &span).err_into().boxed();
-            entries = difference(earlier, entries, |earlier, present| earlier == Some(present));
+        let present = numbered_entries(self.run, &rest, version);
+        let mut entries = if self.chain.is_empty() {
+            SlicedEntries::new(present, self.run.slice_bytes())
+        } else {
+            let earlier = read_state(self.archive, &self.chain, &rest).err_into().boxed();
+            SlicedEntries::of_difference(
+                earlier,
+                present,
+                |earlier, present| earlier == Some(present),
+                self.run.slice_bytes(),
+            )
+        };
+        while writer.rest().is_some() {
+            writer.write_slice(&mut entries).await?;
+            self.run.set_error(Activity::Main, None);
         }
-        self.writer.write_part(part, entries).await?;
-        self.run.set_error(Activity::Main, None);
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{RunOptions, Write};
 use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress};
-use rangedb_types::{Pacer, Timestamp, invariant};
+use rangedb_types::{FeatureLevel, Pacer, Timestamp, invariant};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -18,6 +18,9 @@ const ERROR_PAUSE: Duration = Duration::from_secs(2);
 const STORE_OUTAGE_MAX: Duration = Duration::from_secs(10);
 /// The longest wait of a batch for the write backlog of storage nodes.
 const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Limits of what a job reads between two positions from which another gateway can continue.
+const SLICE_BYTES_MIN: u64 = 1 << 20;
+const SLICE_BYTES_MAX: u64 = 64 << 20;
 /// Longer messages and errors are cut.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
@@ -118,6 +121,16 @@ impl Run {
         if self.job.bytes_per_second > 0 {
             let wait = self.state.lock().bandwidth.reserve(bytes, Instant::now());
             sleep(wait).await;
+        }
+    }
+
+    /// The size of the job's slices: what its bandwidth allows in a second, so that a slow job loses little time too.
+    /// Below feature level 6 a slice never ends, so that no position is stored.
+    pub(super) fn slice_bytes(&self) -> u64 {
+        match self.job.bytes_per_second {
+            _ if !self.jobs.is_active(FeatureLevel::SIXTH) => u64::MAX,
+            0 => SLICE_BYTES_MAX,
+            bytes => bytes.clamp(SLICE_BYTES_MIN, SLICE_BYTES_MAX),
         }
     }
 
