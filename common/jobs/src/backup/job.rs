@@ -118,6 +118,9 @@ pub struct Progress {
     pub restored_files: u64,
     /// The version up to which a restore has applied the change log.
     pub replayed_until: Timestamp,
+    /// `None`: a rewind begins with its first pass. Feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewind: Option<Box<RewindPosition>>,
 }
 
 impl Progress {
@@ -143,6 +146,19 @@ pub struct LogPosition {
     pub files_until: Timestamp,
     /// No key has changed from `files_until` to this version.
     pub until: Timestamp,
+}
+
+/// How far a rewind is. It passes over its keys several times.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RewindPosition {
+    /// 0 deletes keys, 1 writes the differences, and all further ones compare the result.
+    pub pass: u32,
+    /// The pass has finished all keys below this one.
+    pub next_key: Vec<u8>,
+    /// The pass has changed one of those keys.
+    pub has_differences: bool,
+    /// Of all passes.
+    pub changed_keys: u64,
 }
 
 impl Task {

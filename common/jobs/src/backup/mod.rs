@@ -9,4 +9,6 @@ mod job;
 
 pub use change::{Change, Decision, Rejection, StoredEncryptionKey, decide};
 pub use health::{last_restorable, overdue, warnings};
-pub use job::{Job, JobState, Location, LogPosition, Progress, Restore, Schedule, Task};
+pub use job::{
+    Job, JobState, Location, LogPosition, Progress, Restore, RewindPosition, Schedule, Task,
+};

@@ -1,20 +1,25 @@
 //! Gives keys the values of an earlier version, by writing the differences.
 //!
-//! Invariant: a rewind succeeds only after a comparison of all its keys has found no difference.
+//! Invariants: a rewind succeeds only after a comparison of all its keys has found no difference, which several gateways
+//! may have made in turn; the stored position passes a key only after its batch was read back.
 
 use super::etcd_stores::{self, numbered_entries};
 use super::registry::capacity_bytes;
-use super::run::Run;
+use super::run::{Activity, Run};
 use super::target::{self, WhenFull};
 use crate::runner::scan::Entries;
 use crate::runner::{JobError, scan};
 use futures::future::ready;
 use futures::{StreamExt as _, TryStreamExt as _};
-use rangedb_backup::{Entry, EntryKind, difference};
+use rangedb_backup::{Entry, EntryKind, IsSame, SlicedEntries, difference};
+use rangedb_jobs::backup::{JobState, RewindPosition};
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::{Span, Timestamp};
 
-const COMPARISONS_MAX: usize = 7;
+/// Deletes come first: the puts may need their space in a key space that is full.
+const DELETE_PASS: u32 = 0;
+const WRITE_PASS: u32 = 1;
+const COMPARISONS_MAX: u32 = 7;
 
 pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<String, JobError> {
     // Caches keep versions only for seconds.
@@ -41,58 +46,77 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     }
     target::close(run, &spans).await?;
     target::begin_writing(run).await?;
-    // Deletes first: the puts may need their space in a key space that is full.
-    let (now, mut changed) = (run.jobs.now().await?, 0);
-    for span in &spans {
-        let (present, wanted) = (scan::keys(&run.jobs, span, now), scan::keys(&run.jobs, span, to));
-        changed += target::delete(run, difference(present, wanted, |_, _| true)).await?;
-    }
-    run.begin_phase("writing keys", 0);
-    let written = write_differences(run, &spans, to, is_unchanged).await?;
-    changed += written;
-    if written > 0 {
-        run.begin_phase("comparing keys", 0);
-        changed += compare_until_equal(run, &spans, to).await?;
-    }
+    let changed = write_until_equal(run, &spans, to).await?;
     let caches = if has_caches { "; key spaces that evict were left as they are" } else { "" };
     let mut lines = vec![format!("rewound to version {to}: {changed} keys were changed{caches}")];
     for store in &stores {
         let store = etcd_stores::restart_history(run, store, (to, to)).await?;
         lines.extend(etcd_stores::closed_notice(&store));
     }
+    run.update(|progress| progress.rewind = None);
     Ok(lines.join("\n"))
 }
 
-/// Returns the number of changed keys.
-async fn write_differences(
-    run: &Run,
-    spans: &[Span],
-    to: Timestamp,
-    is_same: fn(Option<&Entry>, &Entry) -> bool,
-) -> Result<u64, JobError> {
-    let mut changed = 0;
-    for span in spans {
-        let writes = differences(run, span, to, is_same).await?;
-        changed += match target::write(run, writes, to, WhenFull::Return).await {
-            Err(error) if error.is_keyspace_full() => write_after_deleting(run, span, to).await?,
-            written => written?,
-        };
-    }
-    Ok(changed)
-}
-
-/// Writes keys again until a comparison finds no difference, and returns their number. Under a write guard, only a late
-/// batch of a former holder of the lease causes one.
-async fn compare_until_equal(run: &Run, spans: &[Span], to: Timestamp) -> Result<u64, JobError> {
-    let mut changed = 0;
-    for _ in 0..COMPARISONS_MAX {
-        match write_differences(run, spans, to, is_rewound).await? {
-            0 => return Ok(changed),
-            keys => changed += keys,
+/// Continues the passes until one finds no difference, and returns the number of changed keys. Under a write guard, only a
+/// late batch of a former holder of the lease causes a difference after the write pass.
+async fn write_until_equal(run: &Run, spans: &[Span], to: Timestamp) -> Result<u64, JobError> {
+    let mut position = *run.progress().rewind.unwrap_or_default();
+    while position.pass <= WRITE_PASS + COMPARISONS_MAX {
+        match position.pass {
+            DELETE_PASS => {}
+            WRITE_PASS => run.begin_phase("writing keys", 0),
+            _ => run.begin_phase("comparing keys", 0),
         }
+        for span in spans {
+            match write_differences(run, span, to, &mut position).await {
+                Err(error) if error.is_keyspace_full() => {
+                    count_changed(&mut position, write_after_deleting(run, span, to).await?);
+                }
+                written => written?,
+            }
+        }
+        let RewindPosition { pass, has_differences, changed_keys, .. } = position;
+        if pass != DELETE_PASS && !has_differences {
+            return Ok(changed_keys);
+        }
+        position = RewindPosition { pass: pass + 1, changed_keys, ..RewindPosition::default() };
     }
     let message = "the keys keep changing; stop the applications that write them, and rewind again";
     Err(JobError::Refused(message.to_owned()))
+}
+
+/// Continues a pass to the end of a span, and stores the position between its slices.
+async fn write_differences(
+    run: &Run,
+    span: &Span,
+    to: Timestamp,
+    position: &mut RewindPosition,
+) -> Result<(), JobError> {
+    let unfinished = Span { start: position.next_key.clone(), end: Vec::new() };
+    let Some(rest) = span.intersect(&unfinished) else { return Ok(()) };
+    let [present, wanted] = [run.jobs.now().await?, to].map(|version| match position.pass {
+        DELETE_PASS => scan::keys(&run.jobs, &rest, version),
+        _ => numbered_entries(run, &rest, version),
+    });
+    let is_same: IsSame = match position.pass {
+        DELETE_PASS => |_, _| true,
+        WRITE_PASS => is_unchanged,
+        _ => is_rewound,
+    };
+    let mut writes = SlicedEntries::of_difference(present, wanted, is_same, run.slice_bytes());
+    loop {
+        let changed = target::write(run, writes.next_slice(), to, WhenFull::Return).await?;
+        count_changed(position, changed);
+        let Some(next_key) = writes.next_key() else { return Ok(()) };
+        position.next_key = next_key.to_vec();
+        run.update(|progress| progress.rewind = Some(Box::new(position.clone())));
+        run.set_error(Activity::Main, None);
+    }
+}
+
+const fn count_changed(position: &mut RewindPosition, keys: u64) {
+    position.has_differences |= keys > 0;
+    position.changed_keys += keys;
 }
 
 /// The keys that only links write, in key order. Placement refuses a rewind that overlaps them, except its own after a
@@ -109,7 +133,7 @@ async fn differences<'a>(
     run: &'a Run,
     span: &Span,
     to: Timestamp,
-    is_same: fn(Option<&Entry>, &Entry) -> bool,
+    is_same: IsSame,
 ) -> Result<Entries<'a>, JobError> {
     let now = run.jobs.now().await?;
     Ok(difference(numbered_entries(run, span, now), numbered_entries(run, span, to), is_same))
@@ -153,6 +177,10 @@ async fn check_space(run: &Run, prefix: &[u8], to: Timestamp) -> Result<(), JobE
 
 /// Deletes the wrong values in all quotas before it writes the right ones, so that no more space is needed than at the end.
 async fn write_after_deleting(run: &Run, span: &Span, to: Timestamp) -> Result<u64, JobError> {
+    // A successor must begin again: these deletes reach keys before the position, and a comparison would take some of
+    // them for expired.
+    run.update(|progress| progress.rewind = None);
+    run.report(JobState::Running).await?;
     for (quota, _) in quotas(run).await? {
         let Some(span) = span.intersect(&Span::of_prefix(&quota.prefix)) else { continue };
         target::delete(run, differences(run, &span, to, is_absent_or_unchanged).await?).await?;
