@@ -13,5 +13,6 @@ mod recovery;
 mod rewind;
 mod s3;
 mod schedule;
+mod slices;
 mod state;
 mod stores;
