@@ -115,10 +115,10 @@ impl DamageMonitor {
         let before = std::mem::replace(&mut self.counted, totals);
         let [tables, entries, snapshots] = std::array::from_fn(|at| totals[at] - before[at]);
         if entries > 0 {
-            self.record(entries, "an entry of the Raft log had a wrong checksum".to_owned(), None);
+            self.record(entries, "an entry of the Raft log had a wrong checksum".to_owned());
         }
         if snapshots > 0 {
-            self.record(snapshots, "the file of a snapshot had a wrong checksum".to_owned(), None);
+            self.record(snapshots, "the file of a snapshot had a wrong checksum".to_owned());
         }
         if tables > 0 {
             let file = engine.files.iter().find(|file| engine.last_error.contains(&file.name()));
@@ -127,7 +127,7 @@ impl DamageMonitor {
                 None => format!("the engine reported `{}`", engine.last_error),
             };
             self.unlocated = file.is_none().then(|| what.clone());
-            self.record(tables, what, None);
+            self.record(tables, what);
         }
         if let Some(detail) = engine.unrepairable {
             (self.unlocated, self.has_damaged_page) = (Some(detail), true);
@@ -135,16 +135,10 @@ impl DamageMonitor {
         engine.files
     }
 
-    /// `keys`: those of a failed comparison. Its bounds are logged although they are keys, because nothing else says
-    /// where a large range differs. Debug bundles remove them, by the name of the field and by the backticks.
-    fn record(&mut self, count: u64, what: String, keys: Option<&Span>) {
+    fn record(&mut self, count: u64, what: String) {
         if what != self.journal.last || self.time_since_detection() >= REPORT_TIME {
-            let key_span = keys.map(|Span { start, end }| {
-                format!("`{}`..`{}`", start.escape_ascii(), end.escape_ascii())
-            });
             tracing::error!(
                 what,
-                key_span,
                 "damaged data was detected; see `rangedb-cli admin cluster status`"
             );
         }
@@ -249,12 +243,12 @@ impl DamageMonitor {
                 let keys = earlier.into_iter().fold(own.span.clone(), Span::hull);
                 self.undecided.insert(range_id, (replica_id, keys));
                 let what = format!("the replicas of range {range_id} differed without a majority");
-                self.record(1, what, Some(&own.span));
+                self.record(1, what);
             }
             Agreement::Outvoted => {
                 self.undecided.remove(&range_id);
                 let what = format!("its replica of range {range_id} differed from the majority");
-                self.record(1, what, Some(&own.span));
+                self.record(1, what);
                 // The range may have split or merged since the check, or do so before the node stops.
                 self.journal.outvoted.push(own.range.span.clone());
                 self.store_journal().await;
