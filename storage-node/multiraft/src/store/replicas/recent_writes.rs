@@ -38,6 +38,8 @@ const PAGE_BYTES: u64 = 4 << 20;
 const RECORD_BYTES: u64 = 256;
 /// The maximum size of the entries that are read from one log for a tail. The apply thread waits for that.
 const TAIL_LOG_BYTES_MAX: u64 = 8 << 20;
+/// Their maximum number. An entry that is not cached is read with the whole batch around it, which other ranges share.
+const TAIL_ENTRIES_MAX: u64 = 256;
 /// The maximum memory of the keys of one tail.
 const TAIL_BYTES_MAX: usize = 2 << 20;
 /// The maximum number of a node's tails, and the memory of their keys. The oldest are dropped first.
@@ -219,6 +221,7 @@ impl RecentWrites {
     fn read_tail(&self, applied: u64) -> Option<LogTail> {
         let marks = Some(self.marks.lock().clone()).filter(|it| it.last.index == applied)?;
         let mut starts: Vec<Mark> = marks.within(TAIL_LOG_BYTES_MAX).collect();
+        starts.retain(|mark| applied - mark.index <= TAIL_ENTRIES_MAX);
         starts.sort_by_key(|mark| mark.index);
         // The log may be truncated after the older marks.
         let (from, written) = starts.into_iter().find_map(|from| {
