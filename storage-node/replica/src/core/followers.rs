@@ -9,7 +9,6 @@ use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogPosition;
 use rangedb_types::{MonotonicTime, Replica as Member, ReplicaId};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// A follower that lacks at most this many entries counts as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 1000;
@@ -25,24 +24,11 @@ pub(super) struct Follower {
     notified_commit: u64,
     /// The `needed_after` of that notice.
     notified_needed: u64,
-    /// Since when this leader has found that the follower lacks entries and its node is unreachable. The node's last
-    /// contact would not do: two nodes that only follow a third one need not be in contact at all.
-    absent_since: Option<MonotonicTime>,
-    /// The follower has been absent for so long that no log is kept for it.
-    is_dead: bool,
 }
 
 impl Follower {
     const fn new(member: Member) -> Self {
-        Self {
-            member,
-            last_message: None,
-            binding: None,
-            notified_commit: 0,
-            notified_needed: 0,
-            absent_since: None,
-            is_dead: false,
-        }
+        Self { member, last_message: None, binding: None, notified_commit: 0, notified_needed: 0 }
     }
 }
 
@@ -144,22 +130,15 @@ impl Replica {
         }
     }
 
-    /// Gives up the followers that have been absent for `dead_after`. In an idle range, it also repeats the commit
-    /// notices if the needed part of the log has changed, because no other message would end the followers' keeping.
+    /// Repeats the commit notices of an idle range if the needed part of the log has changed, because no other message
+    /// would end the followers' keeping.
     ///
     /// Call before each log compaction. True if notices were queued.
-    pub fn review_absent_followers(&mut self, dead_after: Duration, now: MonotonicTime) -> bool {
+    pub fn repeat_commit_notices(&mut self) -> bool {
         if self.is_busy() || !self.is_leader() || self.leadership.term != Some(self.term()) {
             return false;
         }
         let committed = self.last_position();
-        for follower in &mut self.leadership.followers {
-            let progress = self.node.raft.prs().get(follower.member.replica_id.get());
-            let is_absent = progress.is_some_and(|it| it.matched < committed.index)
-                && !self.support.status(follower.member.node_id, now).is_reachable;
-            follower.absent_since = is_absent.then(|| follower.absent_since.unwrap_or(now));
-            follower.is_dead = follower.absent_since.is_some_and(|it| now.since(it) > dead_after);
-        }
         let (needed_after, queued) = (self.announce_needed_after(), self.notices.len());
         for follower in &mut self.leadership.followers {
             if follower.notified_commit == committed.index
@@ -169,10 +148,6 @@ impl Replica {
             }
         }
         self.notices.len() > queued
-    }
-
-    pub(super) fn is_follower_dead(&self, id: ReplicaId) -> bool {
-        self.follower(id).is_some_and(|it| it.is_dead)
     }
 
     /// Takes the queued notices. The host must first publish the lease and send the messages of the last `ready`,

@@ -9,7 +9,6 @@
 
 use super::Replica;
 use raft::eraftpb::{Message, MessageType};
-use rangedb_types::ReplicaId;
 
 /// True for the messages that carry the index. A heartbeat with `reject` is an answer to a rejoining replica.
 fn announces_needed_log(message: &Message) -> bool {
@@ -18,8 +17,8 @@ fn announces_needed_log(message: &Message) -> bool {
 }
 
 impl Replica {
-    /// The index after which some member may lack entries. Dead members do not count, nor do those that need truncated
-    /// entries, and so get a snapshot in any case.
+    /// The index after which some member may lack entries. Members that need truncated entries do not count,
+    /// because they get a snapshot in any case.
     pub(super) fn needed_after(&self) -> Option<u64> {
         let (truncated, known) = (self.node.store().truncated.index, self.log_retention.announced);
         if !self.is_leader() {
@@ -27,7 +26,6 @@ impl Replica {
         }
         let members = self.node.raft.prs().iter();
         members
-            .filter(|(id, _)| !self.is_follower_dead(ReplicaId(**id)))
             .map(|(_, progress)| match progress.matched {
                 // The member has accepted no entry of this leader. It has what the previous leader announced, unless
                 // its rejections have shown less.

@@ -2,9 +2,9 @@
 
 use super::Cluster;
 use crate::Input;
+use crate::membership::ReplicaChangeKind;
 use rangedb_raft_log::LogChange;
 use rangedb_types::ReplicaId;
-use std::time::Duration;
 
 const WRITES: u64 = 300;
 
@@ -113,10 +113,20 @@ impl Absence {
         }
     }
 
-    fn review(&mut self, dead_after: Duration) {
-        let now = self.cluster.now;
-        self.cluster.replica(self.leader).review_absent_followers(dead_after, now);
+    fn repeat_commit_notices(&mut self) {
+        self.cluster.replica(self.leader).repeat_commit_notices();
         self.run();
+    }
+
+    /// Changes the membership of the absent follower. `None` leaves the joint configuration.
+    fn change_absent(&mut self, kind: Option<ReplicaChangeKind>) {
+        let range = self.cluster.replica(self.leader).descriptor();
+        let member = *range.replica(ReplicaId(self.absent)).expect("it is a member");
+        let (epoch, changes) = (range.epoch, kind.map(|it| (it, member)).into_iter().collect());
+        let input = Input::ChangeReplicas { epoch, changes, leave_joint: kind.is_none() };
+        self.cluster.step(self.leader, input);
+        self.run();
+        self.repeat_commit_notices();
     }
 
     fn kept_entries(&mut self, id: u64) -> u64 {
@@ -155,17 +165,20 @@ fn an_idle_range_keeps_nothing_once_the_follower_has_caught_up() {
     let now = test.cluster.now;
     test.cluster.replica(test.leader).wake(now);
     test.run();
-    test.review(Duration::MAX);
+    test.repeat_commit_notices();
     assert_eq!([test.leader, test.current, test.absent].map(|id| test.kept_entries(id)), [0; 3]);
 }
 
 #[test]
-fn nothing_is_kept_for_a_dead_follower() {
-    let (mut test, dead_after) = (Absence::new(), Duration::from_secs(5));
-    for kept in [WRITES, WRITES, 0] {
-        test.review(dead_after);
-        assert_eq!([test.leader, test.current].map(|id| test.kept_entries(id)), [kept; 2]);
+fn nothing_is_kept_for_a_removed_member() {
+    let mut test = Absence::new();
+    test.change_absent(Some(ReplicaChangeKind::Demote));
+    test.change_absent(None);
+    for id in [test.leader, test.current] {
+        assert!(test.kept_entries(id) >= WRITES, "a learner needs the log too");
     }
+    test.change_absent(Some(ReplicaChangeKind::Remove));
+    assert_eq!([test.leader, test.current].map(|id| test.kept_entries(id)), [0; 2]);
 }
 
 #[test]

@@ -23,7 +23,6 @@ use rangedb_proto::internal::v1::node_report::Report;
 use rangedb_proto::internal::v1::replica_change::Kind;
 use rangedb_proto::v1 as public;
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_service::settings::Period;
 use rangedb_types::{
     DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp,
 };
@@ -53,7 +52,6 @@ pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
     /// Replicas that have stopped applying their logs.
     fn halted(&self) -> Vec<HaltedReplica>;
     fn set_lease_reads(&self, _is_on: bool) {}
-    fn set_node_dead_after(&self, _dead_after: Duration) {}
     fn damage(&self) -> DamageReport {
         Vec::new()
     }
@@ -109,7 +107,6 @@ impl ManagedReplicas for ReplicaManager {
         to self.store {
             fn changed(&self) -> Arc<Notify>;
             fn set_lease_reads(&self, is_on: bool);
-            fn set_node_dead_after(&self, dead_after: Duration);
             fn halted(&self) -> Vec<HaltedReplica>;
             fn change_replicas(&self, range_id: RangeId, epoch: Epoch, changes: Vec<(ReplicaChangeKind, Replica)>, leave_joint: bool);
             fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId);
@@ -176,10 +173,6 @@ impl CommandHandler {
                 self.indexes.define(config.indexes.into_iter().filter_map(index_of).collect());
                 let lease_reads = config.settings.get("lease_reads");
                 self.replicas.set_lease_reads(lease_reads.is_some_and(|value| value == "true"));
-                let dead_after = config.settings.get("node_dead_after");
-                if let Some(period) = dead_after.and_then(|value| value.parse::<Period>().ok()) {
-                    self.replicas.set_node_dead_after(period.0);
-                }
                 self.settings.send_replace(Arc::new(config.settings.into_iter().collect()));
                 Ok(None)
             }

@@ -11,7 +11,7 @@
 use super::retention;
 use crate::store::raft_task::RaftTask;
 use crate::store::shared::Shared;
-use crate::store::{IdMap, IdSet, Result, Store, StoreError, thread_index};
+use crate::store::{IdMap, IdSet, Result, StoreError, thread_index};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use rangedb_host::thread::{JoinHandle, receive_within};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
@@ -29,13 +29,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// How long a purge waits for a Raft thread to truncate its logs. The wait is limited because that thread may itself be
 /// waiting for the disk space that the purge frees.
 const CUT_WAIT_MAX: Duration = Duration::from_secs(1);
-
-impl Store {
-    /// Sets the time after which no log is kept for an absent follower.
-    pub fn set_node_dead_after(&self, dead_after: Duration) {
-        self.shared.peers.set_dead_after(dead_after);
-    }
-}
 
 /// The thread that compacts the logs.
 pub struct LogCompaction {

@@ -24,8 +24,6 @@ pub struct PeerStates {
     own_disk: Arc<SharedDiskState>,
     /// The disk of some other node is full. Kept as a flag because every write checks it.
     any_full: AtomicBool,
-    /// The cluster's setting `node_dead_after`, once placement has sent it.
-    dead_after: RwLock<Option<Duration>>,
 }
 
 impl PeerStates {
@@ -64,15 +62,6 @@ impl PeerStates {
     /// The nodes whose last frame reported that they reach placement's leader.
     pub fn reaching_placement(&self) -> Vec<NodeId> {
         self.nodes_with(|peer| peer.reaches_placement.load(Ordering::Relaxed))
-    }
-
-    /// For how long a node may be absent before it counts as dead.
-    pub fn dead_after(&self) -> Duration {
-        self.dead_after.read().unwrap_or(Duration::MAX)
-    }
-
-    pub fn set_dead_after(&self, dead_after: Duration) {
-        *self.dead_after.write() = Some(dead_after);
     }
 
     /// The disk state of this node.

@@ -398,7 +398,7 @@ impl RaftThread {
     ) -> Result<()> {
         let mut durable = std::mem::take(&mut self.retaining);
         durable.extend(changed);
-        self.review_absent_followers(&durable);
+        self.repeat_commit_notices(&durable);
         let over_limit = |amount: fn(&Replica) -> u64, allowed: u64| {
             let kept =
                 durable.keys().filter_map(|id| Some((amount(&self.replicas.get(id)?.core), *id)));
@@ -439,15 +439,14 @@ impl RaftThread {
         Ok(())
     }
 
-    /// Lets the leaders among these ranges end the keeping of logs for followers that have returned or are dead.
-    fn review_absent_followers(&mut self, ranges: &IdMap<RangeId, u64>) {
+    /// Lets the leaders among these ranges tell their followers if the needed part of the log has changed.
+    fn repeat_commit_notices(&mut self, ranges: &IdMap<RangeId, u64>) {
         if self.shared.settings.retain_total_bytes == 0 {
             return;
         }
-        let (dead_after, now) = (self.shared.peers.dead_after(), self.shared.clock.now());
         for range_id in ranges.keys() {
             let driver = self.replicas.get_mut(range_id);
-            if driver.is_some_and(|it| it.core.review_absent_followers(dead_after, now)) {
+            if driver.is_some_and(|it| it.core.repeat_commit_notices()) {
                 self.check_ready.insert(*range_id);
             }
         }
