@@ -19,12 +19,20 @@ pub(super) struct LogRetention {
     pub snapshots_sending: HashMap<u64, u64>,
     /// The index after which some member may lack entries, as this or another leader has last announced it.
     pub announced: u64,
+    /// The target of the last forced truncation that lagging followers have held back. It stays due until the log
+    /// begins there: the purge may copy the entries and not ask again, and `sizer` misses those from before the start.
+    deferred_cut: u64,
 }
 
 impl LogRetention {
     /// A replica that starts does not know what the others lack, and keeps its whole log until a leader does.
     pub fn keeping_after(truncated: u64) -> Self {
-        Self { sizer: LogSizer::default(), snapshots_sending: HashMap::new(), announced: truncated }
+        Self {
+            sizer: LogSizer::default(),
+            snapshots_sending: HashMap::new(),
+            announced: truncated,
+            deferred_cut: 0,
+        }
     }
 }
 
@@ -36,9 +44,9 @@ impl Replica {
 
     /// The truncation to write, if it is worthwhile. `durable` is an applied index that is on disk in the data
     /// engine. With `force`, everything that is not needed is truncated. With `keep_for_lagging`, entries that
-    /// lagging followers still need are kept.
+    /// lagging followers still need are kept, and later calls complete a forced truncation.
     pub fn compaction(
-        &self,
+        &mut self,
         durable: u64,
         force: bool,
         keep_for_lagging: bool,
@@ -51,18 +59,22 @@ impl Replica {
         if let Some(index) = self.log_retention.snapshots_sending.values().min() {
             limit = limit.min(*index);
         }
-        let target = if force {
-            (limit > truncated.index).then_some(limit)
+        let wanted = if force {
+            limit
         } else {
-            self.log_retention.sizer.truncation_target(
+            let by_budget = self.log_retention.sizer.truncation_target(
                 truncated.index,
                 self.min_matched(),
                 limit,
                 self.options.log_budget,
-            )
-        }?;
+            );
+            by_budget.unwrap_or_default().max(self.log_retention.deferred_cut.min(limit))
+        };
         let needed = self.needed_after().filter(|_| keep_for_lagging);
-        let target = target.min(needed.unwrap_or(u64::MAX));
+        let target = wanted.min(needed.unwrap_or(u64::MAX));
+        if force && target < wanted {
+            self.log_retention.deferred_cut = self.log_retention.deferred_cut.max(wanted);
+        }
         if target <= truncated.index {
             return None;
         }
@@ -74,7 +86,7 @@ impl Replica {
     /// The truncation to write before the log store purges its old files, so that the purge need not copy a large log.
     /// A leader keeps the entries that any follower lacks; other replicas do so only with `keep_for_lagging`.
     pub fn compaction_before_purge(
-        &self,
+        &mut self,
         durable: u64,
         keep_for_lagging: bool,
     ) -> Option<LogChange> {
@@ -94,11 +106,16 @@ impl Replica {
         self.is_busy()
             || self.apply.applied.index < durable
             || self.large_log_bytes().is_some()
+            || self.has_deferred_cut()
             || !self.log_retention.snapshots_sending.is_empty()
             || self
                 .min_matched()
                 .or_else(|| self.needed_after())
                 .is_some_and(|index| index < durable)
+    }
+
+    fn has_deferred_cut(&self) -> bool {
+        self.log_retention.deferred_cut > self.node.store().truncated.index
     }
 
     /// Call after the change that `compaction` returned was written.

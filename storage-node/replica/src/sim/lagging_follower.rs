@@ -170,6 +170,32 @@ fn an_idle_range_keeps_nothing_once_the_follower_has_caught_up() {
 }
 
 #[test]
+fn a_forced_cut_that_was_held_back_is_completed_when_the_follower_has_returned() {
+    let mut test = Absence::new();
+    // After a restart, the replica does not know the size of its log.
+    test.cluster.start(test.current);
+    test.cluster.propose(test.leader, 2 + WRITES);
+    test.run();
+    let replica = test.cluster.replica(test.current);
+    let last = replica.last_index();
+    assert!(replica.compaction(last, false, false).is_none(), "the log is within its budget");
+    assert_eq!(truncation(&mut test.cluster, test.current, true), Some(test.needed));
+
+    test.cluster.start(test.absent);
+    test.cluster.propose(test.leader, 3 + WRITES);
+    test.run();
+    test.repeat_commit_notices();
+    let replica = test.cluster.replica(test.current);
+    assert!(replica.may_truncate_later(last));
+    let Some(LogChange::Truncate { position, .. }) = replica.compaction(last, false, true) else {
+        panic!("the log is not cut");
+    };
+    assert_eq!(position.index, last);
+    replica.log_compacted(position);
+    assert!(!replica.may_truncate_later(last));
+}
+
+#[test]
 fn nothing_is_kept_for_a_removed_member() {
     let mut test = Absence::new();
     test.change_absent(Some(ReplicaChangeKind::Demote));
