@@ -54,6 +54,8 @@ pub struct Shared {
     pub dead_runs: Arc<DeadRunPool>,
     /// The ranges that were loaded or have applied entries since the last round of log compaction.
     pub applied_ranges: Mutex<IdSet<RangeId>>,
+    /// The last round of log compaction found a log that is kept for another member, so the next one must run.
+    pub keeps_logs: AtomicBool,
     pub registry: RwLock<Registry>,
     pub placeholders: Arc<Placeholders>,
     /// Replicas of this node that other nodes report as removed.

@@ -113,6 +113,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         change_feeds: ChangeFeeds::default(),
         log_tails: LogTails::default(),
         applied_ranges: Mutex::default(),
+        keeps_logs: AtomicBool::new(false),
         registry: RwLock::default(),
         placeholders: Arc::default(),
         removal_candidates: Arc::default(),

@@ -114,6 +114,15 @@ impl Replica {
                 .is_some_and(|index| index < durable)
     }
 
+    /// True if this replica may keep entries up to `durable` for another member. That can end without any entry being
+    /// applied. A busy replica counts, because it can neither truncate nor repeat its commit notices.
+    pub fn may_keep_log_for_others(&self, durable: u64) -> bool {
+        self.is_busy()
+            || self.has_deferred_cut()
+            || !self.log_retention.snapshots_sending.is_empty()
+            || self.needed_after().is_some_and(|index| index < durable)
+    }
+
     fn has_deferred_cut(&self) -> bool {
         self.log_retention.deferred_cut > self.node.store().truncated.index
     }

@@ -16,6 +16,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use rangedb_host::thread::{JoinHandle, receive_within};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How many times more often the logs are compacted while the disk is nearly full: the entries between two rounds
@@ -107,7 +108,9 @@ fn request_truncations(
     let force: Arc<IdSet<ReplicaId>> = Arc::new(force.into_iter().collect());
     // Entries that are applied while the indexes are read are handled in the next round.
     let changed = std::mem::take(&mut *shared.applied_ranges.lock());
-    if changed.is_empty() && force.is_empty() && before_purge.is_none() {
+    let only_revisits = changed.is_empty() && force.is_empty() && before_purge.is_none();
+    let keeps_logs = shared.keeps_logs.swap(false, Ordering::Relaxed);
+    if only_revisits && !keeps_logs {
         return Ok(());
     }
     let applied: IdMap<RangeId, u64> = {
@@ -120,7 +123,10 @@ fn request_truncations(
     let disk = shared.peers.own_disk().state();
     let keep_bytes = retention::retained_bytes_max(&shared.settings, disk, shared.log.size_bytes());
     let keep_bytes = keep_bytes / shared.raft_threads.len() as u64;
-    shared.engine.sync_wal().map_err(StoreError::Sync)?;
+    // The Raft threads revisit a range with an index that an earlier round has made durable.
+    if !only_revisits {
+        shared.engine.sync_wal().map_err(StoreError::Sync)?;
+    }
     let mut parts = vec![IdMap::default(); shared.raft_threads.len()];
     for (range_id, index) in &applied {
         parts[thread_index(*range_id, shared.raft_threads.len())].insert(*range_id, *index);

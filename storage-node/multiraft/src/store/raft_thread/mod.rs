@@ -29,6 +29,7 @@ use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId, invariant, plante
 use replica_driver::ReplicaDriver;
 use splits::PendingVotes;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Maximum number of tasks handled before the ready replicas are processed.
@@ -413,6 +414,11 @@ impl RaftThread {
             let Some(driver) = self.replicas.get_mut(range_id) else { continue };
             if driver.core.may_truncate_later(*index) {
                 self.retaining.insert(*range_id, *index);
+                if self.shared.settings.retain_total_bytes > 0
+                    && driver.core.may_keep_log_for_others(*index)
+                {
+                    self.shared.keeps_logs.store(true, Ordering::Relaxed);
+                }
             }
             let force = force.contains(&driver.core.replica_id);
             let for_absent = keep_bytes > 0
