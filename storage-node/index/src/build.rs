@@ -18,8 +18,8 @@ const WORN_REMOVALS_MIN: u64 = 256;
 const GROWN_ENTRIES_MIN: u64 = 256;
 /// Indexing a version costs about as much as passing so many entries.
 const READS_PER_VERSION: u64 = 4;
-/// The length of the end of an encoded key.
-const TERMINATOR_BYTES: usize = 2;
+/// The end of an encoded key, which occurs nowhere else in it.
+pub(crate) const TERMINATOR: [u8; 2] = [0, 1];
 
 /// A definition, prepared for use.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl Index {
         let paths = definition.fields.iter().map(|field| FieldPath::parse(field));
         let fields = Fields::new(paths.collect::<Result<_, _>>()?, Dialect::of(definition.level));
         let mut encoded_prefix = encode_key(&definition.prefix);
-        encoded_prefix.truncate(encoded_prefix.len() - TERMINATOR_BYTES);
+        encoded_prefix.truncate(encoded_prefix.len() - TERMINATOR.len());
         Ok(Self { definition, encoded_prefix, fields })
     }
 

@@ -26,7 +26,7 @@ const SKIPPED_MAX: usize = 256;
 /// The plan of a page that walks.
 #[derive(Clone, Debug)]
 pub struct Walk {
-    /// The span of the page, up to the end of its first build.
+    /// The span of the page, up to the end of its first build on the replicas that have read for the walk.
     pub span: Span,
     pub order: RowOrder,
     /// `None`: the order is that of the keys.

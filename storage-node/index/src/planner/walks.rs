@@ -1,16 +1,17 @@
 //! Chooses a [walk](crate::walk) for a query that needs only the first rows of some order.
 
 use super::{KeyCount, PLAN_CANDIDATES_MAX, Plan, ROWS_PER_CANDIDATE, occupied, ready_in};
-use crate::build::Index;
+use crate::build::{Index, TERMINATOR};
+use crate::entries::FAMILY;
 use crate::index_order::IndexOrder;
 use crate::indexes::Indexes;
 use crate::intervals::intervals;
 use crate::outdated::PageSource;
 use crate::table::cover;
 use crate::walk::{Walk, WalkProgress};
-use rangedb_mvcc::key::encode_key;
+use rangedb_mvcc::key::{decode_key, encode_key};
 use rangedb_mvcc::{Result, bounds};
-use rangedb_query::{FieldPath, Fields, Query, RowOrder};
+use rangedb_query::{Dialect, FieldPath, Fields, Query, RowOrder};
 use rangedb_types::Span;
 
 /// A walk of an index may examine as many rows in vain as a lookup may have candidates.
@@ -40,7 +41,11 @@ impl Indexes {
         Ok(Plan::Walk(Box::new(walk)))
     }
 
-    /// The present walk. `None` if an order of the query has none, or if it has cost as much as a scan.
+    /// The present walk. `None` if an order of the query has none, if it has cost as much as a scan, or if replicas
+    /// could restart it for ever.
+    ///
+    /// Each page may reach another replica, whose builds have other bounds. So a walk keeps the end with which it began,
+    /// and begins again only with a lower one.
     fn walk(
         &self,
         source: PageSource<'_>,
@@ -48,6 +53,12 @@ impl Indexes {
         progress: &WalkProgress,
     ) -> Result<Option<Walk>> {
         let (mut span, mut walks, mut plan) = (source.span.clone(), Vec::new(), Vec::new());
+        // A walk of the keys has no build, and a descending one must begin at the end of its span.
+        let begun = planned_keys(&progress.plan)
+            .filter(|keys| query.key_walk().is_none() && keys.overlaps(&span));
+        if let Some(common) = begun.as_ref().and_then(|keys| keys.intersect(&span)) {
+            span = common;
+        }
         for order in query.row_orders() {
             let (mut index, mut surplus_max) = (None, u64::MAX);
             if !order.fields.is_empty() {
@@ -60,9 +71,13 @@ impl Indexes {
             walks.push((order, index, surplus_max));
         }
         plan.extend(encode_key(&span.end));
+        // A node of 0.4.0, which may run beside those of an older dialect, would begin again with its own end.
+        let may_restart =
+            begun.is_none_or(|keys| keys.end != span.end && query.dialect() != Dialect::Fifth);
         let progress = match progress.plan == plan {
             true => progress.clone(),
-            false => WalkProgress { plan, ..WalkProgress::default() },
+            false if may_restart => WalkProgress { plan, ..WalkProgress::default() },
+            false => return Ok(None),
         };
         let mut rest = walks.into_iter().skip(progress.order as usize);
         let Some((order, index, surplus_max)) = rest.next() else { return Ok(None) };
@@ -80,7 +95,9 @@ impl Indexes {
         order: &RowOrder,
     ) -> Result<Option<Choice>> {
         let (snapshot, bounds, mut choices) = (source.snapshot, bounds(span), Vec::new());
-        let mut keys = KeyCount::new(snapshot, &bounds);
+        // A scan would read all these keys, however few the walk has.
+        let scanned = rangedb_mvcc::bounds(source.span);
+        let mut keys = KeyCount::new(snapshot, &scanned);
         for (_, builds) in self.builds_around(span, &bounds) {
             let pieces = cover(&ready_in(snapshot, builds, query)?, &bounds).unwrap_or_default();
             if let Some((build, piece)) = pieces.first()
@@ -116,6 +133,15 @@ struct Choice {
     field_names: String,
     /// The rows that its walk may examine beyond those that the query needs.
     surplus_max: u64,
+}
+
+/// The keys below the end that a [`WalkProgress::plan`] names. `None` if it is empty or malformed.
+fn planned_keys(plan: &[u8]) -> Option<Span> {
+    // The end is the last of several encoded keys.
+    let before_last_byte = plan.split_last()?.1;
+    let previous = before_last_byte.windows(TERMINATOR.len()).rposition(|it| it == TERMINATOR);
+    let end = decode_key(FAMILY, &plan[previous.map_or(0, |at| at + TERMINATOR.len())..]).ok()?;
+    Some(Span { start: Vec::new(), end })
 }
 
 /// The fields by which the filter narrows the entries of an index.

@@ -1,10 +1,11 @@
 //! Walks give the result of a scan, wherever their pages end, and are chosen where they help.
 
 use super::{Node, PREFIX, describe, key, query, source, span};
-use crate::{Plan, Walk, WalkEntries, WalkProgress};
+use crate::{Index, IndexDefinition, Plan, Walk, WalkEntries, WalkProgress};
 use rangedb_engine::EngineKind;
-use rangedb_query::{Cells, Collector, Merger, Query};
-use rangedb_types::{Span, Timestamp};
+use rangedb_mvcc::key::encode_key;
+use rangedb_query::{Cells, Collector, Dialect, Merger, Query};
+use rangedb_types::{FeatureLevel, Span, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -175,4 +176,110 @@ fn a_walk_gives_way_to_a_scan_and_begins_again_if_its_build_has_other_bounds() {
     node.settle();
     let Plan::Walk(walk) = plan(&node, &query, &begun) else { panic!("two builds serve") };
     assert_eq!((walk.span.end, walk.progress.examined), (middle, 0));
+}
+
+/// Reads a page that ends after one row. Returns true if the walk is finished.
+fn read_page(
+    node: &Node,
+    table: &Table,
+    query: &Query,
+    walk: &Walk,
+    progress: &mut WalkProgress,
+    keys: &mut Vec<Vec<u8>>,
+) -> bool {
+    let (snapshot, index) = (node.engine.snapshot(), walk.index.as_ref().unwrap());
+    let mut entries = WalkEntries::new(source(&*snapshot, &walk.span), walk, index, progress);
+    while entries.advance().unwrap() {
+        if let Some(key) = entries.key().unwrap() {
+            let mut collector = Collector::new(query, usize::MAX, 0);
+            collector.add(&key, table[&key].as_bytes(), 1).unwrap();
+            entries.count_match(&mut collector).unwrap();
+            keys.push(key);
+            return !entries.advance().unwrap();
+        }
+    }
+    true
+}
+
+#[test]
+fn a_walk_ends_if_its_pages_alternate_between_replicas_with_other_builds() {
+    const ROWS: usize = 8_000;
+    const PAGES_MAX: usize = 100;
+    let table: Table = (0..ROWS).map(|it| (key(it).into_bytes(), row(it))).collect();
+    let all: Vec<_> = table.keys().cloned().collect();
+    let nodes = [1_000, 2_000].map(|cut| {
+        let mut node = Node::new(EngineKind::Memory);
+        node.put(0..ROWS, row);
+        node.replicas = vec![span(0, cut), span(cut, ROWS)];
+        node.define(&["a"]);
+        node.settle();
+        node
+    });
+    for sql in ["SELECT min(a), max(a) FROM 'r/'", "SELECT _key FROM 'r/' ORDER BY a LIMIT 3"] {
+        let query = Query::parse(sql, &[], Dialect::Sixth).unwrap();
+        for first in 0..nodes.len() {
+            let (mut rest, mut keys) = (span(0, ROWS), Vec::new());
+            let mut progress = WalkProgress::default();
+            let mut turns = nodes.iter().cycle().skip(first).take(PAGES_MAX);
+            while !rest.is_empty() {
+                let node = turns.next().expect("the query ends");
+                let snapshot = node.engine.snapshot();
+                let plan =
+                    node.indexes.plan_with_walks(source(&*snapshot, &rest), &query, &progress);
+                let Plan::Walk(walk) = plan.unwrap() else { panic!("{sql} leaves its walk") };
+                progress = walk.progress.clone();
+                match read_page(node, &table, &query, &walk, &mut progress, &mut keys) {
+                    false => {}
+                    true if !walk.is_last => progress = progress.next_order(),
+                    true => (rest.start, progress) = (walk.span.end, WalkProgress::default()),
+                }
+            }
+            keys.sort_unstable();
+            keys.dedup();
+            assert_eq!(result(&table, &query, &keys), result(&table, &query, &all), "{sql}");
+        }
+    }
+}
+
+#[test]
+fn progress_that_a_replica_cannot_continue_ends_no_walk_early() {
+    let (node, _) = indexed(EngineKind::Memory, 100, &["a"]);
+    let (by_a, by_key) =
+        (query("x = 1 ORDER BY a LIMIT 3"), query("x = 1 ORDER BY _key DESC LIMIT 3"));
+    let (end, middle) = (Span::of_prefix(PREFIX.as_bytes()).end, key(50).into_bytes());
+    let named = |fields: &[u8], end: &[u8]| [encode_key(fields), encode_key(end)].concat();
+    let begun = |plan| WalkProgress { plan, matched: 1, ..WalkProgress::default() };
+    for (query, bytes) in [
+        (&by_a, vec![1]),
+        (&by_a, b"ka\0\x01kr/0".to_vec()),
+        (&by_a, named(b"a", b"before\0\x01the span")),
+        (&by_a, named(b"a", b"")),
+        (&by_key, encode_key(&middle)),
+    ] {
+        let Plan::Walk(walk) = plan(&node, query, &begun(bytes)) else { panic!("{query:?}") };
+        assert_eq!((&walk.span.end, walk.progress.matched), (&end, 0));
+    }
+    let of_other_index = plan(&node, &by_a, &begun(named(b"a,b", &end)));
+    assert_eq!(describe(&of_other_index), "no index fits the filter");
+}
+
+#[test]
+fn a_walk_does_not_begin_again_beside_nodes_that_would_restore_its_end() {
+    let mut node = Node::new(EngineKind::Memory);
+    node.put(0..100, row);
+    node.replicas = vec![span(0, 50), span(50, 100)];
+    let (name, prefix, fields) = ("a".to_owned(), PREFIX.into(), vec!["a".to_owned()]);
+    let definition = IndexDefinition { id: 1, name, prefix, fields, level: FeatureLevel::FIFTH };
+    node.indexes.define(vec![Index::new(definition).unwrap()]);
+    node.settle();
+    let query = Query::parse("SELECT min(a) FROM 'r/'", &[], Dialect::Fifth).unwrap();
+    let (snapshot, all) = (node.engine.snapshot(), span(0, 100));
+    for (end, continues) in [(50, true), (100, false)] {
+        let plan = [encode_key(b"a"), encode_key(key(end).as_bytes())].concat();
+        let begun = WalkProgress { plan, examined: 1, ..WalkProgress::default() };
+        match node.indexes.plan_with_walks(source(&*snapshot, &all), &query, &begun).unwrap() {
+            Plan::Walk(walk) => assert!(continues && walk.progress == begun, "{end}"),
+            other => assert!(!continues, "{other:?}"),
+        }
+    }
 }
