@@ -5,11 +5,11 @@
 use crate::build::Build;
 use crate::entries::{self, FAMILY, HEAD_BYTES, PutVersion};
 use crate::indexes::{Indexes, compact_entries};
-use crate::review::{SpanSizes, WantedBuild, review};
+use crate::review::{SpanSizes, WantedBuild, review, without};
 use rangedb_engine::{Durability, Engine, Family, WriteBatch};
-use rangedb_mvcc::Result;
 use rangedb_mvcc::slices::Slicer;
 use rangedb_mvcc::state::{BuildId, BuildRecord};
+use rangedb_mvcc::{Result, SpanBounds, bounds};
 use rangedb_types::Span;
 use std::cell::LazyCell;
 use std::collections::VecDeque;
@@ -53,12 +53,22 @@ pub struct Builder {
     backfill: Option<Backfill>,
     /// An index was dropped, and its space is not freed yet.
     must_compact: bool,
+    /// The builds of an earlier run were compared with the replicas.
+    has_checked_loaded: bool,
 }
 
 impl Builder {
     pub fn new(engine: Arc<dyn Engine>, indexes: Arc<Indexes>, slice_bytes: u64) -> Self {
         let wanted = VecDeque::new();
-        Self { engine, indexes, slice_bytes, wanted, backfill: None, must_compact: false }
+        Self {
+            engine,
+            indexes,
+            slice_bytes,
+            wanted,
+            backfill: None,
+            must_compact: false,
+            has_checked_loaded: false,
+        }
     }
 
     /// Removes the builds that are not needed, and plans the next steps. `replicas` returns the spans of the node's
@@ -68,6 +78,9 @@ impl Builder {
         self.indexes.find_garbage(&*self.engine, &mut self.indexes.lock_changes())?;
         let Some(defined) = self.indexes.defined() else { return Ok(()) };
         let replicas = if defined.is_empty() { Vec::new() } else { replicas() };
+        if !std::mem::replace(&mut self.has_checked_loaded, true) {
+            self.wear_out_cleared(&replicas);
+        }
         let engine = &*self.engine;
         let slicer = LazyCell::new(|| Slicer::new(engine));
         let bytes_of = |span: &Span| slicer.bytes(span);
@@ -87,7 +100,7 @@ impl Builder {
         if !counts.is_empty() {
             self.engine.write(&counts, Durability::Buffered)?;
         }
-        let occupied = review.orphans.iter().filter(|build| self.has_versions(build));
+        let occupied = review.orphans.iter().filter(|build| self.has_versions(&build.bounds));
         review.kept.extend(occupied.map(|build| build.id));
         let is_removed = |build: &Build| !review.kept.contains(&build.id);
         self.indexes.remove(&*self.engine, &mut changes, Durability::Buffered, is_removed)?;
@@ -122,10 +135,26 @@ impl Builder {
         continued
     }
 
+    /// Wears out the builds with an empty part outside all replicas. An earlier run may have removed a replica there, and
+    /// stopped before it stored the count.
+    fn wear_out_cleared(&self, replicas: &[Span]) {
+        for gap in without(&Span::all(), replicas) {
+            let (outside, table) = (bounds(&gap), self.indexes.table.read());
+            let builds: Vec<_> =
+                table.indexes.iter().flat_map(|own| own.overlapping(&outside)).cloned().collect();
+            drop(table);
+            for build in builds {
+                if build.span.intersect(&gap).is_some_and(|it| !self.has_versions(&bounds(&it))) {
+                    build.wear_out();
+                }
+            }
+        }
+    }
+
     /// False also if the span cannot be read, because a build may always be removed.
-    fn has_versions(&self, build: &Build) -> bool {
+    fn has_versions(&self, bounds: &SpanBounds) -> bool {
         let snapshot = self.engine.snapshot();
-        let iter = snapshot.iterator(Family::Write, &build.bounds.lower, &build.bounds.upper);
+        let iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper);
         iter.and_then(|mut iter| iter.seek_to_first()).unwrap_or(false)
     }
 

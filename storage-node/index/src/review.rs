@@ -110,7 +110,7 @@ pub(crate) fn review(
 }
 
 /// The parts of a span outside all others, which may overlap.
-fn without<'a>(span: &Span, others: impl IntoIterator<Item = &'a Span>) -> Vec<Span> {
+pub(crate) fn without<'a>(span: &Span, others: impl IntoIterator<Item = &'a Span>) -> Vec<Span> {
     let mut others: Vec<Span> = others.into_iter().cloned().collect();
     others.sort_unstable_by(|a, b| a.start.cmp(&b.start));
     span.clone().without(&others)

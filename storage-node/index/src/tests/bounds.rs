@@ -52,6 +52,20 @@ fn a_build_outlasts_a_review_that_misses_its_replica_but_not_its_keys() {
 }
 
 #[test]
+fn a_shared_build_loses_the_entries_of_a_replica_that_was_removed_just_before_a_restart() {
+    let mut node = indexed(600, vec![span(0, 600)]);
+    node.replicas = vec![span(0, 300)];
+    node.restart();
+    node.define(&["a"]);
+    assert_eq!(node.settle_counting(), 0, "the keys outside the replica have versions");
+
+    node.clear(&span(300, 600));
+    node.restart();
+    node.define(&["a"]);
+    assert_eq!((node.settle_counting(), node.entries().len()), (300, 300));
+}
+
+#[test]
 fn a_merge_with_keys_that_have_no_build_indexes_only_those() {
     let mut node = indexed(600, vec![span(0, 600)]);
     node.put(600..700, |_| r#"{"a":1}"#.to_owned());
