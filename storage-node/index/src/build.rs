@@ -77,8 +77,8 @@ pub(crate) struct Build {
     removals: AtomicU64,
     /// The sum of both counts when they were last taken for the record.
     stored_sum: AtomicU64,
-    /// The entries when it became ready; 0 if that was in an earlier run.
-    first_entries: AtomicU64,
+    /// The entries when its size was last known to be within the limit; 0 if that was in an earlier run.
+    measured_entries: AtomicU64,
     /// The entries or rows that queries have read because they needed only a part of the build.
     partial_reads: AtomicU64,
     /// It was made by an earlier run, whose last removals may not be counted.
@@ -97,7 +97,7 @@ impl Build {
             entries: AtomicU64::new(0),
             removals: AtomicU64::new(0),
             stored_sum: AtomicU64::new(0),
-            first_entries: AtomicU64::new(0),
+            measured_entries: AtomicU64::new(0),
             partial_reads: AtomicU64::new(0),
             is_loaded: false,
         }
@@ -143,7 +143,7 @@ impl Build {
     }
 
     pub fn set_ready(&self) {
-        self.first_entries.store(self.entries(), Relaxed);
+        self.set_measured();
         self.is_ready.store(true, Release);
     }
 
@@ -170,9 +170,15 @@ impl Build {
         self.removals.load(Relaxed) >= (self.entries() / 2).max(WORN_REMOVALS_MIN)
     }
 
-    /// True if half of its versions are newer than it. New builds then read at most twice as many as were written.
+    /// Records that its size is within the limit.
+    pub fn set_measured(&self) {
+        self.measured_entries.store(self.entries(), Relaxed);
+    }
+
+    /// True if half of its versions are newer than its last measurement. New builds then read at most twice as many as
+    /// were written.
     pub fn has_doubled(&self) -> bool {
-        self.entries() >= (2 * self.first_entries.load(Relaxed)).max(GROWN_ENTRIES_MIN)
+        self.entries() >= (2 * self.measured_entries.load(Relaxed)).max(GROWN_ENTRIES_MIN)
     }
 
     pub fn count_partial_reads(&self, count: u64) {

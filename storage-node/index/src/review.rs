@@ -146,10 +146,22 @@ fn settled_spans<'a>(served: &'a [(Arc<Build>, Span)], sizes: SpanSizes<'_>) -> 
         let is_costly = build.is_worn()
             || (!is_whole && build.is_worth_dividing())
             || (small[at] && has_small_neighbour)
-            || (build.has_doubled() && bytes_of(&build.span) / BUILD_SLICES_MAX > slice_bytes);
+            || has_outgrown(build, sizes);
         if !is_costly {
             settled.push(span);
         }
     }
     settled
+}
+
+/// Measuring reads the properties of the engine's files, so a build within the limit is measured once for each doubling.
+fn has_outgrown(build: &Build, sizes: SpanSizes<'_>) -> bool {
+    if !build.has_doubled() {
+        return false;
+    }
+    let is_too_large = (sizes.bytes_of)(&build.span) / BUILD_SLICES_MAX > sizes.slice_bytes;
+    if !is_too_large {
+        build.set_measured();
+    }
+    is_too_large
 }

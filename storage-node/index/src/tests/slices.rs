@@ -2,7 +2,10 @@
 
 use super::{Node, add_put, key, span};
 use crate::Step;
+use crate::review::{SpanSizes, review};
 use rangedb_engine::{BatchOp, EngineKind, WriteBatch};
+use rangedb_types::Span;
+use std::cell::Cell;
 use std::sync::LazyLock;
 
 /// The samples of a B+tree are exact for values of this size.
@@ -89,4 +92,28 @@ fn a_build_that_has_grown_is_divided_into_slices_and_serves_meanwhile() {
     node.settle();
     assert_builds_are_slices(&node);
     assert_eq!(node.entries().len(), ROWS);
+}
+
+#[test]
+fn a_build_is_measured_once_after_a_restart_and_once_for_each_doubling() {
+    // Returns the number of measurements and of wanted builds, if slices have one byte.
+    let review_with = |node: &Node, bytes: u64| {
+        let count = Cell::new(0);
+        let bytes_of = |_: &Span| {
+            count.set(count.get() + 1);
+            bytes
+        };
+        let sizes = SpanSizes { slice_bytes: 1, bytes_of: &bytes_of };
+        let defined = node.indexes.defined().unwrap();
+        let review = review(&node.indexes.table.read(), &defined, &node.replicas, true, sizes);
+        (count.get(), review.wanted.len())
+    };
+    let mut node = empty_node(EngineKind::Memory);
+    node.put(0..300, |_| "{}".to_owned());
+    node.settle();
+    node.restart();
+    node.define(&["a"]);
+    assert_eq!([1, 1].map(|bytes| review_with(&node, bytes)), [(1, 0), (0, 0)]);
+    node.put(300..600, |_| "{}".to_owned());
+    assert_eq!([9, 9, 1, 1].map(|it| review_with(&node, it)), [(1, 1), (1, 1), (1, 0), (0, 0)]);
 }
