@@ -43,3 +43,30 @@ fn log_compaction_returns_to_a_range_until_its_followers_have_caught_up() {
     cluster.compact_all_logs();
     assert!(cluster.compact_all_logs().contains(&LEFT));
 }
+
+#[test]
+fn nodes_that_apply_nothing_stop_keeping_a_log_when_the_follower_has_returned() {
+    let mut cluster = SimCluster::healthy();
+    for at in 0..3 {
+        cluster.crash(at, true);
+        cluster.nodes[at].settings.retain_total_bytes = 1 << 30;
+        cluster.start(at).expect("the node starts");
+    }
+    cluster.until("a leader", |cluster| cluster.leader(LEFT).is_some());
+    cluster.rounds(20);
+    let absent = (cluster.leader(LEFT).expect("it has a leader").0 + 1) % 3;
+    cluster.crash(absent, true);
+    let version = cluster.epoch(LEFT).version;
+    cluster.change_bounds(LEFT, BoundaryChange::RaiseVersion(version));
+    cluster.rounds(20);
+    cluster.compact_all_logs();
+    assert!(cluster.compact_all_logs().contains(&LEFT));
+
+    cluster.start(absent).expect("the node starts");
+    cluster.rounds(100);
+    // The leader repeats its commit notices in one round, and the followers act on them in the next.
+    for _ in 0..3 {
+        cluster.compact_all_logs();
+    }
+    assert!(!cluster.compact_all_logs().contains(&LEFT));
+}

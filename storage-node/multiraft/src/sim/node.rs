@@ -44,7 +44,7 @@ pub struct Node {
     pub incarnation: u64,
     /// The node has lost power with deferred syncs, and its replicas are not marked as rejoining yet.
     pub may_have_lost_entries: bool,
-    settings: StoreSettings,
+    pub settings: StoreSettings,
     /// The feature levels of the node's release and of the cluster.
     pub levels: FeatureGate,
 }
