@@ -151,6 +151,8 @@ pub struct LogPosition {
 /// How far a rewind is. It passes over its keys several times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindPosition {
+    /// Of the spans that the rewind covers. If they differ, it begins again.
+    pub spans_hash: u64,
     /// 0 deletes keys, 1 writes the differences, and all further ones compare the result.
     pub pass: u32,
     /// The pass has finished all keys below this one.

@@ -15,6 +15,7 @@ use rangedb_backup::{Entry, EntryKind, IsSame, SlicedEntries, difference};
 use rangedb_jobs::backup::{JobState, RewindPosition};
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::{Span, Timestamp};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 /// Deletes come first: the puts may need their space in a key space that is full.
 const DELETE_PASS: u32 = 0;
@@ -60,7 +61,11 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
 /// Continues the passes until one finds no difference, and returns the number of changed keys. Under a write guard, only a
 /// late batch of a former holder of the lease causes a difference after the write pass.
 async fn write_until_equal(run: &Run, spans: &[Span], to: Timestamp) -> Result<u64, JobError> {
-    let mut position = *run.progress().rewind.unwrap_or_default();
+    // The spans change with the links and caches. A hash that differs between releases only repeats work.
+    let spans_hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(spans);
+    let first = || RewindPosition { spans_hash, ..RewindPosition::default() };
+    let stored = run.progress().rewind.filter(|it| it.spans_hash == spans_hash);
+    let mut position = stored.map_or_else(first, |it| *it);
     while position.pass <= WRITE_PASS + COMPARISONS_MAX {
         match position.pass {
             DELETE_PASS => {}
@@ -79,7 +84,7 @@ async fn write_until_equal(run: &Run, spans: &[Span], to: Timestamp) -> Result<u
         if pass != DELETE_PASS && !has_differences {
             return Ok(changed_keys);
         }
-        position = RewindPosition { pass: pass + 1, changed_keys, ..RewindPosition::default() };
+        position = RewindPosition { pass: pass + 1, changed_keys, ..first() };
     }
     let message = "the keys keep changing; stop the applications that write them, and rewind again";
     Err(JobError::Refused(message.to_owned()))
