@@ -7,6 +7,9 @@ use rangedb_types::{RangeDescriptor, Span};
 use std::hash::Hasher as _;
 use twox_hash::XxHash64;
 
+/// The number of records after which a computation asks again whether its result is wanted.
+const POLL_RECORDS: u64 = 1024;
+
 /// The checksum and the size of the replicated state of one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RangeChecksum {
@@ -21,18 +24,26 @@ pub struct RangeChecksum {
 /// on every machine: it is the xxHash64 (seed 0) over every entry of [`replicated_spans`] in their order, each
 /// as family number, key length, value length (32-bit big-endian), key, value.
 pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<RangeChecksum> {
-    slice_checksum(snapshot, range, &range.span)
+    let sum = slice_checksum(snapshot, range, &range.span, || true)?;
+    Ok(sum.expect("the result is always wanted"))
 }
 
 /// As [`checksum`], for the records of a part of the range's keys. A range tombstone belongs to its first key.
 ///
 /// Every slice hashes the range's own state, so that no split or merge between two slices can hide it. Only the first
 /// slice counts it, so that the sizes of all slices add up to that of the range.
+///
+/// Ends early with `None` once `is_wanted` returns false.
 pub fn slice_checksum(
     snapshot: &dyn Snapshot,
     range: &RangeDescriptor,
     slice: &Span,
-) -> Result<RangeChecksum> {
+    is_wanted: impl Fn() -> bool,
+) -> Result<Option<RangeChecksum>> {
+    if !is_wanted() {
+        return Ok(None);
+    }
+    let mut records = 0_u64;
     let mut hasher = XxHash64::with_seed(0);
     let mut sum = RangeChecksum::default();
     for span in replicated_spans(&RangeDescriptor { span: slice.clone(), ..range.clone() }) {
@@ -52,11 +63,15 @@ pub fn slice_checksum(
                 sum.entries += 1;
                 sum.bytes += (key.len() + value.len()) as u64;
             }
+            records += 1;
+            if records.is_multiple_of(POLL_RECORDS) && !is_wanted() {
+                return Ok(None);
+            }
             valid = iter.next()?;
         }
     }
     sum.checksum = hasher.finish();
-    Ok(sum)
+    Ok(Some(sum))
 }
 
 fn length(bytes: &[u8]) -> u32 {

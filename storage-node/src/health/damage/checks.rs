@@ -84,10 +84,11 @@ impl CheckStarter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_engine::{Durability, EngineKind, EngineSettings, Family, WriteBatch};
+    use rangedb_engine::{Durability, EngineKind, EngineSettings, Family, Snapshot, WriteBatch};
+    use rangedb_multiraft::store::consistency_checks::ConsistencyChecks;
     use rangedb_mvcc::key::versioned_key;
-    use rangedb_mvcc::slice_checksum;
     use rangedb_mvcc::state::fence_bounds;
+    use rangedb_mvcc::{RangeChecksum, slice_checksum};
     use rangedb_types::{ClusterLevels, Epoch, RangeDescriptor, RangeId, Timestamp};
 
     const SLICE_KEYS: u32 = 400;
@@ -100,6 +101,10 @@ mod tests {
     fn range() -> RangeDescriptor {
         let epoch = Epoch { version: 1, conf_version: 1 };
         RangeDescriptor { range_id: RangeId(1), span: Span::all(), epoch, replicas: Vec::new() }
+    }
+
+    fn checksum_of(snapshot: &dyn Snapshot, slice: &Span) -> RangeChecksum {
+        slice_checksum(snapshot, &range(), slice, || true).unwrap().unwrap()
     }
 
     fn put(starter: &CheckStarter, family: Family, key: &[u8]) {
@@ -142,13 +147,36 @@ mod tests {
             let before = starter.engine.stats().iterator_moves;
             let slices = slices(&starter).await;
             let snapshot = starter.engine.snapshot();
-            let read = |slice: &Span| slice_checksum(&*snapshot, &range(), slice).unwrap().entries;
+            let read = |slice: &Span| checksum_of(&*snapshot, slice).entries;
             let entries: Vec<u64> = slices.iter().map(read).collect();
             assert!(entries.iter().all(|it| *it <= u64::from(2 * SLICE_KEYS)), "{entries:?}");
             assert_eq!(entries.iter().sum::<u64>(), u64::from(keys) + 1, "each record once");
             let moves = starter.engine.stats().iterator_moves - before;
             assert!(moves < u64::from(2 * keys), "{moves} moves for {keys} keys");
         }
+    }
+
+    #[test]
+    fn a_checksum_ends_soon_after_later_checks_have_displaced_its_own() {
+        let (_folder, starter) = filled(20_000, FeatureLevel::SIXTH);
+        let checks = ConsistencyChecks::default();
+        checks.begin(0, 0);
+        let moves = || {
+            let (before, snapshot) =
+                (starter.engine.stats().iterator_moves, starter.engine.snapshot());
+            let is_wanted = || {
+                let is_kept = checks.index_of(0).is_some();
+                (1..100).for_each(|id| checks.begin(id, id));
+                is_kept
+            };
+            assert_eq!(
+                slice_checksum(&*snapshot, &range(), &Span::all(), is_wanted).unwrap(),
+                None
+            );
+            starter.engine.stats().iterator_moves - before
+        };
+        assert!(moves() < 2_000, "displaced while it runs");
+        assert_eq!(moves(), 0, "displaced before its start");
     }
 
     #[tokio::test]
@@ -158,7 +186,7 @@ mod tests {
         assert!(slices.len() > 2, "{slices:?}");
         let sums = || {
             let snapshot = starter.engine.snapshot();
-            let sum = |slice: &Span| slice_checksum(&*snapshot, &range(), slice).unwrap().checksum;
+            let sum = |slice: &Span| checksum_of(&*snapshot, slice).checksum;
             slices.iter().map(sum).collect::<Vec<_>>()
         };
         let changed_by = |family: Family, key: &[u8]| {

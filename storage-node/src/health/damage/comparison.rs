@@ -2,7 +2,6 @@
 //!
 //! Each replica decides only about itself, so no message can order a node to discard data.
 
-use super::majority::{Agreement, agreement};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -26,8 +25,8 @@ const RUNNING_MAX: usize = 8;
 const CHECKSUM_WAIT_MS: u32 = 30_000;
 const CALL_LIMIT: Duration = Duration::from_secs(35);
 
-/// A finished comparison.
-pub(super) type Compared = (ComputedChecksum, Agreement);
+/// A checksum of this node, and that of each voter; `None` if it did not answer.
+pub(super) type Compared = (ComputedChecksum, Vec<Option<u64>>);
 
 pub(super) struct Comparer {
     identity: NodeIdentity,
@@ -71,8 +70,8 @@ impl Comparer {
     async fn compare(&self, own: ComputedChecksum) -> Compared {
         let voters = own.range.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
         let calls: Vec<_> = voters.map(|voter| self.checksum_of(*voter, &own)).collect();
-        let agreement = agreement(own.result.checksum, &join_few(calls).await);
-        (own, agreement)
+        let checksums = join_few(calls).await;
+        (own, checksums)
     }
 
     async fn checksum_of(&self, voter: Replica, own: &ComputedChecksum) -> Option<u64> {

@@ -1,7 +1,7 @@
 //! Finds damaged data, has it replaced by snapshots, and reports it: see `docs/internals/damage.md`.
 //!
 //! Invariants: no data is deleted before the replicas that need it are marked durably; a replica is marked only after
-//! another node has led its range, or a majority of the voters has another checksum.
+//! another node has led its range, or a majority of the voters has agreed on other contents for all of it.
 
 mod checks;
 mod comparison;
@@ -9,6 +9,7 @@ mod files;
 mod journal;
 mod majority;
 mod monitor;
+mod passes;
 mod schedule;
 
 pub use checks::{CheckScope, CheckStarter};

@@ -7,6 +7,7 @@ use super::comparison::Compared;
 use super::files::{affects, has_other_voter, is_replaceable};
 use super::journal::DamageJournal;
 use super::majority::Agreement;
+use super::passes::Passes;
 use super::{DamageReport, DamageTasks, unix_time};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
 use rangedb_host::{SystemRandom, blocking, poll_pause};
@@ -14,7 +15,7 @@ use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
 use rangedb_proto::v1::DamageState::{self, Present, Repaired, Unrepairable};
-use rangedb_types::{Random as _, RangeId, ReplicaId, ReplicaRole, Span};
+use rangedb_types::{Random as _, RangeId, ReplicaId, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +55,9 @@ pub(super) struct DamageMonitor {
     led_elsewhere: BTreeSet<(u64, RangeId)>,
     /// The time of the last transfers, and the engine's errors until then.
     transferred: Option<(Instant, u64)>,
-    /// Replicas whose last comparison found differences and no majority, with a span around the slices that differed.
-    undecided: BTreeMap<RangeId, (ReplicaId, Span)>,
+    passes: Passes,
+    /// Replicas with a difference that no complete pass has decided.
+    undecided: BTreeMap<RangeId, ReplicaId>,
 }
 
 impl DamageMonitor {
@@ -73,6 +75,7 @@ impl DamageMonitor {
             has_damaged_page: false,
             led_elsewhere: BTreeSet::new(),
             transferred: None,
+            passes: Passes::default(),
             undecided: BTreeMap::new(),
         }
     }
@@ -227,21 +230,15 @@ impl DamageMonitor {
         }
     }
 
-    async fn handle_comparison(&mut self, (own, agreement): Compared) {
+    async fn handle_comparison(&mut self, (own, voters): Compared) {
         let (range_id, replica_id) = (own.range.range_id, own.replica_id);
-        match agreement {
+        match self.passes.add(&own, &voters) {
             Agreement::Unknown => {}
             Agreement::Confirmed => {
-                if let Some((id, keys)) = self.undecided.remove(&range_id)
-                    && let Some(keys) = unconfirmed(&keys, &own.range.span, &own.span)
-                {
-                    self.undecided.insert(range_id, (id, keys));
-                }
+                self.undecided.remove(&range_id);
             }
             Agreement::Undecided => {
-                let earlier = self.undecided.remove(&range_id).map(|(_, keys)| keys);
-                let keys = earlier.into_iter().fold(own.span.clone(), Span::hull);
-                self.undecided.insert(range_id, (replica_id, keys));
+                self.undecided.insert(range_id, replica_id);
                 let what = format!("the replicas of range {range_id} differed without a majority");
                 self.record(1, what);
             }
@@ -269,9 +266,11 @@ impl DamageMonitor {
     /// Adds the sentences that are not about single files.
     fn describe_replicas(&mut self, report: &mut DamageReport) {
         let store = &self.node.store;
-        self.undecided.retain(|range_id, (replica_id, _)| {
-            store.replica(*range_id).is_some_and(|replica| replica.replica_id() == *replica_id)
-        });
+        let exists = |range_id: RangeId, replica_id: ReplicaId| {
+            store.replica(range_id).is_some_and(|replica| replica.replica_id() == replica_id)
+        };
+        self.passes.retain(exists);
+        self.undecided.retain(|range_id, replica_id| exists(*range_id, *replica_id));
         if !self.undecided.is_empty() {
             let ranges = name_ranges(&self.undecided.keys().copied().collect::<Vec<_>>());
             report.push((Present, format!(
@@ -306,12 +305,6 @@ impl DamageMonitor {
     }
 }
 
-/// A span around the `undecided` keys that are still in the range, and not in the slice that a majority has confirmed.
-fn unconfirmed(undecided: &Span, range: &Span, confirmed: &Span) -> Option<Span> {
-    let parts = undecided.intersect(range)?.without(std::slice::from_ref(confirmed));
-    parts.into_iter().reduce(Span::hull)
-}
-
 const REPLACE_NODE: &str = "add a node with an empty data folder, then drain and remove this one (for a server: `admin servers remove`)";
 
 /// `waiting`: the ranges of the file that no other node has led yet.
@@ -337,20 +330,5 @@ fn name_ranges(ids: &[RangeId]) -> String {
         (1, named) => format!("range {named}"),
         (..=NAMED_MAX, named) => format!("ranges {named}"),
         (count, named) => format!("ranges {named} and {} more", count - NAMED_MAX),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_difference_is_reported_until_its_own_keys_are_confirmed() {
-        let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
-        let (differing, all) = (span("c", "f"), Span::all());
-        assert_eq!(unconfirmed(&differing, &all, &span("f", "")), Some(span("c", "f")));
-        assert_eq!(unconfirmed(&differing, &all, &span("", "d")), Some(span("d", "f")));
-        assert_eq!(unconfirmed(&differing, &all, &span("b", "g")), None);
-        assert_eq!(unconfirmed(&differing, &span("", "d"), &span("", "d")), None, "after a split");
     }
 }

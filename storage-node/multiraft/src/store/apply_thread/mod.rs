@@ -42,6 +42,8 @@ struct AppliedRange {
     removed: bool,
     /// The replica cannot apply its next log entry, and has stopped applying: see [`Halt`].
     halted: bool,
+    /// See [`ComputedChecksum::pass_index`].
+    pass_index: u64,
 }
 
 /// Answers to proposals, sent when the batch is visible.
@@ -172,7 +174,8 @@ impl ApplyThread {
                 self.shared.applied_ranges.lock().insert(range_id);
                 self.drop_pending_merge(range_id);
                 self.shared.halted.remove(range_id);
-                let range = AppliedRange { applier, handle, removed: false, halted: false };
+                let range =
+                    AppliedRange { applier, handle, removed: false, halted: false, pass_index: 0 };
                 self.ranges.insert(range_id, range);
                 drop(placeholder);
                 self.hand_over_frozen_ranges()?;
@@ -473,22 +476,36 @@ impl ApplyThread {
     }
 
     /// Computes a checksum of the range's current contents, on a separate thread.
-    fn start_checksum(&self, range_id: RangeId, CheckPlan { check_id, slice }: CheckPlan) {
-        let Some(range) = self.ranges.get(&range_id) else { return };
+    ///
+    /// A replica keeps only its latest checks, and the thread of an older one ends. So a follower that replays many
+    /// checks holds only a few threads and engine snapshots.
+    fn start_checksum(&mut self, range_id: RangeId, CheckPlan { check_id, slice }: CheckPlan) {
+        let Some(range) = self.ranges.get_mut(&range_id) else { return };
         let snapshot = self.engine.snapshot();
         let (handle, applier) = (Arc::clone(&range.handle), range.applier.clone());
         handle.checks().begin(check_id, applier.applied.index);
         self.shared.unfinished_comparisons.record(&applier.descriptor.span, slice.as_ref());
         let span = slice.map_or_else(|| applier.descriptor.span.clone(), |slice| slice.span);
-        let checksums = self.shared.checksums.clone();
+        if span.start == applier.descriptor.span.start {
+            range.pass_index = applier.applied.index;
+        }
+        let (pass_index, checksums) = (range.pass_index, self.shared.checksums.clone());
         let compute = move || {
             let applied_index = applier.applied.index;
-            match rangedb_mvcc::slice_checksum(snapshot.as_ref(), &applier.descriptor, &span) {
-                Ok(RangeChecksum { checksum, entries, .. }) => {
+            let is_kept = || handle.checks().index_of(check_id).is_some();
+            match rangedb_mvcc::slice_checksum(
+                snapshot.as_ref(),
+                &applier.descriptor,
+                &span,
+                is_kept,
+            ) {
+                Ok(None) => {}
+                Ok(Some(RangeChecksum { checksum, entries, .. })) => {
                     let result = ChecksumResult { applied_index, checksum, entries };
                     handle.checks().add(check_id, result);
                     let (replica_id, range) = (applier.replica_id, applier.descriptor);
-                    let computed = ComputedChecksum { check_id, replica_id, range, span, result };
+                    let computed =
+                        ComputedChecksum { check_id, replica_id, range, span, pass_index, result };
                     // There is no receiver while the node starts or stops; the send error is ignored.
                     let _ = checksums.send(computed);
                 }
