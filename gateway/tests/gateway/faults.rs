@@ -272,6 +272,22 @@ async fn a_verification_continues_at_its_key_after_a_lost_attempt_and_a_change_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_verification_continues_after_a_slice_that_differs_and_shows_the_replica() {
+    let fake = Fake::start(3).await;
+    let server = fake.gateway(fake.settings()).await;
+    let mut admin = client(&server).await.admin();
+    *fake.store.slice_ends.lock() = vec!["f", "m"];
+    *fake.store.differing_node.lock() = Some(2);
+    let verified = admin.verify_range(VerifyRangeRequest { range_id: 1 }).await.unwrap();
+    let verified = verified.into_inner();
+    assert!(!verified.consistent, "{verified:?}");
+    assert!(verified.replicas.iter().all(|replica| replica.entries == 9), "{verified:?}");
+    let sum = |node: u64| verified.replicas.iter().find(|it| it.node_id == node).unwrap().checksum;
+    assert!(sum(1) == sum(3) && sum(1) != sum(2), "{verified:?}");
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_verification_follows_its_keys_into_the_range_that_a_split_has_created() {
     let fake = Fake::start(3).await;
     let server = fake.gateway(fake.settings()).await;

@@ -19,8 +19,8 @@ use rangedb_types::{Random, RangeDescriptor, RangeId, Replica};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Time limit of each slice, however late the deadline of the whole call is.
-const SLICE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time limit of each slice, however late the deadline of the whole call is. A node waits no longer for a checksum.
+const SLICE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Combines the checksums of slices. It is odd, so the multiplication loses no bit.
 const CHECKSUM_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 const TOO_LATE: &str = "no response in time";
@@ -29,8 +29,7 @@ const MOVED: &str = "the replica was added or removed during the verification; r
 /// Compares the checksums of all replicas, for each slice at the same log index. A replica that does not answer is
 /// reported in its own entry, and the others are compared to the end.
 ///
-/// The first slice that differs is the whole answer: the differing replica starts its repair at once, and would answer
-/// no later check.
+/// It continues after a slice that differs, because a replica starts its repair only after all slices were compared.
 pub fn verify_range(
     dispatcher: &Dispatcher,
     range: RangeId,
@@ -38,6 +37,7 @@ pub fn verify_range(
 ) -> BoxFuture<'_, Result<VerifyRangeResponse, Failure>> {
     Box::pin(async move {
         let (mut replicas, mut keys) = (Vec::<ReplicaChecksum>::new(), None);
+        let mut has_differed = false;
         loop {
             let limit = deadline.min(Instant::now() + SLICE_TIMEOUT);
             let check = start(dispatcher, range, keys.as_ref(), limit).await?;
@@ -49,9 +49,7 @@ pub fn verify_range(
             let asked = check.range.replicas.iter().filter(|replica| !has_failed(replica));
             let calls: Vec<_> = asked.map(|replica| check.checksum(*replica)).collect();
             let slice = join_few(calls).await;
-            if differ(&slice) {
-                return Ok(VerifyRangeResponse { consistent: false, replicas: slice });
-            }
+            has_differed |= differ(&slice);
             replicas = if keys.is_none() { slice } else { with_slice(replicas, &slice) };
             keys = check.rest;
             if keys.is_some() && Instant::now() >= deadline {
@@ -59,8 +57,9 @@ pub fn verify_range(
                 answered.for_each(|row| *row = failed(row, TOO_LATE));
             }
             if keys.is_none() || replicas.iter().all(|it| !it.error.is_empty()) {
-                let consistent =
-                    !replicas.is_empty() && replicas.iter().all(|it| it.error.is_empty());
+                let consistent = !has_differed
+                    && !replicas.is_empty()
+                    && replicas.iter().all(|it| it.error.is_empty());
                 return Ok(VerifyRangeResponse { consistent, replicas });
             }
         }
@@ -216,5 +215,13 @@ mod tests {
         let results: Vec<_> = rows.iter().map(|it| (it.node_id, it.entries, &*it.error)).collect();
         assert_eq!(results, [(1, 2, ""), (2, 0, TOO_LATE), (3, 0, MOVED), (4, 0, MOVED)]);
         assert!(rows[1..].iter().all(|it| it.checksum == 0));
+    }
+
+    #[test]
+    fn replicas_that_are_wrong_in_different_slices_have_different_checksums() {
+        let first = vec![row(1, 6), row(2, 5), row(3, 5), row(4, 5)];
+        let rows = with_slice(first, &[row(1, 5), row(2, 6), row(3, 5), row(4, 5)]);
+        let [a, b, c, d] = [0, 1, 2, 3].map(|at| rows[at].checksum);
+        assert!(a != b && a != c && b != c && c == d, "{rows:?}");
     }
 }

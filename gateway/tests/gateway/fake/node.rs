@@ -123,9 +123,10 @@ impl Node for FakeNode {
         let mut indexes = (1..).zip(checks).filter(|(_, id)| *id == check_id);
         let found = if self.node == 1 { indexes.next() } else { indexes.last() };
         let (applied_index, _) = found.ok_or_else(|| Status::not_found("no such check"))?;
+        let differs = applied_index == 1 && *self.store.differing_node.lock() == Some(self.node);
         Ok(Response::new(ReplicaChecksumResponse {
             applied_index,
-            checksum: 99,
+            checksum: 99 + u64::from(differs),
             entries: 3,
             replica_id,
         }))

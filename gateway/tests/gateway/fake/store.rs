@@ -70,7 +70,9 @@ pub struct Store {
     pub slice_ends: Mutex<Vec<&'static str>>,
     /// The range and the first key of each check that a leader has answered.
     pub checked_slices: Mutex<Vec<(u64, String)>>,
-    /// Runs once, after the next of those checks.
+    /// The node that has another checksum for the first check.
+    pub differing_node: Mutex<Option<u64>>,
+    /// Runs once, after the next check that a leader answers.
     pub after_check: Mutex<Option<fn(&Self)>>,
     pub addresses: watch::Sender<wire::NodeAddresses>,
     pub changes: watch::Sender<wire::RangeChanges>,
@@ -95,6 +97,7 @@ impl Store {
             checks: Mutex::default(),
             slice_ends: Mutex::default(),
             checked_slices: Mutex::default(),
+            differing_node: Mutex::default(),
             after_check: Mutex::default(),
             addresses: watch::channel(wire::NodeAddresses::default()).0,
             changes: watch::channel(wire::RangeChanges::default()).0,
