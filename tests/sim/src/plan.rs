@@ -296,6 +296,11 @@ impl Limits {
             links_per_node: *random::pick(&[1, 1, 2]),
         }
     }
+
+    /// One plan in four keeps logs for absent followers. The others send them snapshots.
+    pub const fn raft_retain_total(&self) -> u64 {
+        if self.raft_retain_entries == 32 { 256 << 10 } else { 0 }
+    }
 }
 
 fn unless_given<T: Clone>(given: &[T], chosen: Vec<T>) -> Vec<T> {

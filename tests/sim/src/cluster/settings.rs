@@ -94,7 +94,7 @@ impl Installation {
             slice_bytes: 32 << 10,
             raft_threads: self.plan.limits.raft_threads,
             raft_retain_entries: self.plan.limits.raft_retain_entries,
-            raft_retain_total: Some(Bytes(0)),
+            raft_retain_total: Some(Bytes(self.plan.limits.raft_retain_total())),
             comparison_interval: Period(self.plan.limits.comparison_interval),
             ..defaults
         }
