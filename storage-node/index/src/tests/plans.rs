@@ -108,7 +108,7 @@ fn a_span_with_too_many_candidates_for_one_plan_is_looked_up_build_by_build() {
 
     let all = span(0, BUILDS * BUILD_ROWS);
     let expected: Vec<_> = (0..BUILDS * BUILD_ROWS).step_by(8).map(long_key).collect();
-    for filter in ["a = 0", "a < 1"] {
+    for filter in ["a = 0", "a <= 0"] {
         let (mut rest, mut found, mut counts) = (all.clone(), Vec::new(), Vec::new());
         loop {
             let Plan::Index { keys, resume, .. } = node.plan(&rest, filter) else {
