@@ -318,7 +318,9 @@ impl CommandHandler {
             Some(wire::split_range::At::By(by)) => match wire::split_range::By::try_from(by) {
                 Ok(wire::split_range::By::Size) => SplitAt::Size,
                 Ok(wire::split_range::By::Load) => SplitAt::Load,
-                Err(_) => return Err(Malformed("unknown kind of split")),
+                Ok(wire::split_range::By::Pieces) | Err(_) => {
+                    return Err(Malformed("unknown kind of split"));
+                }
             },
             None => return Err(Malformed("split without a key")),
         };

@@ -195,6 +195,7 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
         load_splittable: rates.splittable_at == Some(status.descriptor.epoch.version),
         load,
         is_recently_written: status.is_recently_written,
+        needs_snapshot: false,
         merging: status.frozen.map(|freeze| PendingMerge {
             left_range_id: freeze.merge_id.left_range_id.get(),
             left_version: freeze.merge_id.left_version,
