@@ -23,6 +23,8 @@ pub enum SplitAt {
     Size,
     /// Halves of equal load.
     Load,
+    /// At most so many parts of equal size; at least two.
+    Pieces(usize),
 }
 
 /// The next change of a range.
@@ -38,7 +40,7 @@ pub enum Step {
     LeaveJoint,
     /// Transfer leadership to this voter.
     TransferLeader { to: Replica },
-    /// Split the range in two.
+    /// Split the range.
     Split { at: SplitAt },
     /// Merge this right neighbour, which the same node leads, into the range. Also continues a merge for which the
     /// neighbour is already frozen.
@@ -71,6 +73,7 @@ impl fmt::Display for Step {
             }
             Self::Split { at: SplitAt::Size } => f.write_str("split into halves of equal size"),
             Self::Split { at: SplitAt::Load } => f.write_str("split into halves of equal load"),
+            Self::Split { at: SplitAt::Pieces(count) } => write!(f, "cut into {count} pieces"),
             Self::Merge { right, .. } => write!(f, "merge with range {right} on its right"),
             Self::AbortMerge { .. } => f.write_str("abort the merge with its right neighbour"),
         }

@@ -26,7 +26,7 @@ pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
     }
     for (Reverse(percent), _, index, at) in due.into_iter().take(most) {
         let why = match at {
-            SplitAt::Size => format!("its size is {percent} % of the limit"),
+            SplitAt::Size | SplitAt::Pieces(_) => format!("its size is {percent} % of the limit"),
             SplitAt::Load => format!("its load is {percent} % of the limit"),
             SplitAt::Key(_) => {
                 "an etcd store or a key space with a byte limit or a tier begins or ends there"

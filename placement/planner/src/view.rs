@@ -88,6 +88,8 @@ pub struct RangeView {
     pub caught_up: BTreeSet<ReplicaId>,
     /// Replicas that the leader cannot reach.
     pub down: BTreeSet<ReplicaId>,
+    /// A follower that the leader reaches needs a snapshot, or is receiving one.
+    pub needs_snapshot: bool,
     /// `None` until the leader has measured and reported it; an empty range has 0.
     pub size_bytes: Option<u64>,
     pub reads_per_second: u64,
@@ -166,6 +168,10 @@ pub struct Policy {
     pub split_size_bytes: u64,
     /// Neighbours that are both smaller than this are merged; 0 disables merges.
     pub merge_size_bytes: u64,
+    /// The size of the pieces in which a large range moves; 0 where ranges stay small, and move whole.
+    pub piece_bytes: u64,
+    /// False if an administrator has forbidden splits by load.
+    pub layouts_change_bounds: bool,
     /// A range with more requests per second is split, if a key is known that halves them; 0 disables this.
     pub split_requests_per_second: u64,
     /// The same for bytes written per second; 0 disables this.
@@ -178,6 +184,14 @@ pub struct Policy {
     pub merge_timeout: Duration,
 }
 
+impl Policy {
+    /// True if the range is cut into pieces before it is copied.
+    pub fn is_large(&self, range: &RangeView) -> bool {
+        let limit = self.piece_bytes + self.piece_bytes / 2;
+        self.piece_bytes > 0 && range.size_bytes.is_some_and(|bytes| bytes > limit)
+    }
+}
+
 impl Default for Policy {
     fn default() -> Self {
         Self {
@@ -185,6 +199,8 @@ impl Default for Policy {
             moves_per_node_max: 4,
             split_size_bytes: 256 << 20,
             merge_size_bytes: 64 << 20,
+            piece_bytes: 0,
+            layouts_change_bounds: true,
             split_requests_per_second: 2_500,
             split_bytes_per_second: 16 << 20,
             splits_max: 16,

@@ -15,6 +15,8 @@ pub const NODE_DEAD_AFTER: &str = "node_dead_after";
 pub const RANGE_SPLIT_SIZE: &str = "range_split_size";
 /// Neighbouring ranges below this size are merged.
 pub const RANGE_MERGE_SIZE: &str = "range_merge_size";
+/// The size of the pieces in which a large range moves.
+pub const RANGE_PIECE_SIZE: &str = "range_piece_size";
 
 /// Ranges with more requests per second are split.
 pub const RANGE_SPLIT_REQUESTS: &str = "range_split_requests_per_second";
@@ -91,6 +93,12 @@ const SETTINGS: &[Setting] = &[
         description: "neighbouring ranges below this size are merged; 0B to 8GiB, at most half of range_split_size",
     },
     Setting {
+        name: RANGE_PIECE_SIZE,
+        default: "256MiB",
+        kind: Kind::Bytes { min: 1 << 10, max: 4 << 30 },
+        description: "a large range is cut into pieces of this size while it moves to another node; 1KiB to 4GiB",
+    },
+    Setting {
         name: RANGE_SPLIT_BYTES,
         default: "16MiB",
         kind: Kind::Bytes { min: 0, max: 16 << 30 },
@@ -133,6 +141,7 @@ const LEVEL_GATED: &[(&str, FeatureLevel)] = &[
     (COLD_AFTER, FeatureLevel::SECOND),
     (LEADER_REGION, FeatureLevel::THIRD),
     (LEASE_READS, FeatureLevel::SIXTH),
+    (RANGE_PIECE_SIZE, FeatureLevel::SIXTH),
 ];
 
 /// Checks whether a setting may be changed while this feature level is active.

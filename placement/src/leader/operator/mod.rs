@@ -69,8 +69,10 @@ impl OperatorController {
                 None => {
                     let ids_needed = match operator.step {
                         Step::AddLearner { .. } => 1,
-                        // One for the new range, one for each of its replicas.
-                        Step::Split { .. } => 1 + replicas(operator.range_id),
+                        // One for each new range, and one for each of its replicas.
+                        Step::Split { ref at } => {
+                            new_ranges(at) * (1 + replicas(operator.range_id))
+                        }
                         _ => 0,
                     };
                     let (ids, sent_at, first_sent_at) = (Vec::new(), None, None);
@@ -197,19 +199,34 @@ impl RunningOperator {
     }
 
     fn split(&self, at: &SplitAt) -> wire::SplitRange {
+        let (first, others) = self.ids.split_at(self.ids.len() / new_ranges(at));
+        let more_parts = others.chunks(first.len()).map(|ids| split_range::Part {
+            new_range_id: ids[0],
+            new_replica_ids: ids[1..].to_vec(),
+            ..split_range::Part::default()
+        });
         let at = match at {
             SplitAt::Key(key) => split_range::At::Key(key.clone().into()),
             SplitAt::Size => split_range::At::By(split_range::By::Size.into()),
             SplitAt::Load => split_range::At::By(split_range::By::Load.into()),
+            SplitAt::Pieces(_) => split_range::At::By(split_range::By::Pieces.into()),
         };
         wire::SplitRange {
             range_id: self.operator.range_id.get(),
             epoch: Some(self.operator.epoch.into()),
-            new_range_id: self.ids[0],
-            new_replica_ids: self.ids[1..].to_vec(),
+            new_range_id: first[0],
+            new_replica_ids: first[1..].to_vec(),
             at: Some(at),
-            more_parts: Vec::new(),
+            more_parts: more_parts.collect(),
         }
+    }
+}
+
+/// The most ranges that a split creates.
+const fn new_ranges(at: &SplitAt) -> usize {
+    match at {
+        SplitAt::Pieces(count) => *count - 1,
+        SplitAt::Key(_) | SplitAt::Size | SplitAt::Load => 1,
     }
 }
 

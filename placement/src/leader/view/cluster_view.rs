@@ -3,13 +3,16 @@
 use super::{ReportedRange, View};
 use crate::state::{NodeState, State, settings};
 use rangedb_planner::{ClusterView, Liveness, NodeView, Policy, RangeView};
-use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span, Tier};
+use rangedb_types::{FeatureLevel, MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span, Tier};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// The planner's policy, from the runtime settings.
 pub fn policy(state: &State) -> Policy {
+    let may_be_large = state.levels().active >= FeatureLevel::SIXTH && state.cold_after().is_none();
     Policy {
+        piece_bytes: if may_be_large { state.bytes_setting(settings::RANGE_PIECE_SIZE) } else { 0 },
+        layouts_change_bounds: state.integer_setting(settings::RANGE_SPLIT_REQUESTS) > 0,
         replication_factor: state.replication_factor(),
         moves_per_node_max: usize::try_from(state.integer_setting(settings::REPLICA_MOVES))
             .expect("the setting has a small upper bound"),
@@ -169,6 +172,7 @@ impl View {
             leader: self.leader_of(stored.range_id, now),
             caught_up: self.caught_up_replicas(reported),
             down: reported.down.clone(),
+            needs_snapshot: reported.needs_snapshot,
             size_bytes: reported.size_bytes,
             reads_per_second: reported.reads_per_second,
             writes_per_second: reported.writes_per_second,

@@ -59,6 +59,7 @@ impl ReportedRange {
         (self.descriptor.epoch, self.leader, self.merging)
             == (other.descriptor.epoch, other.leader, other.merging)
             && (&self.caught_up, &self.down) == (&other.caught_up, &other.down)
+            && self.needs_snapshot == other.needs_snapshot
     }
 }
 

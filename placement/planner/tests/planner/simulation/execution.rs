@@ -142,7 +142,9 @@ impl World {
         }
         let middle = match at {
             SplitAt::Key(key) => key.clone(),
-            SplitAt::Size | SplitAt::Load => between(&self.ranges[index].descriptor.span),
+            SplitAt::Size | SplitAt::Load | SplitAt::Pieces(_) => {
+                between(&self.ranges[index].descriptor.span)
+            }
         };
         let span = &self.ranges[index].descriptor.span;
         assert!(!matches!(at, SplitAt::Key(_)) || (middle > span.start && span.contains(&middle)));
