@@ -35,7 +35,7 @@ macro_rules! cluster_facts {
 }
 
 impl ClusterFacts {
-    /// Adds a page of ranges, and returns the request for the next one. The bounds are copied, because they would keep
+    /// Adds a page of ranges, and returns the request for the next one. The keys are copied, because they would keep
     /// the whole message in memory.
     pub fn add_ranges(
         &mut self,
@@ -43,8 +43,9 @@ impl ClusterFacts {
         bound_bytes_max: usize,
     ) -> Option<ListRangesRequest> {
         let cut = |key: &[u8]| key[..key.len().min(bound_bytes_max)].to_vec();
-        self.ranges.extend(page.ranges.into_iter().map(|range| {
+        self.ranges.extend(page.ranges.into_iter().map(|mut range| {
             let (start, end) = (cut(&range.start).into(), cut(&range.end).into());
+            range.load_quantiles.iter_mut().for_each(|it| it.key = cut(&it.key).into());
             RangeStatus { start, end, ..range }
         }));
         page.more.then(|| ListRangesRequest { start: page.next_start, ..Default::default() })

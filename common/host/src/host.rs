@@ -26,6 +26,8 @@ pub struct ProcessorUse {
     pub async_micros: Option<u64>,
     /// It waits for processors that other processes exhaust.
     pub is_contended: bool,
+    /// Equal for all processes on one running kernel, also in containers. 0 if unknown.
+    pub machine_id: u64,
     /// For how long it has been saturated or contended without a break.
     pub limited_for: Duration,
     pub gateway_requests: u64,

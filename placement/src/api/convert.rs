@@ -2,7 +2,7 @@
 
 use crate::leader::LeaderState;
 use crate::leader::range_jobs::RangeJobs;
-use crate::leader::view::View;
+use crate::leader::view::{ReportedRange, View};
 use crate::state::{MetaEntry, NodeState, RangeJob, SettingView, State};
 use rangedb_planner::{Liveness, Operator};
 use rangedb_proto::v1 as wire;
@@ -105,6 +105,7 @@ pub(super) fn range(
         writes_per_second: load.map_or(0, |load| load.writes_per_second),
         bytes_written_per_second: load.map_or(0, |load| load.bytes_written_per_second),
         lagging_node_ids: lagging.map(|replica| replica.node_id.get()).collect(),
+        load_quantiles: load.map(load_quantiles).unwrap_or_default(),
         replicas: range
             .replicas
             .iter()
@@ -115,6 +116,16 @@ pub(super) fn range(
             })
             .collect(),
     }
+}
+
+fn load_quantiles(reported: &ReportedRange) -> Vec<wire::LoadQuantile> {
+    /// Keeps a page of busy ranges small.
+    const KEY_BYTES_MAX: usize = 128;
+    let quantiles = reported.load.split_keys.iter().map(|it| wire::LoadQuantile {
+        key: it.key[..it.key.len().min(KEY_BYTES_MAX)].to_vec().into(),
+        left_permille: it.left_permille,
+    });
+    quantiles.collect()
 }
 
 pub(super) const fn role_name(role: ReplicaRole) -> &'static str {

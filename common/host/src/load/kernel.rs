@@ -75,6 +75,12 @@ pub(super) fn processors(files: Files<'_>) -> Option<(u32, Duration)> {
     (count > 0).then(|| (count, Duration::from_millis(ticks * TICK_MS)))
 }
 
+/// The first half of the kernel's boot id, which is random, and which containers share with their host.
+pub(super) fn machine_id(files: Files<'_>) -> Option<u64> {
+    let digits = files(Path::new("/proc/sys/kernel/random/boot_id"))?.replace('-', "");
+    u64::from_str_radix(digits.get(..16)?, 16).ok()
+}
+
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name))
 }
@@ -111,6 +117,14 @@ mod tests {
         ]);
         assert_eq!(quota(&second).unwrap().micros, 1_500_000);
         assert_eq!(quota(&files(&[("/proc/self/cgroup", "0::/\n")])), None);
+    }
+
+    #[test]
+    fn the_boot_id_names_the_machine() {
+        let boot_id = "0123abcd-4567-49ef-8000-000000000000\n";
+        let machine = files(&[("/proc/sys/kernel/random/boot_id", boot_id)]);
+        assert_eq!(machine_id(&machine), Some(0x0123_abcd_4567_49ef));
+        assert_eq!(machine_id(&files(&[])), None);
     }
 
     #[test]

@@ -18,8 +18,9 @@ const IDLE_PERMILLE: u32 = 100;
 pub fn start_measuring(publish: fn(&ProcessorUse)) -> io::Result<()> {
     let measure = move || {
         let (mut window, began) = (RecentReadings::default(), Instant::now());
+        let machine_id = kernel::machine_id(&|path| kernel::read_file(path).ok()).unwrap_or(0);
         loop {
-            let measured = window.add(read(began.elapsed()));
+            let measured = window.add(Reading { machine_id, ..read(began.elapsed()) });
             let is_idle = measured.as_ref().is_some_and(|it| it.used_permille < IDLE_PERMILLE);
             if let Some(measured) = measured {
                 publish(&measured);

@@ -35,6 +35,7 @@ pub(super) struct Reading {
     pub quota: Option<Quota>,
     pub processors: u32,
     pub machine_idle: Option<Duration>,
+    pub machine_id: u64,
     pub gateway_requests: u64,
     pub oracle_requests: u64,
 }
@@ -98,6 +99,7 @@ fn use_between(old: &Reading, new: &Reading) -> ProcessorUse {
             && 1.0 - idle - running / processors >= OTHERS_SHARE_MIN
             && waiting >= WAITING_SHARE_MIN
             && throttled < THROTTLED_SHARE_MIN,
+        machine_id: new.machine_id,
         limited_for: Duration::ZERO,
         gateway_requests: rate(old.gateway_requests, new.gateway_requests),
         oracle_requests: rate(old.oracle_requests, new.oracle_requests),

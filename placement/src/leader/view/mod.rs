@@ -133,7 +133,7 @@ pub struct ReportedRange {
     pub writes_per_second: u64,
     pub bytes_written_per_second: u64,
     pub load_splittable: bool,
-    load: RangeLoad,
+    pub load: RangeLoad,
     is_recently_written: bool,
     pub merging: Option<PendingMerge>,
     pub reported_at: MonotonicTime,

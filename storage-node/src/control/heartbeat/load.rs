@@ -103,6 +103,7 @@ impl LoadMeter {
             used_permille: report.used_permille,
             capacity_micros,
             is_contended: process.is_contended,
+            machine_id: process.machine_id,
             // A cache that still grows is only cold. Without requests the misses are those of compactions.
             has_cache_pressure: misses.min(led_work / work::READ) >= CACHE_MISSES_MIN
                 && lookups <= misses * CACHE_LOOKUPS_PER_MISS_MAX
