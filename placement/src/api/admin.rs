@@ -172,6 +172,8 @@ impl PlacementAdmin for Services {
                 ranges: page.into_iter().map(|range| convert::range(view, range, now)).collect(),
                 next_start: next.map(|next| next.span.start.clone().into()).unwrap_or_default(),
                 more: next.is_some(),
+                // The gateway adds them.
+                slice_bounds: Vec::new(),
             }
         })))
     }

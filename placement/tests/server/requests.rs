@@ -156,7 +156,7 @@ async fn a_split_at_many_keys_is_one_command_and_finds_its_keys_again_after_anot
     let client = cluster.quorum.client();
     let at = |keys: &[&'static str]| v1::SplitAtKeysRequest {
         keys: keys.iter().map(|key| (*key).into()).collect(),
-        dry_run: false,
+        ..v1::SplitAtKeysRequest::default()
     };
     for (keys, code, words) in [
         (&[][..], Code::InvalidArgument, "from 1 to 512 keys"),

@@ -104,6 +104,7 @@ pub(super) fn page(
         read_version: read_version.0,
         count: page.count as u64,
         checksum: None,
+        slice_bounds: Vec::new(),
     }))
 }
 
@@ -115,6 +116,7 @@ pub(super) fn page_checksum(page: Page, read_version: Timestamp) -> Answer {
         read_version: read_version.0,
         count: page.count as u64,
         checksum: Some(rangedb_proto::checksum::of_entries(entries)),
+        slice_bounds: Vec::new(),
     })
 }
 
@@ -135,6 +137,7 @@ pub(super) fn query_page(page: QueryPage) -> Answer {
         candidates,
         scan_reason: reason.to_owned(),
         bytes_wanted: page.bytes_wanted as u64,
+        slice_bounds: Vec::new(),
         walk: page.walk.map(|walk| wire::QueryWalk {
             plan: walk.plan.into(),
             order: walk.order,

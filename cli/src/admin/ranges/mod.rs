@@ -216,7 +216,7 @@ async fn all(admin: &mut Admin) -> Result<Vec<RangeStatus>, Failure> {
     let mut ranges = Vec::new();
     let mut start = Bytes::new();
     loop {
-        let request = ListRangesRequest { start, end: Bytes::new(), limit: 0 };
+        let request = ListRangesRequest { start, ..ListRangesRequest::default() };
         let page = read(admin.client.list_ranges(request).await)?;
         let empty = page.ranges.is_empty();
         ranges.extend(page.ranges);

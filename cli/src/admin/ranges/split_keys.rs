@@ -70,7 +70,7 @@ pub(super) async fn run(
     let (mut done, mut new_ranges) = (0, 0);
     for calls in passes(&keys) {
         let calls = calls.into_iter().map(|keys| {
-            let request = SplitAtKeysRequest { keys, dry_run: execution.dry_run };
+            let request = SplitAtKeysRequest { keys, dry_run: execution.dry_run, temporary: false };
             split_at(&admin, request, deadline)
         });
         let mut results = stream::iter(calls).buffer_unordered(CALLS_MAX);
@@ -93,7 +93,8 @@ async fn check_before_start(
     admin: &mut Admin,
 ) -> Result<(), Failure> {
     let Some(range_id) = range_id else {
-        let request = SplitAtKeysRequest { keys: keys[..1].to_vec(), dry_run: true };
+        let request =
+            SplitAtKeysRequest { keys: keys[..1].to_vec(), dry_run: true, temporary: false };
         return read(admin.client.split_at_keys(request).await).map(drop);
     };
     let request = GetRangeRequest { range_id, ..GetRangeRequest::default() };

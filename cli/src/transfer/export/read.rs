@@ -82,7 +82,8 @@ impl Scan {
         let mut more = !self.version.is_zero();
         while more && bounds.len() < PARTS_MAX {
             let (known, start) = (bounds.len(), bounds[bounds.len() - 1].clone());
-            let request = ListRangesRequest { start, end: self.end.clone(), limit: 0 };
+            let request =
+                ListRangesRequest { start, end: self.end.clone(), limit: 0, with_slices: true };
             let request = connect::request(request, client.options().timeout);
             let Ok(page) = client.admin().list_ranges(request).await else { break };
             let page = page.into_inner();

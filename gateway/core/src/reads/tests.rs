@@ -202,7 +202,7 @@ impl PlayedNode {
             resume,
             read_version: VERSION.0,
             count,
-            checksum: None,
+            ..wire::NodeScanResult::default()
         }))
     }
 

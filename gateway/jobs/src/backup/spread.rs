@@ -102,7 +102,7 @@ pub(super) async fn prepare_ranges(cluster: &LocalCluster, spans: Vec<Span>) {
 }
 
 async fn split(cluster: &LocalCluster, keys: Vec<Bytes>) -> Result<(), JobError> {
-    let request = &SplitAtKeysRequest { keys, dry_run: false };
+    let request = &SplitAtKeysRequest { keys, dry_run: false, temporary: true };
     let split = |mut rpc: AdminRpc| async move { rpc.split_at_keys(request.clone()).await };
     while cluster.placement.call_admin(split, deadline()).await?.missing_keys > 0 {
         sleep(POLL_INTERVAL).await;

@@ -351,7 +351,7 @@ impl Store {
             scan.read_version
         };
         let count = entries.len() as u64;
-        wire::NodeScanResult { entries, resume, read_version, count, checksum: None }
+        wire::NodeScanResult { entries, resume, read_version, count, ..Default::default() }
     }
 }
 

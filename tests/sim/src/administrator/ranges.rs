@@ -59,7 +59,7 @@ fn any<T>(items: &[T]) -> Result<&T> {
 async fn split_at_keys(client: &Client, keys: &[Bytes], count: usize) -> Result<&'static str> {
     let keys: Vec<_> = (0..count).map(|_| random::pick(keys).clone()).collect();
     keys.iter().for_each(|key| journal::record(key, "split here"));
-    client.admin().split_at_keys(SplitAtKeysRequest { keys, dry_run: false }).await?;
+    client.admin().split_at_keys(SplitAtKeysRequest { keys, ..Default::default() }).await?;
     Ok("split at several keys")
 }
 

@@ -146,8 +146,10 @@ pub async fn move_away_and_back() -> Result<()> {
 
 /// Waits until placement has spread the leaders of so many ranges, and returns the cost of an idle window.
 async fn split_and_rest(client: &Client, ranges: u64) -> Result<Cost> {
-    let request =
-        SplitAtKeysRequest { keys: (1..ranges).map(|it| key(it).into()).collect(), dry_run: false };
+    let request = SplitAtKeysRequest {
+        keys: (1..ranges).map(|it| key(it).into()).collect(),
+        ..Default::default()
+    };
     until("the ranges are split", async || {
         ensure!(
             client.admin().split_at_keys(request.clone()).await?.into_inner().missing_keys == 0
