@@ -120,6 +120,7 @@ impl RecoveryExecutor {
                 complete_version: complete.unwrap_or_default().0,
                 damaged: complete.is_none(),
                 rejoining: raft.rejoining,
+                is_remainder: false,
             });
         }
         Ok(survey)
