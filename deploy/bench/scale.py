@@ -27,8 +27,8 @@ from systems import FOUNDERS, System, server_addresses, start_one_server, starte
 PART = "scale"
 CLIENTS = [144, 432]
 ROUNDS = 5
-# For each `--api`. The Rust client needs time to adapt its choice of gateways to their load.
-WARMUP_SECONDS = {"client": 30, "unary": 2}
+# For each `--api`. The Rust client needs some polls to find the gateways beside the leaders.
+WARMUP_SECONDS = {"client": 5, "unary": 2}
 PROGRESS_SECONDS = 5
 # A range is busy if it has this part of the requests that each server would get in an even cluster.
 BUSY_SHARE = 0.25

@@ -332,10 +332,10 @@ impl Client {
             })?;
         }
         let endpoints = &self.shared.endpoints;
-        let open = self.shared.retry_budget.begin_call();
+        let _open = self.shared.retry_budget.begin_call();
         loop {
             let began = Instant::now();
-            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), &open, began);
+            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), began);
             let allowance = is_chosen.then(|| self.allowance());
             let time = attempts.attempt_time(endpoints.len());
             let sent = pin!(attempt(gateway, time, attempts.maybe_applied()));

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rangedb_grpc as grpc;
 use rangedb_types::Random;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 /// A gateway. The channel connects on first use and reconnects after failures.
@@ -32,8 +32,6 @@ pub struct GatewayHealth {
     pub silent_at: tokio::sync::Mutex<Option<Instant>>,
     /// The last connection attempt was refused.
     refused: AtomicBool,
-    /// The attempts that wait for its answer.
-    pub open_attempts: AtomicU32,
     pub sharing: Sharing,
 }
 
@@ -127,11 +125,6 @@ impl Endpoints {
 
     pub fn at(&self, index: usize) -> &Gateway {
         &self.gateways[index]
-    }
-
-    /// In the order of the gateways.
-    pub fn open_attempts(&self) -> impl Iterator<Item = u32> {
-        self.gateways.iter().map(|it| it.health.open_attempts.load(Ordering::Relaxed))
     }
 
     pub fn has_answered_after(&self, time: Instant) -> bool {

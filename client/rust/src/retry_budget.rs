@@ -33,13 +33,6 @@ pub struct RetryBudget {
 #[derive(Debug)]
 pub struct OpenCall<'a>(&'a RetryBudget);
 
-impl OpenCall<'_> {
-    /// The open calls of the client, including this one.
-    pub fn count(&self) -> u32 {
-        self.0.open.load(Ordering::Relaxed)
-    }
-}
-
 impl Drop for OpenCall<'_> {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);

@@ -6,7 +6,6 @@
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error};
 use crate::locator::{Locator, POLL_INTERVAL, PollAnswer, Target};
-use crate::retry_budget::OpenCall;
 use crate::survey::cluster_of;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, FutureExt as _, join_all, select};
@@ -16,7 +15,6 @@ use rangedb_proto::v1::LocateRequest;
 use rangedb_proto::v1::locations_client::LocationsClient;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -27,20 +25,14 @@ const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 impl Endpoints {
     /// The gateway for an attempt, and whether it is another one than the current one.
-    pub fn gateway_for(
-        &self,
-        target: Option<Target>,
-        call: &OpenCall<'_>,
-        now: Instant,
-    ) -> (&Gateway, bool) {
+    pub fn gateway_for(&self, target: Option<Target>, now: Instant) -> (&Gateway, bool) {
         let current = self.choice.lock().current();
         let (Some(shared), Some(target)) = (&self.locator, target) else {
             return (self.at(current), false);
         };
         let (keys, chosen) = {
             let mut locator = shared.lock();
-            locator.note_open_attempts(call.count(), self.open_attempts());
-            (locator.count_call(now), locator.choose(&target, call.count()))
+            (locator.count_call(now), locator.choose(&target))
         };
         if let Some(keys) = keys {
             let gateways = (0..self.len()).map(|index| self.gateway(index)).collect();
@@ -91,22 +83,6 @@ async fn ask(gateway: Gateway, request: LocateRequest) -> PollAnswer {
     }
 }
 
-/// Counts an attempt as open until it is dropped.
-struct OpenAttempt<'a>(&'a AtomicU32);
-
-impl<'a> OpenAttempt<'a> {
-    fn at(gateway: &'a Gateway) -> Self {
-        gateway.health.open_attempts.fetch_add(1, Ordering::Relaxed);
-        Self(&gateway.health.open_attempts)
-    }
-}
-
-impl Drop for OpenAttempt<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// The result of an attempt; `None` after `limit`. `allowance` is the client's, unless the gateway is the current one.
 pub async fn await_attempt<A: Future>(
     mut attempt: Pin<&mut A>,
@@ -114,7 +90,6 @@ pub async fn await_attempt<A: Future>(
     gateway: &Gateway,
     allowance: Option<Duration>,
 ) -> Option<A::Output> {
-    let _open = OpenAttempt::at(gateway);
     let first = if allowance.is_some() { OVERDUE_AFTER } else { limit };
     if let Ok(ended) = timeout(first, &mut attempt).await {
         return Some(ended);

@@ -134,7 +134,7 @@ impl Client {
         // KeyLocked, as from a gateway of 0.4.0, leaves a first attempt pending, so a proxy's copy could still commit it.
         let is_pending = &AtomicBool::new(false);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
-        let attempts = attempts.with_target(Some(Target::Commit(key.clone())));
+        let attempts = attempts.with_target(Some(Target::Leader(key.clone())));
         let first = FirstAttempt::new(self, commit.time_share() != TimeShare::Long);
         let committed = self.repeat(attempts, |gateway, time, _| {
             let mut rpc = transactions(gateway);
