@@ -4,7 +4,7 @@
 //! for, and nodes and settings are as they were then. So the other ranges need nothing that is urgent.
 
 use super::LeaderState;
-use crate::leader::view::{RangeChanges, dev_policy, policy};
+use crate::leader::view::{RangeChanges, RequiredBounds, dev_policy, policy};
 use crate::settings::Deployment;
 use crate::state::Keyspace;
 use rangedb_planner::{NodeConditions, Policy};
@@ -24,7 +24,7 @@ pub(super) struct PlanInputs {
     nodes: NodeConditions,
     node_changes: u64,
     keyspaces: Vec<Keyspace>,
-    required_bounds: BTreeSet<Vec<u8>>,
+    required_bounds: RequiredBounds,
     /// Range jobs or a recovery are running.
     has_jobs: bool,
 }
@@ -40,7 +40,7 @@ impl PlanInputs {
             nodes: NodeConditions::of(view.node_views(state, now)),
             node_changes: view.node_changes,
             keyspaces: state.keyspaces().cloned().collect(),
-            required_bounds: state.keyspace_bounds(),
+            required_bounds: view.required_bounds(state, now),
             has_jobs: state.range_jobs().next().is_some() || state.is_recovering(),
         })
     }

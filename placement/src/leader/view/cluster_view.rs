@@ -1,6 +1,6 @@
 //! Builds the planner's view of the cluster from the stored state and newer reports.
 
-use super::{ReportedRange, View};
+use super::{ReportedRange, RequiredBounds, View};
 use crate::state::{NodeState, State, settings};
 use rangedb_planner::{ClusterView, Liveness, NodeView, Policy, RangeView};
 use rangedb_types::{FeatureLevel, MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span, Tier};
@@ -58,7 +58,7 @@ impl View {
         let mut stored = state.ranges_overlapping(span).peekable();
         let first = *stored.peek()?;
         while ranges.pop_if(|last| last.descriptor.span.start >= first.span.start).is_some() {}
-        let bounds = state.keyspace_bounds();
+        let bounds = self.required_bounds(state, now);
         let page = stored.by_ref().take(count_max);
         ranges.extend(page.map(|stored| self.planned_view(state, stored, &bounds, now)));
         stored.next().map(|next| Span { start: next.span.start.clone(), end: span.end.clone() })
@@ -72,7 +72,7 @@ impl View {
         now: MonotonicTime,
         ranges: &mut BTreeMap<Vec<u8>, RangeView>,
     ) {
-        let bounds = state.keyspace_bounds();
+        let bounds = self.required_bounds(state, now);
         for range in range_ids.iter().filter_map(|range_id| state.range(*range_id)) {
             let Span { start, end } = &range.span;
             let right = if end.is_empty() { None } else { state.range_at(end) };
@@ -87,7 +87,7 @@ impl View {
         &self,
         state: &State,
         stored: &RangeDescriptor,
-        bounds: &BTreeSet<Vec<u8>>,
+        bounds: &RequiredBounds,
         now: MonotonicTime,
     ) -> RangeView {
         let range = with_bounds(self.range_view(stored, now), bounds);
@@ -189,13 +189,13 @@ impl View {
 }
 
 /// Adds what the keys at which ranges must begin mean for this one.
-fn with_bounds(range: RangeView, bounds: &BTreeSet<Vec<u8>>) -> RangeView {
+fn with_bounds(range: RangeView, bounds: &RequiredBounds) -> RangeView {
     let span = &range.descriptor.span;
     let after_start = (Bound::Excluded(span.start.as_slice()), Bound::Unbounded);
-    let next = bounds.range::<[u8], _>(after_start).next();
+    let next = bounds.keys.range::<[u8], _>(after_start).next();
     RangeView {
         required_split: next.filter(|bound| span.contains(bound)).cloned(),
-        start_pinned: bounds.contains(&span.start),
+        start_pinned: bounds.pins(&span.start),
         ..range
     }
 }

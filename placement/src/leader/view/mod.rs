@@ -7,6 +7,7 @@
 mod allowances;
 mod broken_links;
 mod cluster_view;
+mod damaged_spans;
 mod gateway_reach;
 mod health;
 mod keyspaces;
@@ -19,6 +20,7 @@ mod usage;
 
 pub use broken_links::ArrivingCalls;
 pub use cluster_view::{dev_policy, policy};
+pub use damaged_spans::RequiredBounds;
 pub use keyspaces::{KeyspaceShares, KeyspaceUse};
 pub use load::LeaderSite;
 pub use range_changes::RangeChanges;
@@ -36,7 +38,7 @@ use rangedb_proto::v1::DamageState;
 use rangedb_types::slow_disk::{MEASURE_INTERVAL, SLOW_SYNC, STALL_MAX};
 use rangedb_types::{
     DiskState, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId,
-    ReplicaRole,
+    ReplicaRole, Span,
 };
 use reachability::Reachability;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,6 +102,8 @@ struct ReportedNode {
     /// The replicas that stopped at a log entry which the node cannot apply.
     halted: Vec<wire::HaltedReplica>,
     damage: Vec<(DamageState, String)>,
+    /// Kept from an earlier stream until the first heartbeat.
+    damaged_spans: Vec<Span>,
     /// Whether the node reaches other nodes, and the results of the snapshots that it sends.
     peers: Vec<wire::PeerReachability>,
     snapshots: Vec<wire::SnapshotAttempt>,
@@ -184,6 +188,7 @@ impl View {
             is_reconnected,
             returned_at: was_away.then_some(now),
             slowed_at: self.nodes.get(&node_id).and_then(|node| node.slowed_at),
+            damaged_spans: self.nodes.remove(&node_id).unwrap_or_default().damaged_spans,
             last_heartbeat_at: now,
             stats,
             ..ReportedNode::default()
@@ -247,6 +252,7 @@ impl View {
         node.halted.clone_from(&heartbeat.halted);
         let damage = damage_with_states(&heartbeat.damage, &heartbeat.damage_states);
         node.damage = damage.map(|(state, text)| (state, text.clone())).collect();
+        node.damaged_spans = damaged_spans::reported(heartbeat);
         self.node_changes += u64::from(node.stats.disk != disk_before);
         node.peers.clone_from(&heartbeat.peers);
         node.snapshots.clone_from(&heartbeat.snapshots);

@@ -1,7 +1,7 @@
 //! Heartbeats: the liveness of nodes, the leaders of ranges, and learners that get no data.
 
 use super::*;
-use rangedb_types::{Epoch, Replica, ReplicaRole, Span};
+use rangedb_types::{Epoch, Replica, ReplicaRole};
 
 const DEAD_AFTER: Duration = Duration::from_secs(60);
 const NODE: NodeId = NodeId(1);
