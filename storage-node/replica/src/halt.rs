@@ -15,6 +15,8 @@ pub enum Halt {
     Level { index: u64, source: UnsupportedLevel },
     #[error(transparent)]
     Damaged(#[from] DamagedEntry),
+    #[error("log entry {index} splits the range, which needs a damaged file of this node")]
+    DamagedFile { index: u64 },
     #[error("its next entry merges range {right}, whose replica on this node has stopped")]
     Neighbour { right: RangeId },
     #[error(

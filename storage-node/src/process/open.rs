@@ -81,20 +81,22 @@ fn open_blocking(
     let memory = settings.memory()?;
     let keyring = data_dir.keyring().cloned();
     let engine_settings = EngineSettings { keyring, ..settings.engine_settings(&memory) };
-    let on_disk = || damage::open_engine(&data_dir.files(), kind, &path, &engine_settings);
+    // The log comes first, because the removal of a damaged file depends on the replicas' votes.
+    let log_path = data_dir.private_dir(LOG_DIR)?;
+    let supplied_log = supplied_store::<Arc<dyn RaftLog>>(&log_path);
+    let marks = SyncMarks::new(data_dir.store_id(), data_dir.levels().clone());
+    let mut log =
+        supplied_log.map_or_else(|| open_log(&log_path, &settings.raft_log, marks), Ok)?;
+    if let Some(keyring) = engine_settings.keyring.clone() {
+        log = Arc::new(EncryptedLog::new(log, keyring));
+    }
+    let on_disk = || damage::open_engine(&data_dir.files(), &*log, kind, &path, &engine_settings);
     let clean_slices = Arc::new(CleanSlices::new(settings.slice_bytes));
     let (engine, indexes) = supplied
         .map_or_else(on_disk, Ok)
         .map(|engine| TrackedEngine::new(engine, Arc::clone(&clean_slices)))
         .and_then(|engine| with_indexes(Arc::new(engine), data_dir.levels()))
         .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
-    let path = data_dir.private_dir(LOG_DIR)?;
-    let supplied = supplied_store::<Arc<dyn RaftLog>>(&path);
-    let marks = SyncMarks::new(data_dir.store_id(), data_dir.levels().clone());
-    let mut log = supplied.map_or_else(|| open_log(&path, &settings.raft_log, marks), Ok)?;
-    if let Some(keyring) = engine_settings.keyring {
-        log = Arc::new(EncryptedLog::new(log, keyring));
-    }
     let log = Arc::new(CachedLog::new(log, memory.log_cache));
     data_dir.private_dir(SNAPSHOT_DIR)?;
     // The stored addresses of a copied `dev` folder may be those of its running original.

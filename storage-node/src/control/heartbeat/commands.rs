@@ -53,7 +53,7 @@ pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
     fn halted(&self) -> Vec<HaltedReplica>;
     fn set_lease_reads(&self, _is_on: bool) {}
     fn damage(&self) -> DamageReport {
-        Vec::new()
+        DamageReport::default()
     }
 }
 

@@ -204,8 +204,9 @@ impl Heartbeat {
             engine: storage.engine,
             encrypted: storage.is_encrypted,
             halted: halted.into_iter().map(report::halted).collect(),
-            damage_states: damage.iter().map(|(state, _)| (*state).into()).collect(),
-            damage: damage.into_iter().map(|(_, text)| text).collect(),
+            damage_states: damage.sentences.iter().map(|(state, _)| (*state).into()).collect(),
+            damage: damage.sentences.into_iter().map(|(_, text)| text).collect(),
+            damaged_spans: damage.spans.into_iter().map(report::damaged_span).collect(),
             peers: self.reachability.last_results(),
             snapshots: self.snapshots.report(),
             // Read first: the reports must not be older than the round.

@@ -8,7 +8,7 @@ use prost::Message as _;
 use rangedb_index::IndexProgress;
 use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus, StoreWork};
 use rangedb_proto::internal::v1::{self as wire, Heartbeat, PendingMerge, RangeReport};
-use rangedb_types::{DiskState, RangeId, ReplicaId};
+use rangedb_types::{DiskState, RangeId, ReplicaId, Span};
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
@@ -157,6 +157,10 @@ pub(super) fn halted(replica: HaltedReplica) -> wire::HaltedReplica {
     }
 }
 
+pub(super) fn damaged_span(span: Span) -> wire::DamagedSpan {
+    wire::DamagedSpan { start: span.start.into(), end: span.end.into() }
+}
+
 /// The measured use of all key spaces with a byte limit.
 pub(super) fn keyspaces(table: &KeyspaceTable) -> Vec<wire::KeyspaceUse> {
     table.all().iter().filter(|it| it.rule.bytes_max > 0).filter_map(|it| it.report()).collect()
@@ -240,7 +244,7 @@ fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
 mod tests {
     use super::*;
     use crate::control::heartbeat::measure::Rates;
-    use rangedb_types::{Epoch, RangeDescriptor, Span};
+    use rangedb_types::{Epoch, RangeDescriptor};
     use std::cell::{Cell, RefCell};
     use std::collections::BTreeMap;
     use std::sync::Arc;

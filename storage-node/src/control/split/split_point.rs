@@ -54,6 +54,12 @@ impl SplitSearch<'_> {
 
     /// The bytes before, between and after keys that lie inside the range, in order.
     pub fn part_sizes(&self, keys: &[Vec<u8>]) -> rangedb_mvcc::Result<Vec<u64>> {
+        // A split at the bounds of a damaged file must succeed, and a failed read would move the leadership away.
+        if !self.engine.damage().files.is_empty() {
+            let slicer = Slicer::new(self.engine);
+            let total = self.counted_bytes.unwrap_or_else(|| slicer.bytes(self.span));
+            return Ok(self.estimate_parts(&slicer, total, keys));
+        }
         let exact = read_parts(&*self.engine.snapshot(), self.span, keys, self.read_bytes_max())?;
         Ok(exact.unwrap_or_else(|| {
             let (slicer, total) = self.slicer_and_total();

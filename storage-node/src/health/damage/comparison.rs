@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use rangedb_host::join_few;
 use rangedb_multiraft::store::consistency_checks::ComputedChecksum;
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
-use rangedb_proto::internal::v1::ReplicaChecksumRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
+use rangedb_proto::internal::v1::{ReplicaChecksumRequest, StartConsistencyCheckRequest};
 use rangedb_service::grpc::PeerChannel;
-use rangedb_types::{NodeId, Replica, ReplicaRole};
+use rangedb_types::{NodeId, RangeId, Replica, ReplicaRole};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use tokio::time::timeout;
 const RUNNING_MAX: usize = 8;
 /// How long another replica may take to compute the checksum of a slice, and the limit of the whole call.
 const CHECKSUM_WAIT_MS: u32 = 30_000;
-const CALL_LIMIT: Duration = Duration::from_secs(35);
+pub(super) const CALL_LIMIT: Duration = Duration::from_secs(35);
 
 /// A checksum of this node, and that of each voter; `None` if it did not answer.
 pub(super) type Compared = (ComputedChecksum, Vec<Option<u64>>);
@@ -41,7 +41,7 @@ impl Comparer {
     }
 
     pub(super) async fn run(
-        self,
+        self: Arc<Self>,
         mut checksums: broadcast::Receiver<ComputedChecksum>,
         results: mpsc::Sender<Compared>,
         compared_ids: broadcast::Sender<u64>,
@@ -65,6 +65,22 @@ impl Comparer {
                 self.channels.lock().clear();
             }
         }
+    }
+
+    /// Asks the leader on another node for one check of its whole range. True if it has begun.
+    pub(super) async fn request_check(
+        &self,
+        leader: NodeId,
+        range_id: RangeId,
+        check_id: u64,
+    ) -> bool {
+        let Some(channel) = self.channel(leader) else { return false };
+        let range_id = range_id.get();
+        let request =
+            StartConsistencyCheckRequest { range_id, check_id, by_slices: false, keys: None };
+        let mut rpc = NodeClient::with_interceptor(channel, self.identity.destination_of(leader));
+        let answer = rpc.start_consistency_check(request).await;
+        answer.is_ok_and(|answer| answer.get_ref().error.is_none())
     }
 
     async fn compare(&self, own: ComputedChecksum) -> Compared {

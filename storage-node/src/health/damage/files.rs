@@ -1,37 +1,23 @@
-//! Which replicas need a damaged table file, and its removal at the start of the node.
+//! Marks replicas and removes damaged table files, at the start of the node.
 
 use super::journal::DamageJournal;
+use super::removal::{affects, has_other_voter, is_replaceable};
 use rangedb_engine::{
-    DamagedFile, Durability, Engine, EngineError, EngineKind, EngineSettings, Family, WriteBatch,
+    DamagedFile, Durability, Engine, EngineError, EngineKind, EngineSettings, WriteBatch,
 };
 use rangedb_mvcc::MvccError;
-use rangedb_mvcc::key::bounds;
 use rangedb_mvcc::state::{BuildRecord, DamageMark, RangeRecord as _, RangeState};
+use rangedb_raft_log::RaftLog;
 use rangedb_service::data_dir::FolderFiles;
-use rangedb_types::{RangeDescriptor, ReplicaId, ReplicaRole, Span};
+use rangedb_types::ReplicaId;
 use std::path::Path;
 use std::sync::Arc;
-
-/// True if the file may hold records of a range with this span.
-pub(super) fn affects(file: &DamagedFile, span: &Span) -> bool {
-    let range = bounds(span);
-    !file.family.is_range_data() || (range.lower < file.end && file.start < range.upper)
-}
-
-/// False for the meta family: which replicas this node has, and had, is stored nowhere else.
-pub(super) fn is_replaceable(file: &DamagedFile) -> bool {
-    file.family != Family::Meta
-}
-
-/// False if no other replica could lead the range and fill this one.
-pub(super) fn has_other_voter(range: &RangeDescriptor, own: ReplicaId) -> bool {
-    range.replicas.iter().any(|it| it.replica_id != own && it.role != ReplicaRole::Learner)
-}
 
 /// Opens the engine in `path`, without the damaged files that the node has decided to remove. After a crash at any
 /// step, the next start repeats what is missing.
 pub fn open_engine(
     folder: &FolderFiles,
+    log: &dyn RaftLog,
     kind: EngineKind,
     path: &Path,
     settings: &EngineSettings,
@@ -41,7 +27,7 @@ pub fn open_engine(
     let mut files = engine.damage().files;
     files.retain(|file| journal.files_to_remove.contains(&file.number) && is_replaceable(file));
     if !files.is_empty() || !journal.outvoted.is_empty() {
-        files = mark_replicas(&*engine, files, &journal.outvoted)?;
+        files = mark_replicas(&*engine, files, &journal, |replica_id| campaigned(log, replica_id))?;
     }
     if files.is_empty() {
         return Ok(engine);
@@ -54,22 +40,39 @@ pub fn open_engine(
     rangedb_engine::open(kind, path, settings)
 }
 
-/// Returns the files that may be removed: a range may have lost its other voters since the decision.
+/// The last term of a replica, if it has voted for itself in that.
+fn campaigned(log: &dyn RaftLog, replica_id: ReplicaId) -> Option<u64> {
+    // The store reports the error when it loads the replica. Until then the worst is assumed.
+    let Ok(state) = log.load(replica_id) else { return Some(u64::MAX) };
+    state.filter(|it| it.hard_state.vote == replica_id.get()).map(|it| it.hard_state.term)
+}
+
+/// Returns the files that may be removed. Since the decision, a range may have lost its other voters or changed its
+/// bounds, or this node may have become its last leader.
 fn mark_replicas(
     engine: &dyn Engine,
     mut files: Vec<DamagedFile>,
-    outvoted: &[Span],
+    journal: &DamageJournal,
+    campaigned: impl Fn(ReplicaId) -> Option<u64>,
 ) -> Result<Vec<DamagedFile>, EngineError> {
     let states = RangeState::load_all(&*engine.snapshot()).map_err(|error| match error {
         MvccError::Engine(error) => error,
         error => EngineError::Corruption { detail: error.to_string() },
     })?;
-    let (replicated, last): (Vec<_>, Vec<_>) =
-        states.into_iter().partition(|(_, it)| has_other_voter(&it.descriptor, it.replica_id));
-    files.retain(|file| !last.iter().any(|(_, it)| affects(file, &it.descriptor.span)));
+    let may_mark = |RangeState { replica_id, descriptor: range }: &RangeState| {
+        has_other_voter(range, *replica_id)
+            && journal.other_leaders.as_ref().is_none_or(|leaders| {
+                let leader = leaders.get(&range.range_id.get());
+                leader.is_some_and(|leader| leader.allows_mark(range, campaigned(*replica_id)))
+            })
+    };
+    files.retain(|file| {
+        states.iter().all(|(_, it)| !affects(file, &it.descriptor.span) || may_mark(it))
+    });
     let mut batch = WriteBatch::new();
-    for (range_id, RangeState { replica_id, descriptor }) in replicated {
-        let is_outvoted = outvoted.iter().any(|span| span.intersect(&descriptor.span).is_some());
+    for (range_id, RangeState { replica_id, descriptor }) in states {
+        let is_outvoted = has_other_voter(&descriptor, replica_id)
+            && journal.outvoted.iter().any(|span| span.overlaps(&descriptor.span));
         if is_outvoted || files.iter().any(|file| affects(file, &descriptor.span)) {
             DamageMark { replica_id }.put(&mut batch, range_id);
         }
@@ -88,58 +91,56 @@ fn mark_replicas(
 
 #[cfg(test)]
 mod tests {
+    use super::super::removal::OtherLeader;
+    use super::super::removal::tests::{file, range};
     use super::*;
-    use rangedb_mvcc::key::encode_key;
-    use rangedb_types::{Epoch, NodeId, RangeId, Replica};
+    use rangedb_types::{RangeDescriptor, Span};
 
-    #[test]
-    fn a_file_affects_the_ranges_of_its_first_and_last_key_and_those_between() {
-        let (start, end) = (encode_key(b"c"), [encode_key(b"g"), vec![0]].concat());
-        let file = DamagedFile { number: 1, family: Family::Lock, start, end };
-        let spans = [("", "c"), ("c", "e"), ("e", "g"), ("g", "g\0"), ("g\0", "")]
-            .map(|(start, end)| Span { start: start.into(), end: end.into() });
-        let affected = |file| spans.each_ref().map(|span| affects(&file, span));
-        assert_eq!(affected(file.clone()), [false, true, true, true, false]);
-        assert_eq!(affected(DamagedFile { family: Family::Expiry, ..file }), [true; 5]);
-    }
-
-    #[test]
-    fn both_halves_of_an_outvoted_range_are_marked_and_a_last_replica_keeps_its_file() {
+    /// Starts a node with these ranges. Returns whether the file is removed, and the ids of the marked ranges.
+    fn start(
+        ranges: &[RangeDescriptor],
+        journal: &DamageJournal,
+        campaigned: Option<u64>,
+    ) -> (bool, Vec<u64>) {
         let folder = tempfile::tempdir().unwrap();
         let engine =
             rangedb_engine::open(EngineKind::RocksDb, folder.path(), &EngineSettings::default())
                 .unwrap();
-        let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
-        let voter = |id| Replica {
-            replica_id: ReplicaId(id),
-            node_id: NodeId(id),
-            role: ReplicaRole::Voter,
-        };
         let mut batch = WriteBatch::new();
-        for (id, span, voters) in [
-            (1, span("", "c"), 3),
-            (2, span("c", "e"), 3),
-            (3, span("e", "g"), 3),
-            (4, span("g", ""), 1),
-        ] {
-            let (range_id, epoch) = (RangeId(id), Epoch { version: 1, conf_version: 1 });
-            let descriptor = RangeDescriptor {
-                range_id,
-                span,
-                epoch,
-                replicas: (1..=voters).map(voter).collect(),
-            };
-            RangeState { replica_id: ReplicaId(1), descriptor }.put(&mut batch, range_id);
+        for range in ranges {
+            let state = RangeState { replica_id: ReplicaId(1), descriptor: range.clone() };
+            state.put(&mut batch, range.range_id);
         }
         engine.write(&batch, Durability::Buffered).unwrap();
-        let file = DamagedFile {
-            number: 1,
-            family: Family::Write,
-            start: encode_key(b"f"),
-            end: encode_key(b"h"),
-        };
-        assert!(mark_replicas(&*engine, vec![file], &[span("", "e")]).unwrap().is_empty());
+        let removed = mark_replicas(&*engine, vec![file()], journal, |_| campaigned).unwrap();
         let marks = DamageMark::load_all(&*engine.snapshot()).unwrap();
-        assert_eq!(marks.iter().map(|(id, _)| id.get()).collect::<Vec<_>>(), [1, 2]);
+        (!removed.is_empty(), marks.iter().map(|(id, _)| id.get()).collect())
+    }
+
+    #[test]
+    fn both_halves_of_an_outvoted_range_are_marked_and_a_last_replica_keeps_its_file() {
+        let ranges = [
+            range(1, ("", "c"), 3),
+            range(2, ("c", "e"), 3),
+            range(3, ("e", "g"), 3),
+            range(4, ("g", ""), 1),
+        ];
+        let outvoted = vec![Span { start: Vec::new(), end: "e".into() }];
+        let journal = DamageJournal { outvoted, ..DamageJournal::default() };
+        assert_eq!(start(&ranges, &journal, None), (false, vec![1, 2]));
+    }
+
+    #[test]
+    fn a_replica_that_has_campaigned_or_merged_since_the_decision_keeps_its_file() {
+        let other_leaders = Some([(2, OtherLeader { version: 1, term: 7 })].into());
+        let journal = DamageJournal { other_leaders, ..DamageJournal::default() };
+        let apart = [range(1, ("", "f"), 3), range(2, ("f", "h\0"), 3), range(3, ("h\0", ""), 3)];
+        assert_eq!(start(&apart, &journal, None), (true, vec![2]));
+        assert_eq!(start(&apart, &journal, Some(7)), (true, vec![2]), "it has lost that term");
+        assert_eq!(start(&apart, &journal, Some(8)), (false, vec![]));
+        for mut merged in [range(1, ("", "h\0"), 3), range(2, ("f", ""), 3)] {
+            merged.epoch.version += 1;
+            assert_eq!(start(&[merged], &journal, None), (false, vec![]));
+        }
     }
 }

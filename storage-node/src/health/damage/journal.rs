@@ -2,9 +2,12 @@
 //!
 //! Invariant: no data depends on it; an unreadable file is treated as missing.
 
+use super::differences::Differences;
+use super::removal::OtherLeader;
 use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::Span;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 const FILE: &str = "DAMAGE";
 
@@ -18,6 +21,12 @@ pub(super) struct DamageJournal {
     pub last_at_seconds: u64,
     /// The numbers of the table files that the next start removes, if the engine still lists them as damaged.
     pub files_to_remove: Vec<u64>,
+    /// From feature level 6 on, by the id of the range: why the replicas that need these files may be marked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub other_leaders: Option<BTreeMap<u64, OtherLeader>>,
+    /// Outvoted slices, which wait to be split off and compared again.
+    #[serde(skip_serializing_if = "Differences::is_empty")]
+    pub outvoted_slices: Differences,
     /// The keys of outvoted replicas. The next start marks all replicas that have some of them by then.
     pub outvoted: Vec<Span>,
 }

@@ -2,19 +2,23 @@
 //!
 //! Invariants: no data is deleted before the replicas that need it are marked durably; a replica is marked only after
 //! another node has led its range, or a majority of the voters has agreed on other contents for all of it.
+//! From feature level 6 on, the damaged keys are split off first, so that a mark covers no others.
 
 mod checks;
 mod comparison;
+mod differences;
 mod files;
 mod journal;
 mod majority;
 mod monitor;
-mod passes;
+mod removal;
 mod schedule;
+mod spans;
 
 pub use checks::{CheckScope, CheckStarter};
 pub use files::open_engine;
 
+use comparison::Comparer;
 use rangedb_engine::Engine;
 use rangedb_host::{Tasks, wall_time};
 use rangedb_multiraft::store::Store;
@@ -22,13 +26,20 @@ use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_proto::v1::DamageState;
 use rangedb_raft_log::RaftLog;
 use rangedb_service::data_dir::FolderFiles;
+use rangedb_types::Span;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// What is or recently was damaged, as sentences.
-pub type DamageReport = Vec<(DamageState, String)>;
+/// What the node reports to placement.
+#[derive(Clone, Debug, Default)]
+pub struct DamageReport {
+    /// What is or recently was damaged.
+    pub sentences: Vec<(DamageState, String)>,
+    /// The keys that are to be ranges of their own until they are repaired.
+    pub spans: Vec<Span>,
+}
 
 /// Maximum number of finished comparisons that wait for the monitor, or for the schedule.
 const COMPARED_MAX: usize = 64;
@@ -49,7 +60,7 @@ pub struct DamageTasks {
 }
 
 impl DamageTasks {
-    /// Starts the tasks. Returns the sentences that the node reports to placement.
+    /// Starts the tasks. The report has its spans from the start, so that no heartbeat lets placement merge them.
     pub fn start(self, tasks: &Tasks) -> watch::Receiver<DamageReport> {
         let compared_ids = broadcast::Sender::new(COMPARED_MAX);
         if !self.comparison_interval.is_zero() {
@@ -62,11 +73,15 @@ impl DamageTasks {
             tasks.run(schedule.run());
         }
         let (sender, compared) = mpsc::channel(COMPARED_MAX);
-        let comparer = comparison::Comparer::new(self.identity, Arc::clone(&self.addresses));
-        let comparisons = comparer.run(self.store.subscribe_checksums(), sender, compared_ids);
-        tasks.run(comparisons);
-        let (report, reported) = watch::channel(Vec::new());
-        tasks.spawn(|stop| monitor::DamageMonitor::new(self, report).run(compared, stop));
+        let comparer = Arc::new(Comparer::new(self.identity, Arc::clone(&self.addresses)));
+        tasks.run(Arc::clone(&comparer).run(
+            self.store.subscribe_checksums(),
+            sender,
+            compared_ids,
+        ));
+        let monitor = monitor::DamageMonitor::new(self, comparer);
+        let reported = monitor.subscribe();
+        tasks.spawn(|stop| monitor.run(compared, stop));
         reported
     }
 }

@@ -1,32 +1,37 @@
 //! Collects all damage that the node detects, starts its repair, and describes it.
 //!
-//! Invariant: what the next start has to repair is durable before the restart is requested, so every restart makes
-//! progress.
+//! Invariant: what the next start has to repair is durable before the restart is requested.
 
-use super::comparison::Compared;
-use super::files::{affects, has_other_voter, is_replaceable};
+use super::checks::CheckScope;
+use super::comparison::{CALL_LIMIT, Compared, Comparer};
+use super::differences::Differences;
 use super::journal::DamageJournal;
-use super::majority::Agreement;
-use super::passes::Passes;
+use super::majority::{Agreement, agreement};
+use super::removal::{Obstacles, Removals, affects, is_replaceable, merging_ranges};
+use super::spans::{self, SPANS_MAX};
 use super::{DamageReport, DamageTasks, unix_time};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
 use rangedb_host::{SystemRandom, blocking, poll_pause};
 use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
+use rangedb_multiraft::store::consistency_checks::ComputedChecksum;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
 use rangedb_proto::v1::DamageState::{self, Present, Repaired, Unrepairable};
-use rangedb_types::{Random as _, RangeId, ReplicaId, ReplicaRole};
-use std::collections::{BTreeMap, BTreeSet};
+use rangedb_types::{FeatureLevel, NodeId, Random as _, RangeId, ReplicaId, ReplicaRole, Span};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+
+type Sentences = Vec<(DamageState, String)>;
 
 /// Pause between two checks. Without damage a check reads a few numbers in memory.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Pause between two attempts to transfer leaderships, because writes wait during each.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a leader may take to begin the check of an outvoted slice, and the pause if it does not.
+const CHECK_START_LIMIT: Duration = Duration::from_secs(2);
 /// For how long repaired damage is reported.
 const REPORT_TIME: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of files in a report, and of ranges in a sentence.
@@ -41,6 +46,7 @@ rangedb_types::metrics! {
 
 pub(super) struct DamageMonitor {
     node: DamageTasks,
+    comparer: Arc<Comparer>,
     report: watch::Sender<DamageReport>,
     journal: DamageJournal,
     /// The journal as it is on disk.
@@ -51,33 +57,40 @@ pub(super) struct DamageMonitor {
     unlocated: Option<String>,
     /// A page of a B+tree is damaged.
     has_damaged_page: bool,
-    /// For each damaged file, the ranges that another node has led since it was found.
-    led_elsewhere: BTreeSet<(u64, RangeId)>,
+    removals: Removals,
     /// The time of the last transfers, and the engine's errors until then.
     transferred: Option<(Instant, u64)>,
-    passes: Passes,
-    /// Replicas with a difference that no complete pass has decided.
-    undecided: BTreeMap<RangeId, ReplicaId>,
+    /// When the next outvoted slice is compared again.
+    next_check_at: Instant,
+    /// The keys in which replicas differed without a majority.
+    undecided: Differences,
 }
 
 impl DamageMonitor {
-    pub(super) fn new(node: DamageTasks, report: watch::Sender<DamageReport>) -> Self {
+    pub(super) fn new(node: DamageTasks, comparer: Arc<Comparer>) -> Self {
         let journal = DamageJournal::load(&node.folder);
         DETECTED.inc_by(journal.detected.saturating_sub(DETECTED.get()));
-        Self {
+        let monitor = Self {
             node,
-            report,
+            comparer,
+            report: watch::Sender::new(DamageReport::default()),
             stored: journal.clone(),
             // The start has marked their replicas.
             journal: DamageJournal { outvoted: Vec::new(), ..journal },
             counted: [0, 0, snapshot::damaged_count()],
             unlocated: None,
             has_damaged_page: false,
-            led_elsewhere: BTreeSet::new(),
+            removals: Removals::default(),
             transferred: None,
-            passes: Passes::default(),
-            undecided: BTreeMap::new(),
-        }
+            next_check_at: Instant::now(),
+            undecided: Differences::default(),
+        };
+        monitor.publish(Vec::new(), &monitor.node.engine.damage().files);
+        monitor
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<DamageReport> {
+        self.report.subscribe()
     }
 
     pub(super) async fn run(
@@ -101,13 +114,39 @@ impl DamageMonitor {
     async fn check(&mut self) {
         let files = self.count_errors();
         self.avoid_damaged_pages();
-        let mut report = self.prepare_removals(&files);
-        self.describe_replicas(&mut report);
-        UNREPAIRABLE.set(report.iter().any(|(state, _)| *state == Unrepairable).into());
-        self.report.send_replace(report);
+        let mut sentences = self.prepare_removals(&files);
+        let differing = self.differing_replicas();
+        self.describe_replicas(&differing, &mut sentences);
+        UNREPAIRABLE.set(sentences.iter().any(|(state, _)| *state == Unrepairable).into());
+        self.publish(sentences, &files);
         self.store_journal().await;
-        if files.iter().any(|file| self.stored.files_to_remove.contains(&file.number)) {
+        let is_decided = |file: &DamagedFile| self.stored.files_to_remove.contains(&file.number);
+        if files.iter().any(is_decided) {
             self.node.restart.cancel();
+        }
+        self.compare_again(&differing).await;
+    }
+
+    fn splits_damage_off(&self) -> bool {
+        self.node.checks.levels.is_active(FeatureLevel::SIXTH)
+    }
+
+    /// Replaces the report. Its spans follow from what is on disk, so they are the same after a restart.
+    fn publish(&self, sentences: Sentences, files: &[DamagedFile]) {
+        let (store, mut spans) = (&self.node.store, Vec::new());
+        if self.splits_damage_off() {
+            spans.extend(files.iter().filter_map(spans::of_file).take(SPANS_MAX));
+            let slices = self.journal.outvoted_slices.spans().iter().cloned();
+            spans.extend(slices.map(spans::with_split_keys));
+            let marked = store.damaged().range_ids().into_iter().filter_map(|id| store.replica(id));
+            let marked = marked.map(|replica| replica.descriptor().span.clone());
+            spans.extend(spans::covering(marked.chain(self.journal.outvoted.clone()).collect()));
+        }
+        let are_new = self.report.borrow().spans != spans;
+        self.report.send_replace(DamageReport { sentences, spans });
+        if are_new {
+            // Sends a heartbeat at once.
+            store.changed().notify_waiters();
         }
     }
 
@@ -180,10 +219,10 @@ impl DamageMonitor {
         }
     }
 
-    /// Moves the leaderships away from damaged files, and decides to remove those whose ranges have all been led by
-    /// other nodes. Returns a sentence for each file.
-    fn prepare_removals(&mut self, files: &[DamagedFile]) -> DamageReport {
-        self.journal.files_to_remove.clear();
+    /// Moves the leaderships away from damaged files, and decides to remove those whose spans are split off and have been
+    /// led by other nodes. Returns a sentence for each file.
+    fn prepare_removals(&mut self, files: &[DamagedFile]) -> Sentences {
+        (self.journal.files_to_remove, self.journal.other_leaders) = (Vec::new(), None);
         if files.is_empty() {
             return Vec::new();
         }
@@ -195,24 +234,24 @@ impl DamageMonitor {
             self.transferred = Some((Instant::now(), errors));
         }
         let (replicas, mut report) = (self.node.store.statuses(), Vec::new());
+        self.removals.observe(files, &replicas);
         for file in files {
-            let mut waiting = Vec::new();
-            for replica in replicas.iter().filter(|it| affects(file, &it.descriptor.span)) {
-                let range_id = replica.descriptor.range_id;
-                if replica.leader.is_some_and(|leader| leader.replica_id != replica.replica_id) {
-                    self.led_elsewhere.insert((file.number, range_id));
-                }
-                let is_waiting = !self.led_elsewhere.contains(&(file.number, range_id))
-                    || !has_other_voter(&replica.descriptor, replica.replica_id);
-                waiting.extend(is_waiting.then_some(range_id));
-                if may_transfer && (is_waiting || has_new_errors) {
+            let obstacles = self.removals.obstacles(file, &replicas, |range_id| {
+                self.splits_damage_off() && !self.node.store.damaged().contains(range_id)
+            });
+            let affected = replicas.iter().filter(|it| affects(file, &it.descriptor.span));
+            for replica in affected.filter(|it| may_transfer && it.is_leader) {
+                if has_new_errors || obstacles.unled.contains(&replica.descriptor.range_id) {
                     self.transfer_leadership(replica);
                 }
             }
-            if waiting.is_empty() && is_replaceable(file) {
+            if obstacles == Obstacles::default() && is_replaceable(file) {
                 self.journal.files_to_remove.push(file.number);
             }
-            report.push(describe_file(file, &waiting));
+            report.push(describe_file(file, &obstacles));
+        }
+        if !self.journal.files_to_remove.is_empty() && self.splits_damage_off() {
+            self.journal.other_leaders = Some(self.removals.other_leaders.clone());
         }
         report.truncate(NAMED_MAX);
         report
@@ -231,51 +270,123 @@ impl DamageMonitor {
     }
 
     async fn handle_comparison(&mut self, (own, voters): Compared) {
-        let (range_id, replica_id) = (own.range.range_id, own.replica_id);
-        match self.passes.add(&own, &voters) {
-            Agreement::Unknown => {}
-            Agreement::Confirmed => {
-                self.undecided.remove(&range_id);
+        let (range_id, span) = (own.range.range_id, &own.span);
+        let agreement = agreement(own.result.checksum, &voters);
+        if agreement == Agreement::Unknown {
+            return;
+        }
+        let is_known = self.journal.outvoted_slices.overlaps(span);
+        self.undecided.remove(span);
+        if agreement == Agreement::Undecided {
+            self.undecided.add(span.clone());
+            self.record(1, format!("the replicas of range {range_id} differed without a majority"));
+        } else if agreement == Agreement::Outvoted {
+            let what = format!("its replica of range {range_id} differed from the majority");
+            self.record(u64::from(!is_known), what);
+            if !self.decides_whole_replicas(&own) {
+                self.journal.outvoted_slices.add(span.clone());
+                return;
             }
-            Agreement::Undecided => {
-                self.undecided.insert(range_id, replica_id);
-                let what = format!("the replicas of range {range_id} differed without a majority");
-                self.record(1, what);
-            }
-            Agreement::Outvoted => {
-                self.undecided.remove(&range_id);
-                let what = format!("its replica of range {range_id} differed from the majority");
-                self.record(1, what);
-                // The range may have split or merged since the check, or do so before the node stops.
-                self.journal.outvoted.push(own.range.span.clone());
-                self.store_journal().await;
-                let (engine, mut batch) = (Arc::clone(&self.node.engine), WriteBatch::new());
-                DamageMark { replica_id }.put(&mut batch, range_id);
-                match blocking(move || engine.write(&batch, Durability::Synced)).catch_panic().await
-                {
-                    Ok(Ok(())) => self.node.restart.cancel(),
-                    // The store detects a failed engine at its next write.
-                    failure => {
-                        tracing::error!(%range_id, ?failure, "could not mark a damaged replica")
-                    }
-                }
-            }
+        }
+        if is_known {
+            self.journal.outvoted_slices.remove(span);
+            self.next_check_at = Instant::now();
+        }
+        if agreement == Agreement::Outvoted {
+            self.mark_outvoted(&own).await;
         }
     }
 
-    /// Adds the sentences that are not about single files.
-    fn describe_replicas(&mut self, report: &mut DamageReport) {
-        let store = &self.node.store;
-        let exists = |range_id: RangeId, replica_id: ReplicaId| {
-            store.replica(range_id).is_some_and(|replica| replica.replica_id() == replica_id)
+    /// False if a mark would cover keys that were not compared, of which this node may have the last correct copy.
+    fn decides_whole_replicas(&self, own: &ComputedChecksum) -> bool {
+        let replicas = self.node.store.statuses();
+        let merging = merging_ranges(&replicas);
+        let ranges = replicas.iter().map(|replica| &replica.descriptor);
+        let is_apart = ranges
+            .filter(|range| range.span.overlaps(&own.span))
+            .all(|range| own.span.covers(&range.span) && !merging.contains(&range.range_id));
+        own.span == own.range.span && (is_apart || !self.splits_damage_off())
+    }
+
+    async fn mark_outvoted(&mut self, own: &ComputedChecksum) {
+        let (range_id, replica_id) = (own.range.range_id, own.replica_id);
+        // The range may have split since the check, or do so before the node stops.
+        self.journal.outvoted.push(own.span.clone());
+        self.store_journal().await;
+        let (engine, mut batch) = (Arc::clone(&self.node.engine), WriteBatch::new());
+        DamageMark { replica_id }.put(&mut batch, range_id);
+        match blocking(move || engine.write(&batch, Durability::Synced)).catch_panic().await {
+            Ok(Ok(())) => self.node.restart.cancel(),
+            // The store detects a failed engine at its next write.
+            failure => tracing::error!(%range_id, ?failure, "could not mark a damaged replica"),
+        }
+    }
+
+    /// The unmarked replicas with keys that have differed. Forgets the differences in other keys.
+    fn differing_replicas(&mut self) -> Vec<ReplicaStatus> {
+        let (store, outvoted) = (&self.node.store, &mut self.journal.outvoted_slices);
+        if outvoted.is_empty() && self.undecided.is_empty() {
+            return Vec::new();
+        }
+        let mut replicas = store.statuses();
+        replicas.retain(|replica| {
+            let range = &replica.descriptor;
+            (outvoted.overlaps(&range.span) || self.undecided.overlaps(&range.span))
+                && !store.damaged().contains(range.range_id)
+        });
+        let spans: Vec<&Span> = replicas.iter().map(|replica| &replica.descriptor.span).collect();
+        outvoted.retain_within(&spans);
+        self.undecided.retain_within(&spans);
+        replicas
+    }
+
+    /// Starts the check of one range that an outvoted slice has become. Its result decides about the replica.
+    async fn compare_again(&mut self, differing: &[ReplicaStatus]) {
+        if Instant::now() < self.next_check_at {
+            return;
+        }
+        let Some((range_id, leader)) = self.choose_split_off(differing) else { return };
+        let (node, comparer) = (&self.node, &self.comparer);
+        let check_id = SystemRandom.next_u64().max(1);
+        let start = async {
+            if leader != node.identity.node_id {
+                return comparer.request_check(leader, range_id, check_id).await;
+            }
+            let Some(replica) = node.store.replica(range_id) else { return false };
+            node.checks.start(&replica, check_id, CheckScope::WholeRange).await.is_ok()
         };
-        self.passes.retain(exists);
-        self.undecided.retain(|range_id, replica_id| exists(*range_id, *replica_id));
-        if !self.undecided.is_empty() {
-            let ranges = name_ranges(&self.undecided.keys().copied().collect::<Vec<_>>());
+        let has_begun = timeout(CHECK_START_LIMIT, start).await.unwrap_or(false);
+        self.next_check_at =
+            Instant::now() + if has_begun { CALL_LIMIT } else { CHECK_START_LIMIT };
+    }
+
+    /// A range inside an outvoted slice, and its leader. It is random, so that one without a majority holds up no other.
+    fn choose_split_off(&self, differing: &[ReplicaStatus]) -> Option<(RangeId, NodeId)> {
+        let slices = &self.journal.outvoted_slices;
+        let due = differing.iter().filter(|replica| slices.is_split_off(&replica.descriptor.span));
+        due.filter_map(|replica| Some((replica.descriptor.range_id, replica.leader?.node_id)))
+            .min_by_key(|_| SystemRandom.next_u64())
+    }
+
+    /// Adds the sentences that are not about single files.
+    fn describe_replicas(&self, differing: &[ReplicaStatus], report: &mut Sentences) {
+        let store = &self.node.store;
+        let named = |differences: &Differences| {
+            let ranges = differing.iter().map(|replica| &replica.descriptor);
+            let ranges = ranges.filter(|range| differences.overlaps(&range.span));
+            let ids: Vec<_> = ranges.map(|range| range.range_id).collect();
+            (!ids.is_empty()).then(|| name_ranges(&ids))
+        };
+        if let Some(ranges) = named(&self.undecided) {
             report.push((Present, format!(
                 "the replicas of {ranges} differ and no majority agrees, so none is replaced; start all their nodes \
                  and run `rangedb-cli admin ranges verify`; if they still differ, restore the keys from a backup"
+            )));
+        }
+        if let Some(ranges) = named(&self.journal.outvoted_slices) {
+            report.push((Present, format!(
+                "some keys of {ranges} differ from the majority; they are replaced when they are split off and \
+                 compared again, {SPLIT_NEEDS}"
             )));
         }
         let (last, damaged) = (&self.journal.last, store.damaged().range_ids());
@@ -307,17 +418,22 @@ impl DamageMonitor {
 
 const REPLACE_NODE: &str = "add a node with an empty data folder, then drain and remove this one (for a server: `admin servers remove`)";
 
-/// `waiting`: the ranges of the file that no other node has led yet.
-fn describe_file(file: &DamagedFile, waiting: &[RangeId]) -> (DamageState, String) {
+const SPLIT_NEEDS: &str = "which needs placement and most replicas";
+
+fn describe_file(file: &DamagedFile, obstacles: &Obstacles) -> (DamageState, String) {
+    let Obstacles { unsplit, unled } = obstacles;
     let next = if !is_replaceable(file) {
         format!("it holds the node's own state and cannot be repaired; {REPLACE_NODE}")
-    } else if waiting.is_empty() {
+    } else if !unsplit.is_empty() {
+        let ranges = name_ranges(unsplit);
+        format!("it is replaced when its keys are split off from {ranges}, {SPLIT_NEEDS}")
+    } else if unled.is_empty() {
         "the node restarts to replace it".to_owned()
     } else {
         format!(
             "it is replaced when another node leads {}; if there is no other replica, reads of the damaged keys \
              fail: restore a backup",
-            name_ranges(waiting)
+            name_ranges(unled)
         )
     };
     let state = if is_replaceable(file) { Present } else { Unrepairable };

@@ -22,7 +22,7 @@ use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
 use rangedb_engine::{Durability, Engine, WriteBatch};
 use rangedb_host::fault_point;
-use rangedb_mvcc::RangeChecksum;
+use rangedb_mvcc::{MvccError, RangeChecksum, tombstones_for_split};
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
 use rangedb_replica::{Halt, ProposeError};
@@ -42,8 +42,6 @@ struct AppliedRange {
     removed: bool,
     /// The replica cannot apply its next log entry, and has stopped applying: see [`Halt`].
     halted: bool,
-    /// See [`ComputedChecksum::pass_index`].
-    pass_index: u64,
 }
 
 /// Answers to proposals, sent when the batch is visible.
@@ -174,8 +172,7 @@ impl ApplyThread {
                 self.shared.applied_ranges.lock().insert(range_id);
                 self.drop_pending_merge(range_id);
                 self.shared.halted.remove(range_id);
-                let range =
-                    AppliedRange { applier, handle, removed: false, halted: false, pass_index: 0 };
+                let range = AppliedRange { applier, handle, removed: false, halted: false };
                 self.ranges.insert(range_id, range);
                 drop(placeholder);
                 self.hand_over_frozen_ranges()?;
@@ -261,13 +258,18 @@ impl ApplyThread {
         self.write()
     }
 
-    /// Fails if the entry is a split that would overwrite a range which already exists on this node. The entry is tried
-    /// on a copy of the range's state.
+    /// Fails if the entry is a split that would overwrite a range which already exists on this node, or that has to
+    /// cut range tombstones in a damaged file. The entry is tried on a copy of the range's state.
     fn check_split(&self, range_id: RangeId, entry: &Entry) -> Result<(), Halt> {
         let Some(range) = self.ranges.get(&range_id) else { return Ok(()) };
         let supported = self.shared.levels.supported();
         let tried = range.applier.clone().apply(entry, supported, &mut WriteBatch::new());
         let Ok((Outcome::Split(split), _)) = tried else { return Ok(()) };
+        let keys: Vec<_> = split.created.iter().map(|it| &it.descriptor.span.start[..]).collect();
+        let cut = tombstones_for_split(&*self.engine.snapshot(), &split.old_span, &keys);
+        if matches!(cut, Err(MvccError::Engine(error)) if error.is_corruption()) {
+            return Err(Halt::DamagedFile { index: entry.index });
+        }
         let registry = self.shared.registry.read();
         let are_new = split.created.iter().all(|it| registry.get(it.descriptor.range_id).is_none());
         Halt::unless(are_new, entry.index, "no range exists before the split that creates it")
@@ -479,17 +481,14 @@ impl ApplyThread {
     ///
     /// A replica keeps only its latest checks, and the thread of an older one ends. So a follower that replays many
     /// checks holds only a few threads and engine snapshots.
-    fn start_checksum(&mut self, range_id: RangeId, CheckPlan { check_id, slice }: CheckPlan) {
-        let Some(range) = self.ranges.get_mut(&range_id) else { return };
+    fn start_checksum(&self, range_id: RangeId, CheckPlan { check_id, slice }: CheckPlan) {
+        let Some(range) = self.ranges.get(&range_id) else { return };
         let snapshot = self.engine.snapshot();
         let (handle, applier) = (Arc::clone(&range.handle), range.applier.clone());
         handle.checks().begin(check_id, applier.applied.index);
         self.shared.unfinished_comparisons.record(&applier.descriptor.span, slice.as_ref());
         let span = slice.map_or_else(|| applier.descriptor.span.clone(), |slice| slice.span);
-        if span.start == applier.descriptor.span.start {
-            range.pass_index = applier.applied.index;
-        }
-        let (pass_index, checksums) = (range.pass_index, self.shared.checksums.clone());
+        let checksums = self.shared.checksums.clone();
         let compute = move || {
             let applied_index = applier.applied.index;
             let is_kept = || handle.checks().index_of(check_id).is_some();
@@ -504,8 +503,7 @@ impl ApplyThread {
                     let result = ChecksumResult { applied_index, checksum, entries };
                     handle.checks().add(check_id, result);
                     let (replica_id, range) = (applier.replica_id, applier.descriptor);
-                    let computed =
-                        ComputedChecksum { check_id, replica_id, range, span, pass_index, result };
+                    let computed = ComputedChecksum { check_id, replica_id, range, span, result };
                     // There is no receiver while the node starts or stops; the send error is ignored.
                     let _ = checksums.send(computed);
                 }

@@ -33,9 +33,6 @@ pub struct ComputedChecksum {
     pub range: Arc<RangeDescriptor>,
     /// The keys that the checksum covers: the range's, or one slice of them.
     pub span: Span,
-    /// The log index of the latest check, up to this one, that began at the range's first key. Zero if the replica has
-    /// applied none since its start or its last snapshot.
-    pub pass_index: u64,
     pub result: ChecksumResult,
 }
 
