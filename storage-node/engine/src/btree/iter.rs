@@ -5,6 +5,7 @@ use super::tree::Tree;
 use crate::{EngineError, Iter, Result, VERSION_BYTES, without_version};
 use redb::{AccessGuard, Cursor, ReadOnlyTable, ReadableTable as _};
 use std::ops::Bound;
+use std::sync::atomic::Ordering;
 
 /// Versions of one key that are stepped over before the iterator seeks to the next key.
 const STEPS_BEFORE_SEEK: usize = 8;
@@ -25,6 +26,7 @@ pub(super) struct BTreeIter<'a> {
     position: Option<Position<'a>>,
     /// A reused buffer of `next_prefix`.
     prefix: Vec<u8>,
+    moves: u64,
 }
 
 struct Position<'a> {
@@ -43,7 +45,7 @@ impl<'a> BTreeIter<'a> {
         upper: &[u8],
     ) -> Self {
         let (lower, upper) = (lower.to_vec(), upper.to_vec());
-        Self { tree, table, lower, upper, position: None, prefix: Vec::new() }
+        Self { tree, table, lower, upper, position: None, prefix: Vec::new(), moves: 0 }
     }
 
     fn is_below_upper(&self, key: &[u8]) -> bool {
@@ -80,6 +82,7 @@ impl<'a> BTreeIter<'a> {
 
     /// Takes the result of a move.
     fn move_to(&mut self, found: Result<Option<Position<'a>>>) -> Result<bool> {
+        self.moves += 1;
         self.position = None;
         self.position = found?;
         Ok(self.position.is_some())
@@ -100,6 +103,12 @@ impl<'a> BTreeIter<'a> {
             self.pass_entry(cursor, direction)
         });
         self.move_to(found)
+    }
+}
+
+impl Drop for BTreeIter<'_> {
+    fn drop(&mut self) {
+        self.tree.iterator_moves.fetch_add(self.moves, Ordering::Relaxed);
     }
 }
 

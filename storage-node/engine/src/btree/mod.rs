@@ -28,6 +28,7 @@ use snapshot::BTreeSnapshot;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tree::Tree;
 
 /// The type of all keys and values.
@@ -128,6 +129,7 @@ impl Engine for BTreeEngine {
             block_cache_bytes: self.cache_bytes(),
             block_cache_hits: cache.read_hits(),
             block_cache_misses: cache.read_misses(),
+            iterator_moves: self.tree.iterator_moves.load(Ordering::Relaxed),
             ..EngineStats::default()
         }
     }

@@ -219,6 +219,20 @@ fn ten_rounds_of_filling_and_deleting_leave_the_file_bounded() {
 }
 
 #[test]
+fn the_moves_of_an_iterator_are_counted_when_it_ends() {
+    for kind in KINDS {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = open_as(kind, folder.path()).unwrap();
+        put(&*engine, 0..100, Durability::Buffered).unwrap();
+        let (before, snapshot) = (engine.stats().iterator_moves, engine.snapshot());
+        let mut entries = snapshot.iterator(Family::Write, &[], &[]).unwrap();
+        assert!(entries.seek_to_first().unwrap() && entries.next().unwrap());
+        drop(entries);
+        assert_eq!(engine.stats().iterator_moves - before, 2, "{kind}");
+    }
+}
+
+#[test]
 fn the_size_of_a_span_is_estimated_from_samples_and_exact_if_it_is_small() {
     let folder = tempfile::tempdir().unwrap();
     let engine = open_as(EngineKind::BTree, folder.path()).unwrap();

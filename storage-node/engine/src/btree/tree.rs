@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use rangedb_page_file::{FileStatus, PageFileError, isolate_damage};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 /// Exists once damage was found, and describes it. A page cannot be repaired, so the next start must know.
 const DAMAGE_FILE: &str = "DAMAGED";
@@ -19,6 +20,8 @@ pub(super) struct Tree {
     pub path: PathBuf,
     pub database: redb::Database,
     pub status: Arc<FileStatus>,
+    /// Seeks and steps of iterators that have ended.
+    pub iterator_moves: AtomicU64,
     /// Held during a commit. It is fair, so that a stream of writes does not keep a sync waiting.
     writer: Mutex<Writer>,
     /// Changed only by the holder of `writer`. It has its own lock, because a commit may wait for disk space.
@@ -48,6 +51,7 @@ impl Tree {
             path: path.to_owned(),
             database,
             status,
+            iterator_moves: AtomicU64::new(0),
             writer: Mutex::default(),
             footprint: Mutex::new(footprint),
             damage: Mutex::new(EngineDamage { unrepairable, ..EngineDamage::default() }),
