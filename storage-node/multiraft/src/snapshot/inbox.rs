@@ -210,6 +210,7 @@ impl SnapshotInbox {
                     chunks.send(StagingInput::Chunk(chunk)).await.map_err(stopped)?;
                 }
                 Part::End(totals) => {
+                    metrics::SIZE_BYTES.observe(totals.bytes as f64);
                     return chunks.send(StagingInput::End(totals)).await.map_err(stopped);
                 }
                 Part::Header(_) => {

@@ -17,6 +17,9 @@ rangedb_types::metrics! {
         "Bytes of snapshots sent";
     pub static RECEIVED_BYTES: IntCounter("rangedb_snapshot_received_bytes_total"),
         "Bytes of snapshots received";
+    pub static SIZE_BYTES: Histogram("rangedb_snapshot_size_bytes",
+        exponential_buckets(65_536.0, 2.0, 21).expect("valid buckets")),
+        "Size of each snapshot whose last chunk was received";
     pub static FAILURES: IntCounterVec("rangedb_snapshot_failures_total", &["step"])
         for [failed::SEND, failed::RECEIVE, failed::INSTALL],
         "Snapshots that failed";
