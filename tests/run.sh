@@ -125,7 +125,7 @@ say "=== tests: $part"
 case $part in
     sim) run_steps sim-seeds sim-lasting sim-links sim-checks sim-layers ;;
     faults) run_steps rounds engines narrow-links credentials distant-logins ;;
-    load) run_steps load-clients load-floods load-cache load-backups ;;
+    load) run_steps load-clients load-floods load-cache load-backups load-gigabytes load-engines ;;
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console nginx go ;;
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-kept-logins etcd-watches etcd-connections etcd-patroni etcd-clients ;;
@@ -235,6 +235,16 @@ case $part in
     load-backups)
         build_tests dev
         RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
+        ;;
+    load-gigabytes)
+        build_tests dev
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-4096} run_long 'test(/^gigabytes::/)'
+        ;;
+    load-engines)
+        build_tests dev
+        for engine in btree memory; do
+            RANGEDB_TEST_ENGINE=$engine RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-410} run_long 'test(/^gigabytes::/)'
+        done
         ;;
     many-ranges) RANGEDB_BENCH_PARTS=many-ranges deploy/bench.sh ;;
     helm-values) tests/ecosystem/kubernetes/run.sh test_values ;;

@@ -78,7 +78,7 @@ pub struct Settings {
     /// The consecutive dead keys that a scan records as a run. Set by the simulation, not by users.
     #[serde(skip)]
     pub dead_run_keys_min: usize,
-    /// The uncompressed bytes of a slice. Set by the simulation, not by users.
+    /// The uncompressed bytes of a slice. Set by tests, not by users.
     #[serde(skip)]
     pub slice_bytes: u64,
     /// Memory for the data of the engine `memory`. It counts as the size of the disk, so new data is refused before it is

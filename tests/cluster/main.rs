@@ -16,6 +16,7 @@ mod elastic;
 mod etcd;
 mod forged_messages;
 mod formation;
+mod gigabytes;
 mod growth;
 mod host_names;
 mod http_clients;

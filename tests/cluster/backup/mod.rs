@@ -2,7 +2,7 @@
 
 mod age;
 mod broken;
-mod commands;
+pub mod commands;
 mod destinations;
 mod exact;
 mod guards;

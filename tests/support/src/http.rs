@@ -159,9 +159,14 @@ async fn exchange(
 /// The sum of a metric over its labels. Fails if the process has no such metric.
 pub async fn metric(address: &str, name: &str) -> Result<f64> {
     let (_, body) = get(address, "/metrics").await?;
-    let values: Vec<f64> = body.lines().filter_map(|line| sample(line, name)).collect();
+    let values: Vec<f64> = samples(&body, name).collect();
     ensure!(!values.is_empty(), "{address} has no metric {name}");
     Ok(values.iter().sum())
+}
+
+/// The values of a metric on a page of metrics, one for each set of labels.
+pub fn samples(page: &str, name: &str) -> impl Iterator<Item = f64> {
+    page.lines().filter_map(move |line| sample(line, name))
 }
 
 fn sample(line: &str, name: &str) -> Option<f64> {

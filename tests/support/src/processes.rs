@@ -69,6 +69,8 @@ impl fmt::Display for Process {
 
 /// The storage node with fault injection.
 const FAULTY_NODE: &str = "rangedb-faulty-node";
+/// The variable from which that node takes the bytes of a slice, for which the real program has no setting.
+pub const SLICE_BYTES_VARIABLE: &str = "TEST_SLICE_BYTES";
 /// All programs, built as a release with the next feature level.
 const NEXT_RELEASE: &str = "rangedb-next";
 
@@ -128,7 +130,8 @@ impl ServerProcess {
     }
 
     fn program(&self) -> &'static str {
-        let faulty = self.kind == Kind::Node && self.network.is_some();
+        let is_scaled = self.environment.iter().any(|(name, _)| name == SLICE_BYTES_VARIABLE);
+        let faulty = self.kind == Kind::Node && (self.network.is_some() || is_scaled);
         if faulty { FAULTY_NODE } else { self.kind.program() }
     }
 

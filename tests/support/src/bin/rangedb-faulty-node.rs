@@ -1,7 +1,7 @@
 //! `rangedb-storage-node` with fault injection: SIGUSR1 delays every sync of the Raft log by [`DELAY`], SIGUSR2
 //! ends the delay, and SIGPWR ends the process and undoes the unsynced writes of the Raft log.
 //!
-//! The rest of the node is unchanged.
+//! [`SLICE_BYTES_VARIABLE`] scales its slices. The rest of the node is unchanged.
 
 use anyhow::Result;
 use rangedb_raft_log::fault::{FaultFileSystem, SyncBehaviour, Unsynced};
@@ -9,6 +9,7 @@ use rangedb_raft_log::{EngineLog, FatalHook};
 use rangedb_service::{process, server};
 use rangedb_storage_node::{OpenLog, Server, Settings, StartError, start_with};
 use rangedb_tests::flags;
+use rangedb_tests::processes::SLICE_BYTES_VARIABLE;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,7 +22,11 @@ const SIGPWR: i32 = 30;
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    server::main(Ok(flags::settings(&arguments)?), start)
+    let mut settings: Settings = flags::settings(&arguments)?;
+    if let Ok(bytes) = std::env::var(SLICE_BYTES_VARIABLE) {
+        settings.slice_bytes = bytes.parse()?;
+    }
+    server::main(Ok(settings), start)
 }
 
 async fn start(settings: Settings) -> Result<Server, StartError> {
