@@ -6,6 +6,7 @@
 //! timestamp returns the same result as long as no write at or below that timestamp is added; bytes that cannot be
 //! decoded are an error, never a missing key.
 
+mod budget;
 pub mod checksum;
 mod codec;
 mod condition;
@@ -31,6 +32,7 @@ pub mod txn;
 mod work;
 mod write;
 
+pub use budget::{BudgetShare, NodeBudget};
 pub use checksum::{RangeChecksum, checksum, slice_checksum};
 pub use condition::{
     Condition, ConditionError, DeleteRangeProgress, ExpectedWrite, check_condition, current_value,

@@ -10,37 +10,42 @@
 //!    it was found, which serves the later pages of the same query.
 
 use super::table::{DeadRun, RunTable};
-use super::{Deaths, RUNS_MAX, RunUpdate};
+use super::{Deaths, NODE_BYTES_MAX, RunUpdate};
+use crate::NodeBudget;
 use crate::key::SpanBounds;
 use parking_lot::Mutex;
 use rangedb_types::key::next_key;
 use rangedb_types::{Timestamp, planted};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The memory of all [`EntryRuns`] of a node. It has the limits of the dead runs of keys, counted separately.
-#[derive(Clone, Debug, Default)]
-pub struct EntryRunMemory(Arc<AtomicUsize>);
+/// The memory of all [`EntryRuns`] of a node. It has the size of the budget for the dead runs of keys.
+#[derive(Clone, Debug)]
+pub struct EntryRunMemory(NodeBudget);
+
+impl Default for EntryRunMemory {
+    fn default() -> Self {
+        Self(NodeBudget::new(NODE_BYTES_MAX))
+    }
+}
 
 /// The dead runs of one build of an index.
 #[derive(Debug)]
 pub struct EntryRuns {
     table: Mutex<RunTable>,
-    memory: EntryRunMemory,
     /// The greatest version that was read or staged when runs were last dropped for lack of memory.
     overflowed_at: AtomicU64,
 }
 
 impl EntryRuns {
     pub fn new(memory: &EntryRunMemory) -> Self {
-        let table = Mutex::new(RunTable::new(0));
-        Self { table, memory: memory.clone(), overflowed_at: AtomicU64::new(0) }
+        let table = Mutex::new(RunTable::new(0, memory.0.share()));
+        Self { table, overflowed_at: AtomicU64::new(0) }
     }
 
     /// Stages the entry of a put. All pieces of its run stay: rows with random keys enter a state all over the run, and
     /// soon leave it again.
     pub fn stage(&self, entry: &[u8], version: Timestamp) {
-        let mut update = RunUpdate::new(self.table.lock(), &self.memory.0);
+        let mut update = RunUpdate { table: self.table.lock() };
         update.table.staged_index = update.table.staged_index.max(version.0);
         if let Some(at) = update.table.position_of(entry)
             && !planted!("index-run-hides-put")
@@ -58,7 +63,7 @@ impl EntryRuns {
         dead_from: Timestamp,
         complete: Timestamp,
     ) {
-        let mut update = RunUpdate::new(self.table.lock(), &self.memory.0);
+        let mut update = RunUpdate { table: self.table.lock() };
         let deaths = Deaths { dead_from, ..Deaths::default() };
         let index = complete.0.min(update.table.staged_index);
         update.table.add(bounds, deaths, entries, index);
@@ -87,21 +92,15 @@ impl EntryRuns {
 
     /// True if a read at this version may skip the runs within `bounds`, and none was dropped since that version.
     pub fn keeps(&self, bounds: &SpanBounds, at: Timestamp) -> bool {
-        self.table.lock().overlapping(bounds).iter().all(|run| holds_at(run, at))
+        self.table.lock().overlapping(bounds).all(|run| holds_at(run, at))
             && self.overflowed_at.load(Ordering::Relaxed) < at.0
     }
 
     fn note_overflow(&self, update: &RunUpdate<'_>, version: Timestamp) {
-        if update.table.exceeds(RUNS_MAX, update.allowance()) {
+        if update.table.exceeds_allowance() {
             let newest = version.0.max(update.table.staged_index);
             self.overflowed_at.fetch_max(newest, Ordering::Relaxed);
         }
-    }
-}
-
-impl Drop for EntryRuns {
-    fn drop(&mut self) {
-        self.memory.0.fetch_sub(self.table.get_mut().bytes(), Ordering::Relaxed);
     }
 }
 

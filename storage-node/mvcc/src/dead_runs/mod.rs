@@ -34,41 +34,37 @@ pub(crate) use gaps::GapSkipper;
 pub(crate) use parts::{PartsToRead, Skip};
 pub(crate) use table::Deaths;
 
-use crate::Result;
 use crate::key::{SpanBounds, bounds, encode_version, split_version};
 use crate::record::{WriteKind, WriteRecord};
 use crate::state::{AppliedState, RangeRecord as _};
+use crate::{NodeBudget, Result};
 use parking_lot::{Mutex, MutexGuard};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{RangeId, Span, Timestamp, planted};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use table::RunTable;
 
 /// The default of the consecutive dead keys that make a run, and of the records that make a version gap. Skipping one
 /// costs as much as visiting several keys.
 pub const DEAD_RUN_KEYS_MIN: usize = 64;
-const RUNS_MAX: usize = 1_024;
-const REPLICA_BYTES_MAX: usize = 256 << 10;
+/// The memory for the dead runs of all replicas of a node.
 const NODE_BYTES_MAX: usize = 16 << 20;
-/// The limit of a replica once half of the node's memory is used, so that a few replicas cannot take all of it.
-const CROWDED_REPLICA_BYTES_MAX: usize = 8 << 10;
 
 /// What the dead runs of all replicas of a node share.
 #[derive(Debug)]
 pub struct DeadRunPool {
     keys_min: usize,
     count_skip: fn(),
-    bytes: AtomicUsize,
-    /// Version gaps have the same limits, counted separately so that they displace no dead runs.
-    gap_bytes: AtomicUsize,
+    runs: NodeBudget,
+    /// Version gaps have a budget of their own, so that they displace no dead runs.
+    gaps: NodeBudget,
 }
 
 impl DeadRunPool {
     /// `count_skip` is called whenever a read skips keys.
     pub fn new(keys_min: usize, count_skip: fn()) -> Arc<Self> {
-        let (bytes, gap_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Arc::new(Self { keys_min, count_skip, bytes, gap_bytes })
+        let [runs, gaps] = [NODE_BYTES_MAX; 2].map(NodeBudget::new);
+        Arc::new(Self { keys_min, count_skip, runs, gaps })
     }
 }
 
@@ -92,8 +88,9 @@ impl DeadRuns {
     }
 
     fn at_index(index: u64, range_id: RangeId, pool: &Arc<DeadRunPool>) -> Self {
-        let empty = || Mutex::new(RunTable::new(index));
-        Self { range_id, pool: Arc::clone(pool), table: empty(), gaps: empty() }
+        let [table, gaps] =
+            [&pool.runs, &pool.gaps].map(|budget| Mutex::new(RunTable::new(index, budget.share())));
+        Self { range_id, pool: Arc::clone(pool), table, gaps }
     }
 
     /// Begins to stage the entry with this index.
@@ -105,22 +102,15 @@ impl DeadRuns {
 
     /// True if a run has keys within these bounds.
     pub(crate) fn overlaps(&self, bounds: &SpanBounds) -> bool {
-        !self.table.lock().overlapping(bounds).is_empty()
+        self.table.lock().overlapping(bounds).len() > 0
     }
 
     fn update(&self) -> RunUpdate<'_> {
-        RunUpdate::new(self.table.lock(), &self.pool.bytes)
+        RunUpdate { table: self.table.lock() }
     }
 
     fn update_gaps(&self) -> RunUpdate<'_> {
-        RunUpdate::new(self.gaps.lock(), &self.pool.gap_bytes)
-    }
-}
-
-impl Drop for DeadRuns {
-    fn drop(&mut self) {
-        self.pool.bytes.fetch_sub(self.table.get_mut().bytes(), Ordering::Relaxed);
-        self.pool.gap_bytes.fetch_sub(self.gaps.get_mut().bytes(), Ordering::Relaxed);
+        RunUpdate { table: self.gaps.lock() }
     }
 }
 
@@ -161,37 +151,15 @@ impl StagedRuns<'_> {
     }
 }
 
-/// Changes of one table that readers see together. The limits of memory are enforced when it is dropped.
+/// Changes of one table that readers see together. The budget is enforced when it is dropped, also without a change. So
+/// a replica that applies entries returns memory when others need it.
 struct RunUpdate<'a> {
     table: MutexGuard<'a, RunTable>,
-    /// The memory of all such tables of the node.
-    node_bytes: &'a AtomicUsize,
-    bytes_before: usize,
-}
-
-impl<'a> RunUpdate<'a> {
-    fn new(table: MutexGuard<'a, RunTable>, node_bytes: &'a AtomicUsize) -> Self {
-        Self { bytes_before: table.bytes(), table, node_bytes }
-    }
-
-    /// The memory that the table may use.
-    fn allowance(&self) -> usize {
-        let others = self.node_bytes.load(Ordering::Relaxed) - self.bytes_before;
-        if others < NODE_BYTES_MAX / 2 {
-            return REPLICA_BYTES_MAX;
-        }
-        NODE_BYTES_MAX.saturating_sub(others).min(CROWDED_REPLICA_BYTES_MAX)
-    }
 }
 
 impl Drop for RunUpdate<'_> {
     fn drop(&mut self) {
-        if self.table.bytes() != self.bytes_before {
-            let bytes_max = self.allowance();
-            self.table.shrink_to(RUNS_MAX, bytes_max);
-            self.node_bytes.fetch_add(self.table.bytes(), Ordering::Relaxed);
-            self.node_bytes.fetch_sub(self.bytes_before, Ordering::Relaxed);
-        }
+        self.table.shrink_to_allowance();
     }
 }
 
@@ -218,11 +186,13 @@ mod tests {
         let runs = replica(&DeadRunPool::new(DEAD_RUN_KEYS_MIN, || ()));
         let long = bounds(&Span::of_prefix(b"0"));
         runs.update().table.add(&long, Deaths::default(), 100_000, 0);
-        for n in 1..3 * RUNS_MAX as u64 {
-            runs.stage(n).add_tombstone(&Span::of_key(n.to_string().as_bytes()), Timestamp(n));
-            assert!(count(&runs) <= RUNS_MAX);
+        let mut most = 0;
+        for n in 1..60_000 {
+            runs.stage(n).add_tombstone(&Span::of_key(format!("1{n:05}").as_bytes()), Timestamp(n));
+            most = most.max(count(&runs));
         }
-        assert!(count(&runs) > RUNS_MAX / 2 && runs.overlaps(&long));
+        assert!((30_000..50_000).contains(&most), "a lone replica has kept up to {most} runs");
+        assert!(count(&runs) > most / 2 && runs.overlaps(&long));
     }
 
     #[test]
@@ -231,11 +201,13 @@ mod tests {
         let replicas: Vec<_> = (0..2_000).map(|_| replica(&pool)).collect();
         for (runs, n) in replicas.iter().flat_map(|runs| (1..8).map(move |n| (runs, n))) {
             runs.stage(n.into()).add_tombstone(&Span::of_key(&[n; 1_900]), Timestamp(n.into()));
-            assert!(pool.bytes.load(Ordering::Relaxed) <= NODE_BYTES_MAX);
+            assert!(pool.runs.used_bytes() <= NODE_BYTES_MAX);
         }
-        assert_eq!([0, 1_000, 1_999].map(|at| count(&replicas[at])), [7, 2, 0]);
+        assert_eq!([0, 600, 1_999].map(|at| count(&replicas[at])), [7, 2, 0]);
+        drop(replicas[0].stage(8));
+        assert!(count(&replicas[0]) <= 2, "its next entry returns memory to the others");
         drop(replicas);
-        assert_eq!(pool.bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(pool.runs.used_bytes(), 0);
     }
 
     #[test]

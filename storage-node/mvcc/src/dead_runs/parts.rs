@@ -62,7 +62,7 @@ impl<'a> PartsToRead<'a> {
                     && (run.index..=table.staged_index).contains(&index)
                     && skip.allows(run.deaths)
             };
-            let mut usable = table.overlapping(&part).iter().filter(is_usable).map(|it| &it.bounds);
+            let mut usable = table.overlapping(&part).filter(is_usable).map(|it| &it.bounds);
             let mut has_skipped = false;
             while let Some(run) = if reverse { usable.next_back() } else { usable.next() } {
                 if reverse && run.upper >= part.upper {

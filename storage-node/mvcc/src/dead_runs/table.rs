@@ -2,6 +2,7 @@
 //!
 //! Dropping a run is always correct, and so is joining two that touch. The choices here only decide what reads cost.
 
+use crate::BudgetShare;
 use crate::key::{SpanBounds, next_encoded};
 use rangedb_types::{Timestamp, planted};
 use std::ops::{Range, RangeInclusive};
@@ -65,30 +66,31 @@ pub(super) struct RunTable {
     /// The last entry whose writes the runs reflect.
     pub(super) staged_index: u64,
     /// Disjoint, and in key order.
-    runs: Vec<DeadRun>,
+    #[expect(clippy::vec_box, reason = "an insertion moves all later runs, of tens of thousands")]
+    runs: Vec<Box<DeadRun>>,
     bytes: usize,
+    share: BudgetShare,
     last_origin: u64,
 }
 
 impl RunTable {
-    pub(super) const fn new(staged_index: u64) -> Self {
-        Self { staged_index, runs: Vec::new(), bytes: 0, last_origin: 0 }
+    pub(super) const fn new(staged_index: u64, share: BudgetShare) -> Self {
+        Self { staged_index, runs: Vec::new(), bytes: 0, share, last_origin: 0 }
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub(super) fn exceeds(&self, runs_max: usize, bytes_max: usize) -> bool {
-        self.runs.len() > runs_max || self.bytes > bytes_max
+    pub(super) fn exceeds_allowance(&self) -> bool {
+        self.bytes > 0 && self.bytes > self.share.allowance()
     }
 
     pub(super) fn get(&self, at: usize) -> Option<&DeadRun> {
-        self.runs.get(at)
+        self.runs.get(at).map(|run| &**run)
     }
 
-    pub(super) fn overlapping(&self, bounds: &SpanBounds) -> &[DeadRun] {
-        &self.runs[self.positions(bounds)]
+    pub(super) fn overlapping<'a>(
+        &'a self,
+        bounds: &SpanBounds,
+    ) -> impl DoubleEndedIterator<Item = &'a DeadRun> + ExactSizeIterator + use<'a> {
+        self.runs[self.positions(bounds)].iter().map(|run| &**run)
     }
 
     pub(super) fn position_of(&self, key: &[u8]) -> Option<usize> {
@@ -134,9 +136,9 @@ impl RunTable {
     pub(super) fn cut(&mut self, at: usize, key: &[u8]) {
         let origin = self.runs[at].origin;
         self.split(at, key, &next_encoded(key));
-        let is_piece = |run: &&DeadRun| run.origin == origin;
-        let before = self.runs[..at].iter().rev().take_while(is_piece).count();
-        let pieces = at - before..at + self.runs[at..].iter().take_while(is_piece).count();
+        let before = self.runs[..at].iter().rev().take_while(|run| run.origin == origin).count();
+        let after = self.runs[at..].iter().take_while(|run| run.origin == origin).count();
+        let pieces = at - before..at + after;
         if pieces.len() > PIECES_MAX {
             let narrowest = pieces.max_by_key(|at| self.runs[*at].narrowness());
             self.remove(narrowest.expect("there are several pieces"));
@@ -149,16 +151,17 @@ impl RunTable {
     }
 
     /// Frees a quarter of the runs at a time, so that a full table is rarely sorted.
-    pub(super) fn shrink_to(&mut self, runs_max: usize, bytes_max: usize) {
-        while self.exceeds(runs_max, bytes_max) {
+    pub(super) fn shrink_to_allowance(&mut self) {
+        while self.exceeds_allowance() {
             let kept = self.runs.len() * 3 / 4;
             self.shorten_chains(0..self.runs.len(), CROWDED_CHAIN_MAX);
             self.runs.sort_by_key(|run| std::cmp::Reverse((run.keys, run.index)));
             self.runs.truncate(kept);
             self.runs.sort_by(|a, b| a.bounds.lower.cmp(&b.bounds.lower));
             self.runs.shrink_to_fit();
-            self.bytes = self.runs.iter().map(DeadRun::bytes).sum();
+            self.bytes = self.runs.iter().map(|run| run.bytes()).sum();
         }
+        self.share.set(self.bytes);
     }
 
     fn positions(&self, bounds: &SpanBounds) -> Range<usize> {
@@ -168,7 +171,8 @@ impl RunTable {
 
     /// Adds unconfirmed runs wherever `bounds` has none. They share those of `keys` that no run accounts for.
     fn fill_gaps(&mut self, bounds: &SpanBounds, keys: usize) {
-        let (first, known) = (self.positions(bounds).start, self.overlapping(bounds));
+        let positions = self.positions(bounds);
+        let (first, known) = (positions.start, &self.runs[positions]);
         let lowers = [&bounds.lower].into_iter().chain(known.iter().map(|run| &run.bounds.upper));
         let uppers = known.iter().map(|run| &run.bounds.lower).chain([&bounds.upper]);
         let gaps = (first..).zip(lowers.zip(uppers)).filter(|(_, (lower, upper))| lower < upper);
@@ -222,9 +226,9 @@ impl RunTable {
     /// queue visits about as many dead keys as have died since its version.
     fn join_cheapest(&mut self, chain: Range<usize>) {
         let died = |run: &DeadRun| run.deaths.dead_from.0;
-        let now = self.runs[chain.clone()].iter().map(died).max().unwrap_or_default();
+        let now = self.runs[chain.clone()].iter().map(|run| died(run)).max().unwrap_or_default();
         let cost = |at: &usize| {
-            let (a, b) = (&self.runs[*at], &self.runs[at + 1]);
+            let (a, b) = (&*self.runs[*at], &*self.runs[at + 1]);
             (a.keys + b.keys) as f64 / ((now - died(a).max(died(b))) as f64 + 1.0)
         };
         let cheapest = (chain.start..chain.end - 1).min_by(|a, b| cost(a).total_cmp(&cost(b)));
@@ -245,11 +249,11 @@ impl RunTable {
 
     fn insert(&mut self, at: usize, run: DeadRun) {
         self.bytes += run.bytes();
-        self.runs.insert(at, run);
+        self.runs.insert(at, Box::new(run));
     }
 
     fn remove(&mut self, at: usize) -> DeadRun {
         self.bytes -= self.runs[at].bytes();
-        self.runs.remove(at)
+        *self.runs.remove(at)
     }
 }
