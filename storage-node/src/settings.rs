@@ -324,6 +324,7 @@ impl Settings {
         let mut settings = StoreSettings {
             raft_threads: self.raft_threads,
             dead_run_keys_min: self.dead_run_keys_min,
+            fence_bytes: memory.fences as usize,
             apply_queue_bytes: memory.apply_queue,
             log_purge_bytes: self.raft_log.purge_threshold.0,
             inbox_bytes: memory.inbox / self.raft_threads as u64,

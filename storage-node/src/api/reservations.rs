@@ -3,7 +3,7 @@
 //! A refused write waits in its gateway, which repeats it. So it holds no latch, memory or credit of this node.
 
 use super::fields::{invalid, span};
-use crate::execution::latch::{Mode, Scope};
+use crate::execution::latch::{Mode, Part, Scope};
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::ReservedSpans;
 use crate::execution::{RequestError, Target};
@@ -58,10 +58,10 @@ impl ReserveStep {
             .reserve(&wanted, target.wait_until(deadline.min(Instant::now() + wait)))
             .await
         {
-            // The latch is granted when the earlier writes are applied.
-            let (first, last) = (&wanted.spans[0], &wanted.spans[wanted.spans.len() - 1]);
-            let all = Scope::Span(Span { start: first.start.clone(), end: last.end.clone() });
-            state.latches.enqueue(all, Mode::Read)?.wait(deadline).await?;
+            // The latch is granted when the earlier writes are applied. It leaves out the keys between the spans.
+            let part = |span: &Span| Part { scope: Scope::Span(span.clone()), mode: Mode::Read };
+            let parts: Vec<_> = wanted.spans.iter().map(part).collect();
+            state.latches.enqueue_all(parts)?.wait(deadline).await?;
             let read = move |view: &RangeSnapshot| transactions_in(view, &wanted.spans);
             let ids = reader.read_local(target, deadline, read).await?.value?;
             result.states = ids.into_iter().map(pending).collect();

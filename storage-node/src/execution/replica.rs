@@ -9,7 +9,7 @@ use rangedb_multiraft::store::{
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
+use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,10 @@ pub trait LocalReplicas: Send + Sync {
     /// The round trip to the farthest node that is in contact with this one.
     fn longest_round_trip(&self) -> Duration {
         Duration::ZERO
+    }
+
+    fn active_level(&self) -> FeatureLevel {
+        FeatureLevel::FLOOR
     }
 }
 
@@ -102,6 +106,7 @@ impl LocalReplicas for Store {
             fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor>;
             fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace;
             fn longest_round_trip(&self) -> Duration;
+            fn active_level(&self) -> FeatureLevel;
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::execution::keyspaces::{KeyspaceAdmission, LedRange};
 use bytes::Bytes;
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::limits::WaitTime;
-use rangedb_types::{Epoch, RangeDescriptor, RangeId, RequestId, Span};
+use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, RequestId, Span};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -136,6 +136,10 @@ impl Target {
     /// The Raft term of the leadership.
     pub const fn term(&self) -> u64 {
         self.leadership.term
+    }
+
+    pub fn is_active(&self, level: FeatureLevel) -> bool {
+        self.parts.replicas.active_level() >= level
     }
 
     pub fn led_range(&self) -> LedRange {

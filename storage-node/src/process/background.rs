@@ -21,6 +21,7 @@ use crate::health::watchdog::{self, Stall, Watchdog};
 use crate::space::caches::KeyspaceManager;
 use crate::space::disk_monitor::{self, DiskMonitor};
 use crate::space::expiry::ExpirySweeper;
+use crate::space::fences;
 use crate::space::gc::GarbageCollector;
 use crate::space::remover::KeyRemover;
 use rangedb_multiraft::merge::Merger;
@@ -117,6 +118,7 @@ impl SharedParts {
             timestamps: self.oracle(),
         };
         engine_writers.run(ExpirySweeper { store: store.clone(), remover: remover.clone() }.run());
+        background.run(fences::sweep(store.clone(), self.oracle()));
         let known_rules = KnownRules::load(opened.data_dir.files(), &states.keyspaces);
         background.run(KeyspaceManager { store: store.clone(), remover, known_rules }.run());
         let collector = GarbageCollector {

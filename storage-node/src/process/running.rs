@@ -102,6 +102,7 @@ pub(super) async fn start_parts(
         pool: Arc::new(pool.map_err(StartError::Thread)?),
         query_pool: Arc::new(query_pool.map_err(StartError::Thread)?),
         states: Arc::new(ExecutionStates::starting(
+            context.settings.memory()?.range_tables as usize,
             Arc::clone(&opened.indexes),
             Arc::clone(&timestamps.guarded_jobs),
         )),

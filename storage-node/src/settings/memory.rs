@@ -44,6 +44,11 @@ pub struct MemoryPlan {
     pub requests: u64,
     /// Values that were read and wait to be sent.
     pub answers: u64,
+    /// What leaders keep about waiting requests, intents and recent transactions. This budget and the next one are rarely
+    /// used up, so they are part of the memory that is not counted.
+    pub range_tables: u64,
+    /// The fences of all replicas.
+    pub fences: u64,
 }
 
 /// Why the settings cannot be satisfied.
@@ -86,6 +91,8 @@ impl MemoryPlan {
             outbox: set(settings.transport.queue_bytes, limit.percent(2).min(64 * MIB)),
             requests: limit.percent(8).clamp(4 * MIB, 256 * MIB),
             answers: limit.percent(5).clamp(message.min(limit.percent(12)), 512 * MIB),
+            range_tables: limit.percent(5).min(512 * MIB),
+            fences: limit.percent(5).min(512 * MIB),
         };
         let taken = plan.total(engine);
         if taken > limit.percent(SHARES_PERCENT_MAX) {

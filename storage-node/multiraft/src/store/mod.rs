@@ -53,7 +53,9 @@ use raft_task::RaftTask;
 use rangedb_replica::Input;
 use rangedb_replica::command::{BoundaryChange, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_types::{Epoch, MonotonicTime, RangeDescriptor, RangeId, Replica, ReplicaId, Span};
+use rangedb_types::{
+    Epoch, FeatureLevel, MonotonicTime, RangeDescriptor, RangeId, Replica, ReplicaId, Span,
+};
 use shared::Shared;
 use start::Threads;
 use std::collections::{HashMap, HashSet};
@@ -74,6 +76,10 @@ impl Store {
     /// The clock that leases are measured by.
     pub fn now(&self) -> MonotonicTime {
         self.shared.clock.now()
+    }
+
+    pub fn active_level(&self) -> FeatureLevel {
+        self.shared.levels.active()
     }
 
     /// All initialised replicas of this node.

@@ -24,6 +24,8 @@ pub struct StoreSettings {
     pub log_compaction_interval: Duration,
     /// The consecutive dead keys that a scan records as a run.
     pub dead_run_keys_min: usize,
+    /// The memory for the fences of all replicas.
+    pub fence_bytes: usize,
 }
 
 impl Default for StoreSettings {
@@ -38,6 +40,7 @@ impl Default for StoreSettings {
             log_purge_bytes: rangedb_raft_log::RaftLogSettings::default().purge_threshold.0,
             log_compaction_interval: Duration::from_secs(1),
             dead_run_keys_min: rangedb_mvcc::DEAD_RUN_KEYS_MIN,
+            fence_bytes: 64 << 20,
         }
     }
 }

@@ -11,6 +11,7 @@ use super::raft_task::{RaftTask, RaftTaskSender, SplitReplica};
 use super::replicas::change_feeds::ChangeFeeds;
 use super::replicas::changed_ranges::ChangedRanges;
 use super::replicas::consistency_checks::{ComputedChecksum, UnfinishedComparisons};
+use super::replicas::range_indexes::IndexMemory;
 use super::replicas::read_rounds::ReadRounds;
 use super::replicas::recent_writes::LogTails;
 use super::replicas::registry::Registry;
@@ -23,7 +24,6 @@ use crate::snapshot::Snapshots;
 use crate::transport::RaftSender;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
-use rangedb_mvcc::DeadRunPool;
 use rangedb_raft_log::RaftLog;
 use rangedb_replica::ApplyBudget;
 use rangedb_replica::command::MergePlan;
@@ -51,7 +51,7 @@ pub struct Shared {
     pub log_tails: LogTails,
     /// Limits the committed entries of all replicas that wait for the apply threads.
     pub apply_budget: ApplyBudget,
-    pub dead_runs: Arc<DeadRunPool>,
+    pub index_memory: IndexMemory,
     /// The ranges that were loaded or have applied entries since the last round of log compaction.
     pub applied_ranges: Mutex<IdSet<RangeId>>,
     /// The last round of log compaction found a log that is kept for another member, so the next one must run.

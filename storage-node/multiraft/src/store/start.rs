@@ -15,6 +15,7 @@ use super::raft_task::{RaftTask, RaftTaskSender};
 use super::raft_thread::RaftThread;
 use super::replicas::change_feeds::ChangeFeeds;
 use super::replicas::consistency_checks::{UNCOMPARED_MAX, UnfinishedComparisons};
+use super::replicas::range_indexes::IndexMemory;
 use super::replicas::read_rounds::ReadRounds;
 use super::replicas::recent_writes::LogTails;
 use super::settings::StoreSettings;
@@ -27,7 +28,7 @@ use crate::transport::RaftSender;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
 use rangedb_host::thread::JoinHandle;
-use rangedb_mvcc::DeadRunPool;
+use rangedb_mvcc::{DeadRunPool, NodeBudget};
 use rangedb_raft_log::{LogPosition, RaftLog};
 use rangedb_replica::support::SupportTable;
 use rangedb_replica::{ApplyBudget, InvalidMessage};
@@ -103,9 +104,12 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         snapshots: options.snapshots,
         clock: options.clock,
         apply_budget: ApplyBudget::new(options.settings.apply_queue_bytes),
-        dead_runs: DeadRunPool::new(options.settings.dead_run_keys_min, || {
-            metrics::DEAD_RUNS_SKIPPED.inc()
-        }),
+        index_memory: IndexMemory {
+            dead_runs: DeadRunPool::new(options.settings.dead_run_keys_min, || {
+                metrics::DEAD_RUNS_SKIPPED.inc()
+            }),
+            fences: NodeBudget::new(options.settings.fence_bytes),
+        },
         settings: options.settings,
         levels: options.levels,
         changed: Arc::new(Notify::new()),

@@ -73,6 +73,11 @@ fn examples() -> String {
     let span = Span { start: b"a".to_vec(), end: b"m".to_vec() };
     mutations(&mut out, "delete range a to m", &delete_range(&span, at, REQUEST));
     mutations(&mut out, "fence of request aa in range 7", &[fence::fence(RangeId(7), REQUEST, at)]);
+    mutations(
+        &mut out,
+        "the same for key a",
+        &[fence::fence_at_key(RangeId(7), REQUEST, at, b"a")],
+    );
     all_fields(&mut out, at);
     state(&mut out, at);
     out

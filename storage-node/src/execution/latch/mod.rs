@@ -16,10 +16,11 @@ mod scope;
 mod table;
 
 pub use chains::{Chain, ChainEnd};
-pub use scope::{Mode, Part, ReadKeys, Scope};
+pub use scope::{Mode, Part, ReadKeys, Scope, within};
 
 use super::error::RequestError;
 use parking_lot::Mutex;
+use rangedb_mvcc::BudgetShare;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{RequestId, invariant, planted};
 use smallvec::SmallVec;
@@ -28,12 +29,12 @@ use table::{LatchTable, Ticket};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum number of waiting latches of one range. Further requests are refused at once, because they would time out in
-/// the queue anyway.
+/// Maximum number of latches that wait for the same keys. Further requests are refused at once, because they would time
+/// out in the queue anyway. The latches of different keys are limited only by the node's budget.
 pub const WAITING_MAX: usize = 16_384;
 
 const TOO_MANY_WAITING: RequestError =
-    RequestError::Overloaded("too many writes wait for the same keys");
+    RequestError::Overloaded("too many writes wait for their keys");
 pub(super) const NOT_GRANTED_IN_TIME: RequestError =
     RequestError::NotReady("the deadline passed while other writes held the same keys");
 
@@ -44,6 +45,11 @@ pub struct Latches {
 }
 
 impl Latches {
+    /// `share` counts the latches that wait.
+    pub fn new(share: BudgetShare) -> Self {
+        Self { table: Arc::new(Mutex::new(LatchTable::new(share))) }
+    }
+
     /// Frees the memory that earlier latches have left unused.
     pub fn shrink(&self) {
         self.table.lock().shrink();

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use rangedb_mvcc::state::GcState;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, is_before_end};
+use std::collections::BTreeMap;
+use std::ops::Bound;
 
 /// What a latch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +50,15 @@ impl Scope {
             _ => Self::Keys(keys),
         }
     }
+}
+
+/// The entries of a table whose keys are in the span.
+pub fn within<'a, V>(
+    table: &'a BTreeMap<Bytes, V>,
+    span: &'a Span,
+) -> impl Iterator<Item = (&'a Bytes, &'a V)> {
+    let from_start = table.range::<[u8], _>((Bound::Included(&span.start[..]), Bound::Unbounded));
+    from_start.take_while(move |(key, _)| is_before_end(key, &span.end))
 }
 
 /// What a read covers.

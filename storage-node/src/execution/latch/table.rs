@@ -6,13 +6,17 @@
 //! they share. Latches that may be held at the same time do not count each other.
 
 use super::chains::Chains;
-use super::scope::{Mode, Part, ReadKeys, Scope};
+use super::scope::{Mode, Part, ReadKeys, Scope, within};
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
 use futures::future::{FutureExt as _, Shared};
+use rangedb_mvcc::BudgetShare;
 use rangedb_types::{RequestId, Span};
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
+
+/// The memory of a waiting latch, with the task of its request.
+pub(super) const WAITING_BYTES: usize = 1 << 10;
 
 /// Identifies a latch. Tickets grow in the order of arrival.
 pub(super) type Ticket = u64;
@@ -88,7 +92,8 @@ impl KeyQueue {
 #[derive(Default)]
 pub(super) struct LatchTable {
     next: Ticket,
-    keys: HashMap<Bytes, KeyQueue>,
+    /// In key order, so that a scan or the latch of a span visits only its own keys, however large the range is.
+    keys: BTreeMap<Bytes, KeyQueue>,
     /// Keyed by ticket and by the index of the part in the latch.
     spans: BTreeMap<(Ticket, usize), (Span, Mode)>,
     waiting: HashMap<Ticket, WaitingLatch>,
@@ -99,13 +104,21 @@ pub(super) struct LatchTable {
     /// The requests that have a shared latch, held or waiting.
     pub(super) sharing: HashSet<RequestId>,
     pub(super) chains: Chains,
+    share: BudgetShare,
 }
 
 type Enqueued = (Ticket, Option<oneshot::Receiver<()>>);
 
 impl LatchTable {
+    pub(super) fn new(share: BudgetShare) -> Self {
+        Self { share, ..Self::default() }
+    }
+
     pub(super) fn shrink(&mut self) {
-        self.keys.shrink_to_fit();
+        if self.keys.is_empty() {
+            // An empty tree keeps its root.
+            self.keys = BTreeMap::new();
+        }
         self.waiting.shrink_to_fit();
         self.awaited.shrink_to_fit();
         self.sharing.shrink_to_fit();
@@ -147,7 +160,7 @@ impl LatchTable {
                 keys.iter().filter_map(|key| of_queue(self.keys.get(key)?)).max()
             }
             ReadKeys::Span(span) => {
-                let queues = self.keys.iter().filter(|(key, _)| span.contains(key));
+                let queues = within(&self.keys, span);
                 queues.filter_map(|(_, queue)| of_queue(queue)).max()
             }
         };
@@ -167,10 +180,13 @@ impl LatchTable {
     }
 
     /// Adds a latch, and returns its ticket, with a receiver if the latch has to wait. `None` if it would have to wait
-    /// and `waiting_max` others wait already.
+    /// behind `waiting_max` others, or beyond the range's share of memory.
     pub(super) fn enqueue(&mut self, parts: &[Part], waiting_max: usize) -> Option<Enqueued> {
-        let blockers = parts.iter().map(|part| self.count_overlapping(part)).sum();
-        if blockers > 0 && self.waiting.len() >= waiting_max {
+        let blockers: usize = parts.iter().map(|part| self.count_overlapping(part)).sum();
+        // Held latches are among the blockers too, and may be of any number.
+        let ahead = self.waiting.len().min(blockers);
+        let bytes = (self.waiting.len() + 1) * WAITING_BYTES;
+        if blockers > 0 && (ahead >= waiting_max || bytes > self.share.allowance()) {
             return None;
         }
         let ticket = self.next;
@@ -191,6 +207,7 @@ impl LatchTable {
         }
         let (wake, granted) = oneshot::channel();
         self.waiting.insert(ticket, WaitingLatch { blockers, wake });
+        self.share.set(bytes);
         Some((ticket, Some(granted)))
     }
 
@@ -221,6 +238,7 @@ impl LatchTable {
                 freed.push(waiting.wake);
             }
         }
+        self.share.set(self.waiting.len() * WAITING_BYTES);
         freed
     }
 
@@ -234,7 +252,7 @@ impl LatchTable {
         };
         match scope {
             Scope::Span(span) => {
-                let keys = self.keys.iter().filter(|(key, _)| span.contains(key));
+                let keys = within(&self.keys, span);
                 let keys: usize = keys.map(|(_, queue)| queue.count_conflicts(mode)).sum();
                 keys + spans(&|other| other.overlaps(span))
             }
@@ -258,11 +276,11 @@ impl LatchTable {
             later.extend(spans.filter(|(_, span)| span.contains(key)).map(|(id, _)| id));
         }
         if let Scope::Span(span) = scope {
-            let keys = self.keys.iter().filter(|(key, _)| span.contains(key));
+            let keys = within(&self.keys, span);
             keys.for_each(|(_, queue)| queue.add_later(queued, &mut later));
             let spans = self.conflicting_spans(queued.ticket, queued.mode);
             later.extend(spans.filter(|(_, other)| other.overlaps(span)).map(|(id, _)| id));
-            // Latches wake in their order of arrival, not in that of the hash map.
+            // Latches wake in their order of arrival, not in that of their keys.
             later.sort_unstable();
         }
         later

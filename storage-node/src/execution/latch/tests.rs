@@ -95,6 +95,22 @@ fn the_queue_is_bounded() {
     assert_eq!(latches.len(), 1);
 }
 
+#[test]
+fn the_latches_of_different_keys_wait_within_the_budget_of_the_node() {
+    let waiting_max = 3 * WAITING_MAX / 2;
+    let budget = rangedb_mvcc::NodeBudget::new(4 * WAITING_MAX * table::WAITING_BYTES);
+    let [large, other] = [(); 2].map(|()| Latches::new(budget.share()));
+    let pair = |latches: &Latches, number: usize| {
+        let latch = || exclusive(latches, key(&number.to_string())).ok();
+        latch().zip(latch())
+    };
+    let pairs: Vec<_> = (0..2 * waiting_max).map_while(|number| pair(&large, number)).collect();
+    assert_eq!(pairs.len(), waiting_max);
+    assert!(pair(&other, 0).is_some(), "another range still has room");
+    drop(pairs);
+    assert_eq!(budget.used_bytes(), 0);
+}
+
 /// Random latches against the definition: a latch is held exactly if no earlier one overlaps it in a mode that excludes
 /// it.
 #[test]

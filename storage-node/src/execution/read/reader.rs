@@ -337,9 +337,6 @@ impl Reader {
             Ok(None) => return Ok(()),
             Ok(Some(_)) if planted!("read-overtakes-write") => return Ok(()),
             Ok(Some(ended)) => ended,
-            Err(TimestampGateError::Overloaded) => {
-                return Err(RequestError::Overloaded("too many reads wait for writes"));
-            }
             Err(TimestampGateError::BelowServedRead | TimestampGateError::StaleTerm) => {
                 return Err(target.outdated());
             }

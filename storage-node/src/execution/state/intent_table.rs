@@ -13,17 +13,12 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use rangedb_multiraft::store::Leadership;
+use rangedb_mvcc::BudgetShare;
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum size of the table of one range. Beyond it the table is dropped, and requests read the engine.
-const BYTES_MAX: usize = 4 << 20;
-/// Maximum size of all intent tables of a node. The table whose growth exceeds this limit is dropped.
-const NODE_BYTES_MAX: usize = 16 << 20;
 /// The size of an entry without its key and record.
 const ENTRY_BYTES: usize = 128;
 /// The least time between two loads, so that a range whose intents do not fit is not scanned for every request.
@@ -35,9 +30,8 @@ pub type IntentChange = (Bytes, Option<Bytes>);
 /// The intents of one range, while this replica leads it.
 pub struct IntentTable {
     table: Mutex<Table>,
-    /// `node_bytes` is the size of all intent tables of the node, and `counted_bytes` this table's part of that sum.
-    node_bytes: Arc<AtomicUsize>,
-    counted_bytes: AtomicUsize,
+    /// A table that outgrows it is dropped, and requests read the engine.
+    share: BudgetShare,
 }
 
 #[derive(Default)]
@@ -77,8 +71,8 @@ pub struct IntentLoad {
 }
 
 impl IntentTable {
-    pub fn new(node_bytes: Arc<AtomicUsize>) -> Self {
-        Self { table: Mutex::default(), node_bytes, counted_bytes: AtomicUsize::new(0) }
+    pub fn new(share: BudgetShare) -> Self {
+        Self { table: Mutex::default(), share }
     }
 
     /// True if the table proves that no key of the scope has an intent. Intents that delete spans are not in the table,
@@ -195,26 +189,14 @@ impl IntentTable {
         } else {
             table.clear();
         }
-        self.count(table.bytes);
+        self.share.set(table.bytes);
     }
 
     fn enforce_limits(&self, table: &mut Table) {
-        if self.count(table.bytes) > NODE_BYTES_MAX || table.bytes > BYTES_MAX {
+        if table.bytes > self.share.allowance() {
             table.clear();
-            self.count(0);
         }
-    }
-
-    /// Records the size of this table, and returns that of all tables.
-    fn count(&self, bytes: usize) -> usize {
-        let change = bytes.wrapping_sub(self.counted_bytes.swap(bytes, Ordering::Relaxed));
-        self.node_bytes.fetch_add(change, Ordering::Relaxed).wrapping_add(change)
-    }
-}
-
-impl Drop for IntentTable {
-    fn drop(&mut self) {
-        self.count(0);
+        self.share.set(table.bytes);
     }
 }
 
@@ -268,6 +250,7 @@ impl Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_mvcc::NodeBudget;
     use rangedb_mvcc::record::LockKind;
     use rangedb_types::{Epoch, Timestamp};
 
@@ -301,18 +284,18 @@ mod tests {
     }
 
     fn loaded() -> IntentTable {
-        loaded_on(Arc::default())
+        loaded_on(&NodeBudget::default())
     }
 
-    fn loaded_on(node_bytes: Arc<AtomicUsize>) -> IntentTable {
-        let table = IntentTable::new(node_bytes);
+    fn loaded_on(budget: &NodeBudget) -> IntentTable {
+        let table = IntentTable::new(budget.share());
         table.finish_load(table.begin_load(LEADER).unwrap(), Some(Vec::new()));
         table
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_age_of_an_intent_is_known_only_if_the_table_has_seen_it_placed() {
-        let (table, keys) = (IntentTable::new(Arc::default()), ["a", "b"].map(Bytes::from));
+        let (table, keys) = (IntentTable::new(BudgetShare::default()), ["a", "b"].map(Bytes::from));
         let age = |id| table.age(LEADER, &keys, |it| it.start_ts == Timestamp(id));
         assert_eq!(age(5), Some(Duration::MAX), "the table is not loaded");
         table.finish_load(table.begin_load(LEADER).unwrap(), Some(vec![(b"a".to_vec(), lock(4))]));
@@ -326,7 +309,7 @@ mod tests {
 
     #[test]
     fn changes_during_a_load_replace_what_the_snapshot_shows() {
-        let table = IntentTable::new(Arc::default());
+        let table = IntentTable::new(BudgetShare::default());
         let load = table.begin_load(LEADER).unwrap();
         table.apply(LEADER, change("removed", None));
         table.apply(LEADER, change("replaced", Some(9)));
@@ -351,26 +334,14 @@ mod tests {
     }
 
     #[test]
-    fn a_table_beyond_its_limit_is_dropped() {
-        let table = loaded();
-        for number in 0..BYTES_MAX / ENTRY_BYTES {
-            table.apply(LEADER, change(&number.to_string(), Some(5)));
+    fn a_table_beyond_its_share_of_the_node_is_dropped() {
+        let budget = NodeBudget::new(16 << 20);
+        let tables = [(); 3].map(|()| loaded_on(&budget));
+        for (table, mib) in tables.iter().zip([5, 4, 3]) {
+            table.apply(LEADER, vec![("a".into(), Some(vec![0_u8; mib << 20].into()))]);
         }
-        assert!(!is_free(&table, LEADER, "other"));
-        assert_eq!(table.table.lock().bytes, 0);
-    }
-
-    #[test]
-    fn the_tables_of_a_node_share_a_limit() {
-        let node_bytes = Arc::new(AtomicUsize::new(0));
-        let tables = [(); 6].map(|()| loaded_on(Arc::clone(&node_bytes)));
-        let record = Bytes::from(vec![0; 3 << 20]);
-        for table in &tables {
-            table.apply(LEADER, vec![("a".into(), Some(record.clone()))]);
-        }
-        let kept = tables.each_ref().map(|table| is_free(table, LEADER, "other"));
-        assert_eq!(kept, [true, true, true, true, true, false]);
+        assert_eq!(tables.each_ref().map(|it| is_free(it, LEADER, "other")), [true, false, true]);
         drop(tables);
-        assert_eq!(node_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(budget.used_bytes(), 0);
     }
 }

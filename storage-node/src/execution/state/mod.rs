@@ -30,13 +30,14 @@ use crate::execution::latch::Latches;
 use foldhash::fast::FixedState;
 use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
+use rangedb_mvcc::NodeBudget;
 use rangedb_mvcc::state::GcState;
 use rangedb_placement_client::GuardedJobs;
 use rangedb_service::inspection::LoadReport;
 use rangedb_types::{RangeId, ReplicaId, Timestamp};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The state of one replica.
 pub struct ExecutionState {
@@ -76,12 +77,12 @@ impl ExecutionState {
     fn new(range_id: RangeId, replica_id: ReplicaId, node: &ExecutionStates) -> Self {
         Self {
             replica_id,
-            latches: Latches::default(),
+            latches: Latches::new(node.budget.share()),
             timestamp_gate: Arc::new(TimestampGate::new(range_id, Arc::clone(&node.write_floor))),
             metadata: RangeMetadataCache::default(),
-            intents: IntentTable::new(Arc::clone(&node.intent_bytes)),
-            recent_transactions: RecentTransactions::default(),
-            waiters: WaitTable::default(),
+            intents: IntentTable::new(node.budget.share()),
+            recent_transactions: RecentTransactions::new(node.budget.share()),
+            waiters: WaitTable::new(&node.budget),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
             settled: Mutex::default(),
@@ -100,8 +101,8 @@ pub struct ExecutionStates {
     states: RwLock<HashMap<RangeId, Arc<ExecutionState>, FixedState>>,
     /// The ranges that were used since the second-to-last call of `trim`.
     used: Mutex<HashSet<RangeId, FixedState>>,
-    /// The size of all intent tables.
-    intent_bytes: Arc<AtomicUsize>,
+    /// The memory of the waiting latches, the wait tables, the intent tables and the recent transactions of all states.
+    budget: NodeBudget,
     recent_requests: Arc<RecentRequests>,
     pub keyspaces: Arc<KeyspaceTable>,
     pub indexes: Arc<Indexes>,
@@ -114,8 +115,13 @@ pub struct ExecutionStates {
 
 impl ExecutionStates {
     /// The states of a node that has just started, and refuses writes until placement has sent the write guards.
-    pub fn starting(indexes: Arc<Indexes>, guarded_jobs: Arc<GuardedJobs>) -> Self {
+    pub fn starting(
+        budget_bytes: usize,
+        indexes: Arc<Indexes>,
+        guarded_jobs: Arc<GuardedJobs>,
+    ) -> Self {
         Self {
+            budget: NodeBudget::new(budget_bytes),
             indexes,
             write_guards: Arc::new(WriteGuards::unknown(guarded_jobs)),
             ..Self::default()
@@ -182,12 +188,14 @@ impl ExecutionStates {
             let Some(state) = self.get(range_id) else { continue };
             state.intents.trim();
             state.recent_transactions.trim();
+            let has_reservations = state.waiters.trim();
             // The flag is cleared under the lock, so a request that sets it again adds the range after this removal.
             let mut used = self.used.lock();
-            if !state.is_used.swap(false, Ordering::Relaxed) {
+            if !state.is_used.swap(false, Ordering::Relaxed) && !has_reservations {
                 used.remove(&range_id);
                 drop(used);
                 state.latches.shrink();
+                state.metadata.release_fences();
                 state.traffic.clear_samples();
             }
         }

@@ -35,4 +35,10 @@ impl RangeMetadataCache {
     pub fn put(&self, generation: u64, metadata: Arc<RangeMetadata>) {
         *self.cached.lock() = Some((generation, metadata));
     }
+
+    /// Drops metadata with fences. Those of earlier bounds would stay in the node's budget until the next request.
+    pub fn release_fences(&self) {
+        let released = self.cached.lock().take_if(|(_, metadata)| !metadata.fences.is_empty());
+        drop(released);
+    }
 }

@@ -9,16 +9,17 @@
 
 use parking_lot::Mutex;
 use rangedb_multiraft::store::Leadership;
+use rangedb_mvcc::BudgetShare;
 use rangedb_types::Timestamp;
 use std::collections::BTreeSet;
 
-/// Maximum number of ids of one range.
-const IDS_MAX: usize = 8192;
+/// The memory of an id in the set.
+const ID_BYTES: usize = 20;
 
 /// The ids of the transactions that have recently written to one range.
-#[derive(Default)]
 pub struct RecentTransactions {
     recent: Mutex<Recent>,
+    share: BudgetShare,
 }
 
 #[derive(Default)]
@@ -35,6 +36,10 @@ struct Recent {
 }
 
 impl RecentTransactions {
+    pub fn new(share: BudgetShare) -> Self {
+        Self { recent: Mutex::default(), share }
+    }
+
     /// Starts the tracking for a leadership, unless it has started already. `fetched` must have been fetched under this
     /// leadership, so that it is above the id of every transaction that wrote before.
     pub fn init_floor(&self, leadership: Leadership, fetched: Timestamp) {
@@ -62,9 +67,12 @@ impl RecentTransactions {
         if !recent.enter(leadership) || id <= recent.floor || !recent.ids.insert(id) {
             return false;
         }
-        if recent.ids.len() > IDS_MAX {
-            recent.floor = recent.ids.pop_first().expect("the set is not empty");
+        let ids_max = self.share.allowance() / ID_BYTES;
+        while recent.ids.len() > ids_max {
+            let oldest = recent.ids.pop_first().expect("the set is not empty");
+            recent.floor = recent.floor.max(oldest);
         }
+        self.share.set(recent.ids.len() * ID_BYTES);
         recent.has_floor
     }
 
@@ -76,6 +84,7 @@ impl RecentTransactions {
         let above = recent.floor.next();
         recent.ids = recent.ids.split_off(&above);
         recent.trimmed_next = recent.ids.last().copied().unwrap_or_default();
+        self.share.set(recent.ids.len() * ID_BYTES);
     }
 }
 
@@ -94,13 +103,16 @@ impl Recent {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_mvcc::NodeBudget;
     use rangedb_types::Epoch;
 
     const LEADER: Leadership = Leadership { term: 7, epoch: Epoch { version: 3, conf_version: 1 } };
 
     #[test]
     fn a_transaction_is_new_at_most_once() {
-        let recent = RecentTransactions::default();
+        const IDS_MAX: usize = 30_000;
+        let budget = NodeBudget::new(IDS_MAX * ID_BYTES * 8 / 3);
+        let recent = RecentTransactions::new(budget.share());
         let is_new = |id: usize| recent.is_new(LEADER, Timestamp(id as u64));
         assert!(!is_new(20), "there is no floor");
         recent.init_floor(LEADER, Timestamp(10));
@@ -112,6 +124,7 @@ mod tests {
         }
         for ids_left in [IDS_MAX, IDS_MAX, 0] {
             assert_eq!(recent.recent.lock().ids.len(), ids_left);
+            assert_eq!(budget.used_bytes(), ids_left * ID_BYTES);
             assert!(!added.clone().any(is_new) && is_new(added.end));
             recent.trim();
         }

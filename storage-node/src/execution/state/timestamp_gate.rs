@@ -16,6 +16,7 @@
 //! everything before it, so it is above the `seen_version` of every write that others have applied.
 
 use super::WriteFloor;
+use futures::future::{FutureExt as _, Shared};
 use parking_lot::Mutex;
 use rangedb_multiraft::store::Leadership;
 use rangedb_types::{RangeId, Timestamp, invariant};
@@ -24,11 +25,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Maximum number of reads of one range that wait for writes in flight.
-pub const WAITING_READS_MAX: usize = 4096;
 /// How long [`TimestampGate::reads_overtake_writes`] stays true, in the oracle's time: long enough for the overtaken
 /// write to fetch another timestamp.
 const OVERTAKEN_TIME: Duration = Duration::from_secs(5);
+
+/// Resolves when the writes below a read have ended, or with an error when the term has.
+type WritesEnded = Shared<oneshot::Receiver<()>>;
 
 /// The served reads and the writes in flight of one range, in its current term.
 pub struct TimestampGate {
@@ -49,7 +51,9 @@ struct State {
     lookup_floor: Option<LookupFloor>,
     /// The timestamps of writes in flight, and how many writes share each.
     in_flight: BTreeMap<Timestamp, usize>,
-    waiting_reads: Vec<(Timestamp, oneshot::Sender<()>)>,
+    /// The reads that wait, by the last write below them. Such reads share one signal, so their number needs no limit
+    /// besides that of the requests in progress.
+    waiting_reads: BTreeMap<Timestamp, (oneshot::Sender<()>, WritesEnded)>,
     /// True if the range was reported to the [`WriteFloor`] as written, so further writes need not report it.
     is_reported: bool,
 }
@@ -68,8 +72,6 @@ pub enum TimestampGateError {
     BelowServedRead,
     /// A newer term has begun.
     StaleTerm,
-    /// Too many reads wait.
-    Overloaded,
 }
 
 impl State {
@@ -120,32 +122,25 @@ impl TimestampGate {
     }
 
     /// Admits a read at `version`: from now on no write gets a timestamp at or below it. If the read has to wait,
-    /// it may start when the receiver resolves; an error of the receiver means that the term has ended.
+    /// it may start when the result resolves.
     pub fn begin_read(
         &self,
         term: u64,
         version: Timestamp,
-    ) -> Result<Option<oneshot::Receiver<()>>, TimestampGateError> {
+    ) -> Result<Option<WritesEnded>, TimestampGateError> {
         let mut state = self.state.lock();
         if !state.enter_term(term) {
             return Err(TimestampGateError::StaleTerm);
         }
-        let must_wait =
-            state.in_flight.first_key_value().is_some_and(|(first, _)| *first <= version);
-        if must_wait && state.waiting_reads.len() >= WAITING_READS_MAX {
-            // Reads that have timed out are removed before another one is refused.
-            state.waiting_reads.retain(|(_, wake)| !wake.is_closed());
-            if state.waiting_reads.len() >= WAITING_READS_MAX {
-                return Err(TimestampGateError::Overloaded);
-            }
-        }
         state.max_read_ts = state.max_read_ts.max(version);
-        if !must_wait {
+        let Some((&last, _)) = state.in_flight.range(..=version).next_back() else {
             return Ok(None);
-        }
-        let (wake, woken) = oneshot::channel();
-        state.waiting_reads.push((version, wake));
-        Ok(Some(woken))
+        };
+        let (_, ended) = state.waiting_reads.entry(last).or_insert_with(|| {
+            let (wake, woken) = oneshot::channel();
+            (wake, woken.shared())
+        });
+        Ok(Some(ended.clone()))
     }
 
     /// Closes a timestamp: from now on no write gets one at or below `version`. False if such a write is still in
@@ -213,11 +208,15 @@ impl TimestampGate {
             state.in_flight.remove(&version);
         }
         let first = state.in_flight.first_key_value().map(|(version, _)| *version);
-        let may_start = |(read, _): &mut (Timestamp, _)| first.is_none_or(|first| first > *read);
-        let freed: Vec<_> = state.waiting_reads.extract_if(.., may_start).collect();
+        let mut freed = Vec::new();
+        while let Some(reads) = state.waiting_reads.first_entry()
+            && first.is_none_or(|first| first > *reads.key())
+        {
+            freed.push(reads.remove());
+        }
         drop(state);
-        for (_, wake) in freed {
-            // The read may have timed out; the send error is ignored.
+        for (wake, _) in freed {
+            // The reads may have timed out; the send error is ignored.
             let _ = wake.send(());
         }
     }
@@ -290,14 +289,29 @@ mod tests {
             gate.begin_write(TERM, at(9)).unwrap(),
         );
         assert!(matches!(gate.begin_read(TERM, at(4)), Ok(None)));
-        let Ok(Some(mut read)) = gate.begin_read(TERM, at(8)) else {
+        let Ok(Some(read)) = gate.begin_read(TERM, at(8)) else {
             panic!("a write at 5 is in flight")
         };
         drop(five);
-        assert!(read.try_recv().is_err());
+        assert!(read.clone().now_or_never().is_none());
         drop(also_five);
-        assert_eq!(read.try_recv(), Ok(()));
+        assert_eq!(read.now_or_never(), Some(Ok(())));
         drop(nine);
+    }
+
+    #[test]
+    fn any_number_of_reads_wait_with_one_entry_for_each_write() {
+        let gate = gate();
+        let [early, late] = [5, 10_000].map(|it| gate.begin_write(TERM, at(it)).unwrap());
+        let reads: Vec<_> =
+            (5..20_000).map(|it| gate.begin_read(TERM, at(it)).unwrap().unwrap()).collect();
+        assert_eq!(gate.state.lock().waiting_reads.len(), 2);
+        let started = || reads.iter().filter_map(|read| read.clone().now_or_never()).count();
+        drop(late);
+        assert_eq!(started(), 0, "all of them are above the early write too");
+        drop(early);
+        assert_eq!(started(), reads.len());
+        assert!(gate.state.lock().waiting_reads.is_empty());
     }
 
     #[test]
@@ -315,11 +329,11 @@ mod tests {
     fn a_new_term_drops_the_old_state_and_fails_waiting_reads() {
         let gate = gate();
         let old = gate.begin_write(TERM, at(5)).unwrap();
-        let Ok(Some(mut read)) = gate.begin_read(TERM, at(100)) else {
+        let Ok(Some(read)) = gate.begin_read(TERM, at(100)) else {
             panic!("a write at 5 is in flight")
         };
         let new = gate.begin_write(TERM + 1, at(50)).unwrap();
-        assert_eq!(read.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+        assert!(matches!(read.now_or_never(), Some(Err(_))));
         assert_eq!(gate.begin_write(TERM, at(200)).err(), Some(TimestampGateError::StaleTerm));
         drop(old);
         assert_eq!(gate.in_flight(), 1, "the end of an old write does not change the new term");

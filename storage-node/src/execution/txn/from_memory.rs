@@ -21,7 +21,7 @@ use rangedb_types::{Span, Timestamp};
 use tokio::time::Instant;
 
 /// Maximum number of intents that are loaded into the intent table. Steps in a range with more read the engine.
-const LOADED_INTENTS_MAX: usize = 4096;
+const LOADED_INTENTS_MAX: usize = 32_768;
 /// Maximum number of keys that a step looks up in the version cache. More would delay other tasks of the async thread.
 const CACHED_KEYS_MAX: usize = 256;
 

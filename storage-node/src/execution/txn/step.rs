@@ -10,9 +10,6 @@ use rangedb_mvcc::txn::{
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
-/// A one-phase commit of more keys than this latches their whole span instead of each key.
-const LATCHED_KEYS_MAX: usize = 256;
-
 /// Keys and spans that a serializable transaction has read, all of them in this range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadSet {
@@ -301,9 +298,6 @@ impl TransactionStep {
     /// What the step latches; `None` if it writes nothing.
     pub(super) fn scope(&self) -> Option<Scope> {
         Some(match self {
-            Self::OnePhaseCommit { writes, .. } if writes.len() > LATCHED_KEYS_MAX => {
-                Scope::Span(span_of_keys(writes.iter().map(|(key, _)| key)))
-            }
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. }

@@ -12,14 +12,14 @@ use rangedb_engine::Snapshot;
 use rangedb_host::fault_point;
 use rangedb_mvcc::txn::{intents_below, load_intent};
 use rangedb_mvcc::{
-    ConditionError, DeleteRangeProgress, ExpectedWrite, TombstoneSet, check_condition,
+    ConditionError, DeleteRangeProgress, ExpectedWrite, FenceSet, TombstoneSet, check_condition,
     current_value, fence, find_delete_range, find_request, is_other_write,
 };
-use rangedb_types::{RequestId, Span, Timestamp};
+use rangedb_types::{FeatureLevel, RequestId, Span, Timestamp};
 use std::sync::Arc;
 
-/// Maximum number of fences of one range. Each expires after ten minutes.
-const FENCES_MAX: usize = 100_000;
+/// Maximum number of fences of one range while they name no key, because a split copies those to all of its parts.
+const FENCES_WITHOUT_KEY_MAX: usize = 100_000;
 /// Maximum number of expired fences that the proposal of a new fence removes.
 const FENCES_REMOVED_MAX: usize = 64;
 
@@ -259,7 +259,12 @@ impl Writer {
         // The time is fetched before the fences are read. A fence that has expired by `now` can be removed, because
         // later attempts of its request are refused as too old.
         let now = self.reader.timestamps.get(deadline).await?;
-        let evaluate = move |view: &RangeSnapshot| evaluate_status(view, &key, identity, now);
+        let names_key = target.is_active(FeatureLevel::SIXTH);
+        let named = if names_key { &key[..] } else { &[][..] };
+        let mut mutations =
+            vec![fence::fence_at_key(target.range_id(), identity.request_id, now, named)];
+        let evaluate =
+            move |view: &RangeSnapshot| evaluate_status(view, &key, identity, now, names_key);
         // Most outcomes are returned without a Raft proposal, so the read must confirm that this replica still leads.
         let expired = match self.reader.read_confirmed(&target, deadline, evaluate).await? {
             CommitStatus::Committed(version) => return Ok(Some(version)),
@@ -270,7 +275,6 @@ impl Writer {
             // No fence is needed: every later attempt is refused as too old.
             return Ok(None);
         }
-        let mut mutations = vec![fence::fence(target.range_id(), identity.request_id, now)];
         mutations.extend(expired.into_iter().map(|id| fence::remove_fence(target.range_id(), id)));
         metrics::FENCES.inc();
         fault_point!(task "before a fence");
@@ -466,6 +470,7 @@ fn evaluate_status(
     key: &[u8],
     identity: WriteIdentity,
     now: Timestamp,
+    names_key: bool,
 ) -> Result<CommitStatus, RequestError> {
     let (request_id, above) = (identity.request_id, identity.search_floor());
     let RangeSnapshot { snapshot, metadata, .. } = view;
@@ -483,9 +488,38 @@ fn evaluate_status(
     if is_fenced(metadata, request_id) {
         return Ok(CommitStatus::Fenced);
     }
-    let expired: Vec<_> = metadata.fences.expired(now).take(FENCES_REMOVED_MAX).collect();
-    if metadata.fences.len() - expired.len() >= FENCES_MAX {
-        return Err(RequestError::Overloaded("the range has too many fences of recent requests"));
+    Ok(CommitStatus::Undecided { expired: make_room(&metadata.fences, now, names_key)? })
+}
+
+/// The expired fences that are removed with a new one. Fails if there are none and the range may have no further fence.
+/// A merge or other ranges can leave a range far beyond its limit, where a fence may still replace expired ones.
+fn make_room(
+    fences: &FenceSet,
+    now: Timestamp,
+    names_key: bool,
+) -> Result<Vec<RequestId>, RequestError> {
+    let expired: Vec<_> = fences.expired(now).take(FENCES_REMOVED_MAX).collect();
+    let has_room = fences.has_room() && (names_key || fences.len() < FENCES_WITHOUT_KEY_MAX);
+    if has_room || !expired.is_empty() {
+        return Ok(expired);
     }
-    Ok(CommitStatus::Undecided { expired })
+    Err(RequestError::Overloaded("the range has too many fences of recent requests"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_mvcc::NodeBudget;
+
+    #[test]
+    fn a_full_range_still_replaces_its_expired_fences() {
+        let (mut fences, at) = (FenceSet::default(), Timestamp::new(1, 0));
+        (0..FENCES_WITHOUT_KEY_MAX as u128 + 100).for_each(|id| fences.insert(RequestId(id), at));
+        fences.track(NodeBudget::new(64 << 20).share());
+        assert!(make_room(&fences, at, true).is_ok() && make_room(&fences, at, false).is_err());
+        fences.track(NodeBudget::new(1 << 20).share());
+        assert!(make_room(&fences, at, true).is_err());
+        let removed = make_room(&fences, Timestamp::new(3_600_000, 0), false);
+        assert_eq!(removed.unwrap().len(), FENCES_REMOVED_MAX);
+    }
 }

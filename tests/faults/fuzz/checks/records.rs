@@ -9,7 +9,7 @@ use rangedb_mvcc::record::{LockRecord, TombstoneRecord, WriteRecord, decode_valu
 use rangedb_mvcc::state::{self, RangeRecord};
 use rangedb_mvcc::{MvccError, TombstoneSet, fence};
 use rangedb_types::key::is_system_key;
-use rangedb_types::{RangeId, RequestId, Span, Timestamp};
+use rangedb_types::{RequestId, Span, Timestamp};
 use std::fmt::Debug;
 
 pub const SUBJECT: Subject = Subject {
@@ -55,9 +55,7 @@ fn check(input: &[u8]) {
     }
     round_trip(input, LockRecord::decode, LockRecord::encode);
     round_trip(input, |it| decode_value(Bytes::copy_from_slice(it)), |it| encode_value(it).into());
-    round_trip(input, fence::decode, |at| {
-        fence::fence(RangeId(1), RequestId(1), *at).value.expect("a record").into()
-    });
+    round_trip(input, fence::Fence::decode, fence::Fence::encode);
     check_state::<state::RangeState>(input);
     check_state::<state::AppliedState>(input);
     check_state::<state::FreezeState>(input);

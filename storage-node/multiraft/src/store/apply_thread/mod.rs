@@ -160,7 +160,7 @@ impl ApplyThread {
         match task {
             ApplyTask::Register { applier, handle, reset, placeholder } => {
                 self.write()?;
-                let pool = &self.shared.dead_runs;
+                let pool = &self.shared.index_memory;
                 handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor, pool);
                 self.shared.log_tails.register(&handle.recent_writes, &applier);
                 handle.publish_applied(&applier);
@@ -390,7 +390,7 @@ impl ApplyThread {
         let reset = handle.indexes.reset();
         self.write_with(Durability::Synced)?;
         handle.bump_metadata_generation();
-        let pool = &self.shared.dead_runs;
+        let pool = &self.shared.index_memory;
         handle.indexes.load(&reset, &*self.engine.snapshot(), &handle.descriptor(), pool);
         Ok(())
     }

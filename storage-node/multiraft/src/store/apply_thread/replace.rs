@@ -12,7 +12,7 @@ use crate::store::replicas::handle::ReplicaHandle;
 use crate::store::{Result, StoreError};
 use raft::eraftpb::Entry;
 use rangedb_engine::{Durability, Family, WriteBatch};
-use rangedb_mvcc::fence::fences_for_split;
+use rangedb_mvcc::fence::fences_for_parts;
 use rangedb_mvcc::state::{
     DamageMark, GcState, HistoryFloor, RangeRecord as _, ReplicaTombstone, SealedReplica,
     range_bounds,
@@ -132,11 +132,12 @@ impl ApplyThread {
         DamageMark::remove(&mut batch, old_id);
         ReplicaTombstone { replica_id: old.replica_id }.put(&mut batch, old_id);
 
+        let parts = successors.iter().map(|it| (it.range_id, &it.span)).collect();
+        for fence in fences_for_parts(&*snapshot, old_id, parts)? {
+            fence.add_to(&mut batch);
+        }
         let mut created = Vec::new();
         for successor in successors {
-            for fence in fences_for_split(&*snapshot, old_id, successor.range_id)? {
-                fence.add_to(&mut batch);
-            }
             if let Some(gc) = GcState::load(&*snapshot, old_id)? {
                 gc.put(&mut batch, successor.range_id);
             }

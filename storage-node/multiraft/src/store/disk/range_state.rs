@@ -2,7 +2,7 @@
 
 use crate::store::{Result, StoreError};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
-use rangedb_mvcc::fence::fences_for_split;
+use rangedb_mvcc::fence::fences_for_parts;
 use rangedb_mvcc::state::{
     AppliedState, DamageMark, FreezeState, GcState, HistoryFloor, LevelState, RangeRecord,
     RangeState, ReplicaTombstone, range_bounds,
@@ -12,7 +12,7 @@ use rangedb_raft_log::LogPosition;
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::{Applier, CreatedRange, Freeze, SplitOff};
 use rangedb_replica::command::MergeId;
-use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, ReplicaId, Timestamp, planted};
+use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, ReplicaId, Span, Timestamp, planted};
 use std::sync::Arc;
 
 /// Adds the applied position to a batch, and the descriptor if it changed.
@@ -107,7 +107,7 @@ pub fn destroy(
     engine.write(&batch, Durability::Synced)
 }
 
-/// Adds the new ranges of a split to `batch`: cuts range tombstones at the split keys, copies the fences, writes the
+/// Adds the new ranges of a split to `batch`: cuts range tombstones at the split keys, divides the fences, writes the
 /// states. `left` has applied the split. Returns the state and the size of each new range, except of those whose replica
 /// was already removed from this node: their data is deleted.
 pub fn split_off(
@@ -130,11 +130,6 @@ pub fn split_off(
             delete_data(batch, &descriptor);
             continue;
         }
-        if !planted!("split-drops-fences") {
-            for mutation in fences_for_split(snapshot.as_ref(), left_id, range_id)? {
-                mutation.add_to(batch);
-            }
-        }
         if let Some(gc) = &gc {
             gc.put(batch, range_id);
         }
@@ -148,6 +143,13 @@ pub fn split_off(
         };
         put(batch, &applier, true);
         created.push((applier, bytes));
+    }
+    if !planted!("split-drops-fences") {
+        let parts = created.iter().map(|(applier, _)| applier).chain([left]);
+        let parts = parts.map(|it| (it.descriptor.range_id, &it.descriptor.span)).collect();
+        for mutation in fences_for_parts(snapshot.as_ref(), left_id, parts)? {
+            mutation.add_to(batch);
+        }
     }
     Ok(created)
 }
@@ -163,10 +165,8 @@ pub fn apply_merge(
 ) -> Result<()> {
     let right_id = right.descriptor.range_id;
     let snapshot = engine.snapshot();
-    for mutation in fences_for_split(snapshot.as_ref(), right_id, left)? {
-        if let Some(value) = &mutation.value {
-            batch.put(mutation.family, &mutation.key, value);
-        }
+    for mutation in fences_for_parts(snapshot.as_ref(), right_id, vec![(left, &Span::all())])? {
+        mutation.add_to(batch);
     }
     let gc = |range_id| GcState::load(snapshot.as_ref(), range_id);
     let (ours, theirs) = (gc(left)?.unwrap_or_default(), gc(right_id)?.unwrap_or_default());

@@ -12,9 +12,15 @@
 use parking_lot::Mutex;
 use rangedb_engine::{BatchOp, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
-use rangedb_mvcc::{DeadRunPool, DeadRuns, FenceSet, Result, TombstoneSet};
+use rangedb_mvcc::{DeadRunPool, DeadRuns, FenceSet, NodeBudget, Result, TombstoneSet};
 use rangedb_types::{RangeDescriptor, RangeId, Span};
 use std::sync::{Arc, OnceLock};
+
+/// The memory for the indexes of all replicas of a node.
+pub struct IndexMemory {
+    pub dead_runs: Arc<DeadRunPool>,
+    pub fences: NodeBudget,
+}
 
 /// The indexes of one range in one state. Clones share their memory.
 #[derive(Clone, Debug, Default)]
@@ -81,6 +87,11 @@ impl Drop for IndexVersion {
 pub struct IndexCursor(Arc<IndexVersion>);
 
 impl IndexCursor {
+    /// The fences at the position of the cursor, if they are in memory.
+    pub fn fences(&self) -> Option<FenceSet> {
+        self.0.contents.as_ref().map(|(_, indexes)| indexes.fences.clone())
+    }
+
     /// The fences, range tombstones and dead runs that match `snapshot`, from memory if possible. The snapshot must
     /// have been taken after this cursor, and `span` must be the span of the whole range.
     pub fn at(
@@ -178,14 +189,17 @@ impl IndexVersions {
         reset: &IndexReset,
         snapshot: &dyn Snapshot,
         range: &RangeDescriptor,
-        pool: &Arc<DeadRunPool>,
+        pool: &IndexMemory,
     ) {
         // After an error the indexes stay unknown, so readers load them themselves and report the error.
         let Ok(mut indexes) = RangeIndexes::load(snapshot, range.range_id, &range.span) else {
             return;
         };
-        let Ok(dead_runs) = DeadRuns::new(snapshot, range.range_id, pool) else { return };
+        let Ok(dead_runs) = DeadRuns::new(snapshot, range.range_id, &pool.dead_runs) else {
+            return;
+        };
         indexes.tombstones.track(dead_runs);
+        indexes.fences.track(pool.fences.share());
         let mut newest = self.newest.lock();
         if Arc::ptr_eq(&newest, &reset.0) {
             append(&mut newest, 0, Some((Arc::new(range.span.clone()), indexes)));
@@ -213,8 +227,8 @@ mod tests {
 
     const RANGE: RangeId = RangeId(1);
 
-    fn pool() -> Arc<DeadRunPool> {
-        DeadRunPool::new(1, || ())
+    fn pool() -> IndexMemory {
+        IndexMemory { dead_runs: DeadRunPool::new(1, || ()), fences: NodeBudget::default() }
     }
 
     struct IndexedReplica {

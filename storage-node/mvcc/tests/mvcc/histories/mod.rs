@@ -262,8 +262,9 @@ impl History {
             }
             "split_fences" => {
                 let (snapshot, _) = self.snapshot();
-                let copies = fence::fences_for_split(&*snapshot, RANGE, RIGHT).expect("fences");
-                self.write(&copies);
+                let all = Span::all();
+                let copies = fence::fences_for_parts(&*snapshot, RANGE, vec![(RIGHT, &all)]);
+                self.write(&copies.expect("fences"));
                 self.fences(&words, RIGHT)
             }
             "gc" => self.gc(&words),

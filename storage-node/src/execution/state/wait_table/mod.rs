@@ -20,10 +20,10 @@ use crate::execution::latch::Scope;
 use bytes::Bytes;
 use owners::Owners;
 use parking_lot::Mutex;
-use queues::{EntryId, Queues};
+use queues::{EntryId, KINDS, Queues};
 use rangedb_host::boxed;
-use rangedb_mvcc::Mutation;
 use rangedb_mvcc::record::LockRecord;
+use rangedb_mvcc::{BudgetShare, Mutation, NodeBudget};
 use rangedb_types::limits::WaitTime;
 use rangedb_types::{RequestId, Span, Timestamp, planted};
 use std::slice;
@@ -39,14 +39,16 @@ use tokio::time::{Instant, timeout_at};
 pub const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 18 };
 
 /// The waiters and reservations of one range. Clones share them.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct WaitTable(Arc<Shared>);
 
-#[derive(Default)]
 struct Shared {
     /// True if there is any `content`. Only changed under its lock.
     is_used: AtomicBool,
     content: Mutex<Option<Box<Content>>>,
+    /// Each kind of waiter has a share of its own, so that it cannot displace the others.
+    queue_shares: [BudgetShare; KINDS],
+    owner_share: BudgetShare,
 }
 
 #[derive(Default)]
@@ -63,9 +65,18 @@ pub struct WaitGuard {
 }
 
 impl WaitTable {
+    pub fn new(budget: &NodeBudget) -> Self {
+        Self(Arc::new(Shared {
+            is_used: AtomicBool::new(false),
+            content: Mutex::default(),
+            queue_shares: std::array::from_fn(|_| budget.share()),
+            owner_share: budget.share(),
+        }))
+    }
+
     /// Joins the queues of the keys; `None` if the table is full.
     pub fn join(&self, kind: WaitKind, id: Timestamp, keys: &[Bytes]) -> Option<WaitGuard> {
-        self.change(|it| it.queues.join(kind, id, id, keys)).map(|joined| self.guard(joined))
+        self.join_ranked(kind, id, id, keys)
     }
 
     /// As [`Self::join`], for the lost attempt `id` of a transaction that first began at `first_id`.
@@ -75,8 +86,19 @@ impl WaitTable {
         first_id: Timestamp,
         keys: &[Bytes],
     ) -> Option<WaitGuard> {
-        self.change(|it| it.queues.join(WaitKind::Loser, id, first_id, keys))
-            .map(|it| self.guard(it))
+        self.join_ranked(WaitKind::Loser, id, first_id, keys)
+    }
+
+    fn join_ranked(
+        &self,
+        kind: WaitKind,
+        id: Timestamp,
+        first_id: Timestamp,
+        keys: &[Bytes],
+    ) -> Option<WaitGuard> {
+        let bytes_max = self.0.queue_shares[kind as usize].allowance();
+        self.change(|it| it.queues.join(kind, id, first_id, keys, bytes_max))
+            .map(|joined| self.guard(joined))
     }
 
     /// The oldest of the transactions that are first in the queues of these keys.
@@ -144,11 +166,14 @@ impl WaitTable {
             return false;
         };
         loop {
-            match self.change(|it| it.owners.try_reserve(wanted, Instant::now())) {
+            let bytes_max = self.0.owner_share.allowance();
+            match self.change(|it| it.owners.try_reserve(wanted, Instant::now(), bytes_max)) {
                 Ok(false) => return false,
                 Ok(true) => {
                     self.change(|it| {
-                        wanted.admitted.iter().for_each(|id| it.queues.wake_lock_of(*id));
+                        for id in &wanted.admitted {
+                            it.queues.wake_transaction(WaitKind::Lock, *id);
+                        }
                     });
                     return true;
                 }
@@ -163,10 +188,20 @@ impl WaitTable {
     /// Ends a reservation.
     pub fn release(&self, id: Timestamp) {
         self.change(|it| {
-            if let Some(reserved) = it.owners.release(id, Instant::now()) {
-                it.queues.wake_where(|key| key.is_empty() || reserved.contains(key));
+            let Some(spans) = it.owners.release(id, Instant::now()) else { return };
+            spans.iter().for_each(|span| it.queues.wake_span(span));
+            for next in it.owners.blocked_by(id) {
+                it.queues.wake_transaction(WaitKind::Observer, next);
             }
         });
+    }
+
+    /// Frees the memory of reservations that have ended. True if others are left.
+    pub fn trim(&self) -> bool {
+        self.if_used(|it| {
+            it.owners.remove_ended(Instant::now());
+            !it.owners.is_empty()
+        })
     }
 
     /// True if a write must be refused because `excludes` returns true for a reservation that is currently held. `span`
@@ -189,7 +224,12 @@ impl WaitTable {
 
     fn change<T>(&self, change: impl FnOnce(&mut Content) -> T) -> T {
         let mut content = self.0.content.lock();
-        let result = change(content.get_or_insert_default());
+        let changed: &mut Content = content.get_or_insert_default();
+        let result = change(changed);
+        for (share, bytes) in self.0.queue_shares.iter().zip(changed.queues.bytes) {
+            share.set(bytes);
+        }
+        self.0.owner_share.set(changed.owners.bytes());
         content.take_if(|it| it.queues.guards == 0 && it.owners.is_empty());
         self.0.is_used.store(content.is_some(), Ordering::Relaxed);
         result

@@ -18,8 +18,14 @@ pub(super) const LIFETIME: Duration = Duration::from_secs(4);
 /// clamped to these bounds. That exceeds the backoff which their gateways have reached, so the retries get through.
 const WRITERS_TURN_MIN: Duration = Duration::from_millis(10);
 const WRITERS_TURN_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of owners in a range, and of the ended ones that are remembered.
-pub(super) const OWNERS_MAX: usize = 64;
+/// Maximum number of owners that a new one waits for. Owners of other keys are limited only by the node's budget.
+pub(super) const BLOCKERS_MAX: usize = 64;
+/// Maximum number of ended reservations that are remembered, because each new one searches them.
+const LEFT_MAX: usize = 4_096;
+/// The memory of an ended reservation, of an owner without its spans, and of a span without its keys.
+const LEFT_BYTES: usize = 32;
+const OWNER_BYTES: usize = 256;
+const SPAN_BYTES: usize = 64;
 
 /// What a reservation covers.
 #[derive(Clone, Debug)]
@@ -41,6 +47,11 @@ impl ReservedSpans {
         let after = self.spans.partition_point(|span| span.start <= other.start);
         self.spans.iter().skip(after.saturating_sub(1)).take(2).any(|span| span.overlaps(other))
     }
+
+    fn bytes(&self) -> usize {
+        let spans = self.spans.iter().map(|span| SPAN_BYTES + span.start.len() + span.end.len());
+        OWNER_BYTES + spans.sum::<usize>() + size_of_val(&self.admitted[..])
+    }
 }
 
 #[derive(Default)]
@@ -49,6 +60,8 @@ pub(super) struct Owners {
     places: Vec<Owner>,
     /// The reservations that have left lately, and when. A late step must not begin one of them again.
     left: VecDeque<(Timestamp, Instant)>,
+    /// The memory of `places`.
+    bytes: usize,
 }
 
 struct Owner {
@@ -57,6 +70,8 @@ struct Owner {
     held: Option<(Instant, Instant)>,
     /// A span around the keys of all writes that this reservation has refused; `None` if it has refused none.
     refused: Option<Span>,
+    /// While the owner waits: the one whose release wakes it.
+    blocker: Option<Timestamp>,
 }
 
 impl Owner {
@@ -88,6 +103,15 @@ impl Owners {
         self.places.is_empty() && self.left.is_empty()
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes + self.left.len() * LEFT_BYTES
+    }
+
+    /// The owners that wait for the release of this one.
+    pub fn blocked_by(&self, id: Timestamp) -> impl Iterator<Item = Timestamp> {
+        self.places.iter().filter(move |it| it.blocker == Some(id)).map(|it| it.reserved.id)
+    }
+
     pub fn holder_of(&self, keys: &[Bytes], now: Instant) -> Option<&ReservedSpans> {
         let mut held = self.places.iter().filter(|it| it.is_held(now)).map(|it| &it.reserved);
         held.find(|it| keys.iter().any(|key| it.contains(key)))
@@ -95,33 +119,61 @@ impl Owners {
 
     /// Queues or updates a reservation. Returns `Ok(true)` if it is held, and `Ok(false)` if it has ended or the queue
     /// is full. While it has to wait, the error is the time at which to call again.
-    pub fn try_reserve(&mut self, wanted: &ReservedSpans, now: Instant) -> Result<bool, Instant> {
+    pub fn try_reserve(
+        &mut self,
+        wanted: &ReservedSpans,
+        now: Instant,
+        bytes_max: usize,
+    ) -> Result<bool, Instant> {
         self.remove_ended(now);
         let at = self.position(wanted.id).unwrap_or(self.places.len());
-        if at == self.places.len() {
-            if at == OWNERS_MAX || self.left.iter().any(|(id, _)| *id == wanted.id) {
-                return Ok(false);
-            }
-            self.places.push(Owner { reserved: wanted.clone(), held: None, refused: None });
+        if at == self.places.len() && !self.add(wanted, now, bytes_max) {
+            return Ok(false);
         }
-        if self.places[at].held.is_none() {
-            let blocked = self.places[..at].iter().find_map(|owner| owner.blocks(wanted, now));
-            blocked.map_or(Ok(()), Err)?;
+        let (earlier, rest) = self.places.split_at_mut(at);
+        let owner = &mut rest[0];
+        if owner.held.is_none() {
+            // The nearest one ends last, so that a release wakes one waiter of a queue, not all.
+            let blocked = earlier.iter().rev().find_map(|it| Some((it, it.blocks(wanted, now)?)));
+            owner.blocker = blocked.map(|(it, _)| it.reserved.id);
+            blocked.map_or(Ok(()), |(_, next_check)| Err(next_check))?;
         }
-        let owner = &mut self.places[at];
         owner.held.get_or_insert((now, now + LIFETIME));
+        self.bytes = self.bytes + wanted.bytes() - owner.reserved.bytes();
         owner.reserved.clone_from(wanted);
         Ok(owner.is_held(now))
     }
 
+    /// Queues a new owner; false if its reservation has ended before, or there is no room.
+    fn add(&mut self, wanted: &ReservedSpans, now: Instant, bytes_max: usize) -> bool {
+        let mut blockers = self.places.iter().filter_map(|owner| owner.blocks(wanted, now));
+        if self.bytes + wanted.bytes() > bytes_max
+            || self.left.iter().any(|(id, _)| *id == wanted.id)
+            || blockers.nth(BLOCKERS_MAX - 1).is_some()
+        {
+            return false;
+        }
+        self.bytes += wanted.bytes();
+        self.places.push(Owner {
+            reserved: wanted.clone(),
+            held: None,
+            refused: None,
+            blocker: None,
+        });
+        while self.bytes() > bytes_max {
+            self.left.pop_front().expect("the places alone fit");
+        }
+        true
+    }
+
     /// Ends a reservation or its wait, and returns what it covered.
-    pub fn release(&mut self, id: Timestamp, now: Instant) -> Option<ReservedSpans> {
+    pub fn release(&mut self, id: Timestamp, now: Instant) -> Option<Vec<Span>> {
         let at = self.position(id)?;
         let (_, ends) = self.places[at].held.get_or_insert((now, now));
         *ends = now.min(*ends);
-        let reserved = self.places[at].reserved.clone();
+        let spans = self.places[at].reserved.spans.clone();
         self.remove_ended(now);
-        Some(reserved)
+        Some(spans)
     }
 
     /// True if a held reservation `excludes` a write. Each such owner records the write's span, so that the write gets
@@ -145,10 +197,13 @@ impl Owners {
         self.places.iter().position(|owner| owner.reserved.id == id)
     }
 
-    fn remove_ended(&mut self, now: Instant) {
+    pub fn remove_ended(&mut self, now: Instant) {
         let ended = self.places.extract_if(.., |it| it.leaves_at().is_some_and(|at| at <= now));
-        self.left.extend(ended.map(|owner| (owner.reserved.id, now)));
-        while self.left.len() > OWNERS_MAX
+        for owner in ended {
+            self.bytes -= owner.reserved.bytes();
+            self.left.push_back((owner.reserved.id, now));
+        }
+        while self.left.len() > LEFT_MAX
             || self.left.front().is_some_and(|(_, at)| *at + LIFETIME <= now)
         {
             self.left.pop_front();

@@ -1,16 +1,16 @@
 //! The queues of the wait table: one for each key and kind of waiter.
 
-use crate::execution::latch::Scope;
+use crate::execution::latch::{Scope, within};
 use bytes::Bytes;
 use rangedb_mvcc::record::LockRecord;
-use rangedb_types::Timestamp;
+use rangedb_types::{Span, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Maximum number of places of one kind in a range. A waiter has a place for each of its keys.
-pub(super) const PLACES_MAX: usize = 16_384;
-const KINDS: usize = WaitKind::Loser as usize + 1;
+/// The memory of a place without its key. A waiter has a place for each of its keys.
+pub(super) const PLACE_BYTES: usize = 1 << 10;
+pub(super) const KINDS: usize = WaitKind::Loser as usize + 1;
 
 /// Waiters queue only behind those of their own kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +65,8 @@ pub(super) struct Queues {
     /// The number of guards, which may outlive their entries. `arrivals` must not begin again while there is one.
     pub guards: usize,
     arrivals: u64,
-    places: [usize; KINDS],
+    /// The memory of the places of each kind.
+    pub bytes: [usize; KINDS],
 }
 
 impl KeyQueues {
@@ -75,12 +76,14 @@ impl KeyQueues {
 }
 
 impl Queues {
+    /// `bytes_max` limits the places of this kind.
     pub fn join(
         &mut self,
         kind: WaitKind,
         transaction: Timestamp,
         first_id: Timestamp,
         keys: &[Bytes],
+        bytes_max: usize,
     ) -> Option<(EntryId, Arc<Notify>)> {
         if let WaitKind::Lock | WaitKind::Claim | WaitKind::Loser = kind {
             let earlier = self.of_transaction(kind, transaction).find(|(_, it)| it.keys == keys);
@@ -88,7 +91,7 @@ impl Queues {
                 return (kind != WaitKind::Loser).then(|| self.replace(id, entry));
             }
         }
-        if self.places[kind as usize] + keys.len() > PLACES_MAX {
+        if self.bytes[kind as usize] + bytes_of(keys) > bytes_max {
             return None;
         }
         let rank = Some(if kind == WaitKind::Lock { self.arrivals } else { first_id.0 });
@@ -109,7 +112,7 @@ impl Queues {
         let (id, kind) = (EntryId { arrival: self.arrivals, ..id }, id.kind as usize);
         self.arrivals += 1;
         self.guards += 1;
-        self.places[kind] += entry.keys.len();
+        self.bytes[kind] += bytes_of(&entry.keys);
         for key in &entry.keys {
             self.by_key.entry(key.clone()).or_default().by_kind[kind].insert((entry.rank, id));
         }
@@ -119,7 +122,7 @@ impl Queues {
     pub fn remove(&mut self, id: EntryId) {
         let Some(entry) = self.entries.remove(&id) else { return };
         entry.woken.notify_one();
-        self.places[id.kind as usize] -= entry.keys.len();
+        self.bytes[id.kind as usize] -= bytes_of(&entry.keys);
         for key in &entry.keys {
             let Some(queues) = self.by_key.get_mut(key) else { continue };
             let was_head = id.kind != WaitKind::Observer && queues.of(id.kind).next() == Some(id);
@@ -153,8 +156,8 @@ impl Queues {
         keys.iter().filter_map(move |key| self.by_key.get(key)?.of(kind).next())
     }
 
-    pub fn wake_lock_of(&mut self, transaction: Timestamp) {
-        self.of_transaction(WaitKind::Lock, transaction).for_each(|(_, it)| it.woken.notify_one());
+    pub fn wake_transaction(&mut self, kind: WaitKind, transaction: Timestamp) {
+        self.of_transaction(kind, transaction).for_each(|(_, it)| it.woken.notify_one());
     }
 
     pub fn abort(&mut self, victim: Timestamp, cycle: &[Timestamp]) {
@@ -167,12 +170,12 @@ impl Queues {
     pub fn wake(&self, scope: &Scope) {
         scope.listed().iter().for_each(|key| self.wake_key(key));
         if let Scope::Span(span) = scope {
-            self.wake_where(|key| span.contains(key));
+            self.wake_span(span);
         }
     }
 
-    pub fn wake_where(&self, is_woken: impl Fn(&[u8]) -> bool) {
-        self.by_key.keys().filter(|key| is_woken(key)).for_each(|key| self.wake_key(key));
+    pub fn wake_span(&self, span: &Span) {
+        within(&self.by_key, span).for_each(|(key, _)| self.wake_key(key));
     }
 
     /// Wakes the observers of a key, and the first waiter of each other kind.
@@ -183,4 +186,8 @@ impl Queues {
             self.entries[id].woken.notify_one();
         }
     }
+}
+
+fn bytes_of(keys: &[Bytes]) -> usize {
+    keys.iter().map(|key| PLACE_BYTES + key.len()).sum()
 }
