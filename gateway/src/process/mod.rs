@@ -181,6 +181,7 @@ async fn start_server(settings: Settings, process: SharedProcess) -> Result<Serv
         memory: memory.clone(),
         open_queries: 0.into(),
         open_calls: Default::default(),
+        bulk_spans: Default::default(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
         levels: levels.clone(),

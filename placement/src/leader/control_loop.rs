@@ -223,6 +223,10 @@ impl ControlLoop<'_> {
         leader.update_reachability();
         self.scope.add(leader.view.lock().take_range_changes());
         self.scope.add(RangeChanges::of(leader.range_jobs.lock().drop_old_results(leader.now())));
+        let released = leader.temporary_bounds.lock().take_expired(leader.now());
+        self.scope.add(leader.consensus.read(|state| {
+            RangeChanges::of(released.iter().filter_map(|key| Some(state.range_at(key)?.range_id)))
+        }));
         let inputs = PlanInputs::of(leader);
         let scope = self.scope.next(&inputs, leader.now());
         if scope == Scope::Nothing {
@@ -392,6 +396,7 @@ impl Planning {
     }
 
     fn protect_results_of_jobs(&self, jobs: &[RangeJob], view: &mut ClusterView, policy: &Policy) {
+        self.leader.temporary_bounds.lock().pin(view);
         let range_jobs = self.leader.range_jobs.lock();
         range_jobs.prevent_merge_after_split(jobs, view, policy);
         range_jobs.pin_transferred_leaders(view);

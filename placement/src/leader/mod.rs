@@ -23,6 +23,7 @@ mod seats;
 mod sessions;
 mod slow_disks;
 mod state;
+mod temporary_bounds;
 mod upgrade;
 pub mod view;
 mod write_guards;

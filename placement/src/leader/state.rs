@@ -8,6 +8,7 @@ use super::write_guards::PublishedGuards;
 use crate::consensus::Consensus;
 use crate::leader::operator::OperatorController;
 use crate::leader::range_jobs::RangeJobs;
+use crate::leader::temporary_bounds::TemporaryBounds;
 use crate::leader::view::{ArrivingCalls, KeyspaceShares, LeaderSite, View};
 use crate::metrics::HEARTBEATS;
 use crate::settings::Deployment;
@@ -50,6 +51,7 @@ pub struct LeaderState {
     /// Of the last plan.
     pub(crate) explanation: Mutex<Explanation>,
     pub(crate) range_jobs: Mutex<RangeJobs>,
+    pub(crate) temporary_bounds: Mutex<TemporaryBounds>,
     pub(crate) recovery: RecoveryProgress,
     pub(crate) seats: SeatProgress,
     /// Reported descriptors that are newer than the range map and not yet proposed.
@@ -99,6 +101,7 @@ impl LeaderState {
             operators: Mutex::default(),
             explanation: Mutex::default(),
             range_jobs: Mutex::default(),
+            temporary_bounds: Mutex::default(),
             recovery: RecoveryProgress::default(),
             seats: SeatProgress::default(),
             unstored_ranges: Mutex::default(),

@@ -6,6 +6,7 @@
 //! The fast path is one attempt on a cached route. Every other wait (for memory, a route, a retry or an intent) is in
 //! `repeat_attempts`, whose future is allocated only when it is needed.
 
+mod bulk_spans;
 mod close_ranges;
 mod execution;
 mod failover;
@@ -15,6 +16,7 @@ mod replica_reads;
 mod request;
 mod resolver;
 
+pub use bulk_spans::{BOUNDS_RENEWAL_INTERVAL, BULK_BYTES_MIN, BulkSpans, renew_bounds};
 pub use execution::{Execution, Retry, RetryReason};
 pub use interpret::{AttemptResult, StepError, interpret};
 pub use operation::{
@@ -72,6 +74,7 @@ pub struct Dispatcher {
     /// The number of queries, scans and counts that have a [`crate::reads::RangeWindow`].
     pub open_queries: AtomicUsize,
     pub open_calls: OpenCalls,
+    pub bulk_spans: BulkSpans,
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
     pub new_intent_resolver: NewIntentResolver,

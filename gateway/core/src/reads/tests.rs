@@ -114,6 +114,7 @@ impl PlayedNode {
             memory: CallMemory::new(limit, MemoryUsage::new(limit)),
             open_queries: 0.into(),
             open_calls: Default::default(),
+            bulk_spans: Default::default(),
             attempt_timeout: TIMEOUT,
             new_intent_resolver: |_| Box::new(StillPending),
             levels: FeatureGate::new(supported, levels),

@@ -18,6 +18,7 @@ use rangedb_backup::{
     Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, Manifest,
     MetadataChange, Verifier, data_files, read_data,
 };
+use rangedb_gateway_core::dispatch::BULK_BYTES_MIN;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::backup::Restore;
 use rangedb_types::{Span, Timestamp};
@@ -60,8 +61,13 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     if !run.progress().has_written {
         restorer.check_files().await?;
     }
-    restorer.write_backups().await?;
-    let logged = restorer.replay_log().await?;
+    let write = async {
+        restorer.write_backups().await?;
+        restorer.replay_log().await
+    };
+    let is_large = restorer.chain.iter().map(|it| it.size_bytes).sum::<u64>() >= BULK_BYTES_MIN;
+    let target = is_large.then(|| Span::of_prefix(&task.into));
+    let logged = spread::keeping_apart(&run.jobs, target.as_slice(), write.boxed()).await?;
     if is_empty(&run.jobs, &task.into).await? {
         // The target holds nothing, so it opens again.
         run.update(|progress| progress.has_written = false);
@@ -162,14 +168,19 @@ impl Restorer<'_> {
         let slices = spread::slices(list_files, &self.source, group_size).await?;
         let (restored, mut step) =
             (self.run.progress().restored_files, self.close_target().boxed());
+        // The spans that `step` writes, if each has a range of its own.
+        let (cluster, mut kept) = (&self.run.jobs, Vec::new());
         for group in slices.chunks(group_size) {
             if group.iter().any(|slice| slice.files.end > restored) {
-                let spans = group.iter().map(|slice| self.target_span(&slice.span)).collect();
-                join(step, spread::prepare_ranges(&self.run.jobs, spans)).await.0?;
-                step = self.write_group(full, group).boxed();
+                let spread = if slices.len() > 1 { group } else { &[] };
+                let next: Vec<_> = spread.iter().map(|it| self.target_span(&it.span)).collect();
+                kept.extend_from_slice(&next);
+                let work = join(step, spread::prepare_ranges(cluster, next.clone()));
+                spread::keeping_apart(cluster, &kept, work.boxed()).await.0?;
+                (step, kept) = (self.write_group(full, group).boxed(), next);
             }
         }
-        step.await?;
+        spread::keeping_apart(cluster, &kept, step).await?;
         let mut files = slices.last().map_or(0, |slice| slice.files.end);
         for backup in incremental {
             files = self.write_files(backup, &self.source, files, CONCURRENT_FILES_MAX).await?;

@@ -7,7 +7,7 @@ use rangedb_backup::{Archive, EncryptionKey, Store};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{RunOptions, Write};
-use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress};
+use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress, Task};
 use rangedb_types::{FeatureLevel, Pacer, Timestamp, invariant};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -137,6 +137,10 @@ impl Run {
     /// Waits while the replicas of sorted writes have a backlog. Call it before taking their snapshot and deadline.
     pub(super) async fn yield_to_backlog(&self, writes: &[Write]) {
         let dispatcher = &self.jobs.dispatcher;
+        // A restore knows its spans, and makes its ranges itself.
+        if !matches!(self.job.task, Task::Restore(_)) {
+            dispatcher.note_bulk_write(writes.iter().map(Write::key_and_size));
+        }
         let bulk = BulkWrite::new(&dispatcher.routes, writes.iter().map(Write::key_and_size));
         bulk.pace(&dispatcher.nodes, BACKLOG_WAIT_MAX).await;
     }

@@ -1,27 +1,27 @@
 //! Divides a full backup into slices, and gives each one an empty range, so that all nodes take part in its restore.
 //!
+//! Their bounds are temporary, so a range merges with its neighbours soon after its slice is written.
+//!
 //! Only the speed of a restore depends on these ranges. It goes on without them if placement refuses or is late.
 
 use crate::runner::{JobError, LocalCluster, deadline};
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use futures::future::ready;
+use futures::future::{BoxFuture, Either, ready, select};
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, TryStreamExt as _};
 use rangedb_backup::DataFile;
+use rangedb_gateway_core::dispatch::{BOUNDS_RENEWAL_INTERVAL, renew_bounds};
 use rangedb_placement_client::AdminRpc;
 use rangedb_proto::v1::range_job_status::State;
-use rangedb_proto::v1::{
-    GetRangeRequest, ListNodesRequest, ScatterRangesRequest, SplitAtKeysRequest,
-};
+use rangedb_proto::v1::{GetRangeRequest, ListNodesRequest, ScatterRangesRequest};
 use rangedb_types::Span;
-use rangedb_types::limits::check_key;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Less is written before another range would be ready.
 const SLICE_BYTES_MIN: u64 = 16 << 20;
-/// Slices of a large backup have at least half of this size, so the default settings neither split nor merge them.
+/// A gateway that takes a restore over repeats at most one group of slices of this size.
 const SLICE_BYTES_MAX: u64 = 192 << 20;
 /// Beyond this number, slices are larger.
 const SLICES_MAX: u64 = 1 << 16;
@@ -87,11 +87,11 @@ fn slice_count(total_bytes: u64, group_size: u64) -> u64 {
 /// Makes a range of each of several adjacent spans, and spreads their replicas and leaders over the nodes.
 pub(super) async fn prepare_ranges(cluster: &LocalCluster, spans: Vec<Span>) {
     let [first, .., last] = &spans[..] else { return };
-    // With the outer bounds, so that no keys beside the spans are moved.
-    let bounds = spans.iter().map(|span| &span.start).chain([&last.end]);
-    let keys = bounds.filter(|key| check_key(key).is_ok()).cloned().map(Bytes::from).collect();
     let prepare = async {
-        split(cluster, keys).await?;
+        // With the outer bounds, so that no keys beside the spans are moved.
+        while !renew_bounds(&cluster.placement, &spans).await? {
+            sleep(POLL_INTERVAL).await;
+        }
         scatter(cluster, first.start.clone().into(), last.end.clone().into()).await
     };
     match timeout(PREPARATION_TIME_MAX, prepare).await {
@@ -101,13 +101,25 @@ pub(super) async fn prepare_ranges(cluster: &LocalCluster, spans: Vec<Span>) {
     }
 }
 
-async fn split(cluster: &LocalCluster, keys: Vec<Bytes>) -> Result<(), JobError> {
-    let request = &SplitAtKeysRequest { keys, dry_run: false, temporary: true };
-    let split = |mut rpc: AdminRpc| async move { rpc.split_at_keys(request.clone()).await };
-    while cluster.placement.call_admin(split, deadline()).await?.missing_keys > 0 {
-        sleep(POLL_INTERVAL).await;
+/// Does `work`, and meanwhile keeps the spans apart from their neighbours. Work that ends soon makes no new bounds.
+pub(super) async fn keeping_apart<T>(
+    cluster: &LocalCluster,
+    spans: &[Span],
+    mut work: BoxFuture<'_, T>,
+) -> T {
+    loop {
+        let renew = async {
+            sleep(BOUNDS_RENEWAL_INTERVAL).await;
+            renew_bounds(&cluster.placement, spans).await
+        };
+        match select(&mut work, renew.boxed()).await {
+            Either::Left((result, _)) => return result,
+            Either::Right((Err(error), _)) => {
+                tracing::debug!(%error, "could not renew the bounds of a restore");
+            }
+            Either::Right(_) => {}
+        }
     }
-    Ok(())
 }
 
 /// One call moves one replica or the leadership of each range, so it is repeated until nothing moves.

@@ -3,7 +3,8 @@
 //! * `SplitRange` splits one range at a key, by size or by load. It answers once it has stored a job, which survives a
 //!   change of placement's leader, and whose progress `GetRange` reports.
 //! * `SplitAtKeys` stores no job. It sends commands to the leaders of the ranges that contain its keys. Its caller
-//!   repeats it until no key is missing, also at the next leader of placement.
+//!   repeats it until no key is missing, also at the next leader of placement. Temporary bounds stay only while it goes
+//!   on repeating it.
 //!
 //! Both look their keys up again whenever the range map changes. Every command names an epoch, so of two that race for
 //! a range one has no effect.
@@ -74,6 +75,9 @@ impl Services {
         request: SplitAtKeysRequest,
     ) -> Result<SplitAtKeysResponse, Status> {
         let keys = sorted_keys(request.keys.into_iter().map(Vec::from).collect())?;
+        if request.temporary && !request.dry_run {
+            leader.temporary_bounds.lock().renew(&keys, leader.now());
+        }
         let deadline = Instant::now() + CALL_WAIT_MAX;
         let mut revisions = leader.consensus.revisions();
         let next_round = || leader.with_state(|state, view, now| plan(state, view, now, &keys));
@@ -85,7 +89,7 @@ impl Services {
                 let addressee = (split.epoch, split.leader);
                 sent.insert(split.range_id, addressee) != Some(addressee)
             });
-            self.send_splits(leader, &round.splits).await?;
+            self.send_splits(leader, &round.splits, request.temporary).await?;
             if !await_next_round(&mut revisions, deadline).await {
                 break;
             }
@@ -100,7 +104,12 @@ impl Services {
     }
 
     /// Allocates the ids of all splits in one step, and sends their commands.
-    async fn send_splits(&self, leader: &LeaderState, splits: &[Split]) -> Result<(), Status> {
+    async fn send_splits(
+        &self,
+        leader: &LeaderState,
+        splits: &[Split],
+        is_temporary: bool,
+    ) -> Result<(), Status> {
         let count: usize = splits.iter().map(|split| split.keys.len() * split.ids_per_part).sum();
         if count == 0 {
             return Ok(());
@@ -110,8 +119,10 @@ impl Services {
             Response::Ids { first } => first..first + u64::from(count),
             other => return Err(unexpected(&other)),
         };
-        // So that the planner does not merge the new ranges again at once.
-        leader.range_jobs.lock().keep_new_ranges(ids.clone(), leader.now());
+        if !is_temporary {
+            // So that the planner does not merge the new ranges again at once.
+            leader.range_jobs.lock().keep_new_ranges(ids.clone(), leader.now());
+        }
         for split in splits {
             let (range_id, node_id, keys) = (split.range_id, split.leader, split.keys.len());
             if leader.send_command(node_id, split.command(&mut ids)) {

@@ -108,6 +108,7 @@ impl Gateway {
             memory: memory(),
             open_queries: 0.into(),
             open_calls: Default::default(),
+            bulk_spans: Default::default(),
             attempt_timeout: ATTEMPT_TIMEOUT,
             new_intent_resolver: intent_resolver,
             levels: FeatureGate::new(supported, levels),

@@ -159,6 +159,7 @@ impl Writer<'_> {
 
     async fn commit(&mut self, phase: Phase) -> Result<(), LinkError> {
         let dispatcher = &self.run.cluster.dispatcher;
+        dispatcher.note_bulk_write(self.writes.iter().map(key_and_size));
         let bulk = BulkWrite::new(&dispatcher.routes, self.writes.iter().map(key_and_size));
         bulk.pace(&dispatcher.nodes, BACKLOG_WAIT_MAX).await;
         let writes = ChunkContent::Writes(std::mem::take(&mut self.writes));

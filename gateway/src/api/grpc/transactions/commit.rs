@@ -108,6 +108,7 @@ impl KeyValueService {
                 "a Commit that is not atomic cannot increment, because it could not be repeated";
             return Err(Failure::invalid("writes.increment", message));
         }
+        self.dispatcher.note_bulk_write(writes.iter().map(Write::key_and_size));
         let bulk = BulkWrite::new(&self.dispatcher.routes, writes.iter().map(Write::key_and_size));
         bulk.pace_call(&self.dispatcher.nodes, deadline).await;
         let version =
