@@ -31,6 +31,7 @@ use tokio_util::task::TaskTracker;
 
 pub const RANGE: RangeId = RangeId(1);
 pub const EPOCH: Epoch = Epoch { version: 3, conf_version: 5 };
+pub const SLICE_BYTES: u64 = 256 << 10;
 /// The first timestamp of the oracle: late enough that "ten minutes ago" exists.
 pub const BEGINNING: Timestamp = Timestamp::new(10_000_000, 0);
 
@@ -425,6 +426,7 @@ impl TestNode {
             Arc::clone(&query_pool),
             timestamps,
             tasks.clone(),
+            SLICE_BYTES,
         );
         let writer = Writer::new(Arc::clone(&reader));
         let executor =

@@ -1,5 +1,6 @@
 //! Divides the span of a query at the bounds of ranges, and reads a sliding window of the parts, one page of each at a
-//! time. A part whose page has arrived goes on without waiting for the others.
+//! time. A part whose page has arrived goes on without waiting for the others. A part that proves large is divided
+//! again, into slices, each of which chooses its own plan.
 //!
 //! Invariants: every key of the span is in exactly one page, also if ranges split or merge, because a part is a span
 //! and goes on at a key. Only a walk may leave out or repeat rows, where that changes no result. The first part can
@@ -12,7 +13,7 @@ use rangedb_gateway_core::dispatch::{
     Dispatcher, Execution, Operation, OperationAnswer, QueryPage,
 };
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::reads::{RangeWindow, bound_after};
+use rangedb_gateway_core::reads::{PAGES_BEFORE_SLICES, RangeWindow, bound_after, slices};
 use rangedb_gateway_core::routing::KeyPosition;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeQueryResult, QueryWalk};
@@ -20,7 +21,7 @@ use rangedb_query::Query;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
 use rangedb_service::traces;
 use rangedb_types::limits::PAGE_BYTES_MAX;
-use rangedb_types::{Timestamp, invariant, reaches};
+use rangedb_types::{Span, Timestamp, invariant, reaches};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -40,9 +41,16 @@ pub struct HeldPage {
     pub end: Vec<u8>,
 }
 
+/// Orders the parts as they were cut off, and the slices of each by their keys.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct PartId {
+    number: u64,
+    start: Bytes,
+}
+
 /// A span that was in one range when it was cut off.
 struct Part {
-    id: u64,
+    id: PartId,
     /// A page of it is being read.
     is_reading: bool,
     /// The keys that are still to be read. `None`: there are none.
@@ -50,12 +58,31 @@ struct Part {
     end: Bytes,
     page_bytes: u64,
     begins_range: bool,
-    /// The range has chosen a scan, so further pages save the planning.
+    /// The part has chosen a scan, so further pages save the planning.
     is_scanned: bool,
+    /// The pages that remain until one asks for slices. `None` once that is done.
+    pages_before_slices: Option<u32>,
     /// Where the range continues to read in the order of the query. `None` once it has chosen another plan.
     walk: Option<QueryWalk>,
     /// Of a query in key order.
     waiting: VecDeque<HeldPage>,
+}
+
+impl Part {
+    fn new(number: u64, Span { start, end }: Span<Bytes>) -> Self {
+        Self {
+            id: PartId { number, start: start.clone() },
+            is_reading: false,
+            start: Some(start),
+            end,
+            page_bytes: FIRST_PAGE_BYTES,
+            begins_range: true,
+            is_scanned: false,
+            pages_before_slices: Some(PAGES_BEFORE_SLICES),
+            walk: None,
+            waiting: VecDeque::new(),
+        }
+    }
 }
 
 /// The answer of a range.
@@ -65,7 +92,7 @@ pub struct ReadPage {
     pub begins_range: bool,
     /// True if the page had to wait for an unavailable range.
     pub was_interrupted: bool,
-    part_id: u64,
+    part_id: PartId,
     range_end: Bytes,
     reservation: CallReservation,
 }
@@ -80,15 +107,15 @@ pub struct Parts {
     has_rest: bool,
     /// The parts are cut off from the end of the span, because the query wants the greatest keys.
     is_reversed: bool,
-    /// In the order in which they were cut off.
+    /// In the order of their ids.
     open: VecDeque<Part>,
     window: RangeWindow,
     is_in_key_order: bool,
     /// Each read has a task, so that it ends by its deadline also while the client takes no rows.
     reads: JoinSet<Read>,
-    last_id: u64,
+    last_number: u64,
     /// The error of the first row that does not fit the query, with the id of its part. No later row is read.
-    row_error: Option<(u64, String)>,
+    row_error: Option<(PartId, String)>,
     requester: Requester,
 }
 
@@ -106,7 +133,7 @@ impl Parts {
             window,
             is_in_key_order: query.is_in_key_order() && !query.is_explain,
             reads: JoinSet::new(),
-            last_id: 0,
+            last_number: 0,
             row_error: None,
             requester: Requester::current(),
         };
@@ -187,10 +214,21 @@ impl Parts {
             if !part.begins_range {
                 page.wire.walk.clone_from(&part.walk);
             }
+            // A walk reads few rows, and not in key order. Parts that wait for their turn would only hold more pages.
+            let may_divide = part.walk.is_none()
+                && !self.is_reversed
+                && (position == 0 || !self.is_in_key_order);
+            page.wire.wants_slices =
+                part.pages_before_slices.take_if(|pages| *pages == 0 && may_divide).is_some();
+            part.pages_before_slices = part.pages_before_slices.map(|it| it.saturating_sub(1));
             part.is_reading = true;
             let execution = Execution::new(Instant::now(), deadline, true).of(self.requester);
-            let read =
-                read(Arc::clone(&self.dispatcher), page, (part.id, part.begins_range), execution);
+            let read = read(
+                Arc::clone(&self.dispatcher),
+                page,
+                (part.id.clone(), part.begins_range),
+                execution,
+            );
             self.reads.spawn(traces::follow(read));
         }
     }
@@ -229,26 +267,31 @@ impl Parts {
 
     async fn open_next(&mut self, deadline: Instant) {
         let (start, end) = self.cut_off(deadline).await;
-        self.last_id += 1;
-        self.open.push_back(Part {
-            id: self.last_id,
-            is_reading: false,
-            start: Some(start),
-            end,
-            page_bytes: FIRST_PAGE_BYTES,
-            begins_range: true,
-            is_scanned: false,
-            walk: None,
-            waiting: VecDeque::new(),
-        });
+        self.last_number += 1;
+        self.open.push_back(Part::new(self.last_number, Span { start, end }));
+    }
+
+    /// Leaves a part the first slice of its rest, and inserts the others after it.
+    fn divide(&mut self, position: usize, bounds: &[Bytes]) {
+        let part = &mut self.open[position];
+        let Some(start) = part.start.clone().filter(|_| part.walk.is_none()) else { return };
+        let mut later = slices(Span { start, end: part.end.clone() }, bounds);
+        part.end = later.remove(0).end;
+        let number = part.id.number;
+        for slice in later.into_iter().rev() {
+            let walk = self.template.wire.walk.clone();
+            let part = Part { begins_range: false, walk, ..Part::new(number, slice) };
+            self.open.insert(position + 1, part);
+        }
     }
 
     /// Advances the part of a page. Returns the page, unless it has to wait for its turn in key order.
     pub fn complete(&mut self, page: ReadPage) -> Option<HeldPage> {
         let ReadPage { result, part_id, range_end, reservation, .. } = page;
         let bytes_max = self.page_bytes_max();
-        let part = self.open.iter_mut().find(|part| part.id == part_id);
-        let part = part.expect("a part stays open while it is read");
+        let position = self.open.iter().position(|part| part.id == part_id);
+        let position = position.expect("a part stays open while it is read");
+        let part = &mut self.open[position];
         invariant!(part.is_reading, "a part of a query advances once for each read");
         part.is_reading = false;
         part.begins_range = result.resume.is_none();
@@ -272,6 +315,9 @@ impl Parts {
         if self.is_in_key_order {
             part.waiting.extend(page.take().filter(|page| !page.bytes.is_empty()));
         }
+        if !result.slice_bounds.is_empty() {
+            self.divide(position, &result.slice_bounds);
+        }
         let is_first = self.row_error.as_ref().is_none_or(|(failed, _)| part_id < *failed);
         if is_first && !result.row_error.is_empty() {
             self.row_error = Some((part_id, result.row_error));
@@ -283,13 +329,13 @@ impl Parts {
 
     /// Leaves out the keys from the row of the error on. A part that is being read ends with that read.
     fn end_at_row_error(&mut self) {
-        let Some((failed, _)) = self.row_error else { return };
+        let Some((failed, _)) = &self.row_error else { return };
         self.has_rest = false;
-        for part in self.open.iter_mut().filter(|part| part.id >= failed) {
+        for part in self.open.iter_mut().filter(|part| part.id >= *failed) {
             if !part.is_reading {
                 part.start = None;
             }
-            if part.id > failed {
+            if part.id > *failed {
                 part.waiting.clear();
             }
         }
@@ -299,7 +345,7 @@ impl Parts {
 async fn read(
     dispatcher: Arc<Dispatcher>,
     page: QueryPage,
-    (part_id, begins_range): (u64, bool),
+    (part_id, begins_range): (PartId, bool),
     execution: Execution,
 ) -> Read {
     let began = Instant::now();

@@ -47,6 +47,8 @@ pub(super) struct DecodedRequest {
     pub answer_bytes_max: usize,
     /// The write guards of restores and rewinds refuse this read.
     pub obeys_job_guards: bool,
+    /// The page of this scan or query is to name the slices of the rest of its span.
+    pub wants_slices: bool,
 }
 
 #[derive(Debug)]
@@ -207,6 +209,11 @@ pub(super) fn decode(
     let Budget { waits_end, deadline } = budget(&request, received_at);
     let epoch = request.epoch.ok_or_else(|| invalid("the request has no epoch"))?;
     let operation = request.operation.ok_or_else(|| invalid("the request has no operation"))?;
+    let wants_slices = match &operation {
+        Operation::Scan(scan) => scan.wants_slices && !scan.reverse,
+        Operation::Query(query) => query.wants_slices,
+        _ => false,
+    };
     let operation = decode_operation(operation)?;
     let replica = request.replica.map(|replica| replica.index);
     if replica.is_some() && operation.read_version().is_zero() {
@@ -221,6 +228,7 @@ pub(super) fn decode(
         operation,
         replica,
         obeys_job_guards: request.obeys_job_guards,
+        wants_slices,
         answer_bytes_max: match request.answer_bytes_max {
             0 => usize::MAX,
             bytes => usize::try_from(bytes).unwrap_or(usize::MAX),

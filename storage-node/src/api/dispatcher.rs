@@ -10,6 +10,7 @@ use super::decode::{DataOperation, DecodedRequest, decode};
 use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
 use super::guarded_reads::{self, JobsAtArrival};
 use super::metrics::Kind;
+use super::slices::{SliceRequest, with_slices};
 use super::traced::{self, RequestSpan};
 use super::turns::TurnStep;
 use super::{encode, metrics, steps};
@@ -436,7 +437,7 @@ impl RequestDispatcher {
         routed: &mut RoutedRequests,
     ) -> Result<(), RequestError> {
         let DecodedRequest { tag, deadline, answer_bytes_max: bytes_max, .. } = request;
-        let kind = request.operation.kind();
+        let (kind, slicing) = (request.operation.kind(), SliceRequest::of(&request, &source));
         match request.operation {
             DataOperation::Get { keys, at } => {
                 let independent = at.independent;
@@ -471,7 +472,8 @@ impl RequestDispatcher {
                     if checksum_only {
                         return Ok(encode::page_checksum(page, version));
                     }
-                    encode::page(page, version, bytes_max)
+                    let answer = encode::page(page, version, bytes_max)?;
+                    Ok(with_slices(answer, slicing, &reader).await)
                 });
             }
             DataOperation::Query { span, options, at } => {
@@ -479,7 +481,8 @@ impl RequestDispatcher {
                 let indexes = Arc::clone(&self.states.indexes);
                 let read = QueryRead { span, options: *options, at, indexes };
                 self.read(tag, kind, message, move |reader| async move {
-                    reader.query(&source, read, deadline).await.map(encode::query_page)
+                    let answer = encode::query_page(reader.query(&source, read, deadline).await?);
+                    Ok(with_slices(answer, slicing, &reader).await)
                 });
             }
             DataOperation::History { options, at } => {

@@ -16,6 +16,7 @@ pub(crate) mod inspection;
 pub mod metrics;
 mod notify_changes;
 mod reservations;
+mod slices;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;
 mod steps;

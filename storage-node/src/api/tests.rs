@@ -1,5 +1,5 @@
 use super::*;
-use crate::testing::{EPOCH, RANGE, TestNode};
+use crate::testing::{EPOCH, RANGE, SLICE_BYTES, TestNode};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_proto::internal::v1::data_request::Operation;
@@ -153,6 +153,38 @@ async fn a_scan_returns_a_checksum_in_the_place_of_its_entries() {
     let expected = rangedb_proto::checksum::of_entries([("c", "1"), ("d", "1")]);
     assert_eq!((page.count, page.checksum), (2, Some(expected)));
     assert!(page.entries.is_empty() && page.resume.is_some());
+}
+
+#[tokio::test]
+async fn a_page_names_the_slices_of_the_rest_of_its_span_if_that_is_large() {
+    let node = TestNode::start();
+    let mut gateway = Gateway::connect(&node);
+    let value = "v".repeat(SLICE_BYTES as usize / 4);
+    for number in 10..50 {
+        gateway.one(put(&node, &format!("k{number}"), &value)).await;
+    }
+    node.engine.flush().unwrap();
+    let mut scanned = async |end: &str, wants_slices| {
+        let (start, end) = (bytes("k20"), bytes(end));
+        let scan = wire::NodeScan { start, end, limit: 1, wants_slices, ..Default::default() };
+        let Answer::Scan(page) = gateway.one(Operation::Scan(scan)).await else { panic!("a page") };
+        page.slice_bounds
+    };
+    let bounds = scanned("k40", true).await;
+    assert!((3..=6).contains(&bounds.len()) && bounds.is_sorted(), "{bounds:?}");
+    assert!(bounds.iter().all(|it| *it > bytes("k21") && *it < bytes("k40")), "{bounds:?}");
+    assert!(scanned("k40", false).await.is_empty() && scanned("k24", true).await.is_empty());
+
+    let query = Operation::Query(Box::new(wire::NodeQuery {
+        sql: "SELECT _key FROM ''".to_owned(),
+        read_version: node.oracle.now().0,
+        bytes_max: 1024,
+        rows_max: 1,
+        wants_slices: true,
+        ..wire::NodeQuery::default()
+    }));
+    let Answer::Query(page) = gateway.one(query).await else { panic!("a page") };
+    assert!((8..=12).contains(&page.slice_bounds.len()), "{page:?}");
 }
 
 #[tokio::test]

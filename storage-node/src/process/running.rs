@@ -181,6 +181,7 @@ impl SharedParts {
             Arc::clone(&self.query_pool),
             self.oracle(),
             requests.tracker.clone(),
+            context.settings.slice_bytes,
         );
         let admission = Admission::new(&context.settings.memory()?);
         let wait_for_edges = self.start_execution_tasks(context, admission.backlog.clone());

@@ -1,4 +1,4 @@
-//! Reads the records of an export in key order, from several ranges at a time.
+//! Reads the records of an export in key order, from several ranges or slices at a time.
 //!
 //! Invariants: all parts are read at one version; a part that has read ahead as far as it may closes its stream, so
 //! that it takes no share of the connection from the part that is being written.
@@ -76,7 +76,7 @@ impl Scan {
         Ok(())
     }
 
-    /// One part for each range. Only one if the version is not known yet, or the user may not list ranges.
+    /// One part for each slice. Only one if the version is not known yet, or the user may not list ranges.
     async fn parts(&self, client: &Client) -> Vec<Part> {
         let mut bounds = vec![self.start.clone()];
         let mut more = !self.version.is_zero();
@@ -87,7 +87,10 @@ impl Scan {
             let request = connect::request(request, client.options().timeout);
             let Ok(page) = client.admin().list_ranges(request).await else { break };
             let page = page.into_inner();
-            for end in page.ranges.into_iter().map(|range| range.end) {
+            let mut ends = page.slice_bounds;
+            ends.extend(page.ranges.into_iter().map(|range| range.end));
+            ends.sort_unstable();
+            for end in ends {
                 if end > bounds[bounds.len() - 1] && is_before_end(&end, &self.end) {
                     bounds.push(end);
                 }

@@ -5,6 +5,7 @@ mod kept_version;
 mod range_read;
 mod range_window;
 mod read_ahead;
+mod slices;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -13,6 +14,7 @@ pub(crate) use batch_get::batch_get_within;
 pub use kept_version::{NewerVersions, read_at_kept_version};
 pub use range_read::{PageDeadline, RangePage, RangeQuery, RangeReader};
 pub use range_window::{RangeWindow, bound_after};
+pub use slices::{PAGES_BEFORE_SLICES, slice_bounds, slices};
 
 use rangedb_types::Timestamp;
 

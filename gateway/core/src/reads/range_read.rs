@@ -7,6 +7,7 @@
 use super::kept_version::NewerVersions;
 use super::range_window::RangeWindow;
 use super::read_ahead::{EARLY_PAGE_BYTES, EarlyRead, ReadAhead, size_bytes};
+use super::slices::{PAGES_BEFORE_SLICES, slices};
 use crate::admission::Requester;
 use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
@@ -14,7 +15,7 @@ use crate::nodes::SMALL_ANSWER_BYTES_MAX;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{FuturesOrdered, StreamExt as _};
+use futures::stream::{self, FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
 use rangedb_service::budget::halfway;
@@ -35,7 +36,7 @@ const SMALL_LIMIT_MAX: u64 = 200;
 /// Maximum number of further ranges in which a stale read with a limit checks that its version is still kept. Such a
 /// read rarely reaches more ranges.
 const LIMITED_CHECKS_MAX: usize = 16;
-/// Large ranges that one read counts at the same time. Each occupies a read thread of a node.
+/// Large ranges that one read counts at the same time, and slices of each. Every one occupies a read thread of a node.
 const LARGE_COUNTS_MAX: usize = 4;
 /// After a range with at most this many keys, a count reads more ranges concurrently.
 const SMALL_COUNT_MAX: u64 = 1000;
@@ -102,6 +103,8 @@ pub struct RangeReader {
     counted: u64,
     /// The count leaves out the keys of the clients' locks.
     skips_lock_keys: bool,
+    /// The next page is to name the slices of the rest.
+    wants_slices: bool,
     /// When a node last answered.
     answered_at: Option<Instant>,
     /// True if a page had to wait for an unavailable range.
@@ -136,6 +139,7 @@ impl RangeReader {
             sent_any: false,
             counted: 0,
             skips_lock_keys: false,
+            wants_slices: false,
             answered_at: None,
             was_interrupted: false,
             next_page_bytes,
@@ -294,7 +298,7 @@ impl RangeReader {
                 }
                 part.remaining.start = start;
                 part.remaining.end = next.clone().unwrap_or(part.remaining.end);
-                counting.push_back(async move { (part.count_pages().await, part) });
+                counting.push_back(async move { (part.count_range().await, part) });
             }
             let Some((result, part)) = counting.next().await else {
                 self.finished = true;
@@ -305,24 +309,62 @@ impl RangeReader {
             } else {
                 window = None;
             }
-            self.counted += part.counted;
-            self.answered_at = self.answered_at.max(part.answered_at);
-            self.was_interrupted |= part.was_interrupted;
-            self.at.version = part.at.version;
-            self.remaining.start =
-                if result.is_ok() { part.remaining.end } else { part.remaining.start };
-            result?;
+            self.add_count(part, result)?;
         }
     }
 
-    /// Counts the remaining span page by page.
-    async fn count_pages(&mut self) -> Result<(), Failure> {
-        while !self.finished {
-            let (mut page, range, _) = self.read(self.page_deadline.deadline()).await?;
-            self.counted += page.count;
-            self.advance(&mut page, &range);
+    /// Counts a span of one range. If that proves large, its slices are counted several at a time.
+    async fn count_range(&mut self) -> Result<(), Failure> {
+        let bounds = self.count_pages(true).await?;
+        if self.finished {
+            return Ok(());
+        }
+        let rest = Span { start: self.remaining.start.clone(), end: self.remaining.end.clone() };
+        let mut parts = Vec::new();
+        for Span { start, end } in slices(rest, &bounds) {
+            let mut part = Self { counted: 0, ..self.fork() };
+            (part.remaining.start, part.remaining.end) = (start, end);
+            parts.push(async move { (part.count_pages(false).await, part) });
+        }
+        let mut counting = stream::iter(parts).buffered(LARGE_COUNTS_MAX);
+        while let Some((result, part)) = counting.next().await {
+            self.add_count(part, result.map(drop))?;
         }
         Ok(())
+    }
+
+    /// Counts the remaining span page by page. With `may_divide`, it stops at a page that names the bounds of slices,
+    /// and returns them.
+    async fn count_pages(&mut self, may_divide: bool) -> Result<Vec<Bytes>, Failure> {
+        let mut pages: u32 = 0;
+        while !self.finished {
+            self.wants_slices = may_divide && pages == PAGES_BEFORE_SLICES;
+            let (mut page, range, _) = self.read(self.page_deadline.deadline()).await?;
+            pages = pages.saturating_add(1);
+            self.counted += page.count;
+            self.advance(&mut page, &range);
+            if self.wants_slices && !page.slice_bounds.is_empty() {
+                return Ok(page.slice_bounds);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Advances by what the part at the start of the remaining span has counted, also if it has failed.
+    fn add_count(&mut self, part: Self, result: Result<(), Failure>) -> Result<(), Failure> {
+        self.counted += part.counted;
+        self.answered_at = self.answered_at.max(part.answered_at);
+        self.was_interrupted |= part.was_interrupted;
+        self.at.version = part.at.version;
+        self.remaining.start =
+            if result.is_ok() { part.remaining.end } else { part.remaining.start };
+        result
+    }
+
+    /// Reads the first page only for the bounds of the slices after it.
+    pub(super) async fn slice_bounds(mut self) -> Result<Vec<Bytes>, Failure> {
+        self.wants_slices = true;
+        Ok(self.read(self.page_deadline.deadline()).await?.0.slice_bounds)
     }
 
     /// Reads one page from one range.
@@ -335,9 +377,16 @@ impl RangeReader {
         let _window = self.widen_distant_start(&mut execution);
         let RangeQuery { start, end, reverse, keys_only, count_only, .. } = self.remaining.clone();
         let (limit, bytes_max) = (self.remaining.limit.unwrap_or(0), self.next_page_bytes);
-        let skips_lock_keys = self.skips_lock_keys;
-        let scan =
-            NodeScan { start, end, limit, bytes_max, skips_lock_keys, ..NodeScan::default() };
+        let Self { skips_lock_keys, wants_slices, .. } = *self;
+        let scan = NodeScan {
+            start,
+            end,
+            limit,
+            bytes_max,
+            skips_lock_keys,
+            wants_slices,
+            ..NodeScan::default()
+        };
         let scan =
             Operation::Scan(NodeScan { reverse, keys_only, count_only, ..scan }, self.at.clone());
         let answered = if self.ahead.is_some() {

@@ -94,6 +94,9 @@ pub struct PlayedNode {
     locked: Option<Bytes>,
     /// Requests that begin at this key get no answer.
     silent: Option<Bytes>,
+    /// The keys of a page of a count, and the bounds that a page names if it is asked.
+    counted_max: usize,
+    slice_bounds: Vec<Bytes>,
     epoch: Epoch,
     /// The number of requests in each round of the last scan.
     rounds: Vec<usize>,
@@ -123,7 +126,17 @@ impl PlayedNode {
             cancel: Default::default(),
         });
         let (keys, epoch) = (keys.map(key).collect(), Epoch::default());
-        Self { dispatcher, connection, keys, locked: None, silent: None, epoch, rounds: Vec::new() }
+        Self {
+            dispatcher,
+            connection,
+            keys,
+            locked: None,
+            silent: None,
+            counted_max: usize::MAX,
+            slice_bounds: Vec::new(),
+            epoch,
+            rounds: Vec::new(),
+        }
     }
 
     /// Replaces all ranges and their routes.
@@ -188,6 +201,20 @@ impl PlayedNode {
         let wire::NodeScan { start, end, reverse, keys_only, count_only, limit, bytes_max, .. } =
             scan;
         let query = RangeQuery { start, end, reverse, keys_only, count_only, ..all_keys() };
+        let listed = self.expected(&RangeQuery { count_only: false, ..query.clone() }).entries;
+        if let Some(next) = listed.get(self.counted_max).filter(|_| count_only) {
+            return Some(Answer::Scan(wire::NodeScanResult {
+                resume: Some(next.key.clone()),
+                read_version: VERSION.0,
+                count: self.counted_max as u64,
+                slice_bounds: if scan.wants_slices {
+                    self.slice_bounds.clone()
+                } else {
+                    Vec::new()
+                },
+                ..wire::NodeScanResult::default()
+            }));
+        }
         let Scanned { mut entries, count, failure } = self.expected(&query);
         if failure.is_some() && entries.is_empty() {
             return Some(refusal(Kind::KeyLocked(intent_on(self.locked.as_ref()?))));
@@ -256,6 +283,21 @@ async fn a_scan_of_100_keys_in_50_ranges_takes_at_most_five_rounds() {
         assert!(node.rounds.len() <= 5, "{:?}", node.rounds);
         assert_eq!(node.rounds.iter().sum::<usize>(), 50);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_count_of_one_range_reads_several_slices_at_a_time() {
+    let mut node = PlayedNode::new(0..190);
+    node.divide_at(0..0);
+    node.counted_max = 10;
+    let count = || RangeQuery { count_only: true, ..all_keys() };
+    node.check(count(), |_| {}).await;
+    assert_eq!(node.rounds, [1; 19], "a node that names no slices");
+    node.slice_bounds = (50..190).step_by(20).map(key).collect();
+    node.check(count(), |_| {}).await;
+    assert_eq!(node.rounds, [1, 1, 1, 4, 4, 4, 4]);
+    node.check(RangeQuery { start: key(40), end: key(60), ..count() }, |_| {}).await;
+    assert_eq!(node.rounds, [1, 1], "a short count");
 }
 
 #[tokio::test(start_paused = true)]
@@ -366,6 +408,8 @@ async fn scans_equal_a_model_under_splits_merges_and_intents() {
         let mut node = PlayedNode::new(some_numbers(&mut random));
         node.divide_at(some_numbers(&mut random));
         node.locked = Some(key(random.below(200)));
+        node.counted_max = 1 + random.below(8) as usize;
+        node.slice_bounds = some_numbers(&mut random).map(key).collect();
         let count_only = random.below(5) == 0;
         let query = RangeQuery {
             start: if random.below(3) == 0 { Bytes::new() } else { key(random.below(100)) },

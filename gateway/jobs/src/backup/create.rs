@@ -11,7 +11,7 @@ use rangedb_backup::{
 use rangedb_jobs::backup::{JobState, Location, Task};
 use rangedb_types::{Span, Timestamp, planted};
 
-/// Ranges share a part until it has this size.
+/// Ranges and slices share a part until it has this size.
 const PART_BYTES_MIN: u64 = 8 << 20;
 /// Parts of a full backup that are written at the same time.
 const CONCURRENT_PARTS_MAX: usize = 3;
@@ -26,7 +26,7 @@ pub(super) async fn back_up(
     let archive = run.archive(location).await?;
     let chain =
         if parent.is_zero() { Vec::new() } else { Catalog::read(&archive).await?.chain(parent)? };
-    let ranges = run.jobs.range_sizes().await?;
+    let ranges = run.jobs.range_sizes(true).await?;
     run.begin_phase("writing a backup", ranges.iter().map(|(_, bytes)| bytes).sum());
     let mut writer = BackupWriter::begin(&archive, version, parent, part_bounds(ranges)).await?;
     let mut unfinished = rewrites::recent(&run.jobs).await?;

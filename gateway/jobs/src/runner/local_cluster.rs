@@ -3,13 +3,14 @@
 use super::error::JobError;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::reads::slice_bounds;
 use rangedb_jobs::backup::Job;
 use rangedb_jobs::links::Link;
 use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
 use rangedb_proto::internal::v1::{FolderProbe, ListJobsRequest, ListJobsResponse};
 use rangedb_proto::v1::{EtcdStore, ListRangesRequest};
-use rangedb_types::{FeatureLevel, Timestamp};
+use rangedb_types::{FeatureLevel, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -94,15 +95,25 @@ impl LocalCluster {
         Ok(self.dispatcher.timestamp(deadline()).await?)
     }
 
-    /// The first key and the estimated size of every range, in key order.
-    pub(crate) async fn range_sizes(&self) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
+    /// The first key and the estimated size of every range, or of every slice, in key order.
+    pub(crate) async fn range_sizes(
+        &self,
+        by_slice: bool,
+    ) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
         let (mut request, mut sizes) = (ListRangesRequest::default(), Vec::new());
         loop {
             let message = &request;
             let list = |mut rpc: AdminRpc| async move { rpc.list_ranges(message.clone()).await };
             let page = self.placement.call_admin(list, deadline()).await?;
-            sizes
-                .extend(page.ranges.iter().map(|range| (range.start.to_vec(), range.size_bytes())));
+            for range in &page.ranges {
+                let mut starts = vec![range.start.clone()];
+                if by_slice {
+                    let all = Span::all();
+                    starts.extend(slice_bounds(&self.dispatcher, range, &all, deadline()).await);
+                }
+                let bytes = range.size_bytes() / starts.len() as u64;
+                sizes.extend(starts.into_iter().map(|start| (start.to_vec(), bytes)));
+            }
             if !page.more {
                 return Ok(sizes);
             }

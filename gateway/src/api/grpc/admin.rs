@@ -12,12 +12,14 @@ use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::maintenance::{reclaim, verify_range};
+use rangedb_gateway_core::reads::slice_bounds;
 use rangedb_placement_client::{
     AdminRpc, PlacementClient, PlacementError, admin_client, is_misdirected,
 };
 use rangedb_proto::internal::gateway::admin_server::Admin;
 use rangedb_proto::v1::*;
-use rangedb_types::RangeId;
+use rangedb_service::budget::halfway;
+use rangedb_types::{RangeId, Span};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +137,6 @@ impl Admin for AdminService {
     forward! {
         read cluster_status(ClusterStatusRequest) -> ClusterStatusResponse;
         read list_nodes(ListNodesRequest) -> ListNodesResponse;
-        read list_ranges(ListRangesRequest) -> ListRangesResponse;
         read get_range(GetRangeRequest) -> GetRangeResponse;
         change split_range(SplitRangeRequest) -> RangePlan;
         change split_at_keys(SplitAtKeysRequest) -> SplitAtKeysResponse;
@@ -189,6 +190,24 @@ impl Admin for AdminService {
             }
         }
         self.forward_change(request, |mut rpc, it| async move { rpc.set_keyspace(it).await }).await
+    }
+
+    async fn list_ranges(
+        &self,
+        request: Request<ListRangesRequest>,
+    ) -> Result<Response<ListRangesResponse>, Status> {
+        let (deadline, asked) = (self.deadline(request.metadata()), request.get_ref().clone());
+        let mut listed =
+            self.read(request, |mut rpc, it| async move { rpc.list_ranges(it).await }).await?;
+        if asked.with_slices {
+            let span = Span { start: asked.start.to_vec(), end: asked.end.to_vec() };
+            let (page, deadline) = (listed.get_mut(), halfway(deadline?));
+            for range in &page.ranges {
+                let bounds = slice_bounds(&self.dispatcher, range, &span, deadline).await;
+                page.slice_bounds.extend(bounds);
+            }
+        }
+        Ok(listed)
     }
 
     async fn verify_range(

@@ -21,6 +21,7 @@ pub mod metrics;
 mod pool;
 mod query;
 mod reader;
+mod slices;
 mod source;
 mod values;
 mod view;

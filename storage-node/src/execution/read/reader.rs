@@ -116,6 +116,7 @@ pub struct Reader {
     /// Owns the tasks of gets that have to wait.
     pub(super) tasks: TaskTracker,
     pub(super) runtime: tokio::runtime::Handle,
+    pub(super) slice_bytes: u64,
 }
 
 impl Reader {
@@ -126,9 +127,10 @@ impl Reader {
         query_pool: Arc<ReadPool>,
         timestamps: Arc<dyn TimestampSource>,
         tasks: TaskTracker,
+        slice_bytes: u64,
     ) -> Arc<Self> {
         let runtime = tokio::runtime::Handle::current();
-        Arc::new(Self { engine, pool, query_pool, timestamps, tasks, runtime })
+        Arc::new(Self { engine, pool, query_pool, timestamps, tasks, runtime, slice_bytes })
     }
 
     /// Reads some keys at a timestamp. The answer has at most `bytes_max` bytes of values.

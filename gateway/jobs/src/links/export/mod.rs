@@ -222,7 +222,7 @@ impl ExportCall {
     /// The size of the ranges that have keys of the export.
     async fn size_bytes(&self) -> Result<u64, LinkError> {
         let (ranges, span) =
-            (self.cluster.range_sizes().await?, Span::of_prefix(&self.export.prefix));
+            (self.cluster.range_sizes(false).await?, Span::of_prefix(&self.export.prefix));
         let first = ranges.partition_point(|(start, _)| *start <= span.start).saturating_sub(1);
         let inside = ranges[first..].iter().take_while(|it| is_before_end(&it.0, &span.end));
         Ok(inside.map(|(_, bytes)| bytes).sum())
