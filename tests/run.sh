@@ -214,7 +214,7 @@ case $part in
         RANGEDB_TEST_ENGINE=btree run_tests -E "$suites | test(disks_without_a_free_byte)"
         RANGEDB_TEST_ENGINE=memory run_tests -E "$suites"
         RANGEDB_TEST_ENGINE=btree RANGEDB_TEST_ENCRYPTED=1 run_tests -E 'binary(faults) & test(/^(kills|power|ingestion)::/)'
-        RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|disk_states|full_disk|ingestion)::/))"
+        RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|damage_spans|disk_states|full_disk|ingestion)::/))"
         ;;
     load-clients)
         build_tests dev

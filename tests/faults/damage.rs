@@ -7,8 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use rand::RngExt as _;
 use rangedb_client::Consistency;
 use rangedb_client::proto::{ClusterStatusRequest, VerifyRangeRequest};
-use rangedb_engine::{Durability, Family, WriteBatch};
-use rangedb_mvcc::key::encode_key;
+use rangedb_engine::{Durability, WriteBatch};
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::CompactRequest;
@@ -185,7 +184,7 @@ async fn flipped_bits_in_snapshots_are_refused_and_sent_again() -> Result<()> {
         let range_id = RangeId(test.range_of(&sample.key).await?.range_id);
         test.stop(at).await?;
         // The replica is marked, and would give a wrong answer until it has its snapshot.
-        replace_value(&test, at, &sample)?;
+        test.replace_value(at, &sample)?;
         let (engine, mut batch) = (test.open_engine(at)?, WriteBatch::new());
         let state = RangeState::load(&*engine.snapshot(), range_id)?.context("no replica")?;
         DamageMark { replica_id: state.replica_id }.put(&mut batch, range_id);
@@ -226,25 +225,13 @@ async fn flip_staged_snapshot(test: &mut DamageCluster, at: usize) -> Result<()>
     test.cluster.nodes[at].child()?.signal("-CONT")
 }
 
-/// Gives a sample another value on a stopped node, with valid checksums, as a fault of its memory would.
-fn replace_value(test: &DamageCluster, at: usize, sample: &Sample) -> Result<()> {
-    let (engine, mut batch) = (test.open_engine(at)?, WriteBatch::new());
-    let snapshot = engine.snapshot();
-    let mut values = snapshot.iterator(Family::Data, &encode_key(sample.key.as_bytes()), &[])?;
-    ensure!(values.seek_to_first()?, "the sample is not stored");
-    let mut value = values.value().to_vec();
-    value[VALUE_BYTES / 2 + at] ^= 1;
-    batch.put(Family::Data, values.key(), &value);
-    Ok(engine.write(&batch, Durability::Synced)?)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_differs_is_replaced_only_if_a_majority_agrees() -> Result<()> {
     let mut test = DamageCluster::start(3, "comparison_interval = \"2s\"", &["b"]).await?;
     let sample = test.write("a", 2).await?;
     let range_id = test.range_of(&sample.key).await?.range_id;
     test.stop(0).await?;
-    replace_value(&test, 0, &sample)?;
+    test.replace_value(0, &sample)?;
     test.cluster.nodes[0].start()?;
     test.wait_for_report(0, &format!("repaired: its replica of range {range_id} differed")).await?;
     test.check_all().await?;
@@ -252,7 +239,7 @@ async fn a_replica_that_differs_is_replaced_only_if_a_majority_agrees() -> Resul
     test.stop(1).await?;
     test.cluster.nodes[2].stop().await?;
     for at in [1, 2] {
-        replace_value(&test, at, &sample)?;
+        test.replace_value(at, &sample)?;
         test.cluster.nodes[at].start()?;
     }
     for at in 0..3 {

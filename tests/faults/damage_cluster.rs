@@ -7,7 +7,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rangedb_client::proto::{ClusterStatusRequest, RangeStatus, TransferLeaderRequest};
 use rangedb_client::{Client, Consistency, Options};
-use rangedb_engine::{Engine, EngineKind, EngineSettings};
+use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
+use rangedb_mvcc::key::encode_key;
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::workload::Profile;
 use rangedb_tests::{ProcessCluster, Topology, Workload, admin, encryption, http, seed, wait};
@@ -120,7 +121,7 @@ impl DamageCluster {
     ) -> Result<(PathBuf, u64)> {
         let folder = self.folder(at, if extension == "raftlog" { "raft-log" } else { "engine" });
         let keyring = encryption::keyring(&self.cluster.nodes[at].data_dir)?;
-        let start = self.random.random_range(0..VALUE_BYTES - 32);
+        let start = self.random.random_range(0..sample.value.len() - 32);
         for file in files(&folder)?
             .into_iter()
             .rev()
@@ -148,6 +149,19 @@ impl DamageCluster {
         file.read_exact_at(&mut byte, offset)?;
         byte[0] ^= 1 << self.random.random_range(0..8_u32);
         Ok(file.write_all_at(&byte, offset)?)
+    }
+
+    /// Gives a sample another value on a stopped node, with valid checksums, as a fault of its memory would.
+    pub fn replace_value(&self, at: usize, sample: &Sample) -> Result<()> {
+        let (engine, mut batch) = (self.open_engine(at)?, WriteBatch::new());
+        let snapshot = engine.snapshot();
+        let mut values =
+            snapshot.iterator(Family::Data, &encode_key(sample.key.as_bytes()), &[])?;
+        ensure!(values.seek_to_first()?, "the sample is not stored");
+        let mut value = values.value().to_vec();
+        value[VALUE_BYTES / 2 + at] ^= 1;
+        batch.put(Family::Data, values.key(), &value);
+        Ok(engine.write(&batch, Durability::Synced)?)
     }
 
     /// Flips a bit on a stopped node, which must then refuse to start while the others go on. Afterwards the node runs

@@ -14,6 +14,7 @@ mod copied_folders;
 mod damage;
 mod damage_cluster;
 mod damage_search;
+mod damage_spans;
 mod diagnosis;
 mod disk_states;
 mod encryption;
