@@ -244,7 +244,7 @@ async fn long_work_shows_its_progress_only_on_a_terminal() -> Result<()> {
     let mut terminals = Vec::new();
     for (line, message) in [
         ("admin reclaim k/ --yes", "removing old versions"),
-        ("admin ranges verify 1", "[0/1] verifying ranges"),
+        ("admin ranges verify 1", "verifying ranges"),
         ("admin backup list backups", "listing backups"),
         ("admin rewind k/ --to 1000000000000000000 --dry-run", "comparing keys"),
         ("admin upgrade finalise", "finalising the upgrade"),

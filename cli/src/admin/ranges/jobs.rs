@@ -147,10 +147,12 @@ async fn scatter(
         let mut wait = Wait::new(&admin, RANGE_LIMIT, "scattering ranges");
         for (done, plan) in plans.iter().enumerate() {
             wait.progress.set_count(done, plans.len());
-            // A new placement leader does not know earlier jobs. One that is missing has ended.
+            // A new placement leader does not know earlier jobs. One that is missing has ended, as has that of a
+            // range that was merged away.
             match wait::for_range(&mut admin, plan.range_id, &mut wait, |_| true).await {
                 Err(failure) if failure.exit == Exit::NotMet => failures.push(failure.message),
-                other => other?,
+                Err(failure) => return Err(failure),
+                Ok(_) => {}
             }
         }
     }
@@ -183,7 +185,12 @@ async fn finish(
     if execution.wait && !plan.steps.is_empty() {
         let mut wait =
             Wait::new(&admin, RANGE_LIMIT, &format!("waiting for range {}", plan.range_id));
-        wait::for_range(&mut admin, plan.range_id, &mut wait, reached).await?;
+        if !wait::for_range(&mut admin, plan.range_id, &mut wait, reached).await? {
+            return Err(Failure::not_met(format!(
+                "range {} was merged into its neighbour; `admin ranges list` shows the ranges",
+                plan.range_id
+            )));
+        }
     }
     output::print(admin.output, &RangePlanJson::new(plan, execution), RangePlanJson::text)
 }

@@ -3,6 +3,7 @@
 mod jobs;
 mod split_keys;
 mod verify;
+mod walk;
 
 use super::{Admin, read};
 use crate::support::exit::Failure;
@@ -176,13 +177,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         }
         Command::Show { range, key } => show(range_request(range, key), admin).await,
         Command::Job(command) => jobs::run(command, admin).await,
-        Command::Verify { range_id, .. } => {
-            let range_ids = match range_id {
-                Some(range_id) => vec![range_id],
-                None => all(&mut admin).await?.iter().map(|range| range.range_id).collect(),
-            };
-            verify::run(range_ids, admin).await
-        }
+        Command::Verify { range_id, .. } => verify::run(range_id, admin).await,
     }
 }
 

@@ -1,10 +1,14 @@
 //! `admin ranges verify`. Compares the checksums of a range's replicas.
 
+use super::walk::{self, RangeVisitor};
 use crate::admin::{Admin, read};
 use crate::support::exit::Failure;
 use crate::support::output;
 use crate::support::progress::Progress;
-use rangedb_proto::v1::{ReplicaChecksum, VerifyRangeRequest, VerifyRangeResponse};
+use bytes::Bytes;
+use rangedb_proto::v1::{
+    ListRangesRequest, RangeStatus, ReplicaChecksum, VerifyRangeRequest, VerifyRangeResponse,
+};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -81,17 +85,59 @@ impl VerificationJson {
     }
 }
 
-pub async fn run(range_ids: Vec<u64>, mut admin: Admin) -> Result<(), Failure> {
-    let mut results = Vec::with_capacity(range_ids.len());
-    let progress = Progress::spinner("verifying ranges");
+async fn verify(admin: &mut Admin, range_id: u64) -> Result<VerificationJson, Failure> {
     let timeout_min =
         if admin.options.timeout.is_some() { VERIFY_TIMEOUT } else { DEFAULT_TIMEOUT };
-    for &range_id in &range_ids {
-        progress.set_count(results.len(), range_ids.len());
-        let request = admin.slow_request(VerifyRangeRequest { range_id }, timeout_min);
-        let response = read(admin.client.verify_range(request).await)?;
-        results.push(VerificationJson::new(range_id, &response));
+    let request = admin.slow_request(VerifyRangeRequest { range_id }, timeout_min);
+    Ok(VerificationJson::new(range_id, &read(admin.client.verify_range(request).await)?))
+}
+
+/// The results so far, each with the first key of its range.
+#[derive(Default)]
+struct Results(Vec<(Bytes, VerificationJson)>);
+
+impl Results {
+    /// Replaces the results of keys that were verified again. A difference stays, because a repair may have followed it.
+    fn add(&mut self, start: &Bytes, result: VerificationJson) {
+        let is_replaced = |(earlier, it): &mut (Bytes, VerificationJson)| {
+            *earlier >= *start && it.result != Comparison::Different
+        };
+        while self.0.pop_if(is_replaced).is_some() {}
+        self.0.push((start.clone(), result));
     }
+}
+
+struct Verifier<'a> {
+    admin: &'a mut Admin,
+    progress: &'a Progress,
+    results: Results,
+}
+
+impl RangeVisitor for Verifier<'_> {
+    async fn first_from(&mut self, key: Bytes) -> Result<Option<RangeStatus>, Failure> {
+        let request = ListRangesRequest { start: key, limit: 1, ..ListRangesRequest::default() };
+        Ok(read(self.admin.client.list_ranges(request).await)?.ranges.into_iter().next())
+    }
+
+    async fn visit(&mut self, range: &RangeStatus) -> Result<(), Failure> {
+        self.results.add(&range.start, verify(self.admin, range.range_id).await?);
+        self.progress.set(&format!("verified {} ranges", self.results.0.len()));
+        Ok(())
+    }
+}
+
+/// Verifies one range, or without an id the ranges of all keys.
+pub async fn run(range_id: Option<u64>, mut admin: Admin) -> Result<(), Failure> {
+    let progress = Progress::spinner("verifying ranges");
+    let results = match range_id {
+        Some(range_id) => vec![verify(&mut admin, range_id).await?],
+        None => {
+            let mut verifier =
+                Verifier { admin: &mut admin, progress: &progress, results: Results::default() };
+            walk::visit_all(&mut verifier).await?;
+            verifier.results.0.into_iter().map(|(_, result)| result).collect()
+        }
+    };
     drop(progress);
     output::print(admin.output, &results, |results| table(results))?;
     problems(&results).map_or(Ok(()), |text| Err(Failure::not_met(text)))
@@ -156,6 +202,17 @@ mod tests {
         assert!(silent.starts_with("1 of 2 ranges have a replica that returned no"), "{silent}");
         let both = problems(&results).unwrap();
         assert!(both.starts_with("1 of 3 ranges have inconsistent replicas, and 1 of 3"), "{both}");
+    }
+
+    #[test]
+    fn a_repeated_verification_replaces_earlier_results_but_no_difference() {
+        let mut results = Results::default();
+        results.add(&"a".into(), verified(false, [7, 7, 8]));
+        results.add(&"b".into(), verified(true, [7, 7, 7]));
+        results.add(&"c".into(), verified(false, [0, 7, 7]));
+        results.add(&"a".into(), verified(true, [7, 7, 7]));
+        let labels: Vec<_> = results.0.iter().map(|(_, it)| it.result.label()).collect();
+        assert_eq!(labels, ["DIFFERENT", "equal"]);
     }
 
     #[test]

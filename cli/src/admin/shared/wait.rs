@@ -14,7 +14,7 @@ use rangedb_proto::v1::{
 use std::hash::Hash;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tonic::Request;
+use tonic::{Code, Request, Response, Status};
 
 /// Polling interval.
 pub const PAUSE: Duration = Duration::from_millis(250);
@@ -99,20 +99,31 @@ fn job_outcome(response: &GetRangeResponse, reached: impl Fn(&RangeStatus) -> bo
     }
 }
 
-/// Waits until the job of a range has ended.
+/// `None` if the range no longer exists.
+fn unless_merged<T>(response: Result<Response<T>, Status>) -> Result<Option<T>, Failure> {
+    match response {
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        response => read(response).map(Some),
+    }
+}
+
+/// Waits until the job of a range has ended. False if the range was merged away, with the record of its job.
 /// Fails with `NotMet` if the job failed, and with `Unavailable` after the deadline.
 pub async fn for_range(
     admin: &mut Admin,
     range_id: u64,
     wait: &mut Wait,
     reached: impl Fn(&RangeStatus) -> bool,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     wait.limit.observe(range_id);
     let what = format!("the job of range {range_id}");
     let poll = async |wait: &mut Wait| {
         let request = poll_request(GetRangeRequest { range_id, ..GetRangeRequest::default() });
-        match job_outcome(&read(admin.client.get_range(request).await)?, &reached) {
-            JobOutcome::Succeeded => return Ok(Some(())),
+        let Some(response) = unless_merged(admin.client.get_range(request).await)? else {
+            return Ok(Some(false));
+        };
+        match job_outcome(&response, &reached) {
+            JobOutcome::Succeeded => return Ok(Some(true)),
             JobOutcome::Failed(why) => {
                 return Err(Failure::not_met(format!("{what} failed: {why}")));
             }
@@ -238,5 +249,12 @@ mod tests {
             JobOutcome::Succeeded
         ));
         assert!(matches!(job_outcome(&with(None), never), JobOutcome::Failed(_)));
+    }
+
+    #[test]
+    fn a_range_that_was_merged_away_is_no_error_of_a_poll() {
+        assert_eq!(unless_merged::<u8>(Err(Status::not_found("no range"))), Ok(None));
+        assert_eq!(unless_merged(Ok(Response::new(7))), Ok(Some(7)));
+        assert!(unless_merged::<u8>(Err(Status::unavailable("no leader"))).is_err());
     }
 }
