@@ -23,17 +23,16 @@ async fn a_node_that_its_peers_cannot_reach_is_named_with_its_address_and_why() 
         nodes.push(FakeNode::register(&client, registration(store)).await.unwrap());
     }
     let lost = nodes[2].node_id;
-    let peers = |failures: [&str; 3]| {
-        let contacts = nodes.iter().zip(1_u128..).zip(failures).map(|((node, store), failure)| {
-            let address = registration(store).address;
-            wire::PeerReachability { node_id: node.node_id, address, failure: failure.to_owned() }
-        });
-        wire::Heartbeat { peers: contacts.collect(), ..wire::Heartbeat::default() }
-    };
+    let failures = ["", "", "connection refused"];
+    let contacts = nodes.iter().zip(1_u128..).zip(failures).map(|((node, store), failure)| {
+        let address = registration(store).address;
+        wire::PeerReachability { node_id: node.node_id, address, failure: failure.to_owned() }
+    });
+    // Every heartbeat has the complete list, so a single one would be replaced by the next.
+    for node in &nodes[..2] {
+        node.keyspaces.send_modify(|heartbeat| heartbeat.peers = contacts.clone().collect());
+    }
     eventually("the third node is unreachable", async || {
-        for node in &nodes[..2] {
-            node.heartbeat(peers(["", "", "connection refused"])).await;
-        }
         state_of(&client, lost).await.0 == "unreachable"
     })
     .await;
