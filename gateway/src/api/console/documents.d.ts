@@ -117,6 +117,8 @@ interface RangeGroup {
   measured_ranges: number;
   reads: number;
   writes: number;
+  /** Keys in base64, each with the thousandths of the load before it. */
+  load_quantiles: [string, number][];
   /** By node: replicas and leaders. */
   replicas: Record<string, [number, number]>;
 }

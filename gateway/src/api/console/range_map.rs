@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// With more ranges than this, neighbours are combined.
 const GROUPS_MAX: usize = 250;
+/// With more ranges than this, a column is too narrow to show where in its range the load is.
+const DETAILED_MAX: usize = 16;
 /// Ranges that are also listed singly: those in the worst condition, then the busiest.
 const NOTABLE_MAX: usize = 8;
 
@@ -45,6 +47,8 @@ struct RangeGroup {
     measured_ranges: u64,
     reads: u64,
     writes: u64,
+    /// Keys in base64, each with the thousandths of the load before it. Only for a busy range among few.
+    load_quantiles: Vec<(String, u32)>,
     /// By node: its replicas, and how many of them lead.
     replicas: BTreeMap<u64, (u32, u32)>,
 }
@@ -62,8 +66,15 @@ pub fn range_map_json(
     let first = first.min(all.len() - count);
     let moving: BTreeSet<u64> = cluster.status.operators.iter().map(|it| it.range_id).collect();
     let conditions: Vec<_> = all.iter().map(|range| condition(range, lost, &moving)).collect();
-    let group =
-        |from: usize, to: usize| RangeGroup::new(from, &all[from..to], &conditions[from..to]);
+    let group = |from: usize, to: usize| {
+        let quantiles = all[from].load_quantiles.iter().filter(|_| count <= DETAILED_MAX);
+        RangeGroup {
+            load_quantiles: quantiles
+                .map(|it| (encode_base64(&it.key), it.left_permille))
+                .collect(),
+            ..RangeGroup::new(from, &all[from..to], &conditions[from..to])
+        }
+    };
 
     let (end, width) = (first + count, count.div_ceil(GROUPS_MAX).max(1));
     let groups: Vec<_> =
@@ -131,7 +142,7 @@ impl RangeGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_proto::v1::ReplicaStatus;
+    use rangedb_proto::v1::{LoadQuantile, ReplicaStatus};
 
     fn range(range_id: u64, nodes: [u64; 3]) -> RangeStatus {
         let voter = |node_id| ReplicaStatus { node_id, replica_id: 1, role: "voter".to_owned() };
@@ -156,6 +167,19 @@ mod tests {
         assert_eq!(groups.iter().map(|it| it["size_bytes"].as_u64().unwrap()).sum::<u64>(), 10_001);
         assert_eq!(groups.iter().filter(|it| it["condition"] == "no_majority").count(), 1);
         assert_eq!(map["notable"][0]["id"], 7777);
+    }
+
+    #[test]
+    fn few_ranges_show_where_in_their_keys_the_load_is() {
+        let busy = |id| RangeStatus {
+            load_quantiles: vec![LoadQuantile { key: "k".into(), left_permille: 400 }],
+            ..range(id, [1, 2, 3])
+        };
+        let cluster = ClusterFacts { ranges: (0..100).map(busy).collect(), ..Default::default() };
+        for (count, expected) in [(1, json!([["aw==", 400]])), (100, json!([]))] {
+            let map = range_map_json(&cluster, &BTreeSet::new(), 0, count);
+            assert_eq!(map["groups"][0]["load_quantiles"], expected);
+        }
     }
 
     #[test]

@@ -1,11 +1,16 @@
-// Draws the ranges in key order, one column for each group: condition, size, replicas, and the load over time.
+// Draws the ranges in key order, one column for each group: condition, size, replicas, and the load over time. For
+// the load, the column of a busy range is divided into cells of equal width at the keys that its leader has sampled.
 
 import { keyText } from "./bytes.js";
 import { label, prepare, timeSpan } from "./canvas.js";
 import { duration, size } from "./format.js";
 
 /** @typedef {import("./canvas.js").Surface} Surface */
-/** @typedef {{time: number, starts: string[], end: string, loads: number[]}} LoadSample Requests a second and range. */
+/**
+ * For each cell its first key, its left edge in columns, and the requests a second that a whole range would have at its
+ * density.
+ * @typedef {{time: number, starts: string[], end: string, edges: number[], loads: number[]}} LoadSample
+ */
 
 /** The colour and the words for each condition. @type {Record<RangeGroup["condition"], [string, string]>} */
 export const CONDITIONS = {
@@ -26,9 +31,23 @@ const SAMPLE_MS_MAX = 10_000;
 
 /** @param {RangeMap} map @param {number} time @returns {LoadSample} */
 export function loadSample({ groups }, time) {
-  const starts = groups.map((group) => atob(group.start_base64));
-  const loads = groups.map((group) => (group.reads + group.writes) / group.count);
-  return { time, starts, end: atob(groups.at(-1)?.end_base64 ?? ""), loads };
+  const cells = groups.flatMap((group, column) => {
+    const keys = [group.start_base64, ...group.load_quantiles.map(([key]) => key)];
+    const before = [0, ...group.load_quantiles.map(([, permille]) => permille), 1000];
+    const load = ((group.reads + group.writes) / group.count) * keys.length;
+    return keys.map((key, at) => ({
+      start: atob(key),
+      edge: column + at / keys.length,
+      load: (load * Math.max(0, before[at + 1] - before[at])) / 1000,
+    }));
+  });
+  return {
+    time,
+    starts: cells.map((cell) => cell.start),
+    end: atob(groups.at(-1)?.end_base64 ?? ""),
+    edges: cells.map((cell) => cell.edge),
+    loads: cells.map((cell) => cell.load),
+  };
 }
 
 /**
@@ -83,16 +102,18 @@ export function drawMap(canvas, map, history) {
   name("now", top + 6);
   name("load", (top + bottom) / 2);
   name(`−${duration(timeSpan(history.map((sample) => sample.time)))}`, bottom - 6);
-  drawKeys(surface, map.groups, edge, bottom);
-  return drawHeat(surface, history, edge, top, bottom);
+  const { starts, edges } = history[history.length - 1];
+  const cellEdge = (/** @type {number} */ at) => edge(edges[at] ?? map.groups.length);
+  drawKeys(surface, starts, cellEdge, bottom);
+  return drawHeat(surface, history, cellEdge, top, bottom);
 }
 
-/** @param {Surface} surface @param {RangeGroup[]} groups @param {(column: number) => number} edge @param {number} y */
-function drawKeys(surface, groups, edge, y) {
+/** @param {Surface} surface @param {string[]} starts @param {(column: number) => number} edge @param {number} y */
+function drawKeys(surface, starts, edge, y) {
   let free = 0;
-  for (const [column, group] of groups.entries()) {
+  for (const [column, start] of starts.entries()) {
     if (edge(column) < free) continue;
-    const whole = [...(keyText(atob(group.start_base64)) || "first key")];
+    const whole = [...(keyText(start) || "first key")];
     const text = whole.length > 18 ? `${whole.slice(0, 8).join("")}…${whole.slice(-8).join("")}` : whole.join("");
     const end = edge(column) + surface.context.measureText(text).width + 4;
     if (end > surface.width) continue;
@@ -137,8 +158,8 @@ function drawHeat(surface, history, edge, top, bottom) {
 }
 
 /**
- * The loads of an earlier sample for the columns of the present one, matched by keys: splits and zooming change the
- * columns. -1 for keys that the sample does not cover.
+ * The loads of an earlier sample for the cells of the present one, matched by keys: splits, zooming and the load change
+ * the cells. -1 for keys that the sample does not cover.
  * @param {LoadSample} sample
  * @param {LoadSample} present
  */

@@ -155,9 +155,19 @@ function details(group, lost) {
     ...[make("dt", "Before"), bound(group.end_base64, "the end")],
     ...[make("dt", "Size"), make("dd", sizeOfRanges(group, group.count))],
     ...[make("dt", "Load"), make("dd", `${rate(group.reads)} reads/s, ${rate(group.writes)} writes/s`)],
+    ...busyKeys(group),
     ...[make("dt", "Replicas"), make("dd.chips.toolbar", ...nodes.slice(0, NAMED_NODES_MAX), more)],
   );
   return [make("h3.spread", title, badge(...CONDITIONS[group.condition])), facts];
+}
+
+/** The sampled keys around the middle half of a range's load. @param {RangeGroup} group */
+function busyKeys({ load_quantiles: quantiles }) {
+  if (quantiles.length === 0) return [];
+  const from = quantiles.findLast(([, before]) => before <= 250) ?? quantiles[0];
+  const to = quantiles.find(([, before]) => before >= 750) ?? quantiles[quantiles.length - 1];
+  const keys = [...new Set([from, to].map(([key]) => keyText(atob(key))))];
+  return [make("dt", "Busy keys"), make("dd.data", keys.join(" to "))];
 }
 
 /** @param {RangeGroup} range */
