@@ -12,6 +12,8 @@ pub struct NodeLoad {
     pub capacity_micros: u64,
     /// It waits for the exhausted processors of its machine, and not for a limit of its own.
     pub is_contended: bool,
+    /// Equal for the nodes of one machine; `None` if its release does not report it.
+    pub machine_id: Option<u64>,
     /// What it serves does not fit into its caches.
     pub has_cache_pressure: bool,
 }

@@ -27,9 +27,11 @@ pub(super) enum Grain {
     Present,
     /// Best for transactions between any keys.
     One,
-    /// One for each disjoint group of nodes: best for writes and gets.
+    /// One for each disjoint group of nodes: best for writes.
     PerGroup,
-    /// Best for reads that cost their leader more than a gateway.
+    /// One for each member of such a group: best for reads. They merge without a copy if writes follow.
+    PerMember,
+    /// Needs fewer copies, and uses the nodes that fill no group.
     PerNode,
     /// For ranges of unequal load that cannot be merged.
     TwoPerNode,
@@ -37,8 +39,14 @@ pub(super) enum Grain {
 
 impl Grain {
     /// Those that are less work to reach and to run come first.
-    pub(super) const ALL: [Self; 5] =
-        [Self::Present, Self::One, Self::PerGroup, Self::PerNode, Self::TwoPerNode];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Present,
+        Self::One,
+        Self::PerGroup,
+        Self::PerMember,
+        Self::PerNode,
+        Self::TwoPerNode,
+    ];
 }
 
 /// A key at which a part may begin or end.
@@ -49,6 +57,8 @@ struct Cut<'a> {
     left: f64,
     severed: f64,
     is_bound: bool,
+    /// The share of its range's load before the key.
+    inner_share: f64,
     /// The range of the run that has the key.
     source: usize,
 }
@@ -88,8 +98,8 @@ fn run_length(model: &Model<'_>, sources: &[Source<'_>]) -> usize {
 /// The run's share of the parts; `None` if its bounds stay.
 fn part_count(model: &Model<'_>, run: &[Source<'_>], grain: Grain) -> Option<usize> {
     let (cluster, policy) = (model.inputs.cluster, model.inputs.policy);
-    let is_saturated = run.iter().flat_map(|it| &it.nodes).any(|it| model.nodes[*it].is_saturated);
-    if !is_saturated || policy.split_requests_per_second == 0 || !model.is_sound(&run[0]) {
+    let holders = || run.iter().flat_map(|it| &it.nodes).map(|node| &model.nodes[*node]);
+    if !policy.layouts_change_bounds || model.by_requests || !model.is_sound(&run[0]) {
         return None;
     }
     let group = cluster.nodes[run[0].nodes[0]].group();
@@ -99,14 +109,20 @@ fn part_count(model: &Model<'_>, run: &[Source<'_>], grain: Grain) -> Option<usi
     let leaders = nodes.clone().filter(|(node, _)| node.group() == group);
     let own: f64 = run.iter().map(|source| source.work.leader).sum();
     let all: f64 = leaders.clone().map(|(_, load)| load.led_work).sum();
+    let members = run[0].nodes.len();
+    let groups = nodes.count() / members;
     let count = match grain {
         Grain::Present => return None,
         Grain::One => 1,
-        Grain::PerGroup => leaders.count().min(nodes.count() / run[0].nodes.len()),
+        Grain::PerGroup => leaders.count().min(groups),
+        Grain::PerMember => leaders.count().min(groups * members),
         Grain::PerNode => leaders.count(),
         Grain::TwoPerNode => 2 * leaders.count(),
     };
-    Some(((count as f64 * own / all.max(own)).round() as usize).max(1))
+    let count = ((count as f64 * own / all.max(own)).round() as usize).max(1);
+    holders()
+        .any(|node| if count < run.len() { node.is_warm } else { node.is_saturated })
+        .then_some(count)
 }
 
 fn cut<'a>(model: &Model<'_>, run: &'a [Source<'a>], count: usize) -> Vec<Part<'a>> {
@@ -137,14 +153,37 @@ fn cut<'a>(model: &Model<'_>, run: &'a [Source<'a>], count: usize) -> Vec<Part<'
         });
         let work = all.times(factor * (end.left - start.left).powf(exponent) / all.leader);
         let span = Span { start: start.key.to_vec(), end: end.key.to_vec() };
-        Part { source, span, nodes: source.nodes.clone(), work }
+        Part {
+            source,
+            span,
+            nodes: source.nodes.clone(),
+            work,
+            contents: contents(run, start, end),
+        }
     };
     chosen.windows(2).map(part).collect()
 }
 
+/// Nodes do not report the bytes between split keys, so a range's bytes are taken to lie where its load does.
+fn contents<'a>(run: &'a [Source<'a>], start: Cut<'_>, end: Cut<'_>) -> Vec<(&'a Source<'a>, f64)> {
+    let of = |index: usize| {
+        let from = if index == start.source { start.inner_share } else { 0.0 };
+        let to = if index == end.source { end.inner_share } else { 1.0 };
+        (&run[index], run[index].bytes() * (to - from).max(0.0))
+    };
+    (start.source..=end.source).map(of).collect()
+}
+
 /// In key order, from the start of the run to its end.
 fn possible_cuts<'a>(run: &'a [Source<'a>], exponent: f64) -> Vec<Cut<'a>> {
-    let bound = |key, left, source| Cut { key, left, severed: 0.0, is_bound: true, source };
+    let bound = |key, left, source| Cut {
+        key,
+        left,
+        severed: 0.0,
+        is_bound: true,
+        inner_share: 0.0,
+        source,
+    };
     let (mut cuts, mut left) = (Vec::new(), 0.0);
     for (source, Source { range, work, split_keys, .. }) in run.iter().enumerate() {
         let requests = work.leader.powf(1.0 / exponent);
@@ -155,12 +194,13 @@ fn possible_cuts<'a>(run: &'a [Source<'a>], exponent: f64) -> Vec<Cut<'a>> {
             left: left + share(it.left_permille),
             severed: share(it.cut_permille),
             is_bound: false,
+            inner_share: f64::from(it.left_permille.min(1_000)) / 1e3,
             source,
         }));
         left += requests;
     }
     let last = run.len() - 1;
-    cuts.push(bound(&run[last].range.descriptor.span.end, left, last));
+    cuts.push(Cut { inner_share: 1.0, ..bound(&run[last].range.descriptor.span.end, left, last) });
     cuts
 }
 

@@ -1,6 +1,7 @@
 //! Steps ranges towards the goals of a layout: splits at their bounds, then copies and transfers.
 //!
-//! The replica checker completes each move, and `merge` joins the ranges that have met the same goal.
+//! The replica checker completes each move, and `merge` joins the ranges that have met the same goal. A goal belongs to
+//! a span and not to a range, so the pieces into which a large range is cut for its copies all have it.
 
 use super::model::Inputs;
 use crate::cluster::Node;
@@ -60,6 +61,14 @@ pub(super) fn is_reached(goal: &Goal, Inputs { view, cluster, policy, .. }: Inpu
         && ranges.last().is_some_and(|last| last.descriptor.span.end == goal.span.end)
         && ranges.iter().all(|range| goal.is_met_by(range))
         && ranges.windows(2).all(stay_apart)
+}
+
+/// True while a node of the goal receives a copy.
+pub(super) fn is_copying(goal: &Goal, view: &ClusterView) -> bool {
+    ranges_of(goal, view).iter().any(|range| {
+        let mut learners = range.descriptor.with_role(ReplicaRole::Learner);
+        learners.any(|it| goal.nodes.contains(&it.node_id) && !range.down.contains(&it.replica_id))
+    })
 }
 
 pub(super) fn add_steps(plan: &mut PlanBuilder<'_>, goals: &[Goal]) {

@@ -6,10 +6,9 @@
 
 mod cuts;
 mod execution;
+mod machines;
 mod model;
-mod other_work;
 pub(crate) mod packing;
-mod relief;
 mod search;
 mod window;
 mod write_rates;
@@ -22,15 +21,18 @@ use crate::plan_builder::PlanBuilder;
 use crate::{ClusterView, Policy, RangeView};
 use cuts::Grain;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
-use relief::OracleRelief;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use window::{LoadWindow, WARM, own_use, use_by_requests};
 
 /// How long the measurements of nodes take to show a change.
 const LAG: Duration = Duration::from_secs(12);
-/// A layout that has not been reached in this time is given up.
+/// A layout is given up if it has made no copy for this long,
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(180);
+/// or if all its copies together are slower than this.
+const COPY_BYTES_PER_SECOND_MIN: f64 = 1e6;
+/// A load is expected to last as long again as it has lasted, and at least this long.
+const HORIZON_MIN: Duration = Duration::from_secs(600);
 /// After so many layouts in a row the load moves, or the model is wrong: each further one doubles the pause.
 const PROMPT_LAYOUTS: u32 = 6;
 const PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -42,7 +44,7 @@ const SETTLED_GAIN_MIN: f64 = 0.14;
 /// by count cannot give it the ranges that are placed by load.
 const NEW_NODE_GAIN_MIN: f64 = 0.01;
 /// A range keeps its place for this long after its load has gone, which bridges the pauses of a workload.
-const KEPT_FOR: Duration = Duration::from_secs(120);
+const KEPT_FOR: Duration = Duration::from_secs(60);
 /// The load of a range has gone when its requests have fallen to one in so many.
 const GONE_DIVISOR: u64 = 4;
 /// On a warm node, a range that takes this much of its leader's node is no longer placed by count.
@@ -65,15 +67,14 @@ pub(crate) struct LoadPlacement {
     goals: Vec<Goal>,
     /// With goals, when they are given up. Without, when the next window may begin.
     deadline: MonotonicTime,
-    /// Some node is warm.
-    is_warm: bool,
+    /// Copies postpone the deadline of the goals up to this time.
+    latest_deadline: MonotonicTime,
+    /// Since when some node is warm.
+    warm_since: Option<MonotonicTime>,
     window: Option<LoadWindow>,
-    /// In the last window, reads caused no work on the nodes of followers.
-    reads_spare_followers: bool,
     layouts_in_a_row: u32,
     /// The last window has left the layout as it was.
     is_settled: bool,
-    relief: OracleRelief,
     kept: BTreeMap<RangeId, Kept>,
     /// The requests a second of all ranges for which the last layout was chosen, while any range is kept.
     layout_requests: Option<u64>,
@@ -89,7 +90,7 @@ impl LoadPlacement {
 
     /// True if time alone can change a later plan.
     pub(crate) fn is_active(&self) -> bool {
-        self.is_warm || self.window.is_some() || !self.kept.is_empty()
+        self.warm_since.is_some() || self.window.is_some() || !self.kept.is_empty()
     }
 
     pub(crate) const fn has_goals(&self) -> bool {
@@ -100,10 +101,7 @@ impl LoadPlacement {
         let of = |range: &RangeView| match execution::overlapping(&self.goals, range).first() {
             Some(goal) => PlacedBy::Goal(goal),
             None if !self.kept.contains_key(&range.descriptor.range_id) => PlacedBy::Count,
-            None if self.reads_spare_followers
-                && range.reads_per_second > 0
-                && range.load.follower_micros == 0 =>
-            {
+            None if range.reads_per_second > 0 && range.load.follower_micros == 0 => {
                 PlacedBy::LeaderLoad
             }
             None => PlacedBy::Load,
@@ -119,7 +117,12 @@ impl LoadPlacement {
         let usable = cluster.nodes.iter().filter(|it| it.is_up() && it.takes_part_in_balancing());
         let conditions: (Vec<_>, _) =
             (usable.map(|it| (it.view.node_id, it.view.preferred)).collect(), *policy);
-        if conditions == self.conditions {
+        // The loss of a node ends only the goals that need it, so the others do not stop amid their copies.
+        let (nodes, chosen_for) = (&conditions.0, &self.conditions.0);
+        let goals_stay = self.has_goals()
+            && conditions.1 == self.conditions.1
+            && nodes.iter().all(|node| chosen_for.binary_search(node).is_ok());
+        if goals_stay || conditions == self.conditions {
             return;
         }
         // Unless their nodes are still warm, ranges are placed by count again, so that a new node gets its share.
@@ -132,11 +135,12 @@ impl LoadPlacement {
 
     fn keep_loaded_ranges(&mut self, Inputs { view, cluster, packed, now, .. }: Inputs<'_>) {
         let until = MonotonicTime(now.0 + KEPT_FOR);
-        let is_warm = |node_id| cluster.get(node_id).is_some_and(|node| own_use(node) >= WARM);
+        let is_warm =
+            |node_id| cluster.get(node_id).is_some_and(|node| own_use(cluster, node) >= WARM);
         // A range's own requests may have been noted after the load had gone, or while other work warmed a node.
         let total = view.ranges.iter().map(RangeView::requests).fold(0, u64::saturating_add);
-        let has_load =
-            self.is_warm || self.layout_requests.is_some_and(|then| total > then / GONE_DIVISOR);
+        let has_load = self.warm_since.is_some()
+            || self.layout_requests.is_some_and(|then| total > then / GONE_DIVISOR);
         for range in &view.ranges {
             let (range_id, requests) = (range.descriptor.range_id, range.requests());
             if !execution::overlapping(&self.goals, range).is_empty() {
@@ -166,6 +170,9 @@ impl LoadPlacement {
         self.goals.retain(|goal| execution::is_possible(goal, inputs));
         let dropped = before - self.goals.len();
         let open = self.goals.iter().filter(|goal| !execution::is_reached(goal, inputs)).count();
+        if self.goals.iter().any(|goal| execution::is_copying(goal, inputs.view)) {
+            self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT).min(self.latest_deadline);
+        }
         if open > 0 && inputs.now < self.deadline {
             let text = || format!("{dropped} ranges of the layout can no longer get their nodes");
             return (dropped > 0).then(text).map(LoadDecision::new);
@@ -178,26 +185,30 @@ impl LoadPlacement {
     }
 
     fn measure(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
+        let Inputs { cluster, policy, now, .. } = inputs;
         let is_warm =
-            |node| own_use(node).max(use_by_requests(node.requests, inputs.policy)) >= WARM;
-        self.is_warm = inputs.cluster.nodes.iter().any(is_warm);
-        if inputs.now < self.deadline {
+            |node| own_use(cluster, node).max(use_by_requests(node.requests, policy)) >= WARM;
+        self.warm_since = cluster.nodes.iter().any(is_warm).then(|| self.warm_since.unwrap_or(now));
+        if now < self.deadline {
             return None;
         }
-        if self.window.is_none() && !self.is_warm {
-            (self.layouts_in_a_row, self.relief) = Default::default();
+        if self.window.is_none() && self.warm_since.is_none() {
+            self.layouts_in_a_row = 0;
             return None;
         }
-        self.window.get_or_insert_with(|| LoadWindow::new(inputs.now)).add(inputs);
-        let window = self.window.take_if(|window| window.is_complete(inputs.now))?;
+        self.window.get_or_insert_with(|| LoadWindow::new(now)).add(inputs);
+        let window = self.window.take_if(|window| window.is_complete(now))?;
+        // A load that has ended within the window gets no layout.
+        let horizon = now.since(self.warm_since?).max(HORIZON_MIN);
         let mut needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
         let requests = window.requests();
-        let model = window.into_model(inputs);
-        self.reads_spare_followers = !model.has_busy_gateways;
+        let mut model = window.into_model(inputs, horizon);
         let mut choice = search::choose(&model, &Grain::ALL, GAIN_MIN);
         let nodes = self.conditions.0.len();
         let has_new_node = self.nodes_min.replace(nodes).is_some_and(|before| before < nodes);
         if choice.gain < needed && has_new_node && !self.kept.is_empty() {
+            // Balancing would copy these bytes too.
+            model.horizon = Duration::MAX;
             let moves = search::choose(&model, &[Grain::Present], GAIN_MIN);
             if moves.gain >= NEW_NODE_GAIN_MIN {
                 (choice, needed) = (moves, NEW_NODE_GAIN_MIN);
@@ -207,23 +218,22 @@ impl LoadPlacement {
             self.goals = choice.goals;
             self.layouts_in_a_row += 1;
             self.is_settled = false;
+            self.layout_requests = Some(requests);
+            self.deadline = MonotonicTime(now.0 + LAYOUT_TIMEOUT);
+            let copying = Duration::from_secs((choice.bytes / COPY_BYTES_PER_SECOND_MIN) as u64);
+            self.latest_deadline = MonotonicTime(self.deadline.0 + copying);
             ("changes", false)
-        } else if let Some(goal) = self.relief.advance(&model) {
-            self.goals = vec![goal];
-            ("changes one leader, to compare it with and without the oracle's work", false)
         } else {
             let is_repeated = self.is_settled;
             self.layouts_in_a_row = 0;
             self.is_settled = true;
             ("stays", is_repeated)
         };
-        if self.has_goals() {
-            self.layout_requests = Some(requests);
-            self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
-        }
         let (gain, needed, figures) = (100.0 * choice.gain, 100.0 * needed, choice.figures);
-        let text =
-            format!("the layout {verdict}: gain {gain:.0} %, needed {needed:.0} %; {figures}");
+        let megabytes = choice.bytes / 1e6;
+        let text = format!(
+            "the layout {verdict}: gain {gain:.0} %, needed {needed:.0} %, copies of {megabytes:.0} MB; {figures}"
+        );
         Some(LoadDecision { text, is_repeated })
     }
 }

@@ -7,6 +7,10 @@ use crate::goal::Goal;
 use crate::{ClusterView, Policy, RangeView, SplitKey};
 use rangedb_types::{MonotonicTime, RangeId, Span};
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A node receives about so many bytes of copies a second.
+const COPY_BYTES_PER_SECOND: f64 = 1e8;
 
 /// The inputs of one plan.
 #[derive(Clone, Copy)]
@@ -44,19 +48,23 @@ pub(super) struct ModelNode {
     pub(super) used: f64,
     pub(super) is_warm: bool,
     pub(super) is_saturated: bool,
+    /// Its machine has no processor time left, so it takes no work from other nodes.
+    pub(super) is_crowded: bool,
     /// The work at its limit; 0 if unknown.
     pub(super) capacity: f64,
-    /// The work of its replicas, and other work of which it has far more than most nodes.
+    /// The work of its replicas.
     pub(super) work: f64,
     pub(super) led_work: f64,
-    /// The work of the leaders of all ranges of which it has a replica.
-    pub(super) nearby_work: f64,
     pub(super) replicas: usize,
 }
 
 impl ModelNode {
     pub(super) fn is_measured(&self) -> bool {
         self.capacity > 0.0
+    }
+
+    pub(super) fn may_take_work(&self) -> bool {
+        self.is_measured() && !self.is_crowded
     }
 
     /// The share of the node that this work takes.
@@ -75,6 +83,12 @@ pub(super) struct Source<'a> {
     pub(super) split_keys: Vec<SplitKey>,
 }
 
+impl Source<'_> {
+    pub(super) fn bytes(&self) -> f64 {
+        self.range.size_bytes.unwrap_or(0) as f64
+    }
+}
+
 /// A range of a layout.
 pub(super) struct Part<'a> {
     /// The present range with the middle of its load.
@@ -82,12 +96,21 @@ pub(super) struct Part<'a> {
     pub(super) span: Span,
     pub(super) nodes: Vec<usize>,
     pub(super) work: Work,
+    /// The present ranges with its keys, and its bytes in each.
+    pub(super) contents: Vec<(&'a Source<'a>, f64)>,
 }
 
 impl<'a> Part<'a> {
     pub(super) fn unchanged(source: &'a Source<'a>) -> Self {
         let span = source.range.descriptor.span.clone();
-        Self { source, span, nodes: source.nodes.clone(), work: source.work }
+        let contents = vec![(source, source.bytes())];
+        Self { source, span, nodes: source.nodes.clone(), work: source.work, contents }
+    }
+
+    /// The bytes of the part that a node does not hold now.
+    pub(super) fn bytes_missing_on(&self, node: usize) -> f64 {
+        let missing = self.contents.iter().filter(|(source, _)| !source.nodes.contains(&node));
+        missing.map(|(_, bytes)| bytes).sum()
     }
 
     pub(super) fn is_changed(&self) -> bool {
@@ -101,8 +124,8 @@ pub(super) struct Model<'a> {
     pub(super) inputs: Inputs<'a>,
     /// Work is counted in requests at leaders, and not in time.
     pub(super) by_requests: bool,
-    /// Gateways in the processes of the nodes do much of the work.
-    pub(super) has_busy_gateways: bool,
+    /// How long the load is expected to last.
+    pub(super) horizon: Duration,
     pub(super) nodes: Vec<ModelNode>,
     /// In key order.
     pub(super) sources: Vec<Source<'a>>,
@@ -116,10 +139,15 @@ impl Model<'_> {
         Goal { nodes: nodes.collect(), span: part.span }
     }
 
+    /// The share of the load's time that passes while one node receives these bytes. A gain must exceed it.
+    pub(super) fn copy_cost(&self, bytes: f64) -> f64 {
+        bytes / COPY_BYTES_PER_SECOND / self.horizon.as_secs_f64()
+    }
+
     pub(super) fn may_lead(&self, source: &Source<'_>, node: usize) -> bool {
         let (nodes, range) = (&self.inputs.cluster.nodes, source.range);
         let replica = range.descriptor.replica_on(nodes[node].view.node_id);
-        self.nodes[node].is_measured()
+        self.nodes[node].may_take_work()
             && nodes[node].may_lead()
             && nodes[node].group() == nodes[source.nodes[0]].group()
             && replica.is_none_or(|replica| !range.down.contains(&replica.replica_id))

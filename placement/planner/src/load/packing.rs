@@ -4,9 +4,9 @@
 //! Invariant: only leaderships move, and only where balancing could move them. So zones, tiers, the preferred region,
 //! broken links and an administrator's choice all come first.
 
+use super::machines::load_of;
 use super::window::{WARM, use_by_requests};
 use super::write_rates::{WriteRates, present_rate};
-use crate::Policy;
 use crate::balance::possible_leaders;
 use crate::cluster::Node;
 use crate::explanation::LoadDecision;
@@ -47,10 +47,10 @@ fn claim(steps_nearer: usize, rate: f64) -> f64 {
 }
 
 /// Pressure on the caches counts as full use. `None` if the node does not measure.
-fn use_of(node: &Node<'_>, policy: &Policy) -> Option<f64> {
-    let load = node.view.load?;
+fn use_of(plan: &PlanBuilder<'_>, node: &Node<'_>) -> Option<f64> {
+    let load = load_of(&plan.cluster, node)?;
     let used = if load.has_cache_pressure { 1.0 } else { f64::from(load.used_permille) / 1e3 };
-    Some(used.max(use_by_requests(node.requests, policy)))
+    Some(used.max(use_by_requests(node.requests, plan.policy)))
 }
 
 impl Packing {
@@ -69,7 +69,7 @@ impl Packing {
         let mut decisions = Vec::new();
         for index in 0..plan.cluster.nodes.len() {
             let node = &plan.cluster.nodes[index];
-            let (node_id, used) = (node.view.node_id, use_of(node, plan.policy).unwrap_or(0.0));
+            let (node_id, used) = (node.view.node_id, use_of(plan, node).unwrap_or(0.0));
             if nearness(node) == 0 || used <= SHED_USE {
                 continue;
             }
@@ -117,7 +117,7 @@ impl Packing {
         let is_open = |node: &&Node<'_>| {
             node.may_lead() && !self.paused_until.contains_key(&node.view.node_id)
         };
-        let use_if_open = |node| Some(node).filter(is_open).and_then(|it| use_of(it, plan.policy));
+        let use_if_open = |node| Some(node).filter(is_open).and_then(|it| use_of(plan, it));
         let mut uses: Vec<_> = plan.cluster.nodes.iter().map(use_if_open).collect();
         // If all nodes are in placement's zone, none is nearer for that.
         let steps: BTreeSet<_> = plan.cluster.nodes.iter().map(nearness).collect();

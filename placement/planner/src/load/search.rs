@@ -1,11 +1,13 @@
 //! Chooses the layout with the lowest predicted use of the fullest nodes.
 //!
 //! For each grain, the parts start where their keys are now. Leaders and replicas then move to emptier nodes while
-//! that is worth a move, so a layout stays close to the present one.
+//! that is worth a move, so a layout stays close to the present one. Each move, and each layout as a whole, is charged
+//! for the time that its copies take.
 
 use super::cuts::{self, Grain};
-use super::model::{Model, ModelNode, Part};
+use super::model::{Model, ModelNode, Part, Work};
 use crate::goal::Goal;
+use rangedb_types::Span;
 
 /// Layouts are compared by this norm of the nodes' use. The fullest nodes dominate it. Unlike the maximum it also
 /// counts the work that a split adds on other nodes, and varies little with noise.
@@ -26,35 +28,83 @@ const DESCRIBED_MAX: usize = 12;
 pub(super) struct Choice {
     /// In key order.
     pub(super) goals: Vec<Goal>,
+    /// Less the cost of its copies.
     pub(super) gain: f64,
+    /// Of all copies.
+    pub(super) bytes: f64,
     pub(super) figures: String,
 }
 
 /// A later grain must be better than an earlier one by the share `margin`.
 pub(super) fn choose(model: &Model<'_>, grains: &[Grain], margin: f64) -> Choice {
-    let (mut choice, mut best) = (Choice::default(), model.nodes.clone());
+    let (mut choice, mut best, mut best_cost) = (Choice::default(), model.nodes.clone(), 0.0);
     let mut gains = Vec::new();
     for &grain in grains {
         let mut parts = cuts::parts(model, grain);
         if !gains.is_empty() && !parts.iter().any(Part::is_changed) {
             continue;
         }
+        if matches!(grain, Grain::PerMember) {
+            place_in_groups(model, &mut parts);
+        }
         let nodes = Search::place(model, &mut parts);
-        let own = gain(&model.nodes, &nodes);
+        let received = received_bytes(model, &parts);
+        let cost = model.copy_cost(received.iter().copied().fold(0.0, f64::max));
+        let own = gain(&model.nodes, &nodes) - cost;
         gains.push(format!("{grain:?} ({} ranges) {:.0}", parts.len(), 100.0 * own));
         let is_better = if choice.gain < margin {
             own > choice.gain
         } else {
-            own >= margin && gain(&best, &nodes) >= margin
+            own >= margin && gain(&best, &nodes) - (cost - best_cost) >= margin
         };
         if is_better {
             let changed = parts.into_iter().filter(Part::is_changed);
             choice.goals = changed.map(|part| model.goal(part)).collect();
-            (choice.gain, best) = (own, nodes);
+            (choice.gain, choice.bytes) = (own, received.iter().sum());
+            (best, best_cost) = (nodes, cost);
         }
     }
     choice.figures = format!("gains: {}; {}", gains.join(", "), describe(model, &best));
     choice
+}
+
+/// For each node.
+fn received_bytes(model: &Model<'_>, parts: &[Part<'_>]) -> Vec<f64> {
+    let mut received = vec![0.0; model.nodes.len()];
+    for part in parts {
+        part.nodes.iter().for_each(|node| received[*node] += part.bytes_missing_on(*node));
+    }
+    received
+}
+
+/// Moves new neighbours together, as many as a range has replicas, so that each of their nodes can lead one.
+fn place_in_groups(model: &Model<'_>, parts: &mut [Part<'_>]) {
+    let are_new_neighbours =
+        |a: &Part<'_>, b: &Part<'_>| a.span.end == b.span.start && a.is_changed() && b.is_changed();
+    let members = model.inputs.policy.replication_factor.max(1);
+    let mut groups: Vec<_> =
+        parts.chunk_by_mut(are_new_neighbours).flat_map(|it| it.chunks_mut(members)).collect();
+    let mut united: Vec<_> = groups.iter().map(|group| unite(group)).collect();
+    Search::place(model, &mut united);
+    for (group, united) in groups.iter_mut().zip(united) {
+        group.iter_mut().for_each(|part| part.nodes.clone_from(&united.nodes));
+    }
+}
+
+/// One part with the work that the nodes have if each leads one of these.
+fn unite<'a>(parts: &[Part<'a>]) -> Part<'a> {
+    let (first, middle, last) = (&parts[0], &parts[parts.len() / 2], &parts[parts.len() - 1]);
+    let sum = |of: fn(Work) -> f64| parts.iter().map(|it| of(it.work)).sum::<f64>();
+    let (following, leading) = (sum(|it| it.follower), sum(|it| it.leader - it.follower));
+    let (each, followers) = (leading / parts.len() as f64, middle.nodes.len().max(2) - 1);
+    let follower = following + (leading - each) / followers as f64;
+    Part {
+        source: middle.source,
+        span: Span { start: first.span.start.clone(), end: last.span.end.clone() },
+        nodes: middle.nodes.clone(),
+        work: Work { leader: following + each, follower },
+        contents: parts.iter().flat_map(|it| it.contents.iter().copied()).collect(),
+    }
 }
 
 /// Compares the nodes that differ, so that a large cluster does not hide a gain, and the fullest one, so that it is
@@ -205,7 +255,8 @@ impl<'a> Search<'a> {
             }
             for leads in [true, false].into_iter().filter(|leads| *leads || member > 0) {
                 if let Some(to) = self.replacement(part, member, leads) {
-                    offer(member, to, leads, COPY_MARGIN);
+                    let bytes = (part.bytes_missing_on(to) - part.bytes_missing_on(node)).max(0.0);
+                    offer(member, to, leads, COPY_MARGIN + self.model.copy_cost(bytes));
                 }
             }
         }
@@ -226,7 +277,7 @@ impl<'a> Search<'a> {
         let fits = |to: usize| {
             let node = &nodes[to];
             !part.nodes.contains(&to)
-                && self.nodes[to].is_measured()
+                && self.nodes[to].may_take_work()
                 && node.can_receive_replicas()
                 && node.has_room_for_load()
                 && !cluster.is_misplaced(range, node)

@@ -1,16 +1,16 @@
 //! Averages the measurements of some seconds, and makes a model of them.
 
+use super::machines::{crowded_machine, load_of};
 use super::model::{Inputs, Model, ModelNode, Source, Work};
-use super::other_work;
-use crate::cluster::Node;
+use crate::cluster::{Cluster, Node};
 use crate::{Policy, RangeView, SplitKey};
 use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaRole};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// From this use of a node on, its leaders and replicas move for load.
+/// From this use of a node on, its leaders and replicas move for load, and its ranges are joined.
 pub(super) const WARM: f64 = 0.4;
-/// From this use on, the bounds of its ranges change too.
+/// From this use on, its ranges are cut too.
 const SATURATED: f64 = 0.7;
 const LENGTH: Duration = Duration::from_secs(20);
 /// Nodes measure ranges about this often.
@@ -20,10 +20,13 @@ const SOURCES_MAX: usize = 1_024;
 const SOURCE_USE_MIN: f64 = 0.002;
 /// If this much of a range's load passes its middle key within a window, a split would be outdated at once.
 const DRIFT_PERMILLE_MAX: u32 = 250;
+/// The share of the node beside placement's leader that is left to the oracle. It makes that node the last choice for
+/// a busy leader, and is too small to drive away one that saves round trips there.
+const ORACLE_RESERVE: f64 = 0.04;
 
-/// The use of the node's own limit; 0 if unknown, or if the limit is a machine on which other nodes would wait too.
-pub(super) fn own_use(node: &Node<'_>) -> f64 {
-    let load = node.view.load.filter(|load| node.is_up() && !load.is_contended);
+/// The use of the node's limit; 0 if unknown, or if the limit is a machine on which all other nodes would wait too.
+pub(super) fn own_use(cluster: &Cluster<'_>, node: &Node<'_>) -> f64 {
+    let load = load_of(cluster, node).filter(|load| node.is_up() && !load.is_contended);
     load.map_or(0.0, |load| f64::from(load.used_permille) / 1e3)
 }
 
@@ -59,29 +62,36 @@ pub(super) struct LoadWindow {
     next_sample_at: MonotonicTime,
     samples: f64,
     nodes: BTreeMap<NodeId, NodeSums>,
+    /// For each machine, the samples in which one of its nodes has waited for its processors.
+    crowded: BTreeMap<u64, f64>,
     /// Only ranges with load.
     ranges: BTreeMap<RangeId, RangeSums>,
 }
 
 impl LoadWindow {
     pub(super) fn new(now: MonotonicTime) -> Self {
-        let (nodes, ranges) = (BTreeMap::new(), BTreeMap::new());
-        Self { since: now, next_sample_at: now, samples: 0.0, nodes, ranges }
+        let (nodes, crowded, ranges) = Default::default();
+        Self { since: now, next_sample_at: now, samples: 0.0, nodes, crowded, ranges }
     }
 
     pub(super) fn is_complete(&self, now: MonotonicTime) -> bool {
         now.since(self.since) >= LENGTH
     }
 
-    pub(super) fn add(&mut self, Inputs { view, now, .. }: Inputs<'_>) {
+    pub(super) fn add(&mut self, Inputs { view, cluster, now, .. }: Inputs<'_>) {
         if now < self.next_sample_at {
             return;
         }
         self.next_sample_at = MonotonicTime(now.0 + SAMPLE_INTERVAL);
         self.samples += 1.0;
-        for node in &view.nodes {
-            let Some(load) = node.load.filter(|load| load.capacity_micros > 0) else { continue };
-            let sums = self.nodes.entry(node.node_id).or_default();
+        let crowded = cluster.nodes.iter().filter_map(|node| crowded_machine(cluster, node));
+        for machine_id in crowded.collect::<BTreeSet<_>>() {
+            *self.crowded.entry(machine_id).or_default() += 1.0;
+        }
+        for node in &cluster.nodes {
+            let load = load_of(cluster, node).filter(|load| load.capacity_micros > 0);
+            let Some(load) = load else { continue };
+            let sums = self.nodes.entry(node.view.node_id).or_default();
             sums.samples += 1.0;
             sums.contended += f64::from(load.is_contended);
             sums.used += f64::from(load.used_permille) / 1e3;
@@ -107,7 +117,7 @@ impl LoadWindow {
         (self.ranges.values().map(|sums| sums.requests).sum::<f64>() / self.samples) as u64
     }
 
-    pub(super) fn into_model(self, inputs: Inputs<'_>) -> Model<'_> {
+    pub(super) fn into_model(self, inputs: Inputs<'_>, horizon: Duration) -> Model<'_> {
         let Inputs { view, cluster, policy, .. } = inputs;
         let measured: Vec<_> = cluster.nodes.iter().map(|node| self.measured(node)).collect();
         let counted: Vec<_> = cluster.nodes.iter().map(|node| counted(node, policy)).collect();
@@ -116,23 +126,14 @@ impl LoadWindow {
         };
         let by_requests = peak(&measured) < peak(&counted).min(SATURATED);
         let nodes = if by_requests { counted } else { measured };
-        let mut model = Model {
-            inputs,
-            by_requests,
-            has_busy_gateways: false,
-            nodes,
-            sources: Vec::new(),
-            spanning: 0.0,
-        };
+        let mut model =
+            Model { inputs, by_requests, horizon, nodes, sources: Vec::new(), spanning: 0.0 };
         for range in &view.ranges {
             self.add_range(&mut model, range);
         }
         model.sources.sort_by(|a, b| b.work.leader.total_cmp(&a.work.leader));
         model.sources.truncate(SOURCES_MAX);
         model.sources.sort_by_key(|source| &source.range.descriptor.span.start);
-        if !by_requests {
-            other_work::add(&mut model);
-        }
         model
     }
 
@@ -140,9 +141,12 @@ impl LoadWindow {
         let sums = self.nodes.get(&node.view.node_id).filter(|_| node.is_up());
         let Some(sums) = sums else { return ModelNode::default() };
         let (used, is_contended) = (sums.used / sums.samples, 2.0 * sums.contended > sums.samples);
+        let reserve = if node.view.is_beside_placement { ORACLE_RESERVE } else { 0.0 };
+        let crowded = node.view.load.and_then(|load| self.crowded.get(&load.machine_id?));
         ModelNode {
             used,
-            capacity: sums.capacity / sums.samples,
+            capacity: sums.capacity / sums.samples * (1.0 - reserve),
+            is_crowded: crowded.is_some_and(|samples| 2.0 * samples > self.samples),
             is_warm: !is_contended && used >= WARM,
             is_saturated: !is_contended && used >= SATURATED,
             ..ModelNode::default()
@@ -162,12 +166,12 @@ impl LoadWindow {
         let work = if model.by_requests { requests } else { sums.work }.times(1.0 / self.samples);
         work.on(&nodes).for_each(|(node, work)| model.nodes[node].work += work);
         model.nodes[nodes[0]].led_work += work.leader;
-        nodes.iter().for_each(|node| model.nodes[*node].nearby_work += work.leader);
         let spanning = sums.spanning / self.samples;
         model.spanning += spanning;
         let may_change = sums.identity == identity(range)
             && nodes.len() == descriptor.replicas.len()
             && range.merging.is_none()
+            && range.size_bytes.is_some()
             && !range.keeps_leader()
             && !model.inputs.packed.contains(&descriptor.range_id);
         if may_change && model.nodes[nodes[0]].share(work.leader) >= SOURCE_USE_MIN {

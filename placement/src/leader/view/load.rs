@@ -40,6 +40,7 @@ pub(super) fn node_load(load: wire::NodeLoad, site: &LeaderSite) -> NodeLoad {
         used_permille: load.used_permille.min(1_000),
         capacity_micros: load.capacity_micros.clamp(1, MICROS_MAX),
         is_contended: load.is_contended || site.has_all_nodes,
+        machine_id: Some(load.machine_id).filter(|id| *id != 0),
         has_cache_pressure: load.has_cache_pressure,
     }
 }

@@ -96,7 +96,7 @@ fn used_nodes(world: &World) -> usize {
 #[test]
 fn nine_nodes_serve_twice_as_much_as_three_whether_they_join_at_once_or_not() {
     for_some_seeds(|seed| {
-        for (operation, ranges) in [(Put, 3), (Get, 3), (NearTransfer, 3), (Scan, 9)] {
+        for (operation, ranges) in [(Put, 3), (Get, 9), (NearTransfer, 3), (Scan, 9)] {
             for (first, following) in [(3, 0.0), (3, 1.0), (6, 0.7), (8, 0.7)] {
                 let mut world = cluster(seed, [3, 1], operation, Keys::Uniform);
                 traffic(&mut world).following = following;
@@ -128,12 +128,12 @@ fn one_more_node_among_many_busy_ones_does_not_stay_empty() {
 #[test]
 fn six_nodes_share_all_but_transfers_between_any_keys() {
     for_some_seeds(|seed| {
-        for (operation, ranges, gain) in [(Put, 2, 1.4), (Get, 2, 1.4), (AnyTransfer, 1, 0.99)] {
+        for (operation, ranges, gain) in [(Put, 2, 1.4), (Get, 6, 1.4), (AnyTransfer, 1, 0.99)] {
             let mut world = cluster(seed, [3, 1], operation, Keys::Uniform);
             let three = settle(&mut world);
             grow(&mut world, 6);
             assert!(settle(&mut world) >= gain * three);
-            assert_eq!((world.ranges.len(), used_nodes(&world)), (ranges, 3 * ranges));
+            assert_eq!((world.ranges.len(), used_nodes(&world)), (ranges, 6.min(3 * ranges)));
         }
     });
 }
@@ -144,7 +144,7 @@ fn each_workload_gets_its_layout_after_any_other() {
         let mut world = cluster(seed, [9, 1], AnyTransfer, Keys::Uniform);
         let (any, put, scan) = ((AnyTransfer, 1), (Put, 3), (Scan, 9));
         for (operation, ranges) in
-            [any, put, scan, put, any, scan, (Get, 3), any, (NearTransfer, 3)]
+            [any, put, scan, put, any, scan, (Get, 9), any, (NearTransfer, 3)]
         {
             traffic(&mut world).operation = operation;
             settle(&mut world);
@@ -226,13 +226,11 @@ fn ascending_and_moving_keys_leave_few_ranges() {
 #[test]
 fn nothing_is_split_on_exhausted_processors_or_against_the_setting() {
     for_sizes(|seed, nodes| {
-        for (is_contended, limit) in [(true, 25_000), (false, 0)] {
+        for is_contended in [true, false] {
             let mut world = cluster(seed, [nodes, 1], Scan, Keys::Uniform);
             traffic(&mut world).is_contended = is_contended;
-            world.policy.split_requests_per_second = limit;
-            // The setting lets a leader try another node than the oracle's.
-            let quiet_from = if is_contended { 0 } else { 120 };
-            assert!(run(&mut world, 300) <= quiet_from);
+            world.policy.layouts_change_bounds = is_contended;
+            assert_eq!(run(&mut world, 300), 0);
             assert_eq!((world.splits, world.copies), (0, 0));
         }
     });
@@ -243,7 +241,7 @@ fn small_busy_ranges_merge_if_splits_by_load_are_turned_off() {
     let mut world = cluster(1, [9, 1], Put, Keys::Uniform);
     run(&mut world, 90);
     assert_eq!(world.ranges.len(), 3);
-    world.policy.split_requests_per_second = 0;
+    (world.policy.split_requests_per_second, world.policy.layouts_change_bounds) = (0, false);
     settle(&mut world);
     assert_eq!(world.ranges.len(), 1);
 }
@@ -256,16 +254,6 @@ fn load_moves_to_well_filled_disks_but_not_to_nearly_full_ones() {
         settle(&mut world);
         assert_eq!(used_nodes(&world), nodes);
     }
-}
-
-#[test]
-fn leaders_leave_a_node_that_its_gateway_saturates() {
-    for_some_seeds(|seed| {
-        let mut world = cluster(seed, [9, 18], Get, Keys::Uniform);
-        traffic(&mut world).only_gateway = Some(NodeId(2));
-        settle(&mut world);
-        assert!(world.ranges.iter().all(|range| range.leader != Some(NodeId(2))));
-    });
 }
 
 #[test]

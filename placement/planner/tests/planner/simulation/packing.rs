@@ -163,40 +163,6 @@ fn a_node_that_is_busy_or_short_of_cache_sheds_and_waits_ten_minutes() {
 }
 
 #[test]
-fn a_single_leader_leaves_the_oracle_only_if_that_relieves_the_busiest_node() {
-    for_some_seeds(|seed| {
-        let leaders = |change: fn(&mut World)| {
-            let mut world = lightly_used(seed, [3, 1]);
-            run(&mut world, 30);
-            traffic(&mut world).rate_max = 1e6;
-            change(&mut world);
-            let mut is_beside = vec![led_by(&world, 1) == 1];
-            for _ in 0..180 {
-                run(&mut world, 1);
-                is_beside.push(led_by(&world, 1) == 1);
-            }
-            assert_eq!((run(&mut world, 900), world.splits), (0, 0));
-            is_beside.dedup();
-            is_beside
-        };
-        assert_eq!(leaders(|_| ()), [true, false]);
-        assert_eq!(leaders(|world| traffic(world).rate_max = 800.0), [true]);
-        assert_eq!(leaders(|world| traffic(world).is_contended = true), [true]);
-        assert_eq!(leaders(|world| traffic(world).only_gateway = Some(NodeId(2))), [true]);
-        let in_three_regions = |world: &mut World| {
-            world.nodes.values_mut().for_each(|it| it.view.region.clone_from(&it.view.zone));
-        };
-        assert_eq!(leaders(in_three_regions), [true]);
-        let with_clients_on_the_only_other_leader = |world: &mut World| {
-            let traffic = traffic(world);
-            (traffic.operation, traffic.only_gateway) = (Operation::NearTransfer, Some(NodeId(2)));
-            world.nodes.get_mut(&NodeId(3)).unwrap().view.region = "far".to_owned();
-        };
-        assert_eq!(leaders(with_clients_on_the_only_other_leader), [true, false, true]);
-    });
-}
-
-#[test]
 fn every_other_rule_for_leaders_comes_first() {
     let mut world = lightly_used(1, [3, 1]);
     run(&mut world, 20);

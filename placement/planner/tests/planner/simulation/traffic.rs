@@ -2,7 +2,7 @@
 //!
 //! The costs have another form than the planner's predictions: a price for each request, and one for each batch.
 
-use rangedb_planner::{ClusterView, NodeLoad, RangeLoad, RangeView, SplitKey};
+use rangedb_planner::{ClusterView, NodeLoad, NodeView, RangeLoad, RangeView, SplitKey};
 use rangedb_types::{NodeId, Random as _, RangeId, SeededRandom};
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ const CAPACITY: f64 = 160_000.0;
 const IDLE_WORK: f64 = 20_000.0;
 /// On both ends of a copy.
 const COPY_WORK: f64 = 15_000.0;
+const CROWDED_SHARE: f64 = 0.3;
 const GATEWAY_MICROS: f64 = 60.0;
 /// The oracle's work for each node.
 const ORACLE_WORK: f64 = 300.0;
@@ -55,12 +56,15 @@ pub struct Traffic {
     /// Clients send this many operations a second, or as many as the fullest node serves.
     pub rate_max: f64,
     pub rate: f64,
-    /// The share of requests that go to the gateways beside their range.
+    /// The share of requests that go to the gateway beside their leader.
     pub following: f64,
+    /// The nodes run on so many machines, in turn.
+    pub machines: u64,
+    /// All nodes wait for processors.
     pub is_contended: bool,
+    /// Other processes leave this node only [`CROWDED_SHARE`] of its capacity.
+    pub crowded: Option<NodeId>,
     pub has_cache_pressure: bool,
-    /// The node to whose gateway all clients connect.
-    pub only_gateway: Option<NodeId>,
     random: SeededRandom,
     round: u64,
     /// The leader of each range, and the round in which its cooldown ends.
@@ -86,9 +90,10 @@ impl Traffic {
             rate_max: 2e5,
             rate: 0.0,
             following: 0.7,
+            machines: 1,
             is_contended: false,
+            crowded: None,
             has_cache_pressure: false,
-            only_gateway: None,
             random: SeededRandom::new(seed),
             round: 0,
             leaders: BTreeMap::new(),
@@ -116,7 +121,10 @@ impl Traffic {
             node.load = self.reported.nodes.get(&node.node_id).map(|used| NodeLoad {
                 used_permille: *used,
                 capacity_micros: CAPACITY as u64,
-                is_contended: self.is_contended,
+                is_contended: self.is_contended
+                    || (self.crowded == Some(node.node_id)
+                        && f64::from(*used) > 700.0 * CROWDED_SHARE),
+                machine_id: Some(node.node_id.get() % self.machines),
                 has_cache_pressure: self.has_cache_pressure,
             });
         }
@@ -174,17 +182,14 @@ impl Traffic {
         let at = |node_id: NodeId| node_id.get() as usize - 1;
         let mut work = vec![IDLE_WORK; view.nodes.len()];
         for node in &view.nodes {
-            work[at(self.only_gateway.unwrap_or(node.node_id))] +=
-                gateways * (1.0 - self.following) / count;
+            work[at(node.node_id)] += gateways * (1.0 - self.following) / count;
             work[at(node.node_id)] += f64::from(node.is_beside_placement) * ORACLE_WORK * count;
         }
         for (range, share) in view.ranges.iter().zip(shares) {
             let Some(leader) = range.leader else { continue };
             let [leading, following, _] = self.costs(*share, rate);
-            let replicas = &range.descriptor.replicas;
-            for replica in replicas {
-                work[at(self.only_gateway.unwrap_or(replica.node_id))] +=
-                    gateways * self.following * share / replicas.len() as f64;
+            work[at(leader)] += gateways * self.following * share;
+            for replica in &range.descriptor.replicas {
                 work[at(replica.node_id)] +=
                     if replica.node_id == leader { leading } else { following };
                 if replica.role == rangedb_types::ReplicaRole::Learner {
@@ -203,8 +208,15 @@ impl Traffic {
 
     fn measure(&mut self, view: &ClusterView) -> Measurement {
         let shares: Vec<_> = view.ranges.iter().map(|range| self.shares(range).1).collect();
-        let fits =
-            |rate| self.work(view, &shares, rate).iter().all(|work| *work <= 0.95 * CAPACITY);
+        let limit = |node: &NodeView| {
+            0.95 * CAPACITY * if self.crowded == Some(node.node_id) { CROWDED_SHARE } else { 1.0 }
+        };
+        let fits = |rate| {
+            self.work(view, &shares, rate)
+                .iter()
+                .zip(&view.nodes)
+                .all(|(work, it)| *work <= limit(it))
+        };
         self.rate = greatest(0.0, self.rate_max, fits);
         let mut measurement = Measurement::default();
         for (node, work) in view.nodes.iter().zip(self.work(view, &shares, self.rate)) {
