@@ -26,6 +26,9 @@ pub struct Survivor {
     pub rejoining: bool,
     /// Parts of its data are missing or wrong: it is a source only of keys that no other replica has.
     pub damaged: bool,
+    /// Not a replica, but keys that an outdated one has left (docs/internals/ranges.md). It has no id, no members and no
+    /// log, so it is never sealed or discarded, and only competes as a source.
+    pub is_remainder: bool,
     pub all_applied: bool,
     /// No write at or below this version is missing; zero if it is not known.
     pub complete_version: Timestamp,
@@ -74,7 +77,9 @@ impl Assessment<'_> {
         let damaged = self.affected.iter().filter(|it| it.damaged);
         let damaged: BTreeSet<_> = damaged.map(|it| it.replica_id).collect();
         let is_sound = |member: &Replica| !damaged.contains(&member.replica_id);
-        self.unavailable.iter().all(|span| span.source.is_some_and(|it| !it.damaged))
+        self.unavailable
+            .iter()
+            .all(|span| span.source.is_some_and(|it| !it.damaged && !it.is_remainder))
             && self.affected.iter().all(|it| is_majority(&it.range, is_sound))
     }
 }
@@ -133,10 +138,11 @@ pub fn assess<'a>(
         }
     }
     let is_affected = |range: &RangeDescriptor| is_available[segments.of(range)].contains(&false);
-    let affected: Vec<_> = survivors.iter().filter(|it| is_affected(&it.range)).collect();
+    let mut affected: Vec<_> = survivors.iter().filter(|it| is_affected(&it.range)).collect();
     let members = known().filter(|range| is_affected(range)).flat_map(|range| &range.replicas);
     let affected_nodes = members.map(|member| member.node_id).collect();
     let unavailable = choose_sources(&segments, &is_available, &affected);
+    affected.retain(|it| !it.is_remainder);
 
     // Sealing a follower of a working range could cost that range its majority.
     let follows = |it: &Survivor| {
@@ -194,7 +200,7 @@ fn choose_sources<'a>(
             }
         }
     }
-    let id = |source: Option<&Survivor>| source.map(|it| it.replica_id);
+    let id = |source: Option<&Survivor>| source.map(std::ptr::from_ref);
     let mut spans: Vec<UnavailableSpan<'_>> = Vec::new();
     for at in (0..sources.len()).filter(|at| !is_available[*at]) {
         let (span, source) = (segments.span(at), sources[at]);
@@ -238,6 +244,7 @@ mod tests {
             sealed: false,
             rejoining: false,
             damaged: false,
+            is_remainder: false,
             all_applied: true,
             complete_version: Timestamp(1),
         }
@@ -314,6 +321,24 @@ mod tests {
             describe(&[damaged, replica(1, "-m", 1, &[1, 8, 9])], &[]),
             "-m:11 m-:12 seal [12, 11]"
         );
+    }
+
+    fn remainder(keys: &str, version: u64) -> Survivor {
+        let mut survivor = replica(1, keys, version, &[1]);
+        survivor.range.replicas.clear();
+        Survivor { is_remainder: true, replica_id: ReplicaId(0), all_applied: false, ..survivor }
+    }
+
+    #[test]
+    fn a_remainder_is_the_source_of_keys_without_a_newer_replica_and_is_never_sealed() {
+        let (first, last) = (replica(1, "-f", 3, &[1, 8, 9]), replica(4, "t-", 3, &[2, 8, 9]));
+        let mut all = [first, remainder("f-m", 2), remainder("m-", 1), last];
+        assert_eq!(describe(&all, &[]), "-f:11 f-m:0 m-t:0 t-:42 seal [11, 42]");
+        (all[0].sealed, all[3].sealed) = (true, true);
+        let found = assess(&all, &[], &[NodeId(8), NodeId(9)].into());
+        assert!(found.unavailable.iter().all(|span| span.source.is_some()));
+        assert!(matches!(found.step, RecoveryStep::Replace) && !found.has_sound_sources());
+        assert_eq!(describe(&[leader(2, "-", 3, &[1, 2, 9]), remainder("m-", 1)], &[]), "Finish");
     }
 
     #[test]

@@ -338,10 +338,14 @@ impl RecoveryDriver<'_> {
     }
 
     async fn replace(&mut self, found: &Assessment<'_>, first_node: NodeId) -> Result<(), Blocker> {
-        // All spans of a source go into one command, which deletes the rest of its keys.
+        // All spans of a source go into one command, which deletes the rest of its keys. The remainders of a node
+        // have no replica id, and share a command.
         let mut by_source: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for span in &found.unavailable {
-            by_source.entry(span.source.map(|it| it.replica_id)).or_default().push(span);
+            by_source
+                .entry(span.source.map(|it| (it.replica_id, it.node_id)))
+                .or_default()
+                .push(span);
         }
         let groups: Vec<_> = by_source.into_values().take(REPLACEMENTS_MAX).collect();
         let records: Vec<_> = groups.iter().flatten().copied().map(to_record).collect();
@@ -366,6 +370,9 @@ impl RecoveryDriver<'_> {
                 );
             }
             match source {
+                Some(source) if source.is_remainder => {
+                    self.commands.entry(node_id).or_default().from_remainders = ranges;
+                }
                 Some(source) => self.add_replacement(source, ranges),
                 None => self.commands.entry(node_id).or_default().create = ranges,
             }
@@ -417,6 +424,7 @@ fn survivor(node_id: NodeId, replica: &wire::ReplicaSurvey) -> Result<Survivor, 
         sealed: replica.sealed,
         rejoining: replica.rejoining,
         damaged: replica.damaged,
+        is_remainder: replica.is_remainder,
         all_applied: replica.all_applied,
         complete_version: Timestamp(replica.complete_version),
     })

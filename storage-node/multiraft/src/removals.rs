@@ -1,10 +1,12 @@
-//! Asks placement about replicas that are reported as removed, or have no leader (CockroachDB: replica GC queue).
+//! Asks placement about replicas that are reported as removed, or have no leader (CockroachDB: replica GC queue), and
+//! about the keys of remainders.
 //!
 //! Invariant: the store receives placement's answer, never the report of another node; without an answer the replica
 //! stays, and serves nothing.
 
 use crate::store::{Store, may_await_merge, proves_removal};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
+use rangedb_host::blocking;
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_types::{RangeDescriptor, RangeId};
@@ -21,15 +23,21 @@ const ROUNDS_MAX: u32 = 50;
 /// Maximum number of replicas that are looked up in one round.
 const LOOKUPS_MAX: usize = 64;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between two checks of the remainders, while there are any.
+const REMAINDERS_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of ranges that are looked up for one remainder. Further ones follow when the keys of these are gone.
+const REMAINDER_RANGES_MAX: u32 = 256;
 
-/// Looks up the store's removal candidates in placement's range map, until `stop` is cancelled.
+/// Looks up the store's removal candidates and remainders in placement's range map, until `stop` is cancelled.
 pub fn confirm(
     store: Store,
     placement: Arc<PlacementClient>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        stop.run_until_cancelled(check_candidates(&store, &placement)).await;
+        let checks =
+            join(check_candidates(&store, &placement), check_remainders(&store, &placement));
+        stop.run_until_cancelled(checks).await;
     })
 }
 
@@ -80,23 +88,59 @@ async fn check_candidate(
         limit: 1,
         ..Default::default()
     };
-    let lookup = |mut rpc: PlacementRpc| {
-        let request = request.clone();
-        async move { rpc.lookup_ranges(request).await }
+    let Some(newer) = look_up(placement, range_id, request).await.into_iter().next() else {
+        return false;
     };
-    let found = match placement.call(lookup, Instant::now() + LOOKUP_TIMEOUT).await {
-        Ok(found) => found,
-        Err(error) => {
-            tracing::debug!(%range_id, %error, "cannot look up whether a replica was removed");
-            return false;
-        }
-    };
-    let range = found.routes.first().and_then(|route| route.range.as_ref());
-    let Some(Ok(newer)) = range.map(RangeDescriptor::try_from) else { return false };
     let removed = proves_removal(&own, replica.replica_id(), &newer)
         && (is_reported || !may_await_merge(&own, replica.replica_id(), &newer));
     if removed {
         store.confirm_removal(range_id, newer);
     }
     removed
+}
+
+async fn check_remainders(store: &Store, placement: &PlacementClient) {
+    loop {
+        let reader = store.clone();
+        match blocking(move || reader.remainders()).await {
+            Ok(remainders) if remainders.is_empty() => {
+                store.removal_candidates().remainder_added().await;
+            }
+            Ok(remainders) => {
+                for remainder in remainders {
+                    let RangeDescriptor { range_id, span, .. } = remainder.range.clone();
+                    let (start, end) = (span.start.into(), span.end.into());
+                    let request = LookupRangesRequest { start, end, limit: REMAINDER_RANGES_MAX };
+                    for newer in look_up(placement, range_id, request).await {
+                        store.check_remainder(&remainder, newer);
+                    }
+                    tokio::time::sleep(ROUND_INTERVAL).await;
+                }
+            }
+            Err(error) => tracing::debug!(%error, "cannot read the remainders"),
+        }
+        tokio::time::sleep(REMAINDERS_INTERVAL).await;
+    }
+}
+
+/// The ranges that now have keys of the range `range_id`; none if placement does not answer.
+async fn look_up(
+    placement: &PlacementClient,
+    range_id: RangeId,
+    request: LookupRangesRequest,
+) -> Vec<RangeDescriptor> {
+    let lookup = |mut rpc: PlacementRpc| {
+        let request = request.clone();
+        async move { rpc.lookup_ranges(request).await }
+    };
+    match placement.call(lookup, Instant::now() + LOOKUP_TIMEOUT).await {
+        Ok(found) => {
+            let ranges = found.routes.iter().filter_map(|route| route.range.as_ref());
+            ranges.filter_map(|range| RangeDescriptor::try_from(range).ok()).collect()
+        }
+        Err(error) => {
+            tracing::debug!(%range_id, %error, "cannot look up whether a replica was removed");
+            Vec::new()
+        }
+    }
 }

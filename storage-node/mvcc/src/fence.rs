@@ -49,12 +49,12 @@ impl Fence {
         [&[format][..], &self.at.0.to_be_bytes()[..], &self.key[..]].concat()
     }
 
-    fn put(&self, range_id: RangeId, request_id: RequestId) -> Mutation {
+    pub(crate) fn put(&self, range_id: RangeId, request_id: RequestId) -> Mutation {
         Mutation::put(Family::Meta, state::fence_key(range_id, request_id), self.encode())
     }
 
     /// A span with the key of the request.
-    fn span(&self) -> Span {
+    pub(crate) fn span(&self) -> Span {
         match self.key.len() {
             0 => Span::all(),
             1..KEY_BYTES_MAX => Span::of_key(&self.key),
@@ -105,7 +105,7 @@ pub fn fences_for_parts(
     Ok(mutations)
 }
 
-fn for_each_stored(
+pub(crate) fn for_each_stored(
     snapshot: &dyn Snapshot,
     range_id: RangeId,
     mut visit: impl FnMut(RequestId, Fence),

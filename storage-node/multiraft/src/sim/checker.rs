@@ -10,7 +10,7 @@ use crate::sim::invariants::no_return::NoReturn;
 use crate::sim::invariants::one_leader::OneLeader;
 use crate::sim::invariants::one_lease::OneLease;
 use crate::sim::invariants::same_state::SameState;
-use crate::sim::invariants::{no_gap, registers::Registers};
+use crate::sim::invariants::{no_gap, no_stray_keys, registers::Registers};
 use crate::store::sim_store::load_states;
 use rangedb_engine::Engine as _;
 use rangedb_types::{NodeId, RangeDescriptor};
@@ -70,6 +70,7 @@ impl InvariantChecker {
             (node.id, state.applied.index, state.applied.term).hash(&mut self.trace);
         }
         let ranges: Vec<_> = states.iter().map(|state| (*state.descriptor).clone()).collect();
+        no_stray_keys::check(data.as_ref(), &ranges).map_err(Violation::of("no stray keys"))?;
         let known = self.ranges.entry(node.id).or_default();
         if *known == ranges {
             return Ok(());

@@ -29,6 +29,7 @@ mod random;
 mod recent_writes;
 mod recovery;
 mod regressions;
+mod remainders;
 mod restarts;
 mod seeds;
 mod settings;

@@ -76,6 +76,7 @@ pub fn replica_nodes(range: &RangeDescriptor) -> BTreeSet<NodeId> {
 
 impl SimCluster {
     pub(super) fn run_placement(&mut self) {
+        self.check_remainders();
         let mut leaders = self.leaders();
         if leaders.is_empty() {
             return;

@@ -88,6 +88,7 @@ impl SimCluster {
         self.healthy_round()?;
         self.collect_results()?;
         self.end_merges();
+        self.check_remainders();
         for (at, handle) in self.leaders() {
             if handle.descriptor().is_joint() {
                 self.advance_replica_changes(at, &handle.status());
@@ -148,7 +149,8 @@ impl SimCluster {
                 return Some(format!("{why}: {range:?}"));
             }
         }
-        None
+        let remainder = (0..self.nodes.len()).find_map(|at| self.remainders(at).pop());
+        remainder.map(|it| format!("a remainder stays: {:?}", it.range))
     }
 
     /// True if each unsettled range needs a recovery, or is frozen for a neighbour that does.

@@ -40,6 +40,10 @@ impl SimCluster {
             self.replace_survivor(survivor, &keys.collect::<Vec<_>>());
         }
         assert_eq!(self.handles().len() as u64, KEYS);
+        self.check_remainders();
+        for node in &mut self.nodes {
+            node.run_until_idle().expect("it works");
+        }
         for key in (0..KEYS).map(key) {
             let at = newest(&key).at;
             let value = self.value_at(at, &key);

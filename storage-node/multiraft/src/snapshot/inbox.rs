@@ -4,7 +4,9 @@ use super::chunk::{FORMAT, Totals};
 use super::interrupted::{ActiveStream, InterruptedTransfer, InterruptedTransfers};
 use super::metrics::{self, failed};
 use super::stage::{StagedFolder, Staging};
-use super::{Result, SnapshotError, SnapshotReceiver, SnapshotSettings, StagedSnapshot};
+use super::{
+    DeliveryDone, Result, SnapshotError, SnapshotReceiver, SnapshotSettings, StagedSnapshot,
+};
 use crate::transport::{NodeIdentity, check_hello, decode_inbound};
 use raft::eraftpb::MessageType;
 use rangedb_engine::Keyring;
@@ -118,7 +120,9 @@ impl SnapshotInbox {
         let Part::Header(header) = self.next(parts).await? else {
             return Err(Status::invalid_argument("a snapshot begins with its header"));
         };
-        let transfer = self.begin_transfer(&header)?;
+        let metadata = self.read_header(&header)?;
+        self.offer(&metadata).await?;
+        let transfer = self.begin_transfer(&header, metadata)?;
         let (chunks, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let (reserve, interrupted) = (self.settings.disk_reserve.0, Arc::clone(&self.interrupted));
         let keyring = self.keyring.clone();
@@ -149,9 +153,24 @@ impl SnapshotInbox {
         }
     }
 
+    /// Fails if the store would reject the snapshot now, so that its data is not sent in vain.
+    async fn offer(&self, metadata: &StagedSnapshot) -> Result<(), Status> {
+        let (reply, answer) = oneshot::channel();
+        // The connection may have broken; the send error is ignored.
+        let done: DeliveryDone = Box::new(move |result| drop(reply.send(result)));
+        self.receiver.offer_snapshot(metadata.descriptor.clone(), metadata.to_replica, done);
+        let answer = answer.await.map_err(|_| Status::unavailable("the node is stopping"))?;
+        answer.map_err(|reason| {
+            Status::failed_precondition(format!("the receiver refused the transfer: {reason}"))
+        })
+    }
+
     /// Begins a new transfer, or resumes one whose stream broke.
-    fn begin_transfer(&self, header: &wire::SnapshotHeader) -> Result<IncomingTransfer, Status> {
-        let metadata = self.read_header(header)?;
+    fn begin_transfer(
+        &self,
+        header: &wire::SnapshotHeader,
+        metadata: StagedSnapshot,
+    ) -> Result<IncomingTransfer, Status> {
         if self.disk.state() >= DiskState::Tight {
             // Not `RESOURCE_EXHAUSTED`, which means that the receiver is busy: placement must learn of this failure and
             // choose another node.
@@ -263,6 +282,7 @@ impl SnapshotInbox {
             position,
             message,
             path: self.dir.join(folder),
+            remainder_closed: None,
         })
     }
 }

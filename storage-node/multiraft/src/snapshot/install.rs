@@ -6,7 +6,8 @@ use rangedb_mvcc::expiry;
 use rangedb_mvcc::key::split_version;
 use rangedb_mvcc::replicated_spans;
 use rangedb_mvcc::state::{
-    AppliedState, DamageMark, GcState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone,
+    AppliedState, DamageMark, GcState, PendingInstall, RangeRecord, RangeState, Remainder,
+    ReplicaTombstone,
 };
 use rangedb_raft_log::LogPosition;
 use rangedb_service::advice::REPLACE_NODE;
@@ -33,21 +34,47 @@ pub(super) enum Step {
 }
 
 /// Installs the snapshot in `staged` and returns its data bytes. `check` is called after every step and may abort the
-/// installation.
+/// installation. For `remainder_closed`, see [`StagedSnapshot`](super::StagedSnapshot).
 ///
 /// After a failure, the next start finishes the installation if the pending-install record was written.
 pub(super) fn install(
     engine: &dyn Engine,
     staged: &Path,
     pending: &PendingInstall,
+    remainder_closed: Option<Timestamp>,
     check: &mut dyn FnMut(Step) -> Result<()>,
 ) -> Result<u64> {
     let range_id = pending.descriptor.range_id;
     let mut batch = WriteBatch::new();
     pending.put(&mut batch, range_id);
+    if let Some(closed) = remainder_closed {
+        set_aside(engine, &mut batch, &pending.descriptor, closed);
+    }
     engine.write(&batch, Durability::Synced)?;
     check(Step::RecordWritten)?;
     complete(engine, staged, pending, check)
+}
+
+/// Makes a remainder of the old keys that the snapshot does not have. The old state goes with them, so that [`clear`]
+/// deletes only the snapshot's span, also after a crash.
+fn set_aside(
+    engine: &dyn Engine,
+    batch: &mut WriteBatch,
+    range: &RangeDescriptor,
+    closed: Timestamp,
+) {
+    let (range_id, replaced) = (range.range_id, std::slice::from_ref(&range.span));
+    match Remainder::set_aside(&*engine.snapshot(), batch, range_id, replaced, closed) {
+        Ok(kept) if kept.is_empty() => {}
+        Ok(_) => {
+            RangeState::remove(batch, range_id);
+            AppliedState::remove(batch, range_id);
+            tracing::info!(%range_id, "keeping the keys beyond a snapshot as a remainder");
+        }
+        Err(error) => {
+            tracing::warn!(%range_id, %error, "an outdated replica cannot be read and leaves no remainder");
+        }
+    }
 }
 
 /// Runs the steps that follow the pending-install record: clears the old data, loads the new data, and writes the
@@ -75,10 +102,13 @@ fn complete(
 
 /// Deletes the replica's old state and data in one batch: state without data must never be visible.
 fn clear(engine: &dyn Engine, range: &RangeDescriptor) -> Result<()> {
-    let old = RangeState::load(engine.snapshot().as_ref(), range.range_id)?;
-    let mut batch = WriteBatch::new();
-    // Both the old and the new span are cleared, because the bounds may have changed. The store has checked that no
-    // other range overlaps either span.
+    let (snapshot, mut batch) = (engine.snapshot(), WriteBatch::new());
+    let old = RangeState::load(&*snapshot, range.range_id)?;
+    for remainder in Remainder::overlapping(&*snapshot, &range.span)? {
+        remainder.discard_part(&*snapshot, &mut batch, &range.span);
+    }
+    // Unless the old state has become a remainder, its span is cleared too, because the bounds may have changed. The
+    // store has checked that no other range overlaps either span.
     for descriptor in old.iter().map(|state| &state.descriptor).chain([range]) {
         // Data that cannot be read is cleared too.
         if chunk::is_empty(engine, descriptor).unwrap_or(false) {

@@ -61,6 +61,9 @@ pub struct StagedSnapshot {
     pub message: Message,
     /// The folder of the staged chunks.
     pub path: PathBuf,
+    /// Set by the store if the replica's keys beyond the snapshot stay as a remainder: a timestamp that is closed for
+    /// them, or zero.
+    pub remainder_closed: Option<Timestamp>,
 }
 
 /// Adds a timestamp that is closed at the snapshot's index to its `MsgSnapshot`, in the field that raft-rs leaves to the
@@ -80,7 +83,8 @@ impl StagedSnapshot {
 /// Called once, on any thread, with true if the peer installed the snapshot.
 pub type SendDone = Box<dyn FnOnce(bool) + Send>;
 
-/// Called once, when a delivered snapshot is installed, or with the reason that the response gives the sender.
+/// Called once, when an offered snapshot is accepted or a delivered one is installed, or with the reason that the
+/// response gives the sender.
 pub type DeliveryDone = Box<dyn FnOnce(Result<(), String>) + Send>;
 
 /// Called once, with the installed bytes of keys and values, or with the reason why nothing was installed.
@@ -107,5 +111,8 @@ pub trait Snapshots: Send + Sync {
 /// Receives staged snapshots. `done` is called with `Ok(())` when the snapshot is installed and durable, or with the
 /// reason why it was rejected.
 pub trait SnapshotReceiver: Send + Sync {
+    /// Decides before the transfer whether a snapshot could be installed now. It may still be rejected when it arrives.
+    fn offer_snapshot(&self, range: RangeDescriptor, to_replica: ReplicaId, done: DeliveryDone);
+
     fn deliver_snapshot(&self, staged: StagedSnapshot, done: DeliveryDone);
 }

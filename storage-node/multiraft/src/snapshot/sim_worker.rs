@@ -20,6 +20,7 @@ pub(crate) fn transfer(job: &SendJob, from_node: NodeId, path: PathBuf) -> Resul
         position: job.position,
         message: job.message.clone(),
         path: staging.finish(totals)?.into_path(),
+        remainder_closed: None,
     })
 }
 

@@ -157,6 +157,7 @@ fn stage(engine: &dyn Engine, path: PathBuf) -> StagedSnapshot {
         position: POSITION,
         message: message(),
         path: staging.finish(totals.expect("read")).expect("whole").into_path(),
+        remainder_closed: None,
     }
 }
 
@@ -199,9 +200,10 @@ fn a_crash_at_any_step_is_finished_at_the_next_start() {
         let staged = stage(source.as_ref(), staged_dir.join("22-70-1"));
         let pending = super::worker::pending_install(&staged).expect("a name");
         std::fs::create_dir_all(staged_dir.join("leftover")).expect("a folder");
-        let crashed = install::install(target.as_ref(), &staged.path, &pending, &mut |done| {
-            if done == step { Err(SnapshotError::Stopping) } else { Ok(()) }
-        });
+        let crashed =
+            install::install(target.as_ref(), &staged.path, &pending, None, &mut |done| {
+                if done == step { Err(SnapshotError::Stopping) } else { Ok(()) }
+            });
         assert!(matches!(crashed, Err(SnapshotError::Stopping)), "{crashed:?}");
         target.close().expect("closed");
         drop(target);
@@ -231,7 +233,7 @@ fn a_broken_folder_is_dropped_before_and_fatal_after_the_data_was_cleared() {
         old_state(target.as_ref());
         let staged = stage(source.as_ref(), staged_dir.join("22-70-1"));
         let pending = super::worker::pending_install(&staged).expect("a name");
-        install::install(target.as_ref(), &staged.path, &pending, &mut |done| {
+        install::install(target.as_ref(), &staged.path, &pending, None, &mut |done| {
             if done == step { Err(SnapshotError::Stopping) } else { Ok(()) }
         })
         .expect_err("crashes");
@@ -300,12 +302,17 @@ fn damaged_missing_and_foreign_chunks_are_rejected() {
 /// Replaces the store: installs the received snapshots, or rejects them.
 struct Store {
     worker: Arc<SnapshotWorker>,
+    refuse_offer: Mutex<Option<String>>,
     refuse: Mutex<Option<String>>,
     hang: Mutex<Vec<DeliveryDone>>,
     hanging: bool,
 }
 
 impl SnapshotReceiver for Store {
+    fn offer_snapshot(&self, _range: RangeDescriptor, _to: ReplicaId, done: DeliveryDone) {
+        done(self.refuse_offer.lock().clone().map_or(Ok(()), Err));
+    }
+
     fn deliver_snapshot(&self, staged: StagedSnapshot, done: DeliveryDone) {
         assert_eq!((staged.to_replica, staged.position), (TO, POSITION));
         if self.hanging {
@@ -378,8 +385,8 @@ impl Pair {
             .expect("starts")
         };
         let (sender, worker) = (worker(1, &source), worker(2, &target));
-        let (refuse, hang) = (Mutex::default(), Mutex::default());
-        let store = Arc::new(Store { worker, refuse, hang, hanging });
+        let (refuse_offer, refuse, hang) = Default::default();
+        let store = Arc::new(Store { worker, refuse_offer, refuse, hang, hanging });
         let receiver = Arc::clone(&store) as Arc<dyn SnapshotReceiver>;
         let staged = dir.path().join("snapshots");
         let disk = Arc::<SharedDiskState>::default();

@@ -161,10 +161,16 @@ pub(super) fn install_one(engine: &dyn Engine, staged: &StagedSnapshot) -> Resul
     let timer = metrics::INSTALL_SECONDS.start_timer();
     let range_id = staged.descriptor.range_id;
     let result = pending_install(staged).and_then(|pending| {
-        install::install(engine, &staged.path, &pending, &mut |step: Step| {
-            tracing::debug!(%range_id, ?step, "installing a snapshot");
-            Ok(())
-        })
+        install::install(
+            engine,
+            &staged.path,
+            &pending,
+            staged.remainder_closed,
+            &mut |step: Step| {
+                tracing::debug!(%range_id, ?step, "installing a snapshot");
+                Ok(())
+            },
+        )
     });
     match &result {
         Ok(_) => {

@@ -4,8 +4,9 @@ use super::faults::recovery_task::{Replacement, Reply};
 use super::placeholders::Placeholder;
 use super::replicas::handle::ReplicaHandle;
 use super::replicas::range_indexes::IndexReset;
+use rangedb_mvcc::state::HistoryFloor;
 use rangedb_replica::apply::{Applier, CommittedEntry};
-use rangedb_types::{RangeId, ReplicaId};
+use rangedb_types::{RangeDescriptor, RangeId, ReplicaId};
 use std::sync::Arc;
 
 /// A task for an apply thread.
@@ -50,7 +51,13 @@ pub enum ApplyTask {
     /// Deletes the data of a replica that is no longer a member of its range, and writes its tombstone.
     Destroy {
         range_id: RangeId,
+        /// The range that proves the removal of an outdated replica, which then may leave a remainder.
+        newer: Option<Box<RangeDescriptor>>,
     },
+    /// Deletes the keys of this range from the remainders, if it shows that they belong to other nodes.
+    DiscardRemainders(Box<RangeDescriptor>),
+    /// A step of a recovery: creates this range from a remainder.
+    RecoverRemainder(Box<RangeDescriptor>, HistoryFloor, Reply<()>),
     Stop,
 }
 

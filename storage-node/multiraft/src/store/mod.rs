@@ -42,7 +42,9 @@ pub use replicas::commit_answer::ReadBarrier;
 pub use replicas::handle::{Leadership, ReplicaHandle, ReplicaStatus};
 pub use replicas::range_indexes::{IndexCursor, RangeIndexes};
 pub use replicas::recent_writes::LogSearch;
-pub use replicas::removal_candidates::{RemovalCandidates, may_await_merge, proves_removal};
+pub use replicas::removal_candidates::{
+    RemovalCandidates, may_await_merge, proves_removal, proves_unneeded,
+};
 pub use replicas::{closed_timestamps, consistency_checks, handle};
 pub use settings::StoreSettings;
 pub use start::StoreOptions;
@@ -269,6 +271,11 @@ impl Store {
 }
 
 impl SnapshotReceiver for Store {
+    fn offer_snapshot(&self, range: RangeDescriptor, to_replica: ReplicaId, done: DeliveryDone) {
+        let range = Box::new(range);
+        self.shared.send(range.range_id, RaftTask::Offered { range, to_replica, done });
+    }
+
     fn deliver_snapshot(&self, staged: StagedSnapshot, done: DeliveryDone) {
         let raft_thread = self.shared.raft_thread(staged.descriptor.range_id);
         raft_thread.send(RaftTask::Staged { staged: Box::new(staged), done });

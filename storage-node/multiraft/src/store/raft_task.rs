@@ -57,6 +57,12 @@ pub enum RaftTask {
     /// Wakes a quiescent replica because a request has arrived for it. If the range has lost its leader, its election
     /// then starts ahead of those of the idle ranges in the wake queue.
     Wake(RangeId),
+    /// A snapshot whose transfer is about to begin.
+    Offered {
+        range: Box<RangeDescriptor>,
+        to_replica: ReplicaId,
+        done: DeliveryDone,
+    },
     Staged {
         staged: Box<StagedSnapshot>,
         done: DeliveryDone,

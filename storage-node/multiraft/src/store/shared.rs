@@ -33,6 +33,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::{Notify, broadcast, watch};
 
+/// The id under which remainders are reserved, and that chooses the apply thread for their tasks. No range has it.
+pub const NO_RANGE: RangeId = RangeId(0);
+
 /// Shared by all threads of one store.
 pub struct Shared {
     pub node_id: NodeId,

@@ -2,6 +2,7 @@
 //!
 //! Every step runs the code of the real threads.
 
+use super::apply_task::ApplyTask;
 use super::apply_thread::ApplyThread;
 use super::disk::log_compaction;
 use super::faults::recovery_task::RecoveryTask;
@@ -9,16 +10,17 @@ use super::network::frames::Rounds;
 use super::raft_task::RaftTask;
 use super::raft_thread::RaftThread;
 use super::replicas::closed_timestamps::ClosedTimestamp;
-use super::shared::Shared;
+use super::shared::{NO_RANGE, Shared};
 use super::start::{StoreParts, assemble};
 use super::{ReplicaHandle, Result, StoreOptions};
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::transport::{FrameHeader, Inbound};
+use rangedb_mvcc::state::HistoryFloor;
 use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_replica::support::{SupportEpoch, SupportTable};
 use rangedb_replica::{Input, Replica};
 use rangedb_service::memory::Reservation;
-use rangedb_types::{RangeDescriptor, RangeId};
+use rangedb_types::{RangeDescriptor, RangeId, ReplicaId, Timestamp};
 use std::sync::Arc;
 
 pub(crate) use super::disk::load::load_all as load_replicas;
@@ -97,6 +99,15 @@ impl SimStore {
         self.shared.send(range_id, RaftTask::Recovery(task));
     }
 
+    pub fn recover_remainder(&self, range: RangeDescriptor) {
+        let (floor, done) = (HistoryFloor(Timestamp(1)), tokio::sync::oneshot::channel().0);
+        self.shared.apply(NO_RANGE, ApplyTask::RecoverRemainder(Box::new(range), floor, done));
+    }
+
+    pub fn discard_remainders(&self, newer: RangeDescriptor) {
+        self.shared.apply(NO_RANGE, ApplyTask::DiscardRemainders(Box::new(newer)));
+    }
+
     pub fn recovery_point(&self, range_id: RangeId) -> Option<ClosedTimestamp> {
         self.shared.recovery_points.get(range_id)
     }
@@ -116,6 +127,16 @@ impl SimStore {
     pub fn deliver(&self, message: Inbound) {
         let (range_id, memory) = (message.range_id, Reservation::default());
         self.shared.send(range_id, RaftTask::Inbound { inbound: Box::new(message), memory });
+    }
+
+    pub fn offer_snapshot(
+        &self,
+        range: RangeDescriptor,
+        to_replica: ReplicaId,
+        done: DeliveryDone,
+    ) {
+        let range = Box::new(range);
+        self.shared.send(range.range_id, RaftTask::Offered { range, to_replica, done });
     }
 
     pub fn deliver_snapshot(&self, staged: StagedSnapshot, done: DeliveryDone) {

@@ -16,7 +16,9 @@ use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_replica::ReplicaOptions;
 use rangedb_replica::support::{SupportEpoch, SupportTable};
 use rangedb_service::grpc;
-use rangedb_types::{ClusterId, Epoch, MonotonicTime, NodeId, RangeId, ReplicaId, Span};
+use rangedb_types::{
+    ClusterId, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId, Span,
+};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -92,6 +94,10 @@ impl RaftReceiver for Receiver {
 struct NoSnapshots;
 
 impl SnapshotReceiver for NoSnapshots {
+    fn offer_snapshot(&self, _range: RangeDescriptor, _to: ReplicaId, done: DeliveryDone) {
+        done(Ok(()));
+    }
+
     fn deliver_snapshot(&self, _staged: StagedSnapshot, done: DeliveryDone) {
         done(Err("not here".to_owned()));
     }

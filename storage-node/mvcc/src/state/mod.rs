@@ -19,6 +19,7 @@
 //! | `08` id | [`SealedReplica`] |
 //! | `09` id | [`RejoiningReplica`] |
 //! | `0a` build id | [`BuildRecord`] |
+//! | `0b` first key | [`Remainder`] |
 
 mod damage_mark;
 mod gc;
@@ -26,6 +27,7 @@ mod gc_counts;
 mod index_build;
 mod range;
 mod rejoining;
+mod remainder;
 mod sealed;
 mod span_versions;
 
@@ -38,6 +40,7 @@ pub use range::{
     ReplicaTombstone,
 };
 pub use rejoining::RejoiningReplica;
+pub use remainder::Remainder;
 pub use sealed::SealedReplica;
 
 use crate::codec::{Reader, seal, unseal};
@@ -56,6 +59,7 @@ const DAMAGE_MARK: u8 = 6;
 const SEALED_REPLICA: u8 = 8;
 const REJOINING_REPLICA: u8 = 9;
 const INDEX_BUILD: u8 = 10;
+const REMAINDER: u8 = 11;
 
 const RANGE_STATE: u8 = 1;
 const APPLIED_STATE: u8 = 2;

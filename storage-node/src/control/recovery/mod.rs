@@ -1,6 +1,6 @@
 //! A node's part in the recovery from the loss of a majority: see `docs/internals/recovery.md`.
 //!
-//! Invariant: a survey lists the replicas of one snapshot of the engine, so that it misses no keys while ranges split
+//! Invariant: a survey lists the replicas and remainders of one snapshot of the engine, so that it misses no keys while ranges split
 //! or merge.
 
 pub mod generation;
@@ -14,7 +14,7 @@ use rangedb_multiraft::store::recovery_task::{RaftSurvey, Replacement};
 use rangedb_mvcc::TombstoneSet;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::state::{
-    AppliedState, DamageMark, GcState, HistoryFloor, RangeRecord as _, RangeState,
+    AppliedState, DamageMark, GcState, HistoryFloor, RangeRecord as _, RangeState, Remainder,
 };
 use rangedb_mvcc::txn::{ActionError, intents_below};
 use rangedb_placement_client::TimestampClient;
@@ -58,7 +58,10 @@ impl RecoveryExecutor {
         self.store.seal(&round.seal.iter().map(ids).collect::<Vec<_>>());
         let mut history_floor = HistoryFloor(Timestamp::ZERO);
         // A recovered placement hands out no timestamps before its first survey.
-        if !round.replace.is_empty() || !round.create.is_empty() {
+        if !(round.replace.is_empty()
+            && round.create.is_empty()
+            && round.from_remainders.is_empty())
+        {
             history_floor.0 = self.timestamps.get(Instant::now() + TIMESTAMP_TIMEOUT).await?;
         }
         for replace in &round.replace {
@@ -71,6 +74,9 @@ impl RecoveryExecutor {
             self.store
                 .replace(Replacement { range_id, replica_id, successors, history_floor })
                 .await;
+        }
+        for range in &round.from_remainders {
+            self.store.recover_remainder(range.try_into()?, history_floor).await;
         }
         for range in &round.create {
             let (engine, mut batch) = (Arc::clone(&self.engine), WriteBatch::new());
@@ -123,7 +129,33 @@ impl RecoveryExecutor {
                 is_remainder: false,
             });
         }
+        for remainder in Remainder::load_all(&*snapshot)? {
+            self.add_remainder(&mut survey, &*snapshot, &remainder);
+        }
         Ok(survey)
+    }
+
+    fn add_remainder(
+        &self,
+        survey: &mut wire::NodeSurvey,
+        snapshot: &dyn Snapshot,
+        remainder: &Remainder,
+    ) {
+        let Remainder { ref range, applied, closed, ref gc, .. } = *remainder;
+        survey.newest_version = survey.newest_version.max(applied.max_version.max(closed).0);
+        if self.states.keyspaces.cache_around(&range.span).is_none() {
+            survey.safe_point = survey.safe_point.max(gc.of_span(&range.span).0);
+        }
+        let complete = complete_version(snapshot, &range.span, closed).ok();
+        survey.replicas.push(wire::ReplicaSurvey {
+            range: Some(range.into()),
+            last_term: applied.term,
+            last_index: applied.index,
+            complete_version: complete.unwrap_or_default().0,
+            damaged: complete.is_none(),
+            is_remainder: true,
+            ..Default::default()
+        });
     }
 }
 

@@ -7,6 +7,7 @@ pub mod log_matching;
 pub mod no_gap;
 pub mod no_overlap;
 pub mod no_return;
+pub mod no_stray_keys;
 pub mod one_leader;
 pub mod one_lease;
 pub mod registers;

@@ -59,7 +59,7 @@ fn a_longer_old_log_is_cut_to_the_snapshot_after_a_crash_at_any_step() {
         old_state(target.as_ref());
         let staged = stage(source.as_ref(), staged_dir.join("22-70-1"));
         let pending = super::super::worker::pending_install(&staged).expect("a name");
-        let crash = install::install(target.as_ref(), &staged.path, &pending, &mut |done| {
+        let crash = install::install(target.as_ref(), &staged.path, &pending, None, &mut |done| {
             if done == step { Err(SnapshotError::Stopping) } else { Ok(()) }
         });
         crash.expect_err("it crashes");

@@ -1,4 +1,4 @@
-//! What the sender logs about a snapshot that its receiver refuses.
+//! Snapshots that their receiver refuses.
 
 use super::{Pair, assert_installed, old_state, settings};
 use parking_lot::Mutex;
@@ -36,4 +36,17 @@ async fn a_snapshot_that_overtakes_a_split_is_sent_again_without_a_warning() {
     let lines = lines.0.lock();
     assert!(lines.iter().any(|(_, line)| line.contains("overlap")), "{lines:?}");
     assert!(lines.iter().all(|(level, _)| *level == Level::INFO), "{lines:?}");
+}
+
+#[tokio::test]
+async fn a_refused_offer_ends_the_transfer_before_anything_is_staged() {
+    let pair = Pair::start(settings(), false).await;
+    old_state(pair.target.as_ref());
+    *pair.store.refuse_offer.lock() = Some("its keys overlap those of range 4".to_owned());
+    assert!(!pair.send().await);
+    assert!(!pair.dir.path().join("snapshots").exists());
+    *pair.store.refuse_offer.lock() = None;
+    assert!(pair.send().await);
+    assert_installed(pair.target.as_ref(), pair.source.as_ref());
+    pair.stop().await;
 }

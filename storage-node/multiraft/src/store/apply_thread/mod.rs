@@ -5,6 +5,7 @@
 //! proposals.
 
 mod merges;
+mod remainders;
 mod replace;
 mod waiting_runs;
 
@@ -26,7 +27,7 @@ use rangedb_mvcc::{MvccError, RangeChecksum, tombstones_for_split};
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
 use rangedb_replica::{Halt, ProposeError};
-use rangedb_types::{RangeId, SupportedLevels, invariant};
+use rangedb_types::{RangeDescriptor, RangeId, SupportedLevels, invariant};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -196,9 +197,15 @@ impl ApplyThread {
             ApplyTask::Halt { range_id, right } => {
                 self.halt(range_id, &Halt::Neighbour { right })?;
             }
-            ApplyTask::Destroy { range_id } => {
+            ApplyTask::Destroy { range_id, newer } => {
                 self.write()?;
-                self.destroy(range_id)?;
+                self.destroy(range_id, newer.as_deref())?;
+            }
+            ApplyTask::DiscardRemainders(newer) => self.discard_remainders(&newer)?,
+            ApplyTask::RecoverRemainder(range, history_floor, done) => {
+                self.recover_remainder(&range, history_floor)?;
+                // The node may be stopping; the send error is ignored.
+                let _ = done.send(());
             }
             ApplyTask::Stop => {
                 self.write()?;
@@ -322,7 +329,7 @@ impl ApplyThread {
                 effects.changes.push(change);
                 range.removed = true;
                 self.write()?;
-                self.destroy(range_id)?;
+                self.destroy(range_id, None)?;
             }
             Outcome::ConsistencyCheck(plan) => {
                 self.write()?;
@@ -462,17 +469,20 @@ impl ApplyThread {
         }
     }
 
-    /// Deletes the data of a removed replica and writes its tombstone.
-    fn destroy(&mut self, range_id: RangeId) -> Result<()> {
+    /// Deletes the data of a removed replica, except for its remainder, and writes its tombstone.
+    fn destroy(&mut self, range_id: RangeId, newer: Option<&RangeDescriptor>) -> Result<()> {
+        let mut batch = WriteBatch::new();
+        let kept = newer.map_or_else(Vec::new, |newer| self.set_aside(&mut batch, range_id, newer));
         let Some(range) = self.ranges.remove(&range_id) else {
             return Ok(());
         };
         self.shared.halted.remove(range_id);
         self.drop_pending_merge(range_id);
-        let descriptor = Arc::clone(&range.applier.descriptor);
-        range_state::destroy(self.engine.as_ref(), &descriptor, range.applier.replica_id)
-            .map_err(|error| StoreError::Remove(range_id, error))?;
         let replica_id = range.applier.replica_id;
+        range_state::remove(&mut batch, &range.applier.descriptor, replica_id, &kept);
+        let written = self.engine.write(&batch, Durability::Synced);
+        written.map_err(|error| StoreError::Remove(range_id, error))?;
+        self.shared.removal_candidates.notify_remainders();
         self.raft_thread.send(RaftTask::Destroyed { range_id, replica_id });
         self.reject_impossible_request(range_id)
     }

@@ -11,12 +11,9 @@ use crate::store::replicas::closed_timestamps::ClosedTimestamp;
 use crate::store::replicas::handle::ReplicaHandle;
 use crate::store::{Result, StoreError};
 use raft::eraftpb::Entry;
-use rangedb_engine::{Durability, Family, WriteBatch};
+use rangedb_engine::{Durability, WriteBatch};
 use rangedb_mvcc::fence::fences_for_parts;
-use rangedb_mvcc::state::{
-    DamageMark, GcState, HistoryFloor, RangeRecord as _, ReplicaTombstone, SealedReplica,
-    range_bounds,
-};
+use rangedb_mvcc::state::{GcState, HistoryFloor, RangeRecord as _, SealedReplica};
 use rangedb_mvcc::{MvccError, tombstones_for_split};
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::{Applier, Outcome};
@@ -123,14 +120,8 @@ impl ApplyThread {
         self.cut_tombstones(&range.span, successors)?;
         let (snapshot, mut batch) = (self.engine.snapshot(), WriteBatch::new());
         let kept: Vec<Span> = successors.iter().map(|it| it.span.clone()).collect();
-        for span in range.span.clone().without(&kept) {
-            range_state::delete_data(&mut batch, &RangeDescriptor { span, ..range.clone() });
-        }
-        let own = range_bounds(old_id);
-        batch.delete_span(Family::Meta, &own.lower, &own.upper);
+        range_state::remove(&mut batch, range, old.replica_id, &kept);
         SealedReplica::remove(&mut batch, old_id);
-        DamageMark::remove(&mut batch, old_id);
-        ReplicaTombstone { replica_id: old.replica_id }.put(&mut batch, old_id);
 
         let parts = successors.iter().map(|it| (it.range_id, &it.span)).collect();
         for fence in fences_for_parts(&*snapshot, old_id, parts)? {

@@ -99,12 +99,24 @@ pub fn destroy(
     replica_id: ReplicaId,
 ) -> Result<(), EngineError> {
     let mut batch = WriteBatch::new();
-    delete_data(&mut batch, range);
+    remove(&mut batch, range, replica_id, &[]);
+    engine.write(&batch, Durability::Synced)
+}
+
+/// Adds the removal of a replica to a batch: its state, its data outside of the spans that are `kept`, and a tombstone.
+pub fn remove(
+    batch: &mut WriteBatch,
+    range: &RangeDescriptor,
+    replica_id: ReplicaId,
+    kept: &[Span],
+) {
+    for span in range.span.clone().without(kept) {
+        delete_data(batch, &RangeDescriptor { span, ..range.clone() });
+    }
     let own = range_bounds(range.range_id);
     batch.delete_span(Family::Meta, &own.lower, &own.upper);
-    DamageMark::remove(&mut batch, range.range_id);
-    ReplicaTombstone { replica_id }.put(&mut batch, range.range_id);
-    engine.write(&batch, Durability::Synced)
+    DamageMark::remove(batch, range.range_id);
+    ReplicaTombstone { replica_id }.put(batch, range.range_id);
 }
 
 /// Adds the new ranges of a split to `batch`: cuts range tombstones at the split keys, divides the fences, writes the

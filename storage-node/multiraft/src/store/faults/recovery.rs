@@ -1,12 +1,15 @@
 //! The store's interface for the recovery of ranges. See docs/internals/recovery.md.
 
 use super::recovery_task::{RaftSurvey, RecoveryPoints, RecoveryTask, Replacement};
+use crate::store::apply_task::ApplyTask;
 use crate::store::raft_task::RaftTask;
 use crate::store::replicas::closed_timestamps::{ClosedFloor, ClosedTimestamp};
-use crate::store::{Store, StoreError};
+use crate::store::shared::NO_RANGE;
+use crate::store::{Store, StoreError, proves_unneeded};
+use rangedb_mvcc::state::{HistoryFloor, Remainder};
 use rangedb_proto::internal::v1::StoredPoint;
 use rangedb_replica::INITIAL_POSITION;
-use rangedb_types::{NodeId, RangeId, ReplicaId, Span, Timestamp};
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Span, Timestamp};
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -52,6 +55,26 @@ impl Store {
         let thread = self.shared.raft_thread(replacement.range_id);
         thread.send(RaftTask::Recovery(RecoveryTask::Replace(replacement, done)));
         let _refused = answer.await;
+    }
+
+    /// Creates a range from a remainder, if that is possible now. The next survey shows the result.
+    pub async fn recover_remainder(&self, range: RangeDescriptor, history_floor: HistoryFloor) {
+        let (done, answer) = oneshot::channel();
+        let task = ApplyTask::RecoverRemainder(Box::new(range), history_floor, done);
+        self.shared.apply(NO_RANGE, task);
+        let _stopping = answer.await;
+    }
+
+    /// The remainders of this node. Blocks on the engine.
+    pub(crate) fn remainders(&self) -> Result<Vec<Remainder>, StoreError> {
+        Ok(Remainder::load_all(&*self.shared.engine.snapshot())?)
+    }
+
+    /// Passes on a range of placement's map. Its keys are deleted from a remainder if they belong to other nodes.
+    pub(crate) fn check_remainder(&self, remainder: &Remainder, newer: RangeDescriptor) {
+        if proves_unneeded(&remainder.range, self.shared.node_id, &newer) {
+            self.shared.apply(NO_RANGE, ApplyTask::DiscardRemainders(Box::new(newer)));
+        }
     }
 
     /// The Raft state of all initialised replicas.

@@ -42,6 +42,7 @@ use crate::store::replicas::changed_ranges::ChangeMarker;
 use crate::store::replicas::handle::ReplicaHandle;
 use crate::store::replicas::removal_candidates::proves_removal;
 use crate::store::{Result, StoreError};
+use rangedb_mvcc::state::Remainder;
 use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite};
 use rangedb_replica::apply::Applier;
 use rangedb_replica::log_storage::LogStorage;
@@ -83,6 +84,9 @@ impl RaftThread {
             .ok_or(StoreError::NotMember(range_id))?
             .replica_id;
         self.check_may_exist(range_id, replica_id, &descriptor.span, Overlap::None)?;
+        if !Remainder::overlapping(&*self.shared.engine.snapshot(), &descriptor.span)?.is_empty() {
+            return Err(StoreError::Refused("a remainder has some of its keys"));
+        }
         let applier =
             Applier { applied: INITIAL_POSITION, ..range_state::empty(replica_id, descriptor) };
         range_state::create(self.shared.engine.as_ref(), &applier)?;
@@ -185,7 +189,7 @@ impl RaftThread {
 
     /// Fails if the replica was removed from this node, if a split has just created it, or if its span overlaps another
     /// range or keys that are reserved for one.
-    fn check_may_exist(
+    pub(super) fn check_may_exist(
         &self,
         range_id: RangeId,
         replica_id: ReplicaId,
@@ -236,6 +240,11 @@ impl RaftThread {
     }
 
     pub(super) fn begin_removal(&mut self, range_id: RangeId) {
+        self.begin_removal_for(range_id, None);
+    }
+
+    /// `newer` is the range that proves the removal, if the replica has not learnt of it from its own log.
+    fn begin_removal_for(&mut self, range_id: RangeId, newer: Option<Box<RangeDescriptor>>) {
         let Some(driver) = self.replicas.get_mut(&range_id) else { return };
         if driver.is_installing() {
             // The removal is skipped, because the snapshot that is being installed would recreate the replica without
@@ -245,7 +254,7 @@ impl RaftThread {
         driver.begin_removal(&self.shared);
         self.check_ready.insert(range_id);
         if driver.core.is_initialised() {
-            self.apply_thread.send(ApplyTask::Destroy { range_id });
+            self.apply_thread.send(ApplyTask::Destroy { range_id, newer });
         } else {
             let replica_id = driver.core.replica_id;
             self.sender.send(RaftTask::RemoveUninitialised { range_id, replica_id });
@@ -369,7 +378,7 @@ impl RaftThread {
             && proves_removal(core.descriptor(), core.replica_id, newer)
         {
             tracing::info!(%range_id, replica_id = %core.replica_id, "the replica was removed or merged away while this node was down");
-            self.begin_removal(range_id);
+            self.begin_removal_for(range_id, Some(Box::new(newer.clone())));
         }
     }
 }

@@ -185,6 +185,9 @@ impl RaftThread {
             }
             RaftTask::Notices(notices) => self.handle_notices(notices, now),
             RaftTask::Wake(range_id) => self.wake(range_id, now),
+            RaftTask::Offered { range, to_replica, done } => {
+                done(self.check_offer(&range, to_replica).map_err(|error| error.to_string()));
+            }
             RaftTask::Staged { staged, done } => self.handle_snapshot(*staged, done, now),
             RaftTask::Installed { range_id, result } => {
                 self.finish_installation(range_id, result)?

@@ -31,23 +31,31 @@ impl RaftThread {
         Ok(())
     }
 
+    /// The commit index is not synced, and after a restart no leader may be left to send it again. So it is restored
+    /// from the recovery point, whose index this replica had applied. That is unsafe for a rejoining replica: the power
+    /// failure may have brought back uncommitted entries at that index.
+    pub(super) fn restore_commit_index(&mut self, range_id: RangeId) {
+        if let Some(driver) = self.replicas.get_mut(&range_id)
+            && driver.core.is_initialised()
+            && !driver.is_installing()
+            && !driver.core.is_rejoining()
+            && let Some(point) = self.shared.recovery_points.get(range_id)
+            && point.index > driver.core.applied().index
+        {
+            driver.core.restore_commit_index(point.index);
+            self.check_ready.insert(range_id);
+        }
+    }
+
     fn survey(&mut self) -> Vec<(ReplicaId, RaftSurvey)> {
+        for range_id in self.replicas.keys().copied().collect::<Vec<_>>() {
+            self.restore_commit_index(range_id);
+        }
         let mut replicas = Vec::new();
-        for (range_id, driver) in &mut self.replicas {
-            let is_installing = driver.is_installing();
-            let core = &mut driver.core;
-            if !core.is_initialised() || is_installing {
+        for driver in self.replicas.values() {
+            let core = &driver.core;
+            if !core.is_initialised() || driver.is_installing() {
                 continue;
-            }
-            // The commit index is not synced, and after a restart no leader may be left to send it again. So it is
-            // restored from the recovery point, whose index this replica had applied. That is unsafe for a rejoining
-            // replica: the power failure may have brought back uncommitted entries at that index.
-            if let Some(point) = self.shared.recovery_points.get(*range_id)
-                && point.index > core.applied().index
-                && !core.is_rejoining()
-            {
-                core.restore_commit_index(point.index);
-                self.check_ready.insert(*range_id);
             }
             let survey = RaftSurvey {
                 last: core.last_position(),

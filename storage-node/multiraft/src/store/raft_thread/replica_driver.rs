@@ -12,7 +12,7 @@ use crate::transport::{Attachment, Outbound};
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_replica::{Effects, Input, Notice, Persisted, ProposeError, ReadError, Replica};
-use rangedb_types::{MonotonicTime, NodeId, ReplicaId, Span, Timestamp, invariant};
+use rangedb_types::{FeatureLevel, MonotonicTime, NodeId, ReplicaId, Span, Timestamp, invariant};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -420,8 +420,15 @@ impl ReplicaDriver {
     pub fn install(&mut self, shared: &Shared, sender: &RaftTaskSender) {
         debug_assert!(self.installing.is_none(), "a replica installs one snapshot at a time");
         debug_assert!(!self.is_removing, "a snapshot does not recreate a removed replica");
-        let pending = self.pending.take().expect("raft only accepts a snapshot that was stepped");
+        let mut pending =
+            self.pending.take().expect("raft only accepts a snapshot that was stepped");
         let range_id = pending.snapshot.descriptor.range_id;
+        pending.snapshot.remainder_closed =
+            shared.levels.is_active(FeatureLevel::SIXTH).then(|| {
+                let (tracker, applied) =
+                    (self.handle.closed_timestamps(), self.handle.applied_index());
+                shared.recovery_points.closed_at(range_id, tracker, applied)
+            });
         self.installing =
             Some((pending.placeholder, pending.snapshot.closed_timestamp(), pending.done));
         let sender = sender.clone();

@@ -12,7 +12,7 @@ use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogWrite;
 use rangedb_replica::log_storage::{SnapshotData, SnapshotSource};
 use rangedb_replica::{InvalidMessage, membership};
-use rangedb_types::{MonotonicTime, RangeId};
+use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -60,6 +60,26 @@ fn check_members(staged: &StagedSnapshot) -> Result<()> {
 }
 
 impl RaftThread {
+    /// Fails if a snapshot would be refused now, above all because an outdated replica still has some of its keys.
+    pub(super) fn check_offer(&mut self, range: &RangeDescriptor, to: ReplicaId) -> Result<()> {
+        self.add_replaced_candidates(range);
+        // A remainder can use the replica's recovery point only if the replica has applied its index again.
+        self.restore_commit_index(range.range_id);
+        self.check_may_exist(range.range_id, to, &range.span, Overlap::None)
+    }
+
+    /// Makes removal candidates of the replicas that the range of a snapshot has absorbed.
+    fn add_replaced_candidates(&self, range: &RangeDescriptor) {
+        let RangeDescriptor { range_id, ref span, epoch, .. } = *range;
+        if self.replicas.get(&range_id).is_some_and(|driver| driver.core.is_halted()) {
+            // A halted replica will skip its unapplied merges by installing this snapshot, so the older replicas that
+            // those merges would have absorbed may be removed.
+            self.add_older_candidates(range_id, span, epoch);
+        } else {
+            self.add_merged_away_candidates(range_id, span, epoch);
+        }
+    }
+
     /// Handles a verified snapshot that arrived.
     pub(super) fn handle_snapshot(
         &mut self,
@@ -68,14 +88,7 @@ impl RaftThread {
         now: MonotonicTime,
     ) {
         let range_id = staged.descriptor.range_id;
-        let (span, epoch) = (&staged.descriptor.span, staged.descriptor.epoch);
-        if self.replicas.get(&range_id).is_some_and(|driver| driver.core.is_halted()) {
-            // A halted replica will skip its unapplied merges by installing this snapshot, so the older replicas that
-            // those merges would have absorbed may be removed.
-            self.add_older_candidates(range_id, span, epoch);
-        } else {
-            self.add_merged_away_candidates(range_id, span, epoch);
-        }
+        self.add_replaced_candidates(&staged.descriptor);
         let placeholder = match self.prepare_replica(&staged, now) {
             Ok(placeholder) => placeholder,
             Err(reason) => {
@@ -141,6 +154,7 @@ impl RaftThread {
         // start.
         self.shared.snapshots.finish(range_id);
         self.shared.damaged.remove(range_id);
+        self.shared.removal_candidates.notify_remainders();
         handle.publish_applied(&applier);
         self.shared.registry.write().insert(Arc::clone(&handle));
         handle.mark_changed();

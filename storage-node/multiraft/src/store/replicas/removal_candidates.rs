@@ -5,7 +5,7 @@
 //! message from another node is never sufficient.
 
 use parking_lot::Mutex;
-use rangedb_types::{RangeDescriptor, RangeId, ReplicaId};
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId};
 use std::collections::BTreeSet;
 use tokio::sync::Notify;
 
@@ -17,6 +17,7 @@ pub struct RemovalCandidates {
     /// report its removal.
     leaderless: Mutex<BTreeSet<RangeId>>,
     added: Notify,
+    remainders: Notify,
 }
 
 impl RemovalCandidates {
@@ -46,6 +47,16 @@ impl RemovalCandidates {
     pub async fn added(&self) {
         self.added.notified().await;
     }
+
+    /// Call after a step that may have left a remainder.
+    pub(crate) fn notify_remainders(&self) {
+        self.remainders.notify_one();
+    }
+
+    /// Resolves when a remainder may have been added. Only one task may wait at a time.
+    pub async fn remainder_added(&self) {
+        self.remainders.notified().await;
+    }
 }
 
 /// True if `newer`, from placement's map or from a leader, shows that a replica of `own` is no longer a member.
@@ -64,6 +75,16 @@ pub fn proves_removal(
     }
 }
 
+/// True if `newer`, a range with keys of a remainder, shows that these keys will not return to its node.
+pub fn proves_unneeded(
+    remainder: &RangeDescriptor,
+    node_id: NodeId,
+    newer: &RangeDescriptor,
+) -> bool {
+    let age = |range: &RangeDescriptor| (range.epoch.version, range.epoch.conf_version);
+    age(newer) > age(remainder) && newer.replica_on(node_id).is_none()
+}
+
 /// True if `newer` has absorbed `own` and has a replica on the same node, which may still have to apply that merge.
 ///
 /// The replica of `own` must then not be removed merely because it has no leader: it may not have applied its freeze
@@ -80,7 +101,7 @@ pub fn may_await_merge(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_types::{Epoch, NodeId, Replica, ReplicaRole, Span};
+    use rangedb_types::{Epoch, Replica, ReplicaRole, Span};
 
     fn range(id: u64, start: &str, epoch: (u64, u64), replicas: &[u64]) -> RangeDescriptor {
         let member = |id: &u64| Replica {
@@ -103,6 +124,15 @@ mod tests {
         assert!(awaits(range(7, "a", (4, 1), &[1, 2])));
         assert!(!awaits(range(7, "a", (4, 3), &[1, 3])), "the merged range has moved");
         assert!(!awaits(range(1, "c", (3, 6), &[1, 2])), "it was not merged");
+    }
+
+    #[test]
+    fn a_remainder_is_unneeded_only_if_a_newer_range_lacks_its_node() {
+        let remainder = range(1, "c", (3, 5), &[]);
+        let unneeded = |newer| proves_unneeded(&remainder, NodeId(2), &newer);
+        assert!(unneeded(range(7, "c", (4, 1), &[1])) && unneeded(range(1, "c", (3, 6), &[1])));
+        assert!(!unneeded(range(7, "c", (4, 6), &[1, 2])), "its snapshot will come");
+        assert!(!unneeded(range(1, "a", (3, 4), &[1])), "the map is older than the remainder");
     }
 
     #[test]
