@@ -6,7 +6,7 @@ use rangedb_engine::{
     DamagedFile, Durability, Engine, EngineError, EngineKind, EngineSettings, WriteBatch,
 };
 use rangedb_mvcc::MvccError;
-use rangedb_mvcc::state::{BuildRecord, DamageMark, RangeRecord as _, RangeState};
+use rangedb_mvcc::state::{BuildRecord, DamageMark, RangeRecord as _, RangeState, Remainder};
 use rangedb_raft_log::RaftLog;
 use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::ReplicaId;
@@ -55,10 +55,11 @@ fn mark_replicas(
     journal: &DamageJournal,
     campaigned: impl Fn(ReplicaId) -> Option<u64>,
 ) -> Result<Vec<DamagedFile>, EngineError> {
-    let states = RangeState::load_all(&*engine.snapshot()).map_err(|error| match error {
+    let unreadable = |error| match error {
         MvccError::Engine(error) => error,
         error => EngineError::Corruption { detail: error.to_string() },
-    })?;
+    };
+    let states = RangeState::load_all(&*engine.snapshot()).map_err(unreadable)?;
     let may_mark = |RangeState { replica_id, descriptor: range }: &RangeState| {
         has_other_voter(range, *replica_id)
             && journal.other_leaders.as_ref().is_none_or(|leaders| {
@@ -75,6 +76,13 @@ fn mark_replicas(
             && journal.outvoted.iter().any(|span| span.overlaps(&descriptor.span));
         if is_outvoted || files.iter().any(|file| affects(file, &descriptor.span)) {
             DamageMark { replica_id }.put(&mut batch, range_id);
+        }
+    }
+    for remainder in Remainder::load_all(&*engine.snapshot()).map_err(unreadable)? {
+        let span = &remainder.range.span;
+        let is_outvoted = journal.outvoted.iter().any(|it| it.overlaps(span));
+        if is_outvoted || files.iter().any(|file| affects(file, span)) {
+            remainder.discard(&mut batch);
         }
     }
     for file in &files {
@@ -94,7 +102,8 @@ mod tests {
     use super::super::removal::OtherLeader;
     use super::super::removal::tests::{file, range};
     use super::*;
-    use rangedb_types::{RangeDescriptor, Span};
+    use rangedb_mvcc::state::AppliedState;
+    use rangedb_types::{RangeDescriptor, Span, Timestamp};
 
     /// Starts a node with these ranges. Returns whether the file is removed, and the ids of the marked ranges.
     fn start(
@@ -128,6 +137,26 @@ mod tests {
         let outvoted = vec![Span { start: Vec::new(), end: "e".into() }];
         let journal = DamageJournal { outvoted, ..DamageJournal::default() };
         assert_eq!(start(&ranges, &journal, None), (false, vec![1, 2]));
+    }
+
+    #[test]
+    fn a_remainder_is_deleted_with_a_file_that_has_its_keys() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine =
+            rangedb_engine::open(EngineKind::RocksDb, folder.path(), &EngineSettings::default())
+                .unwrap();
+        let (outdated, mut batch) = (range(1, ("", ""), 3), WriteBatch::new());
+        let (range_id, arrived) = (outdated.range_id, Span { start: "c".into(), end: "e".into() });
+        RangeState { replica_id: ReplicaId(1), descriptor: outdated }.put(&mut batch, range_id);
+        AppliedState::default().put(&mut batch, range_id);
+        engine.write(&batch, Durability::Buffered).unwrap();
+        Remainder::set_aside(&*engine.snapshot(), &mut batch, range_id, &[arrived], Timestamp(1))
+            .unwrap();
+        RangeState::remove(&mut batch, range_id);
+        engine.write(&batch, Durability::Buffered).unwrap();
+        mark_replicas(&*engine, vec![file()], &DamageJournal::default(), |_| None).unwrap();
+        let kept = Remainder::load_all(&*engine.snapshot()).unwrap();
+        assert_eq!(kept.iter().map(|it| &it.range.span.end[..]).collect::<Vec<_>>(), [b"c"]);
     }
 
     #[test]
