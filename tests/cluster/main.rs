@@ -7,6 +7,7 @@ mod allocations;
 mod ambiguous_calls;
 mod backup;
 mod bench;
+mod bulk_work;
 mod cli_habits;
 mod cli_live_data;
 mod cli_scripts;
