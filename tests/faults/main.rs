@@ -41,6 +41,7 @@ mod properties;
 mod queues;
 mod raw;
 mod recover;
+mod recover_pieces;
 mod recover_placement;
 mod second_cluster;
 mod security;
