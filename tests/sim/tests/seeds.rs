@@ -260,6 +260,11 @@ fn doctor_tells_a_hot_key_from_a_lack_of_servers() {
 }
 
 #[test]
+fn gets_are_led_by_all_servers_while_they_last() {
+    trace_of("1 --scenario=spreading");
+}
+
+#[test]
 fn placements_leader_gives_way_to_callers_that_have_never_reached_it() {
     trace_of("1 --scenario=start-behind-closed-port");
 }

@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 use rangedb_client::Client;
 use rangedb_client::proto::TransferLeaderRequest;
 use rangedb_sim_world::{now, random};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -17,6 +18,7 @@ use tokio::time::sleep;
 const RANGES: usize = 50;
 const LIGHT_PERCENT: u8 = 10;
 const PACKED_WITHIN: Duration = Duration::from_secs(60);
+const MERGED_WITHIN: Duration = Duration::from_secs(120);
 /// Elections take a random time, so several failovers are added up.
 const FAILOVERS: usize = 3;
 /// Of the failovers with packed leaders to those with spread ones.
@@ -65,6 +67,37 @@ pub async fn saturation() -> Result<()> {
         ensure!(found.contains("more servers would help") != is_hot, "{keys} keys: {found}");
     }
     conclude(&[], "doctor names the limit".to_owned())
+}
+
+/// Saturating gets show where their keys are, get a range on each server, and leave one range when they end.
+pub async fn spreading() -> Result<()> {
+    let cluster = start().await?;
+    let (client, servers) = (cluster.client(), cluster.servers());
+    servers.iter().for_each(|server| server.machine.set_busy_percent(95));
+    let mut has_shown_keys = false;
+    until("each server leads a range", async || {
+        try_join_all((0..RANGES).map(|number| client.get(key(number)))).await?;
+        let ranges = admin::ranges(&client).await?;
+        if let [only] = &ranges[..] {
+            has_shown_keys |= only.load_quantiles.iter().any(|it| it.key.starts_with(b"key/"));
+        }
+        let leaders: BTreeSet<_> = ranges.iter().map(|it| it.leader_node_id).collect();
+        ensure!(ranges.len() == 3 && leaders.len() == 3 && !leaders.contains(&0), "{leaders:?}");
+        Ok(())
+    })
+    .await?;
+    ensure!(has_shown_keys, "the only range has shown no busy keys");
+    servers.iter().for_each(|server| server.machine.set_busy_percent(LIGHT_PERCENT));
+    let ended = now();
+    until("the ranges merge", async || {
+        let count = admin::ranges(&client).await?.len();
+        ensure!(count == 1, "{count} ranges");
+        Ok(())
+    })
+    .await?;
+    let time = now().saturating_sub(ended);
+    ensure!(time <= MERGED_WITHIN, "the ranges merge only after {time:.1?}");
+    conclude(&[], format!("one range is left {time:.1?} after the load"))
 }
 
 async fn start() -> Result<Cluster> {
