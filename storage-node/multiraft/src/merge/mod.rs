@@ -13,7 +13,7 @@ use rangedb_host::{boxed, fault_point};
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
 use rangedb_replica::merge::{MergeError, merge};
-use rangedb_types::{DiskState, Epoch, RangeDescriptor, RangeId, Replica};
+use rangedb_types::{DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +27,9 @@ use tokio_util::task::TaskTracker;
 const MERGES_MAX: usize = 4;
 /// Maximum time for the replicas of a frozen range to receive its whole log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a large range, whose freeze stops much of the cluster's work. So many round trips are added.
+const LARGE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const CATCH_UP_ROUND_TRIPS: u32 = 4;
 /// How often a merge checks whether all replicas of the right range have received the freeze.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How often frozen ranges are checked for aborted merges.
@@ -121,8 +124,13 @@ impl Merger {
             // may drop that entry, so the range would stop serving for a merge that then times out.
             return Err(Abandoned("the disk of a replica is full"));
         }
+        if right.frozen().is_none() {
+            let is_reachable = |node_id| self.store.is_reachable(node_id);
+            check_followers(&left.status(), &right.status(), is_reachable).map_err(Abandoned)?;
+        }
+        let limit = catch_up_timeout(self.store.is_large(&right), self.store.longest_round_trip());
         let freeze = freeze(&right, &right_range, merge_id).await?;
-        if let Err(reason) = wait_for_replicas(&right, freeze).await {
+        if let Err(reason) = wait_for_replicas(&right, freeze, limit).await {
             self.raise_version(command.left, left_version).await;
             return Err(reason);
         }
@@ -180,6 +188,32 @@ impl Merger {
     }
 }
 
+/// Fails if the leaders know that a freeze would be aborted, or that the merge would enlarge a snapshot.
+pub(crate) fn check_followers(
+    left: &ReplicaStatus,
+    right: &ReplicaStatus,
+    is_reachable: impl Fn(NodeId) -> bool,
+) -> Result<(), &'static str> {
+    if left.needs_snapshot || right.needs_snapshot {
+        return Err("a replica needs a snapshot");
+    }
+    for member in right.descriptor.replicas.iter().filter(|it| it.replica_id != right.replica_id) {
+        if !is_reachable(member.node_id) || right.down.contains(&member.replica_id) {
+            return Err("a replica of the right range is down");
+        }
+        if !right.caught_up.contains(&member.replica_id) {
+            return Err("a replica of the right range is behind");
+        }
+    }
+    Ok(())
+}
+
+/// How long a frozen range waits for its replicas before the merge is aborted.
+fn catch_up_timeout(is_large: bool, round_trip: Duration) -> Duration {
+    let for_large = LARGE_CATCH_UP_TIMEOUT + round_trip * CATCH_UP_ROUND_TRIPS;
+    if is_large { for_large } else { CATCH_UP_TIMEOUT }
+}
+
 /// Whether every replica of the right range has its log up to the freeze.
 pub(crate) fn is_freeze_replicated(
     right: &ReplicaStatus,
@@ -208,8 +242,12 @@ async fn freeze(
 }
 
 /// Waits until every replica of the right range has its log up to the freeze.
-async fn wait_for_replicas(right: &ReplicaHandle, freeze: Freeze) -> Result<(), MergeFailure> {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+async fn wait_for_replicas(
+    right: &ReplicaHandle,
+    freeze: Freeze,
+    limit: Duration,
+) -> Result<(), MergeFailure> {
+    let deadline = Instant::now() + limit;
     let gives_up = fault_point!(refuse "a merge is aborted");
     loop {
         if is_freeze_replicated(&right.status(), freeze).map_err(Abandoned)? && !gives_up {
@@ -219,5 +257,16 @@ async fn wait_for_replicas(right: &ReplicaHandle, freeze: Freeze) -> Result<(), 
             return Err(Abandoned("a replica of the right range is too far behind"));
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_range_stays_frozen_for_a_second_and_four_round_trips() {
+        let millis = |is_large| catch_up_timeout(is_large, Duration::from_millis(150)).as_millis();
+        assert_eq!([true, false].map(millis), [1_600, 10_000]);
     }
 }

@@ -23,6 +23,7 @@ mod merging;
 mod missed_merges;
 mod network;
 mod node;
+mod pieces;
 mod placement;
 mod power;
 mod random;

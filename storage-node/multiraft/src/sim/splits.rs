@@ -96,5 +96,5 @@ fn snapshot_of(cluster: &SimCluster, range_id: RangeId, from: usize, to: usize) 
     let metadata = message.mut_snapshot().mut_metadata();
     (metadata.index, metadata.term) = (position.index, position.term);
     metadata.set_conf_state(conf_state(&descriptor.replicas));
-    SendJob { to_node, to_replica, from_replica, descriptor, position, data, message }
+    SendJob { to_node, to_replica, from_replica, descriptor, position, data, message, range: None }
 }

@@ -23,19 +23,39 @@ fn add_chunk(totals: &mut Totals, chunk: &wire::SnapshotChunk) {
     totals.bytes += chunk.entries.len() as u64;
 }
 
-/// Reads a range from an engine snapshot and passes it to `emit` in chunks, until `emit` returns false.
-///
-/// Fails if `emit` stops early.
+/// Where a chunk begins. The default is the first chunk.
+#[derive(Clone, Default)]
+pub(super) struct ChunkStart {
+    /// Of the chunks before it.
+    pub totals: Totals,
+    /// The position of its family among the range's replicated spans, and its first key.
+    span: usize,
+    key: Vec<u8>,
+}
+
+/// [`read_range_from`] the first chunk.
+#[cfg(test)]
 pub(super) fn read_range(
     data: &dyn Snapshot,
     range: &RangeDescriptor,
     mut emit: impl FnMut(wire::SnapshotChunk) -> bool,
 ) -> Result<Totals> {
-    let mut totals = Totals::default();
-    let mut flush = |family: Family, entries: &mut Vec<u8>| {
-        if entries.is_empty() {
-            return true;
-        }
+    read_range_from(data, range, &ChunkStart::default(), |chunk, _| emit(chunk))
+}
+
+/// Reads a range from an engine snapshot and passes it to `emit` in chunks, until `emit` returns false.
+///
+/// Fails if `emit` stops early.
+pub(super) fn read_range_from(
+    data: &dyn Snapshot,
+    range: &RangeDescriptor,
+    from: &ChunkStart,
+    mut emit: impl FnMut(wire::SnapshotChunk, ChunkStart) -> bool,
+) -> Result<Totals> {
+    let mut totals = from.totals;
+    let mut flush = |at: usize, family: Family, entries: &mut Vec<u8>| {
+        let Some(key) = take(&mut &entries[..]).map(<[u8]>::to_vec) else { return true };
+        let start = ChunkStart { totals, span: at, key };
         let chunk = wire::SnapshotChunk {
             sequence: totals.chunks,
             family: family.number(),
@@ -43,23 +63,24 @@ pub(super) fn read_range(
             entries: std::mem::take(entries).into(),
         };
         add_chunk(&mut totals, &chunk);
-        emit(chunk)
+        emit(chunk, start)
     };
-    for span in replicated_spans(range) {
+    for (at, span) in replicated_spans(range).into_iter().enumerate().skip(from.span) {
         let mut iter = data.iterator(span.family, &span.lower, &span.upper)?;
         let mut entries = Vec::new();
-        let mut valid = iter.seek_to_first()?;
+        let is_resumed = at == from.span && !from.key.is_empty();
+        let mut valid = if is_resumed { iter.seek(&from.key)? } else { iter.seek_to_first()? };
         while valid {
             let (key, value) = (iter.key(), iter.value());
             let size = key.len() + value.len() + 8;
-            if entries.len() + size > CHUNK_BYTES && !flush(span.family, &mut entries) {
+            if entries.len() + size > CHUNK_BYTES && !flush(at, span.family, &mut entries) {
                 return Err(Aborted);
             }
             put(&mut entries, key);
             put(&mut entries, value);
             valid = iter.next()?;
         }
-        if !flush(span.family, &mut entries) {
+        if !flush(at, span.family, &mut entries) {
             return Err(Aborted);
         }
     }

@@ -10,6 +10,7 @@ mod inbox;
 mod install;
 mod interrupted;
 mod metrics;
+mod reader;
 mod send;
 mod send_attempts;
 mod settings;
@@ -47,6 +48,27 @@ pub struct SendJob {
     pub data: Arc<dyn Snapshot>,
     /// The `MsgSnapshot` of raft-rs.
     pub message: Message,
+    /// Without it, the snapshot is never withdrawn.
+    pub range: Option<Box<dyn SentRange>>,
+}
+
+impl SendJob {
+    /// See [`SentRange::is_outdated`].
+    pub fn is_outdated(&self) -> bool {
+        self.range.as_ref().is_some_and(|range| range.is_outdated())
+    }
+}
+
+/// The range whose snapshot is being sent. No method blocks.
+pub trait SentRange: Send + Sync {
+    /// True once the range has other bounds or a later term. The snapshot is then withdrawn, unless all of it was read.
+    fn is_outdated(&self) -> bool;
+
+    /// A snapshot with more bytes is withdrawn.
+    fn bytes_max(&self) -> u64;
+
+    /// Reports that the snapshot has at least `bytes`, which exceed [`Self::bytes_max`].
+    fn report_excess(&self, bytes: u64);
 }
 
 /// A snapshot that was received completely and verified.

@@ -1,9 +1,10 @@
 //! Sends snapshots: a blocking reader of the engine feeds a stream, as fast as the receiver and the bandwidth limit
 //! allow.
 
-use super::chunk::{self, FORMAT};
+use super::chunk::FORMAT;
 use super::inbox::is_connection_failure;
 use super::metrics::{self, failed};
+use super::reader::{OUTDATED, ReadFailure, SnapshotReader};
 use super::send_attempts::{FailureKind, SendAttempts};
 use super::{SendJob, SnapshotError, SnapshotSettings};
 use crate::transport::{AddressBook, NodeIdentity, Outbound, encode, hello};
@@ -16,6 +17,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_proto::internal::v1::snapshot_part::Part;
 use rangedb_service::error_chain;
+use rangedb_service::settings::Period;
 use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::{NodeId, Pacer, Random as _};
 use std::sync::Arc;
@@ -32,8 +34,10 @@ const BURST: Duration = Duration::from_millis(250);
 const SENDS_WAITING_MAX: usize = 32;
 /// Maximum number of chunks that are read before the connection accepts them.
 const CHUNKS_AHEAD: usize = 4;
-/// How often a transfer is checked for a stall.
+/// How often a transfer is checked for a stall, and a waiting snapshot for changes of its range.
 const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// The receiver gets `receipt_timeout` for so many bytes of a snapshot.
+const BYTES_PER_RECEIPT_TIMEOUT: u64 = 512 << 20;
 
 /// State shared by all outgoing snapshots.
 pub(super) struct Sender {
@@ -59,7 +63,7 @@ struct SendFailure {
 
 enum FailureCause {
     Final,
-    /// This node or the receiver is busy with other snapshots.
+    /// This node or the receiver is busy with other snapshots, or this one was withdrawn.
     Busy,
     /// The connection broke; the receiver may have kept the chunks that arrived.
     ConnectionBroken {
@@ -72,6 +76,10 @@ impl SendFailure {
     fn of(reason: impl ToString) -> Self {
         Self { reason: reason.to_string(), cause: FailureCause::Final }
     }
+
+    fn busy(reason: &str) -> Self {
+        Self { reason: reason.to_owned(), cause: FailureCause::Busy }
+    }
 }
 
 /// The progress of a transfer.
@@ -79,8 +87,8 @@ struct TransferProgress {
     last: Instant,
     /// The sizes of the last two parts. The connection takes a part before it has sent the previous one.
     unsent_bytes: [usize; 2],
-    /// The whole snapshot was sent; the receiver is installing it.
-    ended: bool,
+    /// The size of the snapshot, once all of it was sent. The receiver is then installing it.
+    total_bytes: Option<u64>,
 }
 
 impl Sender {
@@ -117,10 +125,7 @@ impl Sender {
                     .run_until_cancelled(self.run(job))
                     .await
                     .unwrap_or_else(|| Err(SendFailure::of(SnapshotError::Stopping))),
-                Err(_) => Err(SendFailure {
-                    reason: "too many snapshots wait to be sent".to_owned(),
-                    cause: FailureCause::Busy,
-                }),
+                Err(_) => Err(SendFailure::busy("too many snapshots wait to be sent")),
             };
             let Err(SendFailure { reason, cause }) = outcome else {
                 metrics::SENT.inc();
@@ -157,11 +162,22 @@ impl Sender {
     }
 
     async fn run(&self, job: SendJob) -> Result<(), SendFailure> {
-        let _running = self.send_slots.acquire().await.map_err(SendFailure::of)?;
+        let outdated = async {
+            while !job.is_outdated() {
+                tokio::time::sleep(WATCH_INTERVAL).await;
+            }
+        };
+        let _running = tokio::select! {
+            biased;
+            () = outdated => return Err(SendFailure::busy(OUTDATED)),
+            slot = self.send_slots.acquire() => slot.map_err(SendFailure::of)?,
+        };
+        self.attempts.leave_queue(job.to_replica, Instant::now());
         let timer = metrics::SEND_SECONDS.start_timer();
-        let job = Arc::new(job);
+        let reader = Arc::new(SnapshotReader::new(job));
+        let job = &reader.job;
         let transfer_id = SystemRandom.next_u64().max(1);
-        let mut sent = self.stream(&job, transfer_id, 0).await;
+        let mut sent = self.stream(&reader, transfer_id, 0).await;
         for _ in 0..RESUMPTIONS_MAX {
             let Err(SendFailure { reason, cause: FailureCause::ConnectionBroken { all_sent } }) =
                 &sent
@@ -171,13 +187,13 @@ impl Sender {
             let (range_id, to_node) = (job.descriptor.range_id, job.to_node);
             tracing::info!(%range_id, %to_node, reason, "the stream of a snapshot broke");
             let all_sent = *all_sent;
-            sent = match self.received_chunks(&job, transfer_id).await {
+            sent = match self.received_chunks(job, transfer_id).await {
                 // All chunks were sent and none is kept for resumption, so the receiver may already be installing the
                 // snapshot. The transfer is not restarted.
                 Ok(0) if all_sent => break,
                 Ok(chunks) => {
                     metrics::RESUMED.inc();
-                    self.stream(&job, transfer_id, chunks).await
+                    self.stream(&reader, transfer_id, chunks).await
                 }
                 Err(SendFailure { reason, .. }) => {
                     Err(SendFailure { reason, cause: FailureCause::ConnectionBroken { all_sent } })
@@ -221,28 +237,30 @@ impl Sender {
     /// Sends the snapshot, starting with `first_chunk`, and waits until it is installed.
     async fn stream(
         &self,
-        job: &Arc<SendJob>,
+        reader: &Arc<SnapshotReader>,
         transfer_id: u64,
         first_chunk: u64,
     ) -> Result<(), SendFailure> {
+        let job = &reader.job;
         let mut client = self.connect(job.to_node).await?;
         let progress = Arc::new(Mutex::new(TransferProgress {
             last: Instant::now(),
             unsent_bytes: [0; 2],
-            ended: false,
+            total_bytes: None,
         }));
         let header = self.header(job, transfer_id, first_chunk).map_err(SendFailure::of)?;
         let (parts, receiver) = mpsc::channel(CHUNKS_AHEAD);
         // Stops the reader, however this function returns.
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
-        let read_job = Arc::clone(job);
-        let reader = blocking(move || read(&read_job, first_chunk, &parts, &stop));
+        let reader = Arc::clone(reader);
+        // A reader that stops early ends the stream, and the receiver then drops what it has staged.
+        let reader = blocking(move || reader.read(first_chunk, &parts, &stop));
         let stream = throttled(header, receiver, Arc::clone(&self.pacer), Arc::clone(&progress));
         let call = client.snapshot(stream);
         let receipt = tokio::select! {
             receipt = call => receipt.map_err(|status| {
-                let all_sent = progress.lock().ended;
+                let all_sent = progress.lock().total_bytes.is_some();
                 let cause = match status.code() {
                     Code::ResourceExhausted => FailureCause::Busy,
                     _ if is_connection_failure(&status) => FailureCause::ConnectionBroken { all_sent },
@@ -258,8 +276,9 @@ impl Sender {
             catch_panic(reader).await.map_err(|_| SendFailure::of("reading the range panicked"))?;
         let receipt = match (read, receipt) {
             (Ok(()), receipt) => receipt?.into_inner(),
+            (Err(ReadFailure::Withdrawn(reason)), _) => return Err(SendFailure::busy(reason)),
             (Err(_), Err(failure)) => return Err(failure),
-            (Err(error), Ok(_)) => return Err(SendFailure::of(error)),
+            (Err(ReadFailure::Failed(error)), Ok(_)) => return Err(SendFailure::of(error)),
         };
         if !receipt.installed {
             return Err(SendFailure::of(format!("the receiver rejected it: {}", receipt.reason)));
@@ -271,12 +290,13 @@ impl Sender {
     async fn wait_for_stall(&self, progress: &Mutex<TransferProgress>) -> String {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            let TransferProgress { last, unsent_bytes, ended } = *progress.lock();
-            let limit =
-                if ended { self.settings.receipt_timeout } else { self.settings.stall_timeout };
+            let TransferProgress { last, unsent_bytes, total_bytes } = *progress.lock();
+            let (what, limit) = match total_bytes {
+                Some(bytes) => ("install it", install_time(&self.settings, bytes)),
+                None => ("accept any data", self.settings.stall_timeout),
+            };
             if last.elapsed() > limit.get().saturating_add(transfer_time(unsent_bytes.iter().sum()))
             {
-                let what = if ended { "install it" } else { "accept any data" };
                 return format!("the receiver did not {what} for {limit}");
             }
         }
@@ -318,28 +338,10 @@ fn part(part: Part) -> wire::SnapshotPart {
     wire::SnapshotPart { part: Some(part) }
 }
 
-/// Reads the whole range, on a thread that may block, and sends its chunks, starting with `first_chunk`.
-fn read(
-    job: &SendJob,
-    first_chunk: u64,
-    parts: &mpsc::Sender<wire::SnapshotPart>,
-    stop: &CancellationToken,
-) -> Result<(), SnapshotError> {
-    let send = |this: Part| {
-        rangedb_host::thread::block_on(async {
-            tokio::select! {
-                sent = parts.send(part(this)) => sent.is_ok(),
-                () = stop.cancelled() => false,
-            }
-        })
-    };
-    let totals = chunk::read_range(job.data.as_ref(), &job.descriptor, |chunk| {
-        if chunk.sequence < first_chunk {
-            return !stop.is_cancelled();
-        }
-        send(Part::Chunk(chunk))
-    })?;
-    if send(Part::End(totals)) { Ok(()) } else { Err(SnapshotError::Aborted) }
+/// The time in which the receiver must install a snapshot of this size.
+fn install_time(settings: &SnapshotSettings, bytes: u64) -> Period {
+    let parts = u32::try_from(bytes.div_ceil(BYTES_PER_RECEIPT_TIMEOUT)).unwrap_or(u32::MAX);
+    Period(settings.receipt_timeout.get().saturating_mul(parts.max(1)))
 }
 
 fn throttled(
@@ -359,12 +361,26 @@ fn throttled(
                 }
                 metrics::SENT_BYTES.inc_by(chunk.entries.len() as u64);
             }
-            let ended = matches!(part.part, Some(Part::End(_)));
+            let total_bytes = match &part.part {
+                Some(Part::End(totals)) => Some(totals.bytes),
+                _ => None,
+            };
             let unsent_bytes =
                 [progress.lock().unsent_bytes[1], prost::Message::encoded_len(&part)];
-            *progress.lock() = TransferProgress { last: Instant::now(), unsent_bytes, ended };
+            *progress.lock() = TransferProgress { last: Instant::now(), unsent_bytes, total_bytes };
             Some((part, parts))
         }
     });
     stream::once(async { header }).chain(rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_for_an_installation_grows_with_the_snapshot() {
+        let seconds = |bytes| install_time(&SnapshotSettings::default(), bytes).get().as_secs();
+        assert_eq!([0, 512 << 20, 4 << 30].map(seconds), [120, 120, 960]);
+    }
 }

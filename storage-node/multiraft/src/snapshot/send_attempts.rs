@@ -31,7 +31,7 @@ const REPLICAS_MAX: usize = 1_024;
 /// Why an attempt ended without an installed snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureKind {
-    /// The sender or the receiver is busy with other snapshots; nothing is wrong.
+    /// The sender or the receiver is busy with other snapshots, or this one was withdrawn; nothing is wrong.
     Busy,
     Failed,
 }
@@ -40,16 +40,20 @@ pub(super) enum FailureKind {
 struct Attempt {
     range_id: RangeId,
     in_progress: bool,
-    /// The number of failed attempts since the last success.
+    /// No attempt has ended since the last success.
+    is_first: bool,
+    /// The number of attempts since the last success that failed for another reason than a busy node.
     failures: u32,
     backoff: Backoff,
     /// When the first attempt failed for another reason than a busy node.
     failing_since: Option<Instant>,
-    /// Duration of the longest failed attempt.
+    /// Duration of the longest of those failures, without its time in the queue.
     longest: Duration,
     /// Why the last attempt failed; empty if it did not fail, or only because the sender or the receiver was busy.
     reason: String,
     at: Instant,
+    /// When the last attempt left the queue, or else began.
+    started: Instant,
 }
 
 /// The state of this node's attempts to send snapshots, by receiving replica.
@@ -62,7 +66,7 @@ impl SendAttempts {
     pub(super) fn begin(&self, range_id: RangeId, to: ReplicaId, now: Instant) {
         let mut replicas = self.replicas.lock();
         if let Some(attempt) = replicas.get_mut(&to) {
-            (attempt.in_progress, attempt.at) = (true, now);
+            (attempt.in_progress, attempt.at, attempt.started) = (true, now, now);
             return;
         }
         replicas.retain(|_, attempt| !attempt.is_expired(now));
@@ -70,14 +74,22 @@ impl SendAttempts {
             let attempt = Attempt {
                 range_id,
                 in_progress: true,
+                is_first: true,
                 failures: 0,
                 backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
                 failing_since: None,
                 longest: Duration::ZERO,
                 reason: String::new(),
                 at: now,
+                started: now,
             };
             replicas.insert(to, attempt);
+        }
+    }
+
+    pub(super) fn leave_queue(&self, to: ReplicaId, now: Instant) {
+        if let Some(attempt) = self.replicas.lock().get_mut(&to) {
+            attempt.started = now;
         }
     }
 
@@ -95,16 +107,16 @@ impl SendAttempts {
     ) -> (Duration, bool) {
         let mut replicas = self.replicas.lock();
         let Some(attempt) = replicas.get_mut(&to) else { return (PAUSE_MIN, true) };
-        let is_first = attempt.failures == 0;
+        let is_first = std::mem::take(&mut attempt.is_first);
         let (reason, longest) = match kind {
             FailureKind::Busy => ("", BUSY_PAUSE_MAX),
             FailureKind::Failed => (reason, PAUSE_MAX),
         };
         if kind == FailureKind::Failed {
             attempt.failing_since.get_or_insert(now);
+            attempt.failures = attempt.failures.saturating_add(1);
+            attempt.longest = attempt.longest.max(now.duration_since(attempt.started));
         }
-        attempt.failures = attempt.failures.saturating_add(1);
-        attempt.longest = attempt.longest.max(now.duration_since(attempt.at));
         (attempt.in_progress, attempt.at) = (false, now);
         reason.clone_into(&mut attempt.reason);
         (attempt.backoff.step().min(longest), is_first)
@@ -199,6 +211,25 @@ mod tests {
         attempts.succeeded(TO);
         attempts.begin(RANGE, TO, at(90));
         assert_eq!(failure(90), "");
+    }
+
+    #[test]
+    fn waiting_behind_other_pieces_is_no_failure() {
+        let (attempts, begun) = (SendAttempts::default(), Instant::now());
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        let failure = |seconds| attempts.report_at(at(seconds))[0].failure.clone();
+        for second in 0..10 {
+            attempts.begin(RANGE, TO, at(second));
+            attempts.failed(TO, FailureKind::Busy, "too many wait", at(second));
+        }
+        for start in [10, 110, 210] {
+            attempts.begin(RANGE, TO, at(start));
+            assert_eq!(failure(start + 1), "");
+            attempts.leave_queue(TO, at(start + 99));
+            attempts.failed(TO, FailureKind::Failed, "refused", at(start + 100));
+        }
+        attempts.begin(RANGE, TO, at(310));
+        assert_eq!(failure(315), "", "the failed attempts took a second each");
     }
 
     /// Regression: a snapshot that arrived before its receiver had applied a split caused a warning.

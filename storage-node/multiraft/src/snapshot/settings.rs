@@ -19,7 +19,7 @@ pub struct SnapshotSettings {
     pub receives_max: usize,
     /// A transfer is aborted if the peer accepts or sends nothing for this long.
     pub stall_timeout: Period,
-    /// Maximum time for the peer to install the snapshot.
+    /// Maximum time for the peer to install 512 MiB of a snapshot.
     pub receipt_timeout: Period,
     /// Snapshots are rejected if the disk has less free space than this.
     pub disk_reserve: Bytes,

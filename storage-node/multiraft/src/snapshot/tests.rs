@@ -44,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 mod old_log;
 mod refusal;
 mod resume;
+mod withdrawal;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const RANGE: RangeId = RangeId(5);
@@ -129,6 +130,7 @@ fn job(engine: &dyn Engine) -> SendJob {
         position: POSITION,
         data: engine.snapshot(),
         message: message(),
+        range: None,
     }
 }
 

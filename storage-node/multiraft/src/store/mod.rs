@@ -41,10 +41,12 @@ pub use replicas::changed_ranges::ReplicaChanges;
 pub use replicas::commit_answer::ReadBarrier;
 pub use replicas::handle::{Leadership, ReplicaHandle, ReplicaStatus};
 pub use replicas::range_indexes::{IndexCursor, RangeIndexes};
+pub use replicas::range_size::CountedSize;
 pub use replicas::recent_writes::LogSearch;
 pub use replicas::removal_candidates::{
     RemovalCandidates, may_await_merge, proves_removal, proves_unneeded,
 };
+pub use replicas::snapshot_hold::{PIECE_BYTES, SnapshotHold};
 pub use replicas::{closed_timestamps, consistency_checks, handle};
 pub use settings::StoreSettings;
 pub use start::StoreOptions;
@@ -56,7 +58,7 @@ use rangedb_replica::Input;
 use rangedb_replica::command::{BoundaryChange, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{
-    Epoch, FeatureLevel, MonotonicTime, RangeDescriptor, RangeId, Replica, ReplicaId, Span,
+    Epoch, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span,
 };
 use shared::Shared;
 use start::Threads;
@@ -187,6 +189,25 @@ impl Store {
             Some(handle) => handle.change_bounds(epoch, BoundaryChange::Split(plan)).await,
             None => Err(ProposeError::NotLeader),
         }
+    }
+
+    /// The cluster's setting `range_piece_size`.
+    pub fn piece_bytes(&self) -> u64 {
+        self.shared.piece_bytes()
+    }
+
+    pub fn set_piece_bytes(&self, bytes: u64) {
+        self.shared.piece_bytes.store(bytes.max(1), std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// True for a range that moves in pieces.
+    pub(crate) fn is_large(&self, handle: &ReplicaHandle) -> bool {
+        self.shared.is_large(handle)
+    }
+
+    /// True if another node answers this one.
+    pub(crate) fn is_reachable(&self, node_id: NodeId) -> bool {
+        self.shared.support.status(node_id, self.now()).is_reachable
     }
 
     pub fn work(&self) -> StoreWork {

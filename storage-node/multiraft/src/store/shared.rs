@@ -11,11 +11,13 @@ use super::raft_task::{RaftTask, RaftTaskSender, SplitReplica};
 use super::replicas::change_feeds::ChangeFeeds;
 use super::replicas::changed_ranges::ChangedRanges;
 use super::replicas::consistency_checks::{ComputedChecksum, UnfinishedComparisons};
+use super::replicas::handle::ReplicaHandle;
 use super::replicas::range_indexes::IndexMemory;
 use super::replicas::read_rounds::ReadRounds;
 use super::replicas::recent_writes::LogTails;
 use super::replicas::registry::Registry;
 use super::replicas::removal_candidates::RemovalCandidates;
+use super::replicas::snapshot_hold::is_large;
 use super::settings::StoreSettings;
 use super::task_queue::TaskSender;
 use super::work::WorkCounters;
@@ -30,7 +32,7 @@ use rangedb_replica::command::MergePlan;
 use rangedb_replica::support::SupportTable;
 use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::{Notify, broadcast, watch};
 
 /// The id under which remainders are reserved, and that chooses the apply thread for their tasks. No range has it.
@@ -46,6 +48,8 @@ pub struct Shared {
     pub clock: Arc<dyn MonotonicClock>,
     pub settings: StoreSettings,
     pub levels: FeatureGate,
+    /// The cluster's setting `range_piece_size`.
+    pub piece_bytes: AtomicU64,
     /// Notified when a change should be reported to placement.
     pub changed: Arc<Notify>,
     /// The ranges whose replicas have changed, for reports to placement and other background work.
@@ -88,6 +92,15 @@ pub struct Shared {
 }
 
 impl Shared {
+    pub fn piece_bytes(&self) -> u64 {
+        self.piece_bytes.load(Ordering::Relaxed)
+    }
+
+    /// True for a range that moves in pieces.
+    pub fn is_large(&self, handle: &ReplicaHandle) -> bool {
+        is_large(handle.size_bytes(), self.piece_bytes())
+    }
+
     /// Requests the right range of a merge, applied up to its freeze, for the left range that waits to merge it.
     pub fn request_right_range(&self, plan: &MergePlan, left: RangeId) {
         let (right, position) = (plan.right.range_id, plan.freeze);

@@ -112,6 +112,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         },
         settings: options.settings,
         levels: options.levels,
+        piece_bytes: AtomicU64::new(super::PIECE_BYTES),
         changed: Arc::new(Notify::new()),
         changed_ranges: Arc::default(),
         change_feeds: ChangeFeeds::default(),

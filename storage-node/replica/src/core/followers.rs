@@ -169,6 +169,18 @@ impl Replica {
         })
     }
 
+    /// True if a follower on a reachable node needs truncated entries, has requested a snapshot, or is receiving one.
+    pub fn has_follower_without_log(&self, now: MonotonicTime) -> bool {
+        let truncated = self.node.store().truncated.index;
+        let without_log = self.followers(|_, progress, _| {
+            progress.state == ProgressState::Snapshot
+                || progress.pending_request_snapshot != raft::INVALID_INDEX
+                || progress.next_idx <= truncated
+        });
+        let mut members = without_log.into_iter().filter_map(|id| self.descriptor.replica(id));
+        members.any(|member| self.support.status(member.node_id, now).is_reachable)
+    }
+
     /// The followers that were out of contact for a long time. Empty unless this replica leads.
     pub fn down(&self, now: MonotonicTime) -> Vec<ReplicaId> {
         self.followers(|id, _, _| {

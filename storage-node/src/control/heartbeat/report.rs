@@ -199,7 +199,7 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
         load_splittable: rates.splittable_at == Some(status.descriptor.epoch.version),
         load,
         is_recently_written: status.is_recently_written,
-        needs_snapshot: false,
+        needs_snapshot: status.needs_snapshot,
         merging: status.frozen.map(|freeze| PendingMerge {
             left_range_id: freeze.merge_id.left_range_id.get(),
             left_version: freeze.merge_id.left_version,
@@ -208,7 +208,8 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
 }
 
 /// Whether the range must be reported again. The applied index alone is never reported; sizes and rates only after a
-/// change of more than a tenth and a small constant, or when the range becomes idle, used or written.
+/// change of more than a tenth and a small constant, or when the range becomes idle, used or written. While a snapshot
+/// is needed, every change of the size counts, because placement must cut the range if its leader finds it large.
 fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
     let has_changed =
         |reported: u64, now: u64, min: u64| reported.abs_diff(now) > reported.max(now) / 10 + min;
@@ -234,6 +235,7 @@ fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
         || is_idle(reported) != is_idle(now)
         || is_written(reported) != is_written(now)
         || reported.size_bytes.is_some() != now.size_bytes.is_some()
+        || (now.needs_snapshot && reported.size_bytes != now.size_bytes)
         || has_changed(reported.size_bytes.unwrap_or(0), now.size_bytes.unwrap_or(0), 64 << 10)
         || has_changed(reported.reads_per_second, now.reads_per_second, 10)
         || has_changed(reported.writes_per_second, now.writes_per_second, 10)
@@ -266,6 +268,7 @@ mod tests {
             last_index: applied_index,
             caught_up: Vec::new(),
             down: Vec::new(),
+            needs_snapshot: false,
             size_bytes: Some(0),
             is_recently_written: false,
             frozen: None,
@@ -393,6 +396,18 @@ mod tests {
         let written = |it: &RangeReport| RangeReport { bytes_written_per_second: 20, ..it.clone() };
         assert!(must_report(&read, &written(&read)) && must_report(&written(&read), &read));
         assert!(!must_report(&unread, &written(&unread)), "a single write causes no report");
+    }
+
+    #[test]
+    fn a_needed_snapshot_is_reported_with_the_present_size() {
+        let of = |needs_snapshot, bytes| {
+            let size_bytes = Some(bytes);
+            let status = ReplicaStatus { needs_snapshot, size_bytes, ..status(1, true, 5) };
+            report(&status, &Measurements::default())
+        };
+        assert!(must_report(&of(false, 100), &of(true, 100)));
+        assert!(must_report(&of(true, 100), &of(true, 101)));
+        assert!(!must_report(&of(false, 100), &of(false, 101)));
     }
 
     /// Once, an unknown size was reported as 0, and the range was merged with its neighbour.

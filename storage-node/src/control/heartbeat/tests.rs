@@ -172,6 +172,7 @@ impl ReplicaStatuses for FakeStore {
             last_index: 12,
             caught_up: Vec::new(),
             down: Vec::new(),
+            needs_snapshot: false,
             size_bytes: None,
             is_recently_written: false,
             frozen: None,

@@ -152,6 +152,7 @@ pub(super) mod tests {
             last_index: 0,
             caught_up: Vec::new(),
             down: Vec::new(),
+            needs_snapshot: false,
             size_bytes: None,
             is_recently_written: false,
             frozen: None,

@@ -196,15 +196,17 @@ impl ApplyThread {
         range_state::apply_merge(self.engine.as_ref(), &mut self.batch, merged, right)?;
         self.effects.entry(left).or_default().bounds_changed = true;
         self.answers.push((merge.replies, Ok(())));
-        let right_bytes = replica.and_then(|replica| replica.size_bytes());
-        let sizes = handle.size_bytes().zip(right_bytes);
+        let sizes = replica.map(|replica| (handle.counted_size(), replica.counted_size()));
+        let sizes = sizes.filter(|(left, right)| left.is_known && right.is_known);
         if let Some((left, right)) = sizes {
-            handle.set_size(left.saturating_add(right));
+            handle.set_size(left.bytes.saturating_add(right.bytes));
         }
         self.write_new_bounds(&handle)?;
-        if sizes.is_none() {
-            // The size is measured again, with the new bounds.
-            handle.reset_size();
+        // The size is checked or measured again only once the new bounds are published.
+        match sizes {
+            Some((left, right)) => handle
+                .add_unchecked_bytes(left.unchecked_bytes.saturating_add(right.unchecked_bytes)),
+            None => handle.reset_size(),
         }
         let (range_id, replica_id) = (right_range.range_id, right.replica_id);
         tracing::info!(range_id = %left, right = %range_id, "the ranges were merged");

@@ -373,7 +373,7 @@ impl ApplyThread {
         }
         let new_ids = split.created.iter().map(|it| it.descriptor.range_id).collect();
         self.shared.log_tails.add_split(&handle.recent_writes, &range.applier, new_ids);
-        handle.set_size(split.left_bytes);
+        handle.split_size(range.applier.applied.index, split.left_bytes);
         let engine = self.engine.as_ref();
         let created = range_state::split_off(engine, &mut self.batch, &range.applier, split)?;
         let reserve = |(applier, bytes): (Applier, u64)| {

@@ -32,7 +32,7 @@
 
 use super::RaftThread;
 use super::replica_driver::ReplicaDriver;
-use super::snapshots::EngineSource;
+use super::snapshot_source::EngineSource;
 use crate::store::apply_task::ApplyTask;
 use crate::store::disk::load::log_reset;
 use crate::store::disk::range_state;
@@ -115,7 +115,7 @@ impl RaftThread {
         let handle = self.new_handle(&applier);
         handle.set_frozen(applier.frozen);
         handle.publish_applied(&applier);
-        let mut core = self.new_core(&applier, state, now)?;
+        let mut core = self.new_core(&applier, &handle, state, now)?;
         core.set_frozen(applier.frozen.is_some());
         if self.shared.damaged.contains(range_id) {
             core.request_snapshot();
@@ -160,12 +160,15 @@ impl RaftThread {
         Arc::new(ReplicaHandle::new(replica_id, descriptor, thread, clock, rounds, marker, log))
     }
 
-    fn new_core(&self, applier: &Applier, state: LogState, now: MonotonicTime) -> Result<Replica> {
+    fn new_core(
+        &self,
+        applier: &Applier,
+        handle: &Arc<ReplicaHandle>,
+        state: LogState,
+        now: MonotonicTime,
+    ) -> Result<Replica> {
         let replica_id = applier.replica_id;
-        let source = EngineSource {
-            engine: Arc::clone(&self.shared.engine),
-            range_id: applier.descriptor.range_id,
-        };
+        let source = EngineSource { shared: Arc::clone(&self.shared), handle: Arc::clone(handle) };
         let storage = LogStorage::new(
             replica_id,
             Arc::clone(&self.shared.log),

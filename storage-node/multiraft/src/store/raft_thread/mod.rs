@@ -9,6 +9,7 @@ mod merges;
 mod recovery;
 mod rejoining;
 mod replica_driver;
+mod snapshot_source;
 mod snapshots;
 mod splits;
 

@@ -1,6 +1,7 @@
 //! Drives one replica on its Raft thread: passes inputs to the core, sends its messages, publishes its state to the
 //! handle, and defers inputs while a snapshot is installed.
 
+use super::snapshot_source::SendingLeader;
 use crate::snapshot::{DeliveryDone, SendJob, StagedSnapshot, set_closed_timestamp};
 use crate::store::IdMap;
 use crate::store::handle::RaftStatus;
@@ -102,10 +103,10 @@ impl ReplicaDriver {
     }
 
     /// The size of missing log above which a snapshot is less work for a follower, so that retaining more log is of no
-    /// use. It is twice the range's size, because a snapshot is written twice. A range that is not measured yet may
-    /// have any size.
+    /// use. It is twice the range's size, because a snapshot is written twice.
     pub fn snapshot_bytes(&self) -> u64 {
-        let size = self.handle.size_bytes().unwrap_or(u64::MAX);
+        let needed_after = self.core.last_index() - self.core.entries_for_lagging_followers();
+        let size = self.handle.bytes_since(needed_after);
         size.saturating_mul(2).max(SNAPSHOT_BYTES_MIN)
     }
 
@@ -191,6 +192,7 @@ impl ReplicaDriver {
     fn publish_followers(&self, shared: &Shared, now: MonotonicTime) {
         let (caught_up, down) = (self.core.caught_up(), self.core.down(now));
         let follower_lag = self.core.follower_lag();
+        let needs_snapshot = self.review_snapshot_hold(shared, now);
         self.handle.publish(|published| {
             published.follower_lag = follower_lag;
             if published.caught_up != caught_up || published.down != down {
@@ -198,7 +200,22 @@ impl ReplicaDriver {
                 published.caught_up = caught_up;
                 published.down = down;
             }
+            if std::mem::replace(&mut published.needs_snapshot, needs_snapshot) != needs_snapshot {
+                shared.changed.notify_waiters();
+            }
         });
+    }
+
+    /// True while a reachable follower needs a snapshot. That lasts an election timeout longer on a leader that goes on
+    /// ticking, because raft-rs forgets a follower's request after each failed attempt.
+    fn review_snapshot_hold(&self, shared: &Shared, now: MonotonicTime) -> bool {
+        let hold = self.handle.snapshot_hold();
+        if !self.core.is_leader() || self.core.is_quiescent() {
+            hold.clear();
+        } else if self.core.has_follower_without_log(now) {
+            hold.record_need(now);
+        }
+        hold.review(shared.settings.replica.election_timeout(), now)
     }
 
     /// Moves the core's notices to `attach`, each with the node of its receiver. Call after the state was published, so
@@ -274,6 +291,7 @@ impl ReplicaDriver {
             self.handle.closed_timestamps().unlist(core.applied().index, |it| it.term < now.term);
         }
         if before.is_leader != now.is_leader || (now.is_leader && before.term != now.term) {
+            self.handle.snapshot_hold().clear();
             tracing::info!(
                 range_id = %core.descriptor().range_id,
                 replica_id = %core.replica_id,
@@ -285,7 +303,7 @@ impl ReplicaDriver {
             published.raft = now.clone();
             if !now.is_leader {
                 (published.caught_up, published.down) = (Vec::new(), Vec::new());
-                published.follower_lag = 0;
+                (published.follower_lag, published.needs_snapshot) = (0, false);
             }
         });
         if before.leadership != now.leadership && now.leadership.is_some() {
@@ -362,6 +380,7 @@ impl ReplicaDriver {
         let closed =
             shared.recovery_points.closed_at(range_id, self.handle.closed_timestamps(), index);
         set_closed_timestamp(&mut message, closed);
+        let range = SendingLeader::new(shared, &self.handle, &snapshot.descriptor, message.term);
         let job = SendJob {
             to_node,
             to_replica: to,
@@ -370,6 +389,7 @@ impl ReplicaDriver {
             position: snapshot.position,
             data: snapshot.data,
             message,
+            range: Some(Box::new(range)),
         };
         tracing::info!(%range_id, to_replica = %to, %to_node, index, "sending a snapshot");
         shared.snapshots.send(job, Box::new(done));

@@ -1,4 +1,4 @@
-//! Takes snapshots of a Raft thread's replicas, and installs those that arrive.
+//! Installs the snapshots that arrive for a Raft thread's replicas.
 
 use super::RaftThread;
 use super::lifecycle::Overlap;
@@ -7,39 +7,11 @@ use crate::store::disk::range_state;
 use crate::store::placeholders::Placeholder;
 use crate::store::replicas::closed_timestamps::ClosedTimestamp;
 use crate::store::{Result, StoreError};
-use rangedb_engine::Engine;
-use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogWrite;
-use rangedb_replica::log_storage::{SnapshotData, SnapshotSource};
 use rangedb_replica::{InvalidMessage, membership};
 use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId};
 use std::collections::HashSet;
 use std::sync::Arc;
-
-/// Takes snapshots of one range's applied state, for its peers.
-pub struct EngineSource {
-    pub engine: Arc<dyn Engine>,
-    pub range_id: RangeId,
-}
-
-impl SnapshotSource for EngineSource {
-    fn take(&self) -> Result<Option<SnapshotData>, String> {
-        let data = self.engine.snapshot();
-        let loaded = range_state::load(data.as_ref(), self.range_id);
-        let Some(applier) = loaded.map_err(|error| error.to_string())? else {
-            // The range was merged into its left neighbour, or the replica was removed; this thread is notified next.
-            return Ok(None);
-        };
-        let is_damaged = DamageMark::is_set(data.as_ref(), self.range_id, applier.replica_id);
-        if is_damaged.map_err(|error| error.to_string())? {
-            // Damaged data must not spread. This leader was just found to differ from its followers, and its node is
-            // about to restart.
-            return Ok(None);
-        }
-        let (position, descriptor) = (applier.applied, applier.descriptor);
-        Ok(Some(SnapshotData { position, descriptor, data }))
-    }
-}
 
 /// Checks that a snapshot's Raft message and its descriptor list the same members, and that the sender is one of them.
 /// raft-rs takes the members from the message, while the store takes them from the descriptor.

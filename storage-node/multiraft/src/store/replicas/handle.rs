@@ -5,9 +5,10 @@ use super::closed_timestamps::ClosedTimestampTracker;
 use super::commit_answer::{CommitAnswer, ReadBarrier};
 use super::consistency_checks::{ChecksumResult, ConsistencyChecks};
 use super::range_indexes::{IndexCursor, IndexVersions};
-use super::range_size::RangeSize;
+use super::range_size::{CountedSize, RangeSize};
 use super::read_rounds::ReadRounds;
 use super::recent_writes::{LogSearch, RecentWrites};
+use super::snapshot_hold::SnapshotHold;
 use crate::store::metrics::{self, WaitingProposal};
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use parking_lot::RwLock;
@@ -54,6 +55,8 @@ pub struct ReplicaStatus {
     pub caught_up: Vec<ReplicaId>,
     /// Followers that have not answered for a long time; empty unless this replica leads.
     pub down: Vec<ReplicaId>,
+    /// A reachable follower needs a snapshot, or is receiving one; false unless this replica leads.
+    pub needs_snapshot: bool,
     /// Estimate that includes all versions; `None` until the size is measured.
     pub size_bytes: Option<u64>,
     /// It has applied a new version in the last minutes, as leader or as follower.
@@ -82,6 +85,7 @@ pub(crate) struct PublishedState {
     pub caught_up: Vec<ReplicaId>,
     pub down: Vec<ReplicaId>,
     pub follower_lag: u64,
+    pub needs_snapshot: bool,
 }
 
 /// Lets any thread read the published state of one replica, and send proposals and reads to its Raft thread.
@@ -104,6 +108,7 @@ pub struct ReplicaHandle {
     metadata_generation: AtomicU64,
     pub(crate) indexes: IndexVersions,
     size: RangeSize,
+    snapshot_hold: SnapshotHold,
     frozen: RwLock<Option<Freeze>>,
     unmerged_since: AtomicU64,
     checks: ConsistencyChecks,
@@ -137,6 +142,7 @@ impl ReplicaHandle {
                 caught_up: Vec::new(),
                 down: Vec::new(),
                 follower_lag: 0,
+                needs_snapshot: false,
             }),
             applied_index: AtomicU64::new(0),
             awaits_applied: AtomicBool::new(true),
@@ -145,6 +151,7 @@ impl ReplicaHandle {
             metadata_generation: AtomicU64::new(0),
             indexes: IndexVersions::default(),
             size: RangeSize::default(),
+            snapshot_hold: SnapshotHold::default(),
             frozen: RwLock::new(None),
             checks: ConsistencyChecks::default(),
             closed_timestamps: ClosedTimestampTracker::default(),
@@ -399,15 +406,47 @@ impl ReplicaHandle {
     }
 
     /// Replaces the size, as after a split or a snapshot.
-    pub fn set_size(&self, bytes: u64) {
+    pub(crate) fn set_size(&self, bytes: u64) {
         self.size.set(bytes);
         self.change_marker.mark();
+    }
+
+    /// The size with its history. Read it before the bounds of the data that it is to be compared with.
+    pub fn counted_size(&self) -> CountedSize {
+        self.size.counted()
+    }
+
+    /// The data had `bytes` when the count was `before`. Ignored if the size was replaced since.
+    pub fn correct_size(&self, before: CountedSize, bytes: u64) {
+        self.size.correct(before, bytes);
+        self.change_marker.mark();
+    }
+
+    /// Sets the size after the split at this log index.
+    pub(crate) fn split_size(&self, index: u64, left_bytes: u64) {
+        self.size.split(index, left_bytes);
+        self.change_marker.mark();
+    }
+
+    /// Makes a comparison of the size with the data more urgent.
+    pub(crate) fn add_unchecked_bytes(&self, bytes: u64) {
+        self.size.add_unchecked(bytes);
+        self.change_marker.mark();
+    }
+
+    /// The data that snapshots must bring to a follower whose log ends at `index`.
+    pub(crate) fn bytes_since(&self, index: u64) -> u64 {
+        self.size.bytes_since(index)
     }
 
     /// Subtracts bytes that garbage collection removed.
     pub fn remove_bytes(&self, bytes: u64) {
         self.size.remove(bytes);
         self.change_marker.mark();
+    }
+
+    pub const fn snapshot_hold(&self) -> &SnapshotHold {
+        &self.snapshot_hold
     }
 
     pub(crate) fn mark_written(&self) {
@@ -509,6 +548,7 @@ impl ReplicaHandle {
             last_index: published.raft.last_index,
             caught_up: published.caught_up.clone(),
             down: published.down.clone(),
+            needs_snapshot: published.needs_snapshot,
             size_bytes: self.size_bytes(),
             is_recently_written: self.clock.now().0.as_secs()
                 < self.written_until.load(Ordering::Relaxed),
