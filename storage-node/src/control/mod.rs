@@ -2,4 +2,5 @@
 
 pub mod heartbeat;
 pub mod recovery;
+pub mod size;
 pub mod split;

@@ -8,6 +8,7 @@ use super::connections::PeerConnections;
 use super::open::{ENGINE_DIR, KIND, LOG_DIR};
 use super::running::SharedParts;
 use crate::control::recovery::points;
+use crate::control::size::SizeChecker;
 use crate::execution::backlog::WriteBacklog;
 use crate::execution::closed_timestamps::ClosedTimestampSender;
 use crate::execution::deadlock::{DetectorClient, WaitForEdges, WaitForReporter};
@@ -187,8 +188,14 @@ impl SharedParts {
             outbox.end_rounds(&neighbours.forget_former());
             std::future::ready(())
         });
+        background.run(self.size_checker(context).run());
         let merger = Merger::new(store.clone(), background.tracker.clone());
         background.spawn(|stop| merger.clone().thaw_abandoned(stop));
         merger
+    }
+
+    pub(super) fn size_checker(&self, context: &Context) -> SizeChecker {
+        let slice_bytes = context.settings.slice_bytes;
+        SizeChecker { store: self.store.clone(), engine: self.engine(), slice_bytes }
     }
 }

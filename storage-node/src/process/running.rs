@@ -210,11 +210,9 @@ impl SharedParts {
             changes: store.replica_changes(),
             states: Arc::clone(states),
             splitter: Splitter::new(
-                store.clone(),
-                self.engine(),
+                self.size_checker(context),
                 Arc::clone(states),
                 background.tracker.clone(),
-                context.settings.slice_bytes,
             ),
             recovery: RecoveryExecutor {
                 store: store.clone(),

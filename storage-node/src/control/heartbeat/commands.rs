@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use rangedb_index::{Index, IndexDefinition, Indexes};
 use rangedb_multiraft::merge::{MergeCommand, Merger};
 use rangedb_multiraft::store::{
-    HaltedReplica, ReplicaChanges, ReplicaStatus, Store, StoreError, StoreWork,
+    HaltedReplica, PIECE_BYTES, ReplicaChanges, ReplicaStatus, Store, StoreError, StoreWork,
 };
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
@@ -23,6 +23,7 @@ use rangedb_proto::internal::v1::node_report::Report;
 use rangedb_proto::internal::v1::replica_change::Kind;
 use rangedb_proto::v1 as public;
 use rangedb_replica::membership::ReplicaChangeKind;
+use rangedb_service::settings::Bytes;
 use rangedb_types::{
     DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp,
 };
@@ -52,6 +53,7 @@ pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
     /// Replicas that have stopped applying their logs.
     fn halted(&self) -> Vec<HaltedReplica>;
     fn set_lease_reads(&self, _is_on: bool) {}
+    fn set_piece_bytes(&self, _bytes: u64) {}
     fn damage(&self) -> DamageReport {
         DamageReport::default()
     }
@@ -107,6 +109,7 @@ impl ManagedReplicas for ReplicaManager {
         to self.store {
             fn changed(&self) -> Arc<Notify>;
             fn set_lease_reads(&self, is_on: bool);
+            fn set_piece_bytes(&self, bytes: u64);
             fn halted(&self) -> Vec<HaltedReplica>;
             fn change_replicas(&self, range_id: RangeId, epoch: Epoch, changes: Vec<(ReplicaChangeKind, Replica)>, leave_joint: bool);
             fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId);
@@ -173,6 +176,8 @@ impl CommandHandler {
                 self.indexes.define(config.indexes.into_iter().filter_map(index_of).collect());
                 let lease_reads = config.settings.get("lease_reads");
                 self.replicas.set_lease_reads(lease_reads.is_some_and(|value| value == "true"));
+                let piece = config.settings.get("range_piece_size").and_then(|it| it.parse().ok());
+                self.replicas.set_piece_bytes(piece.map_or(PIECE_BYTES, |Bytes(bytes)| bytes));
                 self.settings.send_replace(Arc::new(config.settings.into_iter().collect()));
                 Ok(None)
             }
@@ -318,9 +323,8 @@ impl CommandHandler {
             Some(wire::split_range::At::By(by)) => match wire::split_range::By::try_from(by) {
                 Ok(wire::split_range::By::Size) => SplitAt::Size,
                 Ok(wire::split_range::By::Load) => SplitAt::Load,
-                Ok(wire::split_range::By::Pieces) | Err(_) => {
-                    return Err(Malformed("unknown kind of split"));
-                }
+                Ok(wire::split_range::By::Pieces) => SplitAt::Pieces,
+                Err(_) => return Err(Malformed("unknown kind of split")),
             },
             None => return Err(Malformed("split without a key")),
         };

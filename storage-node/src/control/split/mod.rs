@@ -4,14 +4,15 @@ mod split_point;
 
 pub use split_point::outside_system_keys;
 
+use crate::control::size::SizeChecker;
 use crate::execution::state::ExecutionStates;
 use parking_lot::Mutex;
-use rangedb_engine::Engine;
 use rangedb_host::{blocking, boxed};
-use rangedb_multiraft::store::{ReplicaHandle, Store};
+use rangedb_multiraft::store::{CountedSize, ReplicaHandle};
 use rangedb_replica::command::{SplitPart, SplitPlan};
+use rangedb_replica::split::SplitError;
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, ReplicaId};
-use split_point::SplitSearch;
+use split_point::{SplitKeys, SplitSearch};
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -36,6 +37,8 @@ pub enum SplitAt {
     Size,
     /// Halves of equal load.
     Load,
+    /// Equal parts of at most a piece, as far as there are ids for them.
+    Pieces,
 }
 
 /// A command to split a range.
@@ -48,7 +51,7 @@ pub struct SplitCommand {
     pub new_ids: Vec<(RangeId, Vec<ReplicaId>)>,
 }
 
-/// The state of a range at a search for its middle.
+/// The state of a range at a search for parts of equal size.
 #[derive(Clone, Copy, Debug)]
 struct Searched {
     epoch: Epoch,
@@ -71,29 +74,21 @@ impl Searched {
 /// Splits the ranges of one node.
 #[derive(Clone)]
 pub struct Splitter {
-    store: Store,
-    engine: Arc<dyn Engine>,
+    sizes: SizeChecker,
     states: Arc<ExecutionStates>,
     tasks: TaskTracker,
     running: Arc<Semaphore>,
     /// The commands that run or wait. Placement repeats a command while the search for its key still reads the range.
     accepted: Arc<Mutex<Vec<SplitCommand>>>,
-    /// The ranges in which the last search found no middle: at most one entry for each replica. Placement keeps asking.
+    /// The ranges in which the last search found no key: at most one entry for each replica. Placement keeps asking.
     unsplittable: Arc<Mutex<HashMap<RangeId, Searched>>>,
-    slice_bytes: u64,
 }
 
 impl Splitter {
-    pub fn new(
-        store: Store,
-        engine: Arc<dyn Engine>,
-        states: Arc<ExecutionStates>,
-        tasks: TaskTracker,
-        slice_bytes: u64,
-    ) -> Self {
+    pub fn new(sizes: SizeChecker, states: Arc<ExecutionStates>, tasks: TaskTracker) -> Self {
         let running = Arc::new(Semaphore::new(SPLITS_MAX));
         let (accepted, unsplittable) = (Arc::default(), Arc::default());
-        Self { store, engine, states, tasks, running, accepted, unsplittable, slice_bytes }
+        Self { sizes, states, tasks, running, accepted, unsplittable }
     }
 
     /// Starts a split in the background. Placement learns the result from the next heartbeat.
@@ -115,8 +110,9 @@ impl Splitter {
     }
 
     async fn run(&self, command: SplitCommand) -> Result<(), String> {
+        let store = &self.sizes.store;
         let handle =
-            self.store.replica(command.range_id).ok_or("the range has no replica on this node")?;
+            store.replica(command.range_id).ok_or("the range has no replica on this node")?;
         let range = handle.descriptor();
         if range.epoch != command.epoch {
             return Err("the range has changed since the command".to_owned());
@@ -125,9 +121,10 @@ impl Splitter {
             return Err("this replica does not lead the range".to_owned());
         }
         let splitter = self.clone();
-        let at = command.at;
-        let choosing = blocking(move || splitter.choose_keys(&handle, &range, at)).catch_panic();
-        let (keys, sizes) = choosing.await.map_err(|error| error.to_string())??;
+        let (at, keys_max) = (command.at, command.new_ids.len() as u64);
+        let choosing =
+            blocking(move || splitter.choose_keys(&handle, &range, at, keys_max)).catch_panic();
+        let SplitKeys { keys, sizes } = choosing.await.map_err(|error| error.to_string())??;
         let parts = keys.into_iter().zip(command.new_ids).zip(&sizes[1..]).map(
             |((key, (new_range_id, new_replica_ids)), bytes)| SplitPart {
                 key,
@@ -137,65 +134,80 @@ impl Splitter {
             },
         );
         let plan = SplitPlan { left_bytes: sizes[0], parts: parts.collect() };
-        let done = self.store.split(command.range_id, command.epoch, plan).await;
+        let done = store.split(command.range_id, command.epoch, plan).await;
         done.map_err(|error| error.to_string())
     }
 
-    /// The split keys, and the sizes of the parts before, between and after them. Blocks on the engine.
+    /// At most `keys_max` split keys, unless the command names them. Blocks on the engine.
     fn choose_keys(
         &self,
         handle: &ReplicaHandle,
         range: &RangeDescriptor,
         at: SplitAt,
-    ) -> Result<(Vec<Vec<u8>>, Vec<u64>), String> {
+        keys_max: u64,
+    ) -> Result<SplitKeys, String> {
+        // The parts inherit the counted size.
+        if let Err(error) = self.sizes.check(handle) {
+            tracing::debug!(range_id = %range.range_id, %error, "could not check a size for a split");
+        }
+        let counted = handle.counted_size();
+        if handle.descriptor().epoch != range.epoch {
+            return Err("the range has changed since the command".to_owned());
+        }
         let search = SplitSearch {
-            engine: &*self.engine,
+            surveyor: self.sizes.surveyor(),
             span: &range.span,
-            counted_bytes: handle.size_bytes(),
-            slice_bytes: self.slice_bytes,
+            counted_bytes: counted.is_known.then_some(counted.bytes),
         };
         let keys = match at {
             SplitAt::Keys(keys) => keys,
-            SplitAt::Size => return self.halve(handle, range, &search),
+            SplitAt::Size => {
+                return self.divide(handle, range.epoch, counted, 0, || search.halves());
+            }
+            SplitAt::Pieces => {
+                let (bytes_min, pieces) =
+                    (search.surveyor.piece_bytes + 1, || search.pieces(keys_max + 1));
+                let pieces = self.divide(handle, range.epoch, counted, bytes_min, pieces);
+                return pieces.inspect_err(|_| handle.snapshot_hold().release());
+            }
             SplitAt::Load => {
                 let state = self.states.get(range.range_id);
                 let key = state.and_then(|state| state.traffic.split_key(&range.span));
                 let key = key.map(split_point::outside_system_keys);
-                let is_inside = |key: &Vec<u8>| *key > range.span.start && range.span.contains(key);
-                vec![key.filter(is_inside).ok_or("no key halves its load")?]
+                vec![key.filter(|key| search.is_inside(key)).ok_or("no key halves its load")?]
             }
         };
-        let sizes = search.part_sizes(&keys);
-        Ok((keys, sizes.map_err(|error| error.to_string())?))
+        if !keys.is_sorted_by(|a, b| a < b) || !keys.iter().all(|key| search.is_inside(key)) {
+            return Err(SplitError::KeyOutside.to_string());
+        }
+        search.at(keys).map_err(|error| error.to_string())
     }
 
-    /// [`Self::choose_keys`] for halves of equal size.
-    fn halve(
+    /// Runs a search for parts of equal size, unless an earlier one has found no key. The search divides no range
+    /// below `bytes_min`, so that outcome says nothing about other searches.
+    fn divide(
         &self,
         handle: &ReplicaHandle,
-        range: &RangeDescriptor,
-        search: &SplitSearch<'_>,
-    ) -> Result<(Vec<Vec<u8>>, Vec<u64>), String> {
-        let now = Searched {
-            epoch: range.epoch,
-            applied_index: handle.applied_index(),
-            bytes: search.counted_bytes.unwrap_or(0),
-            at: Instant::now(),
-        };
-        if self.unsplittable.lock().get(&range.range_id).is_some_and(|it| !it.is_outdated(&now)) {
-            return Err("no key halved it, and it has changed too little since".to_owned());
+        epoch: Epoch,
+        counted: CountedSize,
+        bytes_min: u64,
+        search: impl FnOnce() -> rangedb_mvcc::Result<SplitKeys>,
+    ) -> Result<SplitKeys, String> {
+        let (range_id, applied_index) = (handle.range_id(), handle.applied_index());
+        let now = Searched { epoch, applied_index, bytes: counted.bytes, at: Instant::now() };
+        if self.unsplittable.lock().get(&range_id).is_some_and(|it| !it.is_outdated(&now)) {
+            return Err("no key divided it, and it has changed too little since".to_owned());
         }
-        match search.halves().map_err(|error| error.to_string())? {
-            Ok(halves) => Ok((vec![halves.key], vec![halves.left_bytes, halves.right_bytes])),
-            Err(bytes) => {
-                // The counted size was wrong, or the range consists of one key.
-                handle.set_size(bytes);
-                let mut unsplittable = self.unsplittable.lock();
-                unsplittable.retain(|range_id, _| self.store.replica(*range_id).is_some());
-                unsplittable.insert(range.range_id, Searched { bytes, ..now });
-                Err(format!("no key halves its {bytes} bytes"))
-            }
+        let split = search().map_err(|error| error.to_string())?;
+        let [bytes] = split.sizes[..] else { return Ok(split) };
+        // The counted size was wrong, or the range consists of one key.
+        handle.correct_size(counted, bytes);
+        if bytes >= bytes_min {
+            let mut unsplittable = self.unsplittable.lock();
+            unsplittable.retain(|range_id, _| self.sizes.store.replica(*range_id).is_some());
+            unsplittable.insert(range_id, Searched { bytes, ..now });
         }
+        Err(format!("no key divides its {bytes} bytes"))
     }
 }
 

@@ -1,170 +1,121 @@
-//! Finds the key that splits a range into halves of equal size, and the sizes of the parts. Blocks on the engine.
+//! Finds the keys that split a range into parts of equal size, and the sizes of the parts. Blocks on the engine.
 //!
-//! A small range is read, which gives exact sizes. The reading ends at one and a half slices, and the engine's estimates
-//! then say where the bytes of the range are.
+//! A range of up to one and a half slices is read, which gives exact sizes. A larger one is sampled.
 
-use rangedb_engine::{Engine, Family, Snapshot};
-use rangedb_mvcc::bounds;
-use rangedb_mvcc::key::{decode_key, encode_key, split_version};
-use rangedb_mvcc::slices::Slicer;
+use crate::control::size::{Survey, Surveyor, raised, share};
+use rangedb_mvcc::Result;
 use rangedb_types::Span;
 use rangedb_types::key::{SYSTEM_PREFIX, is_system_key, prefix_end};
 
-/// A cumulative size is recorded after this many bytes.
-const STEP_BYTES: u64 = 64 << 10;
-
-/// A split key, and the bytes on either side of it.
+/// The keys of a split, and the bytes before, between and after them. Without keys, the range is not split.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SplitPoint {
-    pub key: Vec<u8>,
-    pub left_bytes: u64,
-    pub right_bytes: u64,
+pub struct SplitKeys {
+    pub keys: Vec<Vec<u8>>,
+    pub sizes: Vec<u64>,
 }
 
 /// A range that is to be split.
 pub struct SplitSearch<'a> {
-    pub engine: &'a dyn Engine,
+    pub surveyor: Surveyor<'a>,
     pub span: &'a Span,
     /// The size that its replica has counted.
     pub counted_bytes: Option<u64>,
-    pub slice_bytes: u64,
 }
 
-impl SplitSearch<'_> {
-    /// The key that halves the range by the bytes of keys, versions and values. Returns only the total size if there
-    /// are too few bytes, or if all belong to one key.
-    pub fn halves(&self) -> rangedb_mvcc::Result<Result<SplitPoint, u64>> {
-        if let Some(exact) =
-            read_halves(&*self.engine.snapshot(), self.span, self.read_bytes_max())?
-        {
-            return Ok(exact);
-        }
-        let (slicer, total) = self.slicer_and_total();
-        let middle = |span: &Span| slicer.key_after(span, slicer.bytes(span) / 2);
-        let mut key = middle(self.span)?.map(outside_system_keys);
-        if key.as_ref().is_some_and(|key| !self.span.contains(key)) {
-            // The range ends with the system keys, and its middle is among them.
-            let before = Span { start: self.span.start.clone(), end: SYSTEM_PREFIX.to_vec() };
-            key = if before.start < before.end { middle(&before)? } else { None };
-        }
-        let Some(key) = key else { return Ok(Err(total)) };
-        let sizes = self.estimate_parts(&slicer, total, std::slice::from_ref(&key));
-        Ok(Ok(SplitPoint { key, left_bytes: sizes[0], right_bytes: sizes[1] }))
+impl<'a> SplitSearch<'a> {
+    /// The key that halves the range by the bytes of keys, versions and values. There is none if they are too few, or if
+    /// all belong to one key.
+    pub fn halves(&self) -> Result<SplitKeys> {
+        let (survey, total) = self.survey(std::slice::from_ref(self.span), 2)?;
+        Ok(with_sizes(&survey, total, self.equal_parts(&survey, 2)?))
     }
 
-    /// The bytes before, between and after keys that lie inside the range, in order.
-    pub fn part_sizes(&self, keys: &[Vec<u8>]) -> rangedb_mvcc::Result<Vec<u64>> {
-        // A split at the bounds of a damaged file must succeed, and a failed read would move the leadership away.
-        if !self.engine.damage().files.is_empty() {
-            let slicer = Slicer::new(self.engine);
-            let total = self.counted_bytes.unwrap_or_else(|| slicer.bytes(self.span));
-            return Ok(self.estimate_parts(&slicer, total, keys));
+    /// The keys for the fewest equal parts that do not exceed a piece, but for at most `parts_max`.
+    pub fn pieces(&self, parts_max: u64) -> Result<SplitKeys> {
+        let (survey, total) = self.survey(std::slice::from_ref(self.span), parts_max)?;
+        let parts = total.div_ceil(self.surveyor.piece_bytes).min(parts_max);
+        Ok(with_sizes(&survey, total, self.equal_parts(&survey, parts)?))
+    }
+
+    /// The sizes for keys that ascend inside the range.
+    pub fn at(&self, keys: Vec<Vec<u8>>) -> Result<SplitKeys> {
+        let starts = std::iter::once(&self.span.start).chain(&keys);
+        let parts = starts.zip(keys.iter().chain([&self.span.end]));
+        let span =
+            |(start, end): (&Vec<u8>, &Vec<u8>)| Span { start: start.clone(), end: end.clone() };
+        let spans: Vec<_> = parts.map(span).collect();
+        if self.surveyor.has_damage() {
+            // A split at the bounds of a damaged file must succeed.
+            let survey = self.surveyor.estimate(&spans);
+            return Ok(with_sizes(&survey, self.counted_bytes.unwrap_or(survey.bytes()), keys));
         }
-        let exact = read_parts(&*self.engine.snapshot(), self.span, keys, self.read_bytes_max())?;
-        Ok(exact.unwrap_or_else(|| {
-            let (slicer, total) = self.slicer_and_total();
-            self.estimate_parts(&slicer, total, keys)
+        let (survey, total) = self.survey(&spans, spans.len() as u64)?;
+        Ok(with_sizes(&survey, total, keys))
+    }
+
+    pub fn is_inside(&self, key: &[u8]) -> bool {
+        key > self.span.start.as_slice() && self.span.contains(key)
+    }
+
+    /// Also returns the size of the range. Samples never lower it, because they may miss a region that compresses well.
+    fn survey(&self, spans: &[Span], parts: u64) -> Result<(Survey<'a>, u64)> {
+        let Surveyor { engine, slice_bytes, .. } = self.surveyor;
+        // Covers a range of one slice that has grown while it waited for its split.
+        let (counted, read_max) = (self.counted_bytes.unwrap_or(0), slice_bytes + slice_bytes / 2);
+        let read = if counted <= read_max { self.surveyor.read(spans, read_max)? } else { None };
+        let survey = match read {
+            Some(survey) => survey,
+            None => {
+                // The estimates leave the write buffers out, and all of those may belong to one part.
+                if engine.stats().memtable_bytes > counted.max(read_max) / parts.max(1) / 2
+                    && let Err(error) = engine.flush()
+                {
+                    tracing::warn!(%error, "could not flush the engine");
+                }
+                self.surveyor.sample(spans, parts)?
+            }
+        };
+        let total = if survey.is_exact() { survey.bytes() } else { raised(counted, &survey) };
+        Ok((survey, total))
+    }
+
+    /// The keys that come nearest to so many equal parts. They are fewer if one key has the data of several parts.
+    fn equal_parts(&self, survey: &Survey<'_>, parts: u64) -> Result<Vec<Vec<u8>>> {
+        let bytes = survey.bytes();
+        let targets: Vec<_> = (1..parts).map(|part| share(bytes, part, parts)).collect();
+        let bounds =
+            survey.bounds().map(|(key, before)| (outside_system_keys(key.to_vec()), before));
+        let mut candidates: Vec<_> = bounds.filter(|(key, _)| self.is_inside(key)).collect();
+        for target in &targets {
+            candidates.extend(self.key_near(survey, *target)?);
+        }
+        if candidates.is_empty() && self.is_inside(SYSTEM_PREFIX) {
+            // The range may end with the system keys, and have its middle among them.
+            candidates.extend(self.key_near(survey, survey.bytes_before(SYSTEM_PREFIX) / 2)?);
+        }
+        let nearest = |target: &u64| candidates.iter().min_by_key(|it| it.1.abs_diff(*target));
+        let mut keys: Vec<_> = targets.iter().filter_map(nearest).map(|it| it.0.clone()).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        Ok(keys)
+    }
+
+    /// A valid split key within an estimated segment, and the bytes before it.
+    fn key_near(&self, survey: &Survey<'_>, target_bytes: u64) -> Result<Option<(Vec<u8>, u64)>> {
+        let key = survey.key_inside(target_bytes)?.map(outside_system_keys);
+        Ok(key.filter(|key| self.is_inside(key)).map(|key| {
+            let before = survey.bytes_before(&key);
+            (key, before)
         }))
     }
-
-    /// Covers a range of the default size that has grown while it waited for its split.
-    const fn read_bytes_max(&self) -> u64 {
-        self.slice_bytes + self.slice_bytes / 2
-    }
-
-    /// For a range that is too large to be read. The counted size is the better total: the engine knows only the mean
-    /// compression of all ranges, and counts removed versions until they are compacted.
-    fn slicer_and_total(&self) -> (Slicer<'_>, u64) {
-        let slicer = Slicer::new(self.engine);
-        let estimated = slicer.bytes(self.span);
-        let total = self.counted_bytes.unwrap_or(estimated).max(self.read_bytes_max());
-        if estimated >= total / 2 {
-            return (slicer, total);
-        }
-        // Most of the range may be in write buffers, which the estimates leave out.
-        if let Err(error) = self.engine.flush() {
-            tracing::warn!(%error, "could not flush the engine");
-        }
-        (Slicer::new(self.engine), total)
-    }
-
-    /// Divides `total` in proportion to the estimates of the parts.
-    fn estimate_parts(&self, slicer: &Slicer<'_>, total: u64, keys: &[Vec<u8>]) -> Vec<u64> {
-        let starts = std::iter::once(&self.span.start).chain(keys);
-        let parts = starts.zip(keys.iter().chain([&self.span.end]));
-        let spans = parts.map(|(start, end)| Span { start: start.clone(), end: end.clone() });
-        let weights: Vec<_> = spans.map(|span| u128::from(slicer.bytes(&span).max(1))).collect();
-        let sum: u128 = weights.iter().sum();
-        let share = |weight| u64::try_from(u128::from(total) * weight / sum).unwrap_or(total);
-        weights.into_iter().map(share).collect()
-    }
 }
 
-/// The bytes of one column family before certain keys, in key order.
-struct CumulativeSizes {
-    marks: Vec<(Vec<u8>, u64)>,
-    total: u64,
-}
-
-impl CumulativeSizes {
-    /// Reads a span of one family; `None` if it exceeds `bytes_max`. Marks are placed only at the first version of a key.
-    fn of(
-        snapshot: &dyn Snapshot,
-        family: Family,
-        span: &Span,
-        bytes_max: u64,
-    ) -> rangedb_mvcc::Result<Option<Self>> {
-        let held = bounds(span);
-        let mut iter = snapshot.iterator(family, &held.lower, &held.upper)?;
-        let (mut marks, mut total, mut next) = (Vec::new(), 0_u64, STEP_BYTES);
-        let mut last_key: Vec<u8> = Vec::new();
-        let mut valid = iter.seek_to_first()?;
-        while valid {
-            if total >= next {
-                let (key, _) = split_version(family, iter.key())?;
-                if key != last_key.as_slice() {
-                    marks.push((outside_system_keys(decode_key(family, key)?), total));
-                    next = total + STEP_BYTES;
-                }
-            }
-            let (key, _) = split_version(family, iter.key())?;
-            last_key.clear();
-            last_key.extend_from_slice(key);
-            total += (iter.key().len() + iter.value().len()) as u64;
-            if total > bytes_max {
-                return Ok(None);
-            }
-            valid = iter.next()?;
-        }
-        Ok(Some(Self { marks, total }))
-    }
-
-    /// The bytes before `key`, accurate to about one step.
-    fn before(&self, key: &[u8]) -> u64 {
-        let after = self.marks.partition_point(|(mark, _)| mark.as_slice() <= key);
-        after.checked_sub(1).map_or(0, |at| self.marks[at].1)
-    }
-}
-
-/// [`SplitSearch::halves`] by reading the span; `None` if it exceeds `bytes_max`.
-fn read_halves(
-    snapshot: &dyn Snapshot,
-    span: &Span,
-    bytes_max: u64,
-) -> rangedb_mvcc::Result<Option<Result<SplitPoint, u64>>> {
-    let read = |family, bytes_max| CumulativeSizes::of(snapshot, family, span, bytes_max);
-    let Some(writes) = read(Family::Write, bytes_max)? else { return Ok(None) };
-    let Some(data) = read(Family::Data, bytes_max - writes.total)? else { return Ok(None) };
-    let total = writes.total + data.total;
-    let before = |key: &[u8]| writes.before(key) + data.before(key);
-    let marks = writes.marks.iter().chain(&data.marks).map(|(key, _)| key);
-    let inside = marks.filter(|key| **key > span.start && span.contains(key));
-    let best = inside.min_by_key(|key| (before(key).abs_diff(total / 2), (*key).clone()));
-    let cut = |key: &Vec<u8>| {
-        let left_bytes = before(key);
-        SplitPoint { key: key.clone(), left_bytes, right_bytes: total - left_bytes }
-    };
-    Ok(Some(best.map(cut).ok_or(total)))
+/// Divides `total` in proportion to what the survey has found between the keys.
+fn with_sizes(survey: &Survey<'_>, total: u64, keys: Vec<Vec<u8>>) -> SplitKeys {
+    let (found, mut start) = (survey.bytes(), 0);
+    let ends = keys.iter().map(|key| share(total, survey.bytes_before(key), found)).chain([total]);
+    let sizes = ends.map(|end| end.saturating_sub(std::mem::replace(&mut start, end))).collect();
+    SplitKeys { keys, sizes }
 }
 
 /// Moves a split key behind the system keys if it is one. Clients see the bounds of ranges, and may not name such keys.
@@ -172,127 +123,138 @@ pub fn outside_system_keys(key: Vec<u8>) -> Vec<u8> {
     if is_system_key(&key) { prefix_end(SYSTEM_PREFIX) } else { key }
 }
 
-/// [`SplitSearch::part_sizes`] by reading the span; `None` if it exceeds `bytes_max`.
-fn read_parts(
-    snapshot: &dyn Snapshot,
-    span: &Span,
-    keys: &[Vec<u8>],
-    bytes_max: u64,
-) -> rangedb_mvcc::Result<Option<Vec<u64>>> {
-    let held = bounds(span);
-    let ends: Vec<_> = keys.iter().map(|key| encode_key(key)).collect();
-    let (mut sizes, mut total) = (vec![0; keys.len() + 1], 0);
-    for family in [Family::Write, Family::Data] {
-        let mut iter = snapshot.iterator(family, &held.lower, &held.upper)?;
-        let (mut part, mut valid) = (0, iter.seek_to_first()?);
-        while valid {
-            while ends.get(part).is_some_and(|end| iter.key() >= &end[..]) {
-                part += 1;
-            }
-            let bytes = (iter.key().len() + iter.value().len()) as u64;
-            sizes[part] += bytes;
-            total += bytes;
-            if total > bytes_max {
-                return Ok(None);
-            }
-            valid = iter.next()?;
-        }
-    }
-    Ok(Some(sizes))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_engine::{Durability, EngineKind, EngineSettings, WriteBatch};
-    use rangedb_mvcc::key::versioned_key;
+    use crate::control::size::testing::{RECORD_BYTES, TestEngine, key};
+    use rangedb_engine::{EngineKind, Family};
     use rangedb_mvcc::slices::SLICE_BYTES;
-    use rangedb_types::Timestamp;
-    use std::sync::Arc;
 
-    fn engine() -> (tempfile::TempDir, Arc<dyn Engine>) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("data");
-        let opened =
-            rangedb_engine::open(EngineKind::RocksDb, &path, &EngineSettings::default()).unwrap();
-        (folder, opened)
+    fn rocks() -> TestEngine {
+        TestEngine::new(EngineKind::RocksDb)
     }
 
-    fn put(engine: &dyn Engine, family: Family, key: u32, versions: u64, bytes: usize) {
-        let mut batch = WriteBatch::new();
-        for version in 1..=versions {
-            let key = versioned_key(&key.to_be_bytes(), Timestamp(version));
-            batch.put(family, &key, &vec![7; bytes]);
-        }
-        engine.write(&batch, Durability::Buffered).unwrap();
+    /// It reads the whole range.
+    fn search<'a>(data: &'a TestEngine, span: &'a Span) -> SplitSearch<'a> {
+        let surveyor = Surveyor { slice_bytes: SLICE_BYTES, ..data.surveyor() };
+        SplitSearch { surveyor, span, counted_bytes: None }
     }
 
-    fn search<'a>(engine: &'a dyn Engine, span: &'a Span) -> SplitSearch<'a> {
-        SplitSearch { engine, span, counted_bytes: None, slice_bytes: SLICE_BYTES }
+    /// It samples a range of more than 1.5 MiB.
+    fn scaled<'a>(data: &'a TestEngine, span: &'a Span, counted_bytes: u64) -> SplitSearch<'a> {
+        SplitSearch { surveyor: data.surveyor(), span, counted_bytes: Some(counted_bytes) }
     }
 
-    /// It reads 240 KiB.
-    fn scaled<'a>(engine: &'a dyn Engine, span: &'a Span, counted_bytes: u64) -> SplitSearch<'a> {
-        SplitSearch { engine, span, counted_bytes: Some(counted_bytes), slice_bytes: 160 << 10 }
+    fn numbers(split: &SplitKeys) -> Vec<u32> {
+        split.keys.iter().map(|key| u32::from_be_bytes(key[..].try_into().unwrap())).collect()
+    }
+
+    /// The number of keys in each part of a range that has those below `count`.
+    fn counts(split: &SplitKeys, count: u32) -> Vec<u32> {
+        let bounds = [vec![0], numbers(split), vec![count]].concat();
+        bounds.iter().zip(&bounds[1..]).map(|(start, end)| end - start).collect()
     }
 
     #[test]
-    fn a_split_reads_no_more_of_a_range_that_is_ten_times_as_large() {
-        let moves = [3_000_u32, 30_000].map(|keys| {
-            let ((_folder, engine), all, bytes) = (engine(), Span::all(), u64::from(keys) * 515);
-            (0..keys).for_each(|key| put(&*engine, Family::Write, key, 1, 500));
-            let (search, before) = (scaled(&*engine, &all, bytes), engine.stats().iterator_moves);
-            let cut = search.halves().unwrap().unwrap();
-            let key = u32::from_be_bytes(cut.key.clone().try_into().unwrap());
-            assert!(key.abs_diff(keys / 2) < keys / 10, "{key} of {keys}");
-            assert!(cut.left_bytes.abs_diff(bytes / 2) < bytes / 10, "{cut:?}");
-            assert!((cut.left_bytes + cut.right_bytes).abs_diff(bytes) <= 2, "{cut:?}");
-            let sizes = search.part_sizes(&[(keys / 4).to_be_bytes().to_vec()]).unwrap();
+    fn a_split_reads_no_more_of_a_range_that_is_five_times_as_large() {
+        let moves = [25_000_u32, 125_000].map(|keys| {
+            let (data, all, bytes) = (rocks(), Span::all(), u64::from(keys) * RECORD_BYTES);
+            (0..keys).step_by(1_000).for_each(|first| data.put_plain(first..first + 1_000));
+            let (search, before) = (scaled(&data, &all, bytes), data.engine.stats().iterator_moves);
+            let split = search.halves().unwrap();
+            assert!(numbers(&split)[0].abs_diff(keys / 2) < keys / 10, "{split:?} of {keys}");
+            assert!(split.sizes[0].abs_diff(bytes / 2) < bytes / 10, "{split:?}");
+            assert_eq!(split.sizes[0] + split.sizes[1], bytes);
+            let moves = data.engine.stats().iterator_moves - before;
+            let sizes = search.at(vec![key(keys / 4)]).unwrap().sizes;
             assert!(sizes[0].abs_diff(bytes / 4) < bytes / 10, "{sizes:?}");
-            engine.stats().iterator_moves - before
+            moves
         });
-        assert!((500..2_000).contains(&moves[0]) && moves[1] < moves[0] * 3 / 2, "{moves:?}");
+        assert!(moves[0] > 0 && moves[1] < moves[0] * 3 / 2, "{moves:?}");
+    }
+
+    #[test]
+    fn pieces_are_equal_although_their_values_compress_unevenly() {
+        let (data, all, bytes) = (rocks(), Span::all(), 60_000 * RECORD_BYTES);
+        data.put_random(0..17_000);
+        data.put_plain(17_000..47_000);
+        data.put_random(47_000..60_000);
+        let split = scaled(&data, &all, bytes).pieces(12).unwrap();
+        let counts = counts(&split, 60_000);
+        assert!(counts.len() == 12 && counts.iter().all(|it| *it < 7_000), "{counts:?}");
+        assert_eq!(split.sizes.iter().sum::<u64>(), bytes);
+    }
+
+    #[test]
+    fn every_engine_gives_pieces_of_data_that_is_not_flushed() {
+        for kind in EngineKind::ALL {
+            let (data, all) = (TestEngine::new(kind), Span::all());
+            data.put_plain(0..16_000);
+            let split = scaled(&data, &all, 16_000 * RECORD_BYTES).pieces(4).unwrap();
+            let counts = counts(&split, 16_000);
+            assert!(counts.len() == 4 && counts.iter().all(|it| *it < 6_000), "{kind}: {counts:?}");
+        }
+    }
+
+    #[test]
+    fn a_range_that_is_read_gets_only_the_pieces_that_it_needs() {
+        let (data, all) = (rocks(), Span::all());
+        data.put_plain(0..40);
+        let pieces = |piece_bytes, parts_max| {
+            let search = search(&data, &all);
+            let surveyor = Surveyor { piece_bytes, ..search.surveyor };
+            counts(&SplitSearch { surveyor, ..search }.pieces(parts_max).unwrap(), 40)
+        };
+        assert_eq!(pieces(11_000, 256), [10; 4]);
+        assert_eq!(pieces(11_000, 2), [20; 2]);
+        assert_eq!(pieces(50_000, 256), [40]);
+    }
+
+    #[test]
+    fn an_empty_part_of_a_large_range_gets_no_bytes() {
+        let (data, all) = (rocks(), Span::all());
+        data.put_random(0..8_000);
+        data.engine.flush().unwrap();
+        let mut batch = rangedb_engine::WriteBatch::new();
+        let emptied = rangedb_mvcc::bounds(&Span { start: key(0), end: key(4_000) });
+        batch.delete_span(Family::Write, &emptied.lower, &emptied.upper);
+        data.engine.write(&batch, rangedb_engine::Durability::Buffered).unwrap();
+        let split = scaled(&data, &all, 4_000 * RECORD_BYTES).at(vec![key(4_000)]).unwrap();
+        assert!(split.sizes[0] == 0 && split.sizes[1] >= 3_900 * RECORD_BYTES, "{split:?}");
     }
 
     #[test]
     fn estimates_separate_neither_the_versions_of_a_key_nor_the_system_keys() {
-        let ((_folder, engine), all) = (engine(), Span::all());
-        put(&*engine, Family::Write, u32::from_be_bytes(*b"_/r1"), 2_000, 500);
-        assert_eq!(scaled(&*engine, &all, 1 << 20).halves().unwrap(), Err(1 << 20));
-        put(&*engine, Family::Write, u32::from_be_bytes(*b"_/r2"), 2_000, 500);
-        assert_eq!(scaled(&*engine, &all, 2 << 20).halves().unwrap().unwrap().key, b"_0");
+        let (data, all) = (rocks(), Span::all());
+        let unsplit = |bytes| SplitKeys { keys: Vec::new(), sizes: vec![bytes] };
+        data.put(Family::Write, u32::from_be_bytes(*b"_/r1"), 4_000, 500);
+        assert_eq!(scaled(&data, &all, 2 << 20).halves().unwrap(), unsplit(2 << 20));
+        data.put(Family::Write, u32::from_be_bytes(*b"_/r2"), 4_000, 500);
+        assert_eq!(scaled(&data, &all, 4 << 20).halves().unwrap().keys, [b"_0"]);
         let left = Span { start: Vec::new(), end: b"_0".to_vec() };
-        assert_eq!(scaled(&*engine, &left, 2 << 20).halves().unwrap(), Err(2 << 20));
+        assert_eq!(scaled(&data, &left, 4 << 20).halves().unwrap(), unsplit(4 << 20));
     }
 
     #[test]
     fn the_split_key_halves_both_column_families() {
-        let (_folder, engine) = engine();
-        for key in 0..4_000 {
-            put(&*engine, Family::Write, key, 1, 500);
-        }
+        let (data, all) = (rocks(), Span::all());
+        (0..4_000).for_each(|key| data.put(Family::Write, key, 1, 500));
         // The same amount again, all of it in the last quarter.
-        for key in 3_000..4_000 {
-            put(&*engine, Family::Data, key, 1, 2_000);
-        }
-        let cut = search(&*engine, &Span::all()).halves().unwrap().unwrap();
-        let key = u32::from_be_bytes(cut.key.clone().try_into().unwrap());
-        assert!((3_050..3_350).contains(&key), "{key}");
-        let total = cut.left_bytes + cut.right_bytes;
-        assert!(cut.left_bytes.abs_diff(total / 2) < total / 20, "{cut:?}");
-        let again = search(&*engine, &Span::all()).part_sizes(&[cut.key]).unwrap();
-        assert_eq!(again[0] + again[1], total);
-        assert!(again[0].abs_diff(cut.left_bytes) < 4 * STEP_BYTES);
+        (3_000..4_000).for_each(|key| data.put(Family::Data, key, 1, 2_000));
+        let split = search(&data, &all).halves().unwrap();
+        assert!((3_050..3_350).contains(&numbers(&split)[0]), "{split:?}");
+        let total = split.sizes[0] + split.sizes[1];
+        assert!(split.sizes[0].abs_diff(total / 2) < total / 20, "{split:?}");
+        assert_eq!(search(&data, &all).at(split.keys.clone()).unwrap(), split);
     }
 
     #[test]
     fn every_version_counts_for_the_part_of_its_key() {
-        let (_folder, engine) = engine();
+        let data = rocks();
         for key in [1, 2, 3, 7] {
-            put(&*engine, Family::Write, key, 3, 100);
+            data.put(Family::Write, key, 3, 100);
         }
-        let keys = [2_u32, 4, 7, 9].map(|key| key.to_be_bytes().to_vec());
-        let sizes = search(&*engine, &Span::all()).part_sizes(&keys).unwrap();
+        let sizes = search(&data, &Span::all()).at([2, 4, 7, 9].map(key).to_vec()).unwrap().sizes;
         let one = sizes[0];
         assert!(one > 300);
         assert_eq!(sizes, [one, 2 * one, 0, one, 0]);
@@ -300,23 +262,22 @@ mod tests {
 
     #[test]
     fn no_range_begins_among_the_system_keys() {
-        let (_folder, engine) = engine();
+        let data = rocks();
         for key in [b"_/r1", b"_/r2", b"_/r3"] {
-            put(&*engine, Family::Write, u32::from_be_bytes(*key), 200, 500);
+            data.put(Family::Write, u32::from_be_bytes(*key), 200, 500);
         }
-        let cut = search(&*engine, &Span::all()).halves().unwrap().unwrap();
-        assert_eq!(cut.key, b"_0");
-        let left = Span { start: Vec::new(), end: cut.key };
-        assert!(search(&*engine, &left).halves().unwrap().is_err());
+        assert_eq!(search(&data, &Span::all()).halves().unwrap().keys, [b"_0"]);
+        let left = Span { start: Vec::new(), end: b"_0".to_vec() };
+        assert!(search(&data, &left).halves().unwrap().keys.is_empty());
     }
 
     #[test]
     fn versions_of_one_key_are_never_separated() {
-        let (_folder, engine) = engine();
-        put(&*engine, Family::Write, 1, 2_000, 500);
-        assert!(search(&*engine, &Span::all()).halves().unwrap().is_err());
-        put(&*engine, Family::Write, 2, 1, 10);
-        let cut = search(&*engine, &Span::all()).halves().unwrap().unwrap();
-        assert_eq!(cut.key, 2_u32.to_be_bytes());
+        let data = rocks();
+        data.put(Family::Write, 1, 2_000, 500);
+        assert!(search(&data, &Span::all()).pieces(9).unwrap().keys.is_empty());
+        assert!(search(&data, &Span::all()).halves().unwrap().keys.is_empty());
+        data.put(Family::Write, 2, 1, 10);
+        assert_eq!(numbers(&search(&data, &Span::all()).halves().unwrap()), [2]);
     }
 }
