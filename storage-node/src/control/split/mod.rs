@@ -120,7 +120,7 @@ impl Splitter {
         if handle.leadership().is_none() {
             return Err("this replica does not lead the range".to_owned());
         }
-        let splitter = self.clone();
+        let (splitter, is_cut) = (self.clone(), matches!(command.at, SplitAt::Pieces));
         let (at, keys_max) = (command.at, command.new_ids.len() as u64);
         let choosing =
             blocking(move || splitter.choose_keys(&handle, &range, at, keys_max)).catch_panic();
@@ -134,8 +134,12 @@ impl Splitter {
             },
         );
         let plan = SplitPlan { left_bytes: sizes[0], parts: parts.collect() };
-        let done = store.split(command.range_id, command.epoch, plan).await;
-        done.map_err(|error| error.to_string())
+        let (range_id, right) = (command.range_id, plan.parts.first().map(|it| it.new_range_id));
+        store.split(range_id, command.epoch, plan).await.map_err(|error| error.to_string())?;
+        if let Some(right) = right.filter(|_| is_cut) {
+            tracing::info!(%range_id, %right, pieces = sizes.len(), "cut a range into pieces");
+        }
+        Ok(())
     }
 
     /// At most `keys_max` split keys, unless the command names them. Blocks on the engine.

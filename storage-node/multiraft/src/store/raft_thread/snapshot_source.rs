@@ -28,8 +28,10 @@ impl SnapshotSource for EngineSource {
         let version = handle.descriptor().epoch.version;
         handle.snapshot_hold().record_need(now);
         if shared.is_large(handle) && awaits_cut(shared, handle, version) {
+            if handle.snapshot_hold().begin(version, now) {
+                tracing::info!(%range_id, "holding back a snapshot until its range is cut");
+            }
             // Raft asks again with the next answer to a heartbeat.
-            handle.snapshot_hold().begin(version, now);
             return Ok(None);
         }
         let data = shared.engine.snapshot();

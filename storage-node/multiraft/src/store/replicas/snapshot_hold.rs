@@ -42,12 +42,14 @@ impl SnapshotHold {
         self.0.lock().needed_at = Some(now);
     }
 
-    /// Begins the hold, unless this version of the range has had one.
-    pub(crate) fn begin(&self, version: u64, now: MonotonicTime) {
+    /// Begins the hold, unless this version of the range has had one. Returns true if it has begun.
+    pub(crate) fn begin(&self, version: u64, now: MonotonicTime) -> bool {
         let mut state = self.0.lock();
-        if state.held.is_none_or(|(held, _)| held < version) {
+        let is_new = state.held.is_none_or(|(held, _)| held < version);
+        if is_new {
             state.held = Some((version, now + HOLD_MAX));
         }
+        is_new
     }
 
     /// True if this version of the range was held back for long enough, and is sent whole.
