@@ -2,9 +2,12 @@
 
 use crate::faults::points::POINTS;
 use crate::journal;
+use crate::logs::right_range_in;
 use crate::plan::FaultKind;
 use prometheus::proto::{Metric, MetricFamily};
-use std::collections::BTreeMap;
+use rangedb_types::RangeId;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use strum::IntoEnumIterator as _;
 use tracing::Level;
 
@@ -65,6 +68,7 @@ const MESSAGES: &[(&str, &str)] = &[
     ("placement: leader outside the preferred region", "handing the leadership to the preferred"),
     ("placement: leadership lost", "no longer serving as placement's leader"),
     ("placement: node drained", "the node is drained"),
+    ("range: cut into pieces", "cut a range into pieces"),
     ("range: install finished after a restart", "finishing an interrupted snapshot"),
     ("range: leader transfer aborted", "aborted a leadership transfer"),
     ("range: merge caught up by a snapshot", "requesting a snapshot: the range to merge"),
@@ -72,16 +76,33 @@ const MESSAGES: &[(&str, &str)] = &[
     ("range: merged", "the ranges were merged"),
     ("range: replica removed", "the replica was removed from this node"),
     ("range: replica removed while down", "the replica was removed or merged away"),
+    ("range: snapshot held back", "holding back a snapshot"),
     ("range: split", "the range was split"),
 ];
 
+thread_local! {
+    /// The second piece of each cut, until it is merged into its left neighbour.
+    static SECOND_PIECES: RefCell<BTreeSet<RangeId>> = RefCell::default();
+}
+
 /// Every ERROR is a path of its own.
-pub fn count_message(level: Level, message: &str) {
+pub fn count_message(level: Level, message: &str, fields: &str) {
     if let Some((path, _)) = MESSAGES.iter().find(|(_, start)| message.starts_with(start)) {
         journal::reached(path);
+        follow_pieces(path, fields);
     } else if level == Level::ERROR {
         journal::reached(&format!("logged error: {message:.80}"));
     }
+}
+
+fn follow_pieces(path: &str, fields: &str) {
+    SECOND_PIECES.with_borrow_mut(|pieces| {
+        if path == "range: cut into pieces" {
+            pieces.insert(right_range_in(fields));
+        } else if path == "range: merged" && pieces.remove(&right_range_in(fields)) {
+            journal::reached("range: pieces merged");
+        }
+    });
 }
 
 /// The counters of the journal, and all marks, also those that were not reached.

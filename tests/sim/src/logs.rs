@@ -19,7 +19,16 @@ pub fn install(printed: Targets) -> anyhow::Result<()> {
 
 /// The range that the fields of a line name.
 pub fn range_in(fields: &str) -> RangeId {
-    let id = fields.split(' ').find_map(|field| field.strip_prefix("range_id=")?.parse().ok());
+    range_after("range_id=", fields)
+}
+
+/// The right range of a split or a merge.
+pub fn right_range_in(fields: &str) -> RangeId {
+    range_after("right=", fields)
+}
+
+fn range_after(prefix: &str, fields: &str) -> RangeId {
+    let id = fields.split(' ').find_map(|field| field.strip_prefix(prefix)?.parse().ok());
     RangeId(id.expect("the line names its range"))
 }
 
@@ -60,7 +69,7 @@ impl Subscriber for Logger {
             println!("{}", line());
         }
         if is_observed(metadata) {
-            counters::count_message(level, &message);
+            counters::count_message(level, &message, &fields);
             triggers::report_line(&message, &fields);
             leaders::report_line(&message, &fields);
             if level <= Level::WARN {

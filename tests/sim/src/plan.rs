@@ -3,7 +3,7 @@
 
 use crate::distances::Distances;
 use clap::ValueEnum;
-use rangedb_sim_world::random;
+use rangedb_sim_world::random::{self, Generator};
 use rangedb_types::SupportedLevels;
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -104,6 +104,9 @@ pub struct Overrides {
     /// Set `lease_reads`, which one seed in four does by itself unless it stops clocks
     #[arg(long)]
     pub lease_reads: bool,
+    /// Scale `range_piece_size` down and keep the other settings of ranges, as two seeds in five do by themselves
+    #[arg(long)]
+    pub pieces: bool,
     /// Request no changes of ranges, servers or the feature level
     #[arg(long)]
     pub no_administrator: bool,
@@ -140,6 +143,8 @@ pub struct Limits {
     pub node_dead_after: Duration,
     pub comparison_interval: Duration,
     pub range_merge_size: u64,
+    /// With it, the other settings of ranges keep their defaults.
+    pub range_piece_size: Option<u64>,
     pub raft_retain_entries: u64,
     pub raft_threads: usize,
     pub entries_per_snapshot: u64,
@@ -256,6 +261,7 @@ impl Plan {
             self.shape = Shape { members, nodes: nodes.max(members), gateways: members, replicas };
             self.has_whole_servers = true;
         }
+        self.limits.range_piece_size = choose_piece_size(overrides);
         self.choose_clocks(overrides)
     }
 
@@ -289,6 +295,7 @@ impl Limits {
             node_dead_after: Duration::from_secs(*random::pick(&[4, 6, 15])),
             comparison_interval: Duration::from_secs(30),
             range_merge_size: *random::pick(&[0, 2 << 10, 256 << 10]),
+            range_piece_size: None,
             raft_retain_entries: *random::pick(&[1, 8, 32, 1000]),
             raft_threads: *random::pick(&[1, 1, 2]),
             entries_per_snapshot: *random::pick(&[4, 16, 100]),
@@ -301,6 +308,15 @@ impl Limits {
     pub const fn raft_retain_total(&self) -> u64 {
         if self.raft_retain_entries == 32 { 256 << 10 } else { 0 }
     }
+}
+
+/// As with distance, the seed adds no pieces if the number of nodes is given. A generator of its own keeps the other
+/// choices as they are.
+fn choose_piece_size(overrides: &Overrides) -> Option<u64> {
+    Generator::new("pieces").enter(|| {
+        let is_chosen = random::below(5) < 2 && overrides.nodes.is_none();
+        (is_chosen || overrides.pieces).then(|| *random::pick(&[4 << 10, 8 << 10, 32 << 10]))
+    })
 }
 
 fn unless_given<T: Clone>(given: &[T], chosen: Vec<T>) -> Vec<T> {

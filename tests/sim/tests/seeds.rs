@@ -204,6 +204,19 @@ fn a_leader_that_has_yet_to_apply_a_split_answers_nothing_stale() {
 }
 
 #[test]
+fn a_large_range_reaches_an_outdated_and_a_new_node_in_pieces_that_merge_again() {
+    trace_of("1 --scenario=pieces");
+}
+
+#[test]
+fn keys_and_transactions_pass_while_pieces_move() {
+    let run = "1 --work=keys,transactions --pieces --nodes=4 --replicas=3 --seconds=10 --load=6";
+    let output = simulate(&format!("run {run} --counters"));
+    let cuts = output.lines().find_map(|line| line.strip_suffix(" range: cut into pieces"));
+    assert!(cuts.is_some_and(|count| count.trim() != "0"), "{output}");
+}
+
+#[test]
 fn reads_return_all_of_an_unresolved_batch_and_none_of_it_below_its_version() {
     trace_of("1 --scenario=unresolved");
 }

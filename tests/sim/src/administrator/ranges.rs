@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 /// Together just above the smallest `range_split_size`.
 const FILLER_KEYS: usize = 18;
-const FILLER_VALUE_BYTES: usize = 64 << 10;
+const FILLER_VALUE_BYTES: u64 = 64 << 10;
 
 pub async fn change(context: &RunContext, cluster: &Cluster) -> Result<()> {
     let (client, ranges_wanted) = (cluster.client(), *random::pick(&[6, 10, 14, 24]));
@@ -101,12 +101,15 @@ async fn move_replica(client: &Client, range: &RangeStatus) -> Result<&'static s
     Ok("move a replica")
 }
 
-/// In some runs, stores for a while enough data for splits by size, and for snapshots of several chunks.
+/// In some runs, stores for a while enough data for splits by size, and for snapshots of several chunks. Runs with
+/// scaled pieces store it more often, and then mostly in values of half a piece.
 pub async fn load_filler(context: &RunContext, cluster: &Cluster) -> Result<()> {
-    if !random::one_in(6) {
-        return Ok(());
-    }
-    let (client, value) = (cluster.client(), Bytes::from(vec![b'.'; FILLER_VALUE_BYTES]));
+    let value_bytes = match context.plan.limits.range_piece_size {
+        _ if random::one_in(6) => FILLER_VALUE_BYTES,
+        Some(piece_bytes) if random::one_in(2) => piece_bytes / 2,
+        _ => return Ok(()),
+    };
+    let (client, value) = (cluster.client(), Bytes::from(vec![b'.'; value_bytes as usize]));
     sleep(context.plan.fault_time / 4).await;
     for number in 0..FILLER_KEYS {
         let put = async || Ok(client.put(format!("filler/{number:02}"), value.clone()).await?);

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_client::proto::{
     AddPlacementRequest, DrainNodeRequest, FinaliseUpgradeRequest, RemoveNodeRequest,
-    RemovePlacementRequest, UndrainNodeRequest,
+    RemovePlacementRequest, SetConfigRequest, UndrainNodeRequest,
 };
 use rangedb_sim_world::random;
 use rangedb_types::SupportedLevels;
@@ -75,7 +75,14 @@ impl Administrator {
             ensure!(status.active_level == u32::from(NEWEST_LEVEL), "{:?}", status.blockers);
             Ok(())
         };
-        self.step("upgrade to level", NEWEST_LEVEL, finalise).await
+        self.step("upgrade to level", NEWEST_LEVEL, finalise).await?;
+        let Some(bytes) = self.context.plan.limits.range_piece_size else { return Ok(()) };
+        let set = async || {
+            let (name, value) = ("range_piece_size".to_owned(), format!("{bytes}B"));
+            let request = SetConfigRequest { name, value, expected_version: 0 };
+            Ok(self.client.admin().set_config(request).await.map(drop)?)
+        };
+        self.context.eventually("set the size of pieces", set).await
     }
 
     /// Replaces a stopped node or member, which had this id and has lost its folder.

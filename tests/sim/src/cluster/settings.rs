@@ -1,6 +1,6 @@
 //! The settings with which the servers of a cluster start.
 
-use crate::plan::{Plan, Workload};
+use crate::plan::{NEWEST_LEVEL, Plan, Workload};
 use rangedb_service::settings::{Bytes, Period};
 use rangedb_sim_world::random;
 use rangedb_types::{FeatureLevel, SupportedLevels};
@@ -131,14 +131,24 @@ impl Installation {
             return Vec::new();
         }
         let Plan { limits, retention, .. } = &self.plan;
-        vec![
+        let mut settings = vec![
             ("transaction_lifetime_max", format!("{}s", retention.as_secs())),
             ("gc_retention", format!("{}s", retention.as_secs())),
             ("node_dead_after", format!("{}s", limits.node_dead_after.as_secs())),
-            ("range_merge_size", format!("{}B", limits.range_merge_size)),
-            ("range_split_size", "1MiB".to_owned()),
-            ("range_split_requests_per_second", (20 * self.plan.load).to_string()),
-        ]
+        ];
+        match limits.range_piece_size {
+            None => settings.extend([
+                ("range_merge_size", format!("{}B", limits.range_merge_size)),
+                ("range_split_size", "1MiB".to_owned()),
+                ("range_split_requests_per_second", (20 * self.plan.load).to_string()),
+            ]),
+            Some(bytes) if self.plan.first_level == NEWEST_LEVEL => {
+                settings.push(("range_piece_size", format!("{bytes}B")));
+            }
+            // The administrator sets it after the upgrade.
+            Some(_) => {}
+        }
+        settings
     }
 }
 

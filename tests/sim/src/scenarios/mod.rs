@@ -21,6 +21,7 @@ mod narrow;
 mod oracle_lease;
 mod overload;
 mod pessimistic;
+mod pieces;
 mod regions;
 mod rest;
 mod setup;
@@ -71,6 +72,7 @@ pub enum Scenario {
     MixedTokens,
     Unresolved,
     LateSplit,
+    Pieces,
     LostAnswers,
     Forwarding,
     Hop,
@@ -193,6 +195,7 @@ impl Scenario {
             Self::MixedTokens => mixed_tokens::run().await,
             Self::Unresolved => unresolved::run().await,
             Self::LateSplit => Box::pin(late_split::run()).await,
+            Self::Pieces => Box::pin(pieces::run()).await,
             Self::DistantReads => distant_reads::run().await,
             Self::LostAnswers => lost_answers::run().await,
             Self::Forwarding => distance::forwarding::run().await,
