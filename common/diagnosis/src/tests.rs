@@ -25,7 +25,8 @@ fn healthy() -> Survey {
         let role = if id == 1 { "leader" } else { "follower" }.to_owned();
         let member = PlacementMember { id, role, lag_entries: Some(0), ..Default::default() };
         cluster.status.placement.push(member);
-        let node = NodeStatus { node_id: id, state: "up".into(), ..Default::default() };
+        let node =
+            NodeStatus { node_id: id, state: "up".into(), replicas: 1, ..Default::default() };
         cluster.status.nodes.push(node);
         cluster.ranges[0].replicas.push(replica(id, "voter"));
     }
@@ -119,6 +120,10 @@ fn each_state_of_storage_is_found_by_its_rule_only() {
         ("possible_loss", |it| it.facts().status.power_failures.push("possible loss: ".into())),
         ("replicas_rejoining", |it| it.facts().status.nodes[0].rejoining_replicas = 1),
         ("interval_sync", |it| it.facts().status.nodes[0].sync_interval_ms = 100),
+        ("node_empty", |it| {
+            it.facts().ranges[0].replicas.truncate(1);
+            it.facts().status.nodes[1].replicas = 0;
+        }),
         ("tier_moves", |it| it.facts().status.misplaced_ranges = 1),
         ("memory_engine_low", |it| it.set_gauge("rangedb_engine_memory_data_state", 1)),
         ("memory_engine_full", |it| {

@@ -4,8 +4,9 @@ use crate::cluster::Cluster;
 use crate::plan_builder::PlanBuilder;
 use crate::{
     ClusterView, Explanation, NodeView, Operator, Planner, Policy, RangeView, SplitAt, Step,
-    add_needed_steps, under_replication,
+    add_needed_steps, join, under_replication,
 };
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 impl Planner {
@@ -17,15 +18,18 @@ impl Planner {
         policy: &Policy,
         seed: u64,
     ) -> Option<(Vec<Operator>, Explanation)> {
-        let mut plan =
-            PlanBuilder::new(view, policy, Cluster::of(view, seed), self.load.placed_by(view));
+        let (cluster, placed_by) = (Cluster::of(view, seed), self.load.placed_by(view));
+        let mut plan = PlanBuilder::new(view, policy, cluster, placed_by, BTreeMap::new());
         if self.load.has_goals()
+            || !self.destinations.is_empty()
+            || view.ranges.iter().any(|range| range.needs_snapshot && policy.is_large(range))
             || view.ranges.iter().any(RangeView::is_in_motion)
             || !plan.merge_pairs.planned().is_empty()
         {
             return None;
         }
         add_needed_steps(&mut plan);
+        join::join(&mut plan, true);
         under_replication::explain(&mut plan);
         let is_local = |operator: &Operator| {
             matches!(operator.step, Step::Split { at: SplitAt::Size | SplitAt::Key(_) })

@@ -1,6 +1,6 @@
 //! The nodes with their replica, leader and load counts, which are kept up to date while a plan is built.
 
-use crate::{ClusterView, Liveness, NodeView, RangeView};
+use crate::{ClusterView, Liveness, NodeView, Policy, RangeView};
 use rangedb_types::slow_disk::is_clearly_slower;
 use rangedb_types::{DiskSpace, DiskState, NodeId, Replica, ReplicaRole, Tier};
 use std::collections::BTreeMap;
@@ -49,7 +49,10 @@ pub(crate) struct Node<'a> {
     pub(crate) locality: Locality,
     /// Orders nodes that are otherwise equal.
     pub(crate) tie_breaker: u64,
+    /// Its replicas that are balanced by count.
     pub(crate) replicas: usize,
+    /// The size of its other replicas.
+    pub(crate) bytes: u64,
     pub(crate) leaders: usize,
     pub(crate) requests: u64,
     pub(crate) incoming_bytes: u64,
@@ -113,8 +116,30 @@ impl Node<'_> {
     /// True if the disk is not about to give replicas away. The relief of a busy node is worth more space than even counts.
     pub(crate) fn has_room_for_load(&self) -> bool {
         let space = self.space();
-        let line = space.threshold_bytes(DiskState::Low) / 4 * 5;
-        !self.is_low_on_space() && (space.size_bytes == 0 || space.free_bytes >= line)
+        !self.is_low_on_space() && (space.size_bytes == 0 || space.free_bytes >= self.line_bytes())
+    }
+
+    /// The bytes that the node may receive for balancing.
+    pub(crate) fn room_bytes(&self) -> u64 {
+        let space = self.space();
+        if !self.can_receive_replicas() || !self.has_room_for_balancing() {
+            return 0;
+        }
+        if space.size_bytes == 0 {
+            return u64::MAX;
+        }
+        let kept = space.size_bytes / 100 * (100 - BALANCING_FILL_PERCENT_MAX);
+        space.free_bytes.saturating_sub(kept.max(self.line_bytes()))
+    }
+
+    /// The bytes that have to leave until the disk is no longer about to give replicas away.
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        self.line_bytes().saturating_sub(self.space().free_bytes)
+    }
+
+    /// With less free space than this, the disk is about to give replicas away.
+    fn line_bytes(&self) -> u64 {
+        self.space().threshold_bytes(DiskState::Low) / 4 * 5
     }
 
     fn space(&self) -> DiskSpace {
@@ -176,6 +201,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) has_localities: bool,
     has_hot_nodes: bool,
     pub(crate) has_cold_nodes: bool,
+    /// Decides whether a replica counts as one, or by its bytes. Whoever counts replicas sets it.
+    pub(crate) policy: Policy,
 }
 
 impl<'a> Cluster<'a> {
@@ -190,6 +217,7 @@ impl<'a> Cluster<'a> {
                 locality: locality(&mut names, node),
                 tie_breaker: mix(seed ^ node.node_id.get()),
                 replicas: 0,
+                bytes: 0,
                 leaders: 0,
                 requests: 0,
                 incoming_bytes: 0,
@@ -207,7 +235,13 @@ impl<'a> Cluster<'a> {
         let has_localities = nodes.windows(2).any(|pair| pair[0].locality != pair[1].locality);
         let [has_hot_nodes, has_cold_nodes] =
             Tier::ALL.map(|tier| nodes.iter().any(|node| node.view.tier == tier));
-        let mut cluster = Self { nodes, has_localities, has_hot_nodes, has_cold_nodes };
+        let mut cluster = Self {
+            nodes,
+            has_localities,
+            has_hot_nodes,
+            has_cold_nodes,
+            policy: Policy::default(),
+        };
         for range in &view.ranges {
             if let Some(leader) = range.leader.and_then(|node_id| cluster.get_mut(node_id)) {
                 leader.leaders += 1;
@@ -317,19 +351,32 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Counts a replica that has its data.
+    pub(crate) fn count_replica(&mut self, range: &RangeView, on: NodeId) {
+        let weight = self.policy.weight(range);
+        let Some(node) = self.get_mut(on) else { return };
+        match weight {
+            Some(bytes) => node.bytes = node.bytes.saturating_add(bytes),
+            None => node.replicas += 1,
+        }
+    }
+
     /// Counts an added replica.
     pub(crate) fn add_replica(&mut self, range: &RangeView, to: NodeId) {
+        self.count_replica(range, to);
         if let Some(node) = self.get_mut(to) {
-            node.replicas += 1;
             let bytes = range.size_bytes.unwrap_or(0);
             node.incoming_bytes = node.incoming_bytes.saturating_add(bytes);
         }
     }
 
     /// Counts a removed replica.
-    pub(crate) fn remove_replica(&mut self, from: NodeId) {
-        if let Some(node) = self.get_mut(from) {
-            node.replicas = node.replicas.saturating_sub(1);
+    pub(crate) fn remove_replica(&mut self, range: &RangeView, from: NodeId) {
+        let weight = self.policy.weight(range);
+        let Some(node) = self.get_mut(from) else { return };
+        match weight {
+            Some(bytes) => node.bytes = node.bytes.saturating_sub(bytes),
+            None => node.replicas = node.replicas.saturating_sub(1),
         }
     }
 }

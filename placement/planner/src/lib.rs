@@ -4,13 +4,14 @@
 //! [`JobPlanner`] makes those for the jobs of administrators. The caller assigns ids to new replicas, each higher than
 //! all ids before. Invariants: a plan holds at most one operator per range, made for the epoch in the view; a merge
 //! counts as the operator of both its ranges; executed repeatedly, plans converge, and then stay empty until the view
-//! changes. Only placement by load keeps state between plans. A new placement leader measures the load again, and
-//! continues all else where the previous one stopped.
+//! changes. Only placement by load, the balancing of bytes and the timeout of cuts keep state between plans. A new
+//! placement leader measures and chooses again, and continues all else where the previous one stopped.
 //!
 //! Urgent work comes first and uses the budget for moves first: joint configurations are left, replicas repaired,
-//! nodes drained, started merges completed, ranges split, leaders moved to the preferred region, ranges merged, replicas
-//! spread over zones and racks and moved to their tier, busy ranges placed, written ones led beside
-//! placement, and last the numbers of replicas and leaders are balanced within each tier.
+//! nodes drained, started merges completed, ranges split, leaders moved to the preferred region, small ranges merged,
+//! replicas spread over zones and racks and moved to their tier, busy ranges placed, written ones led beside
+//! placement, bytes balanced, neighbours on the same nodes merged, and last the numbers of small replicas and of leaders
+//! are balanced within each tier. A large range that any of these rules would copy is cut into pieces first.
 
 mod balance;
 mod budget;
@@ -20,12 +21,14 @@ mod cluster;
 mod drain;
 mod explanation;
 mod goal;
+mod join;
 mod load;
 mod measures;
 mod membership;
 mod merge;
 mod merge_pairs;
 mod operator;
+mod pieces;
 mod plan_builder;
 pub mod recovery;
 mod region;
@@ -48,9 +51,11 @@ pub use operator::{Operator, SplitAt, Step};
 pub use view::{ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView};
 pub use wanted::{JobPlanner, NextStep, Wanted};
 
+use balance::Destinations;
 use cluster::Cluster;
 use load::packing::Packing;
 use load::{Inputs, LoadPlacement};
+use pieces::Cuts;
 use plan_builder::PlanBuilder;
 use rangedb_types::MonotonicTime;
 
@@ -59,6 +64,8 @@ use rangedb_types::MonotonicTime;
 pub struct Planner {
     load: LoadPlacement,
     packing: Packing,
+    destinations: Destinations,
+    cuts: Cuts,
     decisions: Vec<LoadDecision>,
 }
 
@@ -76,13 +83,28 @@ impl Planner {
         let cluster = Cluster::of(view, seed);
         let inputs = Inputs { view, cluster: &cluster, policy, packed: &self.packing.packed, now };
         self.decisions = Vec::from_iter(self.load.update(inputs));
-        let mut plan = PlanBuilder::new(view, policy, cluster, self.load.placed_by(view));
+        let placed_by = self.load.placed_by(view);
+        let destinations = self.destinations.of_ranges(view, &cluster, policy, &placed_by);
+        let mut plan = PlanBuilder::new(view, policy, cluster, placed_by, destinations);
         add_needed_steps(&mut plan);
         self.load.add_steps(&mut plan);
         self.decisions.extend(self.packing.add_steps(&mut plan, now));
-        balance::balance(&mut plan);
+        balance::balance(&mut plan, &mut self.destinations, &self.cuts);
         under_replication::explain(&mut plan);
-        (plan.operators, plan.explanation)
+        let (mut operators, explanation) = (plan.operators, plan.explanation);
+        self.cut_large_ranges(view, policy, &mut operators, now);
+        (operators, explanation)
+    }
+
+    /// Cuts large ranges before they are copied. [`Self::plan`] has done so; this is for the steps that jobs have added.
+    pub fn cut_large_ranges(
+        &mut self,
+        view: &ClusterView,
+        policy: &Policy,
+        operators: &mut Vec<Operator>,
+        now: MonotonicTime,
+    ) {
+        self.cuts.apply(view, policy, operators, now);
     }
 
     /// What the last plan of all ranges has decided about load.

@@ -49,11 +49,24 @@ impl Membership {
 /// Ranks replicas for removal; the greatest is removed first. The order of the fields is the order of importance.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RemovalScore {
+    reasons: RemovalReasons,
+    /// False for the newest replica of a range that is balanced by bytes, and for that of any range after a change of
+    /// leader, which may have been a step of its move.
+    is_counted: bool,
+    /// For a range that is balanced by bytes this is coarse, and ends in a fixed order of the nodes, so that the pieces
+    /// of one range leave the same node.
+    fullness: (u64, u64),
+    older: Reverse<ReplicaId>,
+}
+
+/// What comes before an even distribution.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RemovalReasons {
     lost: bool,
     /// A voter that the leader does not reach: it is removed before a live one.
     unreachable: bool,
     draining: bool,
-    /// Not on one of the nodes that the range moves to, for a merge or for load.
+    /// Not on one of the nodes that the range moves to, for a merge, for load or for even bytes.
     outside_destination: bool,
     overlap: LocalityOverlap,
     /// Not in the tier of the range.
@@ -61,10 +74,6 @@ struct RemovalScore {
     disk_low: bool,
     /// False for the only replica in the preferred region.
     is_dispensable: bool,
-    /// False for the newest replica after a change of leader, which may have been a step of its move.
-    is_counted: bool,
-    replicas_on_node: usize,
-    older: Reverse<ReplicaId>,
 }
 
 /// Selects the `count` replicas to remove. The newest replica gets a bonus, with or without a vote, so that a copy
@@ -98,6 +107,23 @@ pub(crate) fn displaced_by(
     select_removals(cluster, range, members, 1, None).pop()
 }
 
+/// True if a range on these nodes may exchange `from` for `to`: no rule would rather give up another replica.
+pub(crate) fn may_exchange(
+    cluster: &Cluster<'_>,
+    range: &RangeView,
+    nodes: &[NodeId],
+    (from, to): (NodeId, NodeId),
+) -> bool {
+    let member = |(node_id, id): (&NodeId, u64)| Replica {
+        replica_id: ReplicaId(id),
+        node_id: *node_id,
+        role: ReplicaRole::Learner,
+    };
+    let members: Vec<_> = nodes.iter().chain([&to]).zip(0..).map(member).collect();
+    let reasons = |index| removal_score(cluster, range, &members, index, None).reasons;
+    nodes.iter().position(|it| *it == from).map(reasons) == (0..members.len()).map(reasons).max()
+}
+
 fn removal_score(
     cluster: &Cluster<'_>,
     range: &RangeView,
@@ -109,7 +135,7 @@ fn removal_score(
     let node = cluster.get(member.node_id);
     let is_newest = members.iter().all(|other| other.replica_id <= member.replica_id);
     let is_preferred = |replica: &&Replica| cluster.is_preferred(replica.node_id);
-    RemovalScore {
+    let reasons = RemovalReasons {
         lost: cluster.is_lost(member.node_id),
         unreachable: member.role == ReplicaRole::Voter && range.down.contains(&member.replica_id),
         draining: node.is_some_and(|node| node.view.draining),
@@ -118,9 +144,16 @@ fn removal_score(
         misplaced: node.is_some_and(|node| cluster.is_misplaced(range, node)),
         disk_low: !is_newest && node.is_some_and(Node::is_low_on_space),
         is_dispensable: !is_preferred(&member) || members.iter().filter(is_preferred).count() > 1,
-        is_counted: !(is_newest && range.leader_cooldown),
-        replicas_on_node: node
-            .map_or(0, |node| node.replicas.saturating_sub(usize::from(is_newest))),
+    };
+    let by_bytes = cluster.policy.weight(range).is_some();
+    let fullness = |node: &Node<'_>| match by_bytes {
+        true => (node.bytes / cluster.policy.run_bytes(), node.tie_breaker),
+        false => (node.replicas.saturating_sub(usize::from(is_newest)) as u64, 0),
+    };
+    RemovalScore {
+        reasons,
+        is_counted: !(is_newest && (by_bytes || range.leader_cooldown)),
+        fullness: node.map(fullness).unwrap_or_default(),
         older: Reverse(member.replica_id),
     }
 }

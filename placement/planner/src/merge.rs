@@ -105,7 +105,7 @@ fn colocate_to_thaw(plan: &mut PlanBuilder<'_>, left: usize, right: usize) {
     }
 }
 
-fn add_merge(plan: &mut PlanBuilder<'_>, left: usize, right: usize, why: String) {
+pub(crate) fn add_merge(plan: &mut PlanBuilder<'_>, left: usize, right: usize, why: String) {
     let right_range = &plan.range(right).descriptor;
     let step = Step::Merge { right: right_range.range_id, right_epoch: right_range.epoch };
     plan.add_operator(left, step, why);

@@ -1,4 +1,4 @@
-//! Selects neighbouring ranges to merge, and finds the merges that have started.
+//! Selects small neighbours to merge, says which ranges may be one, and finds the merges that have started.
 
 use crate::cluster::Cluster;
 use crate::goal::PlacedBy;
@@ -28,6 +28,7 @@ impl MergePairs {
         cluster: &Cluster<'_>,
         policy: &Policy,
         placed_by: &[PlacedBy<'_>],
+        destinations: &BTreeMap<usize, Vec<NodeId>>,
     ) -> Self {
         let mut pairs = Self::default();
         for (index, range) in view.ranges.iter().enumerate() {
@@ -40,18 +41,16 @@ impl MergePairs {
             pairs.frozen.insert(index, left);
         }
         let mut left = 0;
-        while left + 1 < view.ranges.len()
-            && pairs.left_of.len() + pairs.frozen.len() < policy.merges_max
-        {
+        while left + 1 < view.ranges.len() && pairs.count() < policy.merges_max {
             let right = left + 1;
-            let free =
-                !pairs.merging_ranges.contains(&left) && !pairs.merging_ranges.contains(&right);
+            let is_free = |it| !pairs.merging_ranges.contains(it) && !destinations.contains_key(it);
+            let free = is_free(&left) && is_free(&right);
             let (first, second) = (&view.ranges[left], &view.ranges[right]);
             let is_wanted = || match (placed_by[left], placed_by[right]) {
                 (PlacedBy::Goal(goal), _) => goal.is_met_by(first) && goal.is_met_by(second),
                 (_, PlacedBy::Goal(_)) => false,
                 // No layout would merge them, and their use is no reason for a bound.
-                _ if policy.split_requests_per_second == 0 => have_low_load(first, second, policy),
+                _ if !policy.layouts_change_bounds => have_low_load(first, second, policy),
                 (PlacedBy::Count, PlacedBy::Count) => {
                     let [left, right] = [first, second].map(|it| cluster.leader_permille(it));
                     left.saturating_add(right) < USE_PERMILLE_MAX
@@ -59,13 +58,23 @@ impl MergePairs {
                 }
                 _ => false,
             };
-            if free && may_join(first, second, cluster, policy) && is_wanted() {
+            // Pieces that are parted on purpose are larger together than one piece.
+            let bytes =
+                first.size_bytes.unwrap_or(0).saturating_add(second.size_bytes.unwrap_or(0));
+            let are_small = are_small(first, second, policy)
+                && (policy.piece_bytes == 0 || bytes <= policy.piece_bytes);
+            if free && are_small && may_join(first, second, cluster, policy) && is_wanted() {
                 pairs.left_of.insert(right, left);
                 left += 1;
             }
             left += 1;
         }
         pairs
+    }
+
+    /// The number of merges that are in preparation or have started.
+    pub(crate) fn count(&self) -> usize {
+        self.left_of.len() + self.frozen.len()
     }
 
     /// The left neighbour that this range is to be merged into.
@@ -97,6 +106,7 @@ pub(crate) fn awaits_report(view: &ClusterView, policy: &Policy, index: usize) -
     neighbours.windows(2).any(|pair| {
         let largest = pair.iter().filter_map(|range| range.size_bytes).max();
         pair.iter().any(|range| range.leader.is_none() || range.size_bytes.is_none())
+            && !pair.iter().any(|range| range.kept_apart)
             && largest.is_some_and(|bytes| bytes < policy.merge_size_bytes)
             && missing_nodes(&pair[0], &pair[1]).next().is_none()
     })
@@ -109,14 +119,21 @@ pub(crate) fn may_join(
     cluster: &Cluster<'_>,
     policy: &Policy,
 ) -> bool {
-    are_small(left, right, policy)
+    let sizes = left.size_bytes.zip(right.size_bytes);
+    let fits = |(left, right): (u64, u64)| left.saturating_add(right) <= join_bytes_max(policy);
+    (if policy.merges_any_size { sizes.is_some_and(fits) } else { are_small(left, right, policy) })
+        && ![left, right].iter().any(|range| range.kept_apart || range.needs_snapshot)
         && !has_required_bound(left, right)
         && left.leader.is_some()
         && right.leader.is_some()
-        && left.descriptor.span.end == right.descriptor.span.start
-        && !left.descriptor.span.end.is_empty()
+        && left.adjoins(right)
         && share_tier(left, right, cluster)
         && can_be_colocated(left, right, cluster)
+}
+
+/// The largest result of a merge. It must grow by a third before it is split again.
+pub(crate) const fn join_bytes_max(policy: &Policy) -> u64 {
+    policy.split_size_bytes / 4 * 3
 }
 
 /// True if both belong on one tier, and the merge would move no replica off it.
@@ -139,13 +156,16 @@ fn are_small(left: &RangeView, right: &RangeView, policy: &Policy) -> bool {
 }
 
 fn have_low_load(left: &RangeView, right: &RangeView, policy: &Policy) -> bool {
+    let written = left.bytes_written_per_second.saturating_add(right.bytes_written_per_second);
+    has_low_rates(left.requests().saturating_add(right.requests()), written, policy)
+}
+
+/// True if a range with these rates is far from being split for them.
+pub(crate) fn has_low_rates(requests: u64, bytes_written: u64, policy: &Policy) -> bool {
     let is_low =
         |load: u64, threshold: u64| threshold == 0 || load < threshold.div_ceil(LOAD_DIVISOR);
-    is_low(left.requests().saturating_add(right.requests()), policy.split_requests_per_second)
-        && is_low(
-            left.bytes_written_per_second.saturating_add(right.bytes_written_per_second),
-            policy.split_bytes_per_second,
-        )
+    is_low(requests, policy.split_requests_per_second)
+        && is_low(bytes_written, policy.split_bytes_per_second)
 }
 
 /// True if the replicas of the right range are on the nodes of the left one, or can be moved there.

@@ -16,6 +16,10 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) budget: Budget,
     pub(crate) merge_pairs: MergePairs,
     pub(crate) placed_by: Vec<PlacedBy<'a>>,
+    /// The nodes that ranges move to for even bytes, by the index of the range.
+    pub(crate) destinations: BTreeMap<usize, Vec<NodeId>>,
+    /// Ranges that get a learner in this plan, or would but for the budget.
+    pub(crate) to_copy: BTreeSet<usize>,
     /// Ranges whose leaders stay near placement's leader.
     pub(crate) packed: BTreeSet<usize>,
     /// Ranges with surplus replicas, and the replicas to remove.
@@ -24,17 +28,21 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) operators: Vec<Operator>,
     /// Ranges that get no further operator in this plan.
     busy: Vec<bool>,
+    /// The nodes of the learners that this plan adds.
+    learners: BTreeMap<usize, NodeId>,
 }
 
 impl<'a> PlanBuilder<'a> {
     pub(crate) fn new(
         view: &'a ClusterView,
         policy: &'a Policy,
-        cluster: Cluster<'a>,
+        mut cluster: Cluster<'a>,
         placed_by: Vec<PlacedBy<'a>>,
+        destinations: BTreeMap<usize, Vec<NodeId>>,
     ) -> Self {
+        cluster.policy = *policy;
         let budget = Budget::of(view, &cluster, policy);
-        let merge_pairs = MergePairs::of(view, &cluster, policy, &placed_by);
+        let merge_pairs = MergePairs::of(view, &cluster, policy, &placed_by, &destinations);
         let mut plan = Self {
             view,
             policy,
@@ -42,11 +50,14 @@ impl<'a> PlanBuilder<'a> {
             budget,
             merge_pairs,
             placed_by,
+            destinations,
+            to_copy: BTreeSet::new(),
             packed: BTreeSet::new(),
             removals: BTreeMap::new(),
             explanation: Explanation::default(),
             operators: Vec::new(),
             busy: vec![false; view.ranges.len()],
+            learners: BTreeMap::new(),
         };
         plan.count_replicas();
         plan
@@ -84,7 +95,7 @@ impl<'a> PlanBuilder<'a> {
                 self.destination(index).as_deref(),
             );
             for removed in &chosen {
-                self.cluster.remove_replica(removed.node_id);
+                self.cluster.remove_replica(range, removed.node_id);
             }
             self.removals.insert(index, chosen);
         }
@@ -92,9 +103,7 @@ impl<'a> PlanBuilder<'a> {
 
     fn count(&mut self, range: &RangeView, replica: &Replica) {
         if range.caught_up.contains(&replica.replica_id) {
-            if let Some(node) = self.cluster.get_mut(replica.node_id) {
-                node.replicas += 1;
-            }
+            self.cluster.count_replica(range, replica.node_id);
         } else {
             self.cluster.add_replica(range, replica.node_id);
         }
@@ -109,13 +118,37 @@ impl<'a> PlanBuilder<'a> {
         &self.view.ranges[index]
     }
 
-    /// The nodes that the range moves to: those of its goal, or of the neighbour that it is to be merged into.
+    /// The nodes that the range moves to: those of its goal, those for even bytes, or those of
+    /// the neighbour that it is to be merged into.
     fn destination(&self, index: usize) -> Option<Vec<NodeId>> {
         if let PlacedBy::Goal(goal) = self.placed_by[index] {
             return Some(goal.nodes.clone());
         }
-        let left = self.range(self.merge_pairs.left_of(index)?);
-        Some(left.descriptor.replicas.iter().map(|replica| replica.node_id).collect())
+        if let Some(nodes) = self.destinations.get(&index) {
+            return Some(nodes.clone());
+        }
+        Some(self.range(self.merge_pairs.left_of(index)?).nodes().collect())
+    }
+
+    /// The nodes of a range after the moves in progress and those of this plan.
+    pub(crate) fn planned_nodes(&self, index: usize) -> Vec<NodeId> {
+        if let Some(nodes) = self.destinations.get(&index) {
+            return nodes.clone();
+        }
+        let range = self.range(index);
+        let mut nodes: Vec<_> = range.nodes().chain(self.learners.get(&index).copied()).collect();
+        if range.descriptor.replicas.len() > self.replication_factor() {
+            let kept = Membership::of(range, &self.cluster, self.replication_factor()).kept();
+            let removals = self.removals.get(&index).map_or(&[][..], Vec::as_slice);
+            let leaves = |it: &Replica| !kept.contains(it) || removals.contains(it);
+            nodes.retain(|node_id| !range.descriptor.replica_on(*node_id).is_some_and(leaves));
+        }
+        nodes.sort_unstable();
+        nodes
+    }
+
+    pub(crate) fn adds_learner(&self, index: usize) -> bool {
+        self.learners.contains_key(&index)
     }
 
     pub(crate) fn is_busy(&self, index: usize) -> bool {
@@ -143,9 +176,17 @@ impl<'a> PlanBuilder<'a> {
     /// Adds a learner, and counts it in the budget and on its node.
     pub(crate) fn add_learner(&mut self, index: usize, node_id: NodeId, why: String) {
         let range = self.range(index);
+        self.to_copy.insert(index);
+        self.learners.insert(index, node_id);
         self.budget.reserve(range, node_id);
         self.cluster.add_replica(range, node_id);
         self.add_operator(index, Step::AddLearner { node_id }, why);
+    }
+
+    /// Lets a range wait for the budget. Another copy of it would be wasted, and a merge would be cut again.
+    pub(crate) fn wait_for_copy(&mut self, index: usize) {
+        self.to_copy.insert(index);
+        self.set_busy(index);
     }
 
     /// Adds a leadership transfer, and counts it.

@@ -5,7 +5,7 @@
 
 use crate::balance::transfers_max;
 use crate::plan_builder::PlanBuilder;
-use crate::target::{best_leader, candidates};
+use crate::target::{Preference, best_leader, candidates};
 use rangedb_types::{NodeId, Replica};
 use std::collections::BTreeMap;
 
@@ -51,16 +51,16 @@ pub(crate) fn add_replicas(plan: &mut PlanBuilder<'_>) {
         if is_there || plan.is_busy(index) || !plan.is_healthy(index) {
             continue;
         }
+        let preference = Preference::of(plan, index);
         let emptiest = candidates(cluster, range)
             .filter(|node| node.view.preferred && node.has_room_for_balancing())
             .filter(|node| !cluster.is_misplaced(range, node))
-            .min_by_key(|node| (node.replicas, node.tie_breaker));
+            .min_by_key(|node| preference.rank(node));
         match emptiest.map(|node| node.view.node_id) {
             Some(to) if plan.budget.allows(range, to) => {
                 plan.add_learner(index, to, "it has no replica in leader_region".to_owned());
             }
-            // A copy for balancing would be wasted.
-            Some(_) => plan.set_busy(index),
+            Some(_) => plan.wait_for_copy(index),
             None => {}
         }
     }

@@ -327,16 +327,16 @@ pub(crate) fn add_learner_on_best_node(
     why: String,
 ) -> bool {
     let range = plan.range(index);
-    let budget = &plan.budget;
-    let node_id = if budget.may_send(range) {
-        best_node(&plan.cluster, range, stay, |node| budget.may_receive(node.view.node_id))
-    } else {
-        None
-    };
-    if let Some(node_id) = node_id {
+    // Without the budget for any copy, the search of the neighbours would be wasted.
+    let may_copy = plan.budget.may_send(range)
+        && repair_candidates(&plan.cluster, range)
+            .any(|it| plan.budget.may_receive(it.view.node_id));
+    let node_id = if may_copy { best_node(plan, index, stay) } else { None };
+    if let Some(node_id) = node_id.filter(|it| plan.budget.may_receive(*it)) {
         plan.add_learner(index, node_id, why);
         return true;
     }
+    plan.to_copy.insert(index);
     let range_id = range.descriptor.range_id;
     let (wanted, most) = (plan.replication_factor(), plan.policy.moves_per_node_max);
     plan.explanation.add_pending(|| {

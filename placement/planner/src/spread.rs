@@ -3,7 +3,7 @@
 use crate::cluster::Locality;
 use crate::membership::{displaced_by, locality_overlap};
 use crate::plan_builder::PlanBuilder;
-use crate::target::candidates;
+use crate::target::{Preference, candidates};
 use std::collections::BTreeMap;
 
 pub(crate) fn spread(plan: &mut PlanBuilder<'_>) {
@@ -51,13 +51,15 @@ fn can_move_apart(localities: &[Locality], free: &[Locality]) -> bool {
 
 fn move_apart(plan: &mut PlanBuilder<'_>, index: usize) {
     let range = plan.range(index);
+    let (cluster, replicas) = (&plan.cluster, &range.descriptor.replicas);
+    let by_bytes = plan.policy.weight(range).is_some();
     if !plan.budget.may_send(range) {
+        plan.to_copy.extend(by_bytes.then_some(index));
         return;
     }
-    let cluster = &plan.cluster;
-    let replicas = &range.descriptor.replicas;
+    let preference = Preference::of(plan, index);
     let better = candidates(cluster, range)
-        .filter(|node| plan.budget.may_receive(node.view.node_id))
+        .filter(|node| by_bytes || preference.accepts(plan, node))
         .filter_map(|node| {
             let node_id = node.view.node_id;
             let removed = displaced_by(cluster, range, node_id)?;
@@ -65,12 +67,16 @@ fn move_apart(plan: &mut PlanBuilder<'_>, index: usize) {
             let before = locality_overlap(cluster, replicas, removed.node_id, Some(member));
             let after = locality_overlap(cluster, replicas, node_id, Some(member));
             let misplaced = cluster.is_misplaced(range, node);
-            (after < before).then_some((after, misplaced, node.replicas, node.tie_breaker, node_id))
+            let waits = !preference.accepts(plan, node);
+            (after < before).then(|| (after, misplaced, waits, preference.rank(node), node_id))
         })
         .min();
-    if let Some((.., node_id)) = better {
+    let Some((.., node_id)) = better else { return };
+    if plan.budget.may_receive(node_id) {
         let why = "two replicas are in the same region, zone or rack although another one has room"
             .to_owned();
         plan.add_learner(index, node_id, why);
+    } else {
+        plan.wait_for_copy(index);
     }
 }

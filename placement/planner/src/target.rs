@@ -3,7 +3,92 @@
 use crate::RangeView;
 use crate::cluster::{Cluster, LocalityOverlap, Node};
 use crate::membership::locality_overlap;
+use crate::merge_pairs::missing_nodes;
+use crate::plan_builder::PlanBuilder;
+use crate::view::PIECES_MAX;
 use rangedb_types::{NodeId, Replica, ReplicaRole, Tier};
+use std::collections::BTreeSet;
+
+/// Maximum number of ranges on other nodes that a range looks at on each side.
+const NEIGHBOURS_MAX: usize = 16;
+
+/// Ranks the nodes that suit a range equally well. A piece follows its neighbours, so that they can merge again.
+pub(crate) struct Preference {
+    /// The nodes of the nearest neighbours come first. `None` for a range that is balanced by count.
+    followed: Option<Vec<NodeId>>,
+    run_bytes: u64,
+}
+
+impl Preference {
+    pub(crate) fn of(plan: &PlanBuilder<'_>, index: usize) -> Self {
+        let followed = plan.policy.weight(plan.range(index)).map(|_| {
+            let mut nodes = Vec::new();
+            add_followed(plan, index, (0..index).rev(), &mut nodes);
+            add_followed(plan, index, index + 1..plan.view.ranges.len(), &mut nodes);
+            nodes
+        });
+        Self { followed, run_bytes: plan.policy.run_bytes() }
+    }
+
+    /// The smallest is best. A followed node wins until it is much fuller than another one, and a later one sooner.
+    pub(crate) fn rank(&self, node: &Node<'_>) -> (u64, u64) {
+        let bonus =
+            self.position(node).map_or(0, |position| self.run_bytes / (1 + position as u64));
+        let fullness = match self.followed {
+            None => node.replicas as u64,
+            Some(_) => node.bytes.saturating_add(self.run_bytes - bonus),
+        };
+        (fullness, node.tie_breaker)
+    }
+
+    /// True if the node can receive a copy now, or is worth waiting for.
+    pub(crate) fn accepts(&self, plan: &PlanBuilder<'_>, node: &Node<'_>) -> bool {
+        plan.budget.may_receive(node.view.node_id) || self.position(node).is_some()
+    }
+
+    fn position(&self, node: &Node<'_>) -> Option<usize> {
+        let position = self.followed.as_ref()?.iter().position(|it| *it == node.view.node_id);
+        position.filter(|_| node.has_room_for_load())
+    }
+}
+
+/// Adds the further nodes of the ranges on one side that share the nodes on which this range stays. Pieces of one range
+/// are at different steps of their moves, so the search ends only at a range that is more than one step away.
+fn add_followed(
+    plan: &PlanBuilder<'_>,
+    index: usize,
+    side: impl Iterator<Item = usize>,
+    followed: &mut Vec<NodeId>,
+) {
+    let (cluster, range) = (&plan.cluster, plan.range(index));
+    let stays = |node_id: &NodeId| {
+        cluster.get(*node_id).is_some_and(|node| {
+            !node.is_lost() && !node.view.draining && !cluster.is_misplaced(range, node)
+        })
+    };
+    let staying: Vec<_> = range.nodes().filter(stays).collect();
+    // Of replicas in one place, all but one may have to leave.
+    let places = staying.iter().filter_map(|it| cluster.get(*it)).map(|node| node.locality);
+    let kept =
+        if cluster.has_localities { BTreeSet::from_iter(places).len() } else { staying.len() };
+    let differs = |other: &usize| {
+        plan.adds_learner(*other) || missing_nodes(plan.range(*other), range).any(|it| stays(&it))
+    };
+    for other in side.take(PIECES_MAX as usize).filter(differs).take(NEIGHBOURS_MAX) {
+        let nodes = plan.planned_nodes(other);
+        let shared = staying.iter().filter(|node_id| nodes.contains(node_id)).count();
+        if shared >= kept.min(plan.replication_factor() - 1) {
+            for node_id in nodes.into_iter().filter(stays) {
+                if !staying.contains(&node_id) && !followed.contains(&node_id) {
+                    followed.push(node_id);
+                }
+            }
+        }
+        if missing_nodes(range, plan.range(other)).filter(stays).count() > 1 {
+            return;
+        }
+    }
+}
 
 /// Ranks nodes for a new replica; the smallest wins. Locality comes before the tier and even counts: the loss of a
 /// zone must not cost a majority.
@@ -13,27 +98,22 @@ struct Score {
     misplaced: bool,
     /// The range would have no replica in the preferred region.
     lacks_preferred: bool,
-    replicas_on_node: usize,
-    tie_breaker: u64,
+    rank: (u64, u64),
     node_id: NodeId,
 }
 
-/// The best node for a new replica among those that `allowed` accepts, as far apart from `stay` as possible. It
+/// The best node for a new replica among those that its [`Preference`] accepts, as far apart from `stay` as possible. It
 /// is in the tier of the best node of all: a copy to the other tier would have to be repeated.
-pub(crate) fn best_node(
-    cluster: &Cluster<'_>,
-    range: &RangeView,
-    stay: &[Replica],
-    allowed: impl Fn(&Node<'_>) -> bool,
-) -> Option<NodeId> {
+pub(crate) fn best_node(plan: &PlanBuilder<'_>, index: usize, stay: &[Replica]) -> Option<NodeId> {
+    let (cluster, range) = (&plan.cluster, plan.range(index));
+    let preference = Preference::of(plan, index);
     let has_preferred =
         stay.iter().any(|it| cluster.is_preferred(it.node_id) && !cluster.is_lost(it.node_id));
     let score = |node: &&Node<'_>| Score {
         overlap: locality_overlap(cluster, stay, node.view.node_id, None),
         misplaced: cluster.is_misplaced(range, node),
         lacks_preferred: !has_preferred && !node.view.preferred,
-        replicas_on_node: node.replicas,
-        tie_breaker: node.tie_breaker,
+        rank: preference.rank(node),
         node_id: node.view.node_id,
     };
     let tier = if cluster.has_cold_nodes {
@@ -42,7 +122,7 @@ pub(crate) fn best_node(
         Tier::Hot
     };
     repair_candidates(cluster, range)
-        .filter(|node| node.view.tier == tier && allowed(node))
+        .filter(|node| node.view.tier == tier && preference.accepts(plan, node))
         .min_by_key(score)
         .map(|node| node.view.node_id)
 }
@@ -107,7 +187,10 @@ pub(crate) fn best_successor(
                 !node.view.preferred,
                 cluster.is_misplaced(range, node),
             );
-            (place, node.leaders, node.requests, node.tie_breaker, voter.node_id)
+            // The pieces of a range all choose the same node, because they merge under one leader.
+            let work =
+                cluster.policy.weight(range).is_none().then_some((node.leaders, node.requests));
+            (place, work, node.tie_breaker, voter.node_id)
         })
         .copied()
 }

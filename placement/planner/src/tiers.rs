@@ -6,7 +6,7 @@ use crate::cluster::Node;
 use crate::explanation::count_of;
 use crate::membership::{displaced_by, locality_overlap};
 use crate::plan_builder::PlanBuilder;
-use crate::target::{best_leader, candidates};
+use crate::target::{Preference, best_leader, candidates};
 use rangedb_types::{RangeId, Tier};
 use std::collections::BTreeMap;
 
@@ -73,29 +73,29 @@ fn move_replica(plan: &mut PlanBuilder<'_>, index: usize) -> Result<(), Blocker>
     if !plan.budget.may_send(range)
         || !nodes.iter().any(|it| plan.budget.may_receive(it.view.node_id))
     {
-        // A copy for balancing would be wasted.
-        plan.set_busy(index);
+        plan.wait_for_copy(index);
         return Ok(());
     }
     // Those that are apart from the replicas that stay come first: the later moves then find a place, too.
     let mut stay = range.descriptor.replicas.clone();
     stay.retain(|replica| cluster.is_in_tier(replica.node_id, tier));
+    let preference = Preference::of(plan, index);
     nodes.sort_by_cached_key(|node| {
-        (locality_overlap(cluster, &stay, node.view.node_id, None), node.replicas, node.tie_breaker)
+        (locality_overlap(cluster, &stay, node.view.node_id, None), preference.rank(node))
     });
     let mut moves = nodes.iter().filter_map(|node| {
         let to = node.view.node_id;
         let from = displaced_by(cluster, range, to)?.node_id;
-        cluster.is_misplaced(range, cluster.get(from)?).then_some((from, to))
+        cluster.is_misplaced(range, cluster.get(from)?).then_some((from, *node))
     });
     let best = moves.next().ok_or(Blocker::Locality)?;
-    let allowed = std::iter::once(best).chain(moves).find(|(_, to)| plan.budget.may_receive(*to));
-    match allowed {
-        Some((from, to)) => {
+    let accepted = std::iter::once(best).chain(moves).find(|(_, to)| preference.accepts(plan, to));
+    match accepted.map(|(from, to)| (from, to.view.node_id)) {
+        Some((from, to)) if plan.budget.may_receive(to) => {
             plan.add_learner(index, to, format!("it belongs on {tier} nodes"));
-            plan.cluster.remove_replica(from);
+            plan.cluster.remove_replica(range, from);
         }
-        None => plan.set_busy(index),
+        _ => plan.wait_for_copy(index),
     }
     Ok(())
 }

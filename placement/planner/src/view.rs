@@ -5,6 +5,11 @@ use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId, Repl
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// The most pieces of one cut. By default a range is split before it needs more.
+pub(crate) const PIECES_MAX: u64 = 256;
+/// A range below one in so many parts of a piece is small.
+const SMALL_DIVISOR: u64 = 4;
+
 /// Whether a node sends heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Liveness {
@@ -120,6 +125,8 @@ pub struct RangeView {
     pub required_split: Option<Vec<u8>>,
     /// The range begins at such a key: it is not merged into its left neighbour.
     pub start_pinned: bool,
+    /// It is merged with neither neighbour for now: it was split on purpose, or a job is still to move it.
+    pub kept_apart: bool,
     /// The tier that its replicas belong on; `None`: that of most of its voters.
     pub tier: Option<Tier>,
 }
@@ -136,6 +143,17 @@ impl RangeView {
         self.merging.is_some()
             || self.descriptor.is_joint()
             || learners.any(|learner| !self.caught_up.contains(&learner.replica_id))
+    }
+
+    /// The nodes of its replicas.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + Clone {
+        self.descriptor.replicas.iter().map(|replica| replica.node_id)
+    }
+
+    /// True if the other range begins where this one ends.
+    pub(crate) fn adjoins(&self, right: &Self) -> bool {
+        let end = &self.descriptor.span.end;
+        !end.is_empty() && *end == right.descriptor.span.start
     }
 
     /// True if leadership must not move for balancing or because of a slow disk.
@@ -168,6 +186,8 @@ pub struct Policy {
     pub split_size_bytes: u64,
     /// Neighbours that are both smaller than this are merged; 0 disables merges.
     pub merge_size_bytes: u64,
+    /// Larger neighbours are merged too, if they are on the same nodes.
+    pub merges_any_size: bool,
     /// The size of the pieces in which a large range moves; 0 where ranges stay small, and move whole.
     pub piece_bytes: u64,
     /// False if an administrator has forbidden splits by load.
@@ -185,6 +205,31 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// The defaults where ranges may be large.
+    pub fn with_pieces(piece_bytes: u64) -> Self {
+        Self {
+            split_size_bytes: piece_bytes * PIECES_MAX,
+            merge_size_bytes: piece_bytes / SMALL_DIVISOR,
+            merges_any_size: true,
+            piece_bytes,
+            split_requests_per_second: 0,
+            split_bytes_per_second: 0,
+            ..Self::default()
+        }
+    }
+
+    /// The bytes of a range that is balanced by them; `None` if it is balanced by count, as small ones are.
+    pub(crate) fn weight(&self, range: &RangeView) -> Option<u64> {
+        range
+            .size_bytes
+            .filter(|it| self.piece_bytes > 0 && *it >= self.piece_bytes / SMALL_DIVISOR)
+    }
+
+    /// Nodes that differ by less than these bytes count as equally full where that keeps pieces together.
+    pub(crate) const fn run_bytes(&self) -> u64 {
+        self.piece_bytes * (PIECES_MAX / 2)
+    }
+
     /// True if the range is cut into pieces before it is copied.
     pub fn is_large(&self, range: &RangeView) -> bool {
         let limit = self.piece_bytes + self.piece_bytes / 2;
@@ -192,6 +237,7 @@ impl Policy {
     }
 }
 
+/// The defaults where ranges stay small.
 impl Default for Policy {
     fn default() -> Self {
         Self {
@@ -199,6 +245,7 @@ impl Default for Policy {
             moves_per_node_max: 4,
             split_size_bytes: 256 << 20,
             merge_size_bytes: 64 << 20,
+            merges_any_size: false,
             piece_bytes: 0,
             layouts_change_bounds: true,
             split_requests_per_second: 2_500,

@@ -88,7 +88,9 @@ impl Plan {
         // The regions and clocks of the source say nothing about this cluster.
         let is_local =
             |name: &str| [settings::LEADER_REGION, settings::LEASE_READS].contains(&name);
-        let changed = source.settings().filter(|it| it.version > 0 && !is_local(&it.name));
+        let changed = source
+            .settings()
+            .filter(|it| it.version > 0 && it.value != settings::AUTO && !is_local(&it.name));
         let mut changed: Vec<_> = changed.collect();
         // The merge size must stay below the split size after every single command.
         let split_size = |state: &State| state.bytes_setting(settings::RANGE_SPLIT_SIZE);

@@ -341,7 +341,7 @@ impl Planning {
     /// Plans for the changed ranges; `None` if they need a plan for all.
     fn plan_changed(&mut self, policy: &Policy) -> Option<PlanResult> {
         let mut view = self.leader.partial_view(self.scope.changed());
-        self.protect_results_of_jobs(&[], &mut view, policy);
+        self.protect_results_of_jobs(&[], &mut view);
         let timer = metrics::PLAN_SECONDS.start_timer();
         let (operators, explanation) = self.planner.plan_changed(&view, policy, self.seed())?;
         timer.observe_duration();
@@ -362,7 +362,7 @@ impl Planning {
         // Before the copy, so that it includes the timers that end meanwhile.
         let next_timer = leader.view.lock().next_timer(leader.now());
         let mut view = leader.cluster_view();
-        self.protect_results_of_jobs(&jobs, &mut view, policy);
+        self.protect_results_of_jobs(&jobs, &mut view);
         let timer = metrics::PLAN_SECONDS.start_timer();
         let (seed, now) = (self.seed(), leader.now());
         let (mut operators, explanation) = self.planner.plan(&view, policy, seed, now);
@@ -372,6 +372,9 @@ impl Planning {
         let next_timer = next_timer.into_iter().chain(next_sample).min();
         let finished_jobs =
             leader.range_jobs.lock().update_plan(&jobs, &view, policy, &mut operators, now);
+        if !jobs.is_empty() {
+            self.planner.cut_large_ranges(&view, policy, &mut operators, now);
+        }
         timer.observe_duration();
         let result = self.adopt(&view, operators, explanation);
         let outcome = if jobs.is_empty() { result.outcome } else { Outcome::Working };
@@ -395,10 +398,10 @@ impl Planning {
         self.leader.consensus.read(State::cluster_id).map_or(0, planner_seed)
     }
 
-    fn protect_results_of_jobs(&self, jobs: &[RangeJob], view: &mut ClusterView, policy: &Policy) {
+    fn protect_results_of_jobs(&self, jobs: &[RangeJob], view: &mut ClusterView) {
         self.leader.temporary_bounds.lock().pin(view);
         let range_jobs = self.leader.range_jobs.lock();
-        range_jobs.prevent_merge_after_split(jobs, view, policy);
+        range_jobs.prevent_merges(jobs, view);
         range_jobs.pin_transferred_leaders(view);
     }
 

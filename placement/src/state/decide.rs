@@ -385,8 +385,10 @@ impl State {
             return rejected(Rejection::SettingNeedsLevel { name, needed, active });
         }
         let value = value.trim();
+        let takes_auto = self.levels.active >= FeatureLevel::SIXTH;
+        let checked = if takes_auto { settings::resolved(name, value) } else { value };
         if let Some(why) =
-            settings::validation_error(name, value).or_else(|| self.conflict(name, value))
+            settings::validation_error(name, checked).or_else(|| self.conflict(name, value))
         {
             return rejected(Rejection::InvalidSetting {
                 name: name.to_owned(),
@@ -425,6 +427,15 @@ impl State {
             settings::parse_bytes(&text)
         };
         if name != settings::RANGE_MERGE_SIZE && name != settings::RANGE_SPLIT_SIZE {
+            return None;
+        }
+        let is_automatic =
+            |it: &str| if it == name { value == settings::AUTO } else { self.is_automatic(it) };
+        if self.levels.active >= FeatureLevel::SIXTH
+            && [settings::RANGE_MERGE_SIZE, settings::RANGE_SPLIT_SIZE]
+                .into_iter()
+                .any(is_automatic)
+        {
             return None;
         }
         let merge = value_of(settings::RANGE_MERGE_SIZE)?;

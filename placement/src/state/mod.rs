@@ -341,6 +341,11 @@ impl State {
         settings::parse_bytes(&self.setting_text(name)).expect("stored settings were checked")
     }
 
+    /// True if a setting leaves its threshold to the planner.
+    pub fn is_automatic(&self, name: &str) -> bool {
+        self.setting(name).is_some_and(|setting| setting.value == settings::AUTO)
+    }
+
     pub fn node_dead_after(&self) -> Duration {
         settings::parse_period(&self.setting_text(settings::NODE_DEAD_AFTER))
             .expect("stored settings were checked")
@@ -413,9 +418,8 @@ impl State {
 
     fn setting_text(&self, name: &str) -> String {
         let stored = self.stored_setting(name).map(|(value, _)| value);
-        stored.unwrap_or_else(|| {
-            settings::default_of(name).expect("the setting is in the table").to_owned()
-        })
+        let value = stored.as_deref().or_else(|| settings::default_of(name));
+        settings::resolved(name, value.expect("the setting is in the table")).to_owned()
     }
 
     /// Applies one change of the metadata to the typed tables.

@@ -39,6 +39,9 @@ pub enum Goal {
     Merge { right: RangeId, version: u64 },
     /// Move a replica from one node to another.
     Move { from: NodeId, to: NodeId },
+    /// The same for a large range, which is cut into pieces on the way, and so is named by its bounds. From feature
+    /// level 6 on.
+    MoveSpan { from: NodeId, to: NodeId, start: StoredKey, end: StoredKey },
     /// Transfer leadership to this node.
     TransferLeader { to: NodeId },
 }
@@ -96,7 +99,7 @@ impl fmt::Display for RangeJob {
             Goal::Merge { right, .. } => {
                 write!(f, "merge range {right} into range {range_id} on its left")
             }
-            Goal::Move { from, to } => {
+            Goal::Move { from, to } | Goal::MoveSpan { from, to, .. } => {
                 write!(f, "move the replica of range {range_id} from node {from} to node {to}")
             }
             Goal::TransferLeader { to } => {

@@ -39,6 +39,16 @@ pub const GC_RETENTION: &str = "gc_retention";
 /// The longest duration of a transaction.
 pub const TRANSACTION_LIFETIME: &str = "transaction_lifetime_max";
 
+/// The value that leaves a threshold to the planner.
+pub const AUTO: &str = "auto";
+/// The settings that may be [`AUTO`], and what that stands for where ranges stay small.
+const AUTOMATIC: &[(&str, &str)] = &[
+    (RANGE_MERGE_SIZE, "64MiB"),
+    (RANGE_SPLIT_BYTES, "16MiB"),
+    (RANGE_SPLIT_REQUESTS, "25000"),
+    (RANGE_SPLIT_SIZE, "256MiB"),
+];
+
 enum Kind {
     Integer { min: u64, max: u64 },
     Period { min: Duration, max: Duration },
@@ -88,9 +98,9 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: RANGE_MERGE_SIZE,
-        default: "64MiB",
+        default: AUTO,
         kind: Kind::Bytes { min: 0, max: 8 << 30 },
-        description: "neighbouring ranges below this size are merged; 0B to 8GiB, at most half of range_split_size",
+        description: "neighbouring ranges below this size are merged; auto (any size on the same nodes), or 0B (never) to 8GiB, at most half of range_split_size",
     },
     Setting {
         name: RANGE_PIECE_SIZE,
@@ -100,21 +110,21 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: RANGE_SPLIT_BYTES,
-        default: "16MiB",
+        default: AUTO,
         kind: Kind::Bytes { min: 0, max: 16 << 30 },
-        description: "ranges with more bytes written a second are split if that helps to spread the load; 0B (never) to 16GiB",
+        description: "ranges with more bytes written a second are split if that helps to spread the load; auto (when nodes are busy), or 0B (never) to 16GiB",
     },
     Setting {
         name: RANGE_SPLIT_REQUESTS,
-        default: "25000",
+        default: AUTO,
         kind: Kind::Integer { min: 0, max: 10_000_000 },
-        description: "ranges with more requests a second are split if that helps to spread the load; 0 (never) to 10000000",
+        description: "ranges with more requests a second are split if that helps to spread the load; auto (when nodes are busy), or 0 (never) to 10000000",
     },
     Setting {
         name: RANGE_SPLIT_SIZE,
-        default: "256MiB",
+        default: AUTO,
         kind: Kind::Bytes { min: 1 << 20, max: 16 << 30 },
-        description: "ranges above this size are split; 1MiB to 16GiB",
+        description: "ranges above this size are split; auto (256 times range_piece_size), or 1MiB to 16GiB",
     },
     Setting {
         name: REPLICA_MOVES,
@@ -177,6 +187,12 @@ fn find(name: &str) -> Option<&'static Setting> {
 /// The default of a setting.
 pub fn default_of(name: &str) -> Option<&'static str> {
     find(name).map(|setting| setting.default)
+}
+
+/// The value itself, or what [`AUTO`] stands for where ranges stay small.
+pub(super) fn resolved<'a>(name: &str, value: &'a str) -> &'a str {
+    let automatic = AUTOMATIC.iter().find(|(known, _)| *known == name && value == AUTO);
+    automatic.map_or(value, |(_, value)| value)
 }
 
 /// True if the setting is a size.
@@ -292,7 +308,7 @@ mod tests {
     #[test]
     fn every_default_is_allowed_without_a_warning() {
         for name in names() {
-            let default = default_of(name).unwrap();
+            let default = resolved(name, default_of(name).unwrap());
             assert_eq!(validation_error(name, default), None, "{name}");
             assert_eq!(warning(name, default), "", "{name}");
         }

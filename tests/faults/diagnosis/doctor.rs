@@ -26,7 +26,8 @@ pub async fn wait_until_healthy(cli: &Cli, processes: usize) -> Result<()> {
     wait::until("doctor finds nothing wrong", LIMIT, async || {
         let (code, json) = cli.json("admin doctor").await?;
         let problems = json["problems"].as_array().context("no list")?;
-        ensure!(json["processes"] == processes && code == 0 && problems.is_empty(), "{json:#}");
+        let is_clean = problems.iter().all(|problem| problem["rule"] == "node_empty");
+        ensure!(json["processes"] == processes && code == 0 && is_clean, "{json:#}");
         Ok(())
     })
     .await

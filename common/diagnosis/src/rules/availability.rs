@@ -9,7 +9,7 @@ use crate::servers::SurveyedServer;
 use crate::survey::{
     ClusterFacts, MEMBER_LAG_MAX, ServerKind, SurveyedProcess, has_majority, is_live,
 };
-use rangedb_proto::v1::RangeStatus;
+use rangedb_proto::v1::{NodeStatus, RangeStatus};
 use std::net::SocketAddr;
 
 /// With fewer members, placement does not survive the loss of one.
@@ -147,6 +147,8 @@ impl Diagnoses<'_> {
                     format!("stop it and run `admin nodes remove {}`", node.node_id)
                 };
                 self.add(Note, "node_drained", format!("{name} is drained"), &remedy);
+            } else if let Some((why, remedy)) = why_empty(cluster, node) {
+                self.add(Note, "node_empty", format!("{name} holds no data: {why}"), remedy);
             }
         }
     }
@@ -282,4 +284,31 @@ impl Diagnoses<'_> {
 
 pub(super) fn is_on(range: &RangeStatus, node_id: u64) -> bool {
     range.replicas.iter().any(|replica| replica.node_id == node_id)
+}
+
+/// Why an active node has no replica, and what would change that. `None` if it has one, or may be about to get one.
+fn why_empty(cluster: &ClusterFacts, node: &NodeStatus) -> Option<(&'static str, &'static str)> {
+    let mut replicas = cluster.ranges.iter().flat_map(|range| &range.replicas);
+    if node.state != "up"
+        || node.replicas > 0
+        || replicas.any(|replica| replica.node_id == node.node_id)
+        || cluster.ranges.is_empty()
+        || !cluster.status.operators.is_empty()
+    {
+        return None;
+    }
+    Some(if !["", "normal"].contains(&node.disk.as_str()) {
+        ("its disk is nearly full", "enlarge the disk, or free space on it")
+    } else if node.tier == "cold" {
+        (
+            "it is a cold node, and the cold tier has too little data for it",
+            "`cold_after` or `admin keyspaces set --tier cold` moves keys to that tier",
+        )
+    } else {
+        (
+            "the other nodes hold the keys in few ranges, which is fastest",
+            "none is needed. It gets data when a node is saturated, is lost, fills its disk, or holds 2 GiB more (8 \
+             times range_piece_size), as far as zones allow (docs/operate/servers.md)",
+        )
+    })
 }

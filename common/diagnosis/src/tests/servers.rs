@@ -17,7 +17,7 @@ fn four_servers() -> Survey {
     let release = survey.facts().upgrade.processes[0].clone();
     survey.processes.clear();
     survey.facts().upgrade.processes.clear();
-    let fourth = NodeStatus { node_id: 4, state: "up".into(), ..Default::default() };
+    let fourth = NodeStatus { node_id: 4, state: "up".into(), replicas: 1, ..Default::default() };
     survey.facts().status.nodes.push(fourth);
     for (host, member_id, node_id) in SERVERS {
         let member = member_id.map(|id| (ServerKind::Placement, id, 7001));

@@ -1,12 +1,18 @@
-//! Balances the numbers of replicas and of leaders within each tier, with the healthy ranges that are not placed by
-//! load. Leaders are balanced inside and outside the preferred region separately.
+//! Balances bytes, the numbers of small replicas, and those of leaders within each tier, with the healthy ranges that are
+//! not placed by load. Leaders are balanced inside and outside the preferred region separately.
 
+mod bytes;
+mod destinations;
 mod leaders;
 mod replicas;
 
+pub(crate) use destinations::Destinations;
 pub(crate) use leaders::possible_leaders;
 
-use crate::cluster::LeaderGroup;
+use crate::cluster::{LeaderGroup, Node};
+use crate::goal::PlacedBy;
+use crate::join;
+use crate::pieces::Cuts;
 use crate::plan_builder::PlanBuilder;
 use rangedb_types::Tier;
 
@@ -64,7 +70,19 @@ impl EvenSpread {
     }
 }
 
-pub(crate) fn balance(plan: &mut PlanBuilder<'_>) {
+/// Merges of large ranges belong in between: only now is it known which pieces stay, and even counts must not part them.
+pub(crate) fn balance(plan: &mut PlanBuilder<'_>, destinations: &mut Destinations, cuts: &Cuts) {
+    // While the parts of a split or merge are reported one by one, the view lacks bytes or has them twice.
+    let ranges = &plan.view.ranges;
+    let is_whole = ranges.first().is_some_and(|first| first.descriptor.span.start.is_empty())
+        && ranges.last().is_some_and(|last| last.descriptor.span.end.is_empty())
+        && ranges.windows(2).all(|pair| pair[0].adjoins(&pair[1]));
+    let is_decided = is_whole && bytes::choose_destinations(plan, cuts);
+    if is_whole {
+        *destinations = Destinations::of(plan);
+    }
+    destinations::add_steps(plan);
+    join::join(plan, is_decided);
     // Until the others have measured their disks, it is not known among which nodes to balance.
     if plan.cluster.nodes.iter().any(|node| node.is_slow && node.view.just_slowed) {
         return;
@@ -75,4 +93,14 @@ pub(crate) fn balance(plan: &mut PlanBuilder<'_>) {
             leaders::balance(plan, group);
         }
     }
+}
+
+/// Disk space comes before load, and load before an even distribution.
+fn stays_for_load(plan: &PlanBuilder<'_>, index: usize, node: &Node<'_>) -> bool {
+    let is_placed = match plan.placed_by[index] {
+        PlacedBy::Count => false,
+        PlacedBy::LeaderLoad => plan.range(index).leader == Some(node.view.node_id),
+        PlacedBy::Load | PlacedBy::Goal(_) => true,
+    };
+    is_placed && !node.is_low_on_space()
 }

@@ -1,12 +1,12 @@
-//! Balances the number of replicas per node, and moves replicas off disks that are nearly full.
+//! Balances the number of small replicas per node, and moves them off disks that are nearly full.
 //!
 //! A replica only moves from a node above the mean to one below it, so that the moves add up to what an even
 //! distribution needs. Replicas move between nodes on the same side of the mean only if locality or existing
 //! replicas prevent every other move, and no move is in progress.
 
-use super::EvenSpread;
+use super::destinations::is_leaving;
+use super::{EvenSpread, stays_for_load};
 use crate::cluster::{Locality, Node};
-use crate::goal::PlacedBy;
 use crate::membership::displaced_by;
 use crate::merge_pairs::awaits_report;
 use crate::plan_builder::PlanBuilder;
@@ -51,6 +51,10 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
         let mut ranges = vec![Vec::new(); cluster.nodes.len()];
         let mut led = ranges.clone();
         for (index, range) in plan.view.ranges.iter().enumerate() {
+            let may_be_large = plan.policy.piece_bytes > 0 && range.size_bytes.is_none();
+            if may_be_large || plan.policy.weight(range).is_some() {
+                continue;
+            }
             let index = u32::try_from(index).expect("fewer ranges than 2^32");
             for replica in &range.descriptor.replicas {
                 if let Some(node) = cluster.index(replica.node_id) {
@@ -102,8 +106,8 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
                 |_, _| true,
                 |_| format!("the disk of its node is {percent} % full"),
             );
-            if moved == 0 {
-                let node_id = self.plan.cluster.nodes[from].view.node_id;
+            let node_id = self.plan.cluster.nodes[from].view.node_id;
+            if moved == 0 && !is_leaving(self.plan, node_id) {
                 self.plan.explanation.add_pending(|| {
                     format!("the disk of node {node_id} is {percent} % full, and no other node can receive a replica now")
                 });
@@ -149,7 +153,7 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
             if self.plan.is_busy(index)
                 || !self.plan.budget.may_send(self.plan.range(index))
                 || !self.plan.is_healthy(index)
-                || self.stays_for_load(index, from)
+                || stays_for_load(self.plan, index, &self.plan.cluster.nodes[from])
                 || awaits_report(self.plan.view, self.plan.policy, index)
             {
                 continue;
@@ -159,23 +163,12 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
             let node_id = self.plan.cluster.nodes[to].view.node_id;
             self.plan.add_learner(index, node_id, why(counts));
             let from_id = self.plan.cluster.nodes[from].view.node_id;
-            self.plan.cluster.remove_replica(from_id);
+            self.plan.cluster.remove_replica(self.plan.range(index), from_id);
             moved += 1;
         }
         // A replica that cannot cross the mean may still move on one side of it.
         self.ranges[from] = ranges;
         moved
-    }
-
-    /// Disk space comes before load, and load before even counts.
-    fn stays_for_load(&self, index: usize, from: usize) -> bool {
-        let node = &self.plan.cluster.nodes[from];
-        let is_placed = match self.plan.placed_by[index] {
-            PlacedBy::Count => false,
-            PlacedBy::LeaderLoad => self.plan.range(index).leader == Some(node.view.node_id),
-            PlacedBy::Load | PlacedBy::Goal(_) => true,
-        };
-        is_placed && !node.is_low_on_space()
     }
 
     fn is_target(&self, count: usize, to: usize, wanted: &impl Fn(usize, usize) -> bool) -> bool {

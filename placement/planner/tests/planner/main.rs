@@ -3,4 +3,5 @@
 mod changed;
 mod decisions;
 mod jobs;
+mod large_ranges;
 mod simulation;

@@ -5,8 +5,8 @@ mod split;
 use super::convert;
 use crate::leader::LeaderState;
 use crate::leader::range_jobs::scatter;
-use crate::leader::view::View;
-use crate::state::{Goal, RANGE_JOBS_PER_CALL_MAX, RangeJob, State};
+use crate::leader::view::{View, policy};
+use crate::state::{Goal, RANGE_JOBS_PER_CALL_MAX, RangeJob, State, StoredKey};
 use rangedb_planner::{
     ClusterView, MoveRefusal, RangeView, TransferRefusal, can_move, can_transfer,
 };
@@ -131,6 +131,14 @@ pub(super) fn merge(
                 "range {right_id} begins where an etcd store or a key space with a byte limit or a tier begins or ends, or where a node repairs damage, and must stay apart; merge other ranges"
             )));
         }
+        let mut nodes = left.descriptor.replicas.iter().map(|replica| replica.node_id);
+        if policy(state).is_large(right)
+            && let Some(node_id) = nodes.find(|it| right.descriptor.replica_on(*it).is_none())
+        {
+            return Err(Status::failed_precondition(format!(
+                "range {right_id} is large, and has no replica on node {node_id}; first move it to the nodes of range {range_id} (`admin ranges move`)"
+            )));
+        }
         Ok(checked(left, Some(goal), merge_steps(left, right)))
     })
 }
@@ -175,7 +183,7 @@ pub(super) fn move_replica(
     leader.with_state(|state, view, now| {
         let range_id = RangeId(request.range_id);
         let (range, cluster) = &range_and_nodes(state, view, now, range_id)?;
-        let goal = Goal::Move { from, to };
+        let goal = move_goal(state, range, from, to);
         check_no_other_job(state, range_id, &goal)?;
         if state.range_job(range.descriptor.range_id).is_none() {
             check_settled(range)?;
@@ -189,8 +197,36 @@ pub(super) fn move_replica(
         if range.leader == Some(from) {
             steps.insert(1, format!("transfer leadership from node {from} to another voter"));
         }
+        if policy(state).is_large(range) {
+            steps.insert(0, "cut the range into pieces, and for each of them:".to_owned());
+        }
         Ok(checked(range, Some(goal), steps))
     })
+}
+
+/// A range that may be cut on its way is named by its bounds. A repeated request finds the bounds of the first one.
+fn move_goal(state: &State, range: &RangeView, from: NodeId, to: NodeId) -> Goal {
+    let is_same = |goal: &&Goal| match goal {
+        Goal::Move { from: old, to: new } | Goal::MoveSpan { from: old, to: new, .. } => {
+            (*old, *new) == (from, to)
+        }
+        _ => false,
+    };
+    let known = state.range_job(range.descriptor.range_id).map(|job| &job.goal);
+    if let Some(goal) = known.filter(is_same) {
+        return goal.clone();
+    }
+    if !may_be_cut(state, range) {
+        return Goal::Move { from, to };
+    }
+    let span = range.descriptor.span.clone();
+    Goal::MoveSpan { from, to, start: StoredKey(span.start), end: StoredKey(span.end) }
+}
+
+/// True also for a range that may turn out or grow to be large before it has moved.
+fn may_be_cut(state: &State, range: &RangeView) -> bool {
+    let piece_bytes = policy(state).piece_bytes;
+    piece_bytes > 0 && range.size_bytes.is_none_or(|bytes| bytes > piece_bytes)
 }
 
 fn move_status(refusal: &MoveRefusal) -> Status {
@@ -258,7 +294,16 @@ pub(super) fn scatter_ranges(
         let is_busy = |range: &RangeView| {
             busy.contains(&range.descriptor.range_id) || check_settled(range).is_err()
         };
-        let jobs = scatter(&cluster, &span, RANGE_JOBS_PER_CALL_MAX, is_busy);
+        let mut jobs = scatter(&cluster, &span, RANGE_JOBS_PER_CALL_MAX, is_busy);
+        // Both are in key order.
+        let mut ranges = cluster.ranges.iter();
+        for job in &mut jobs {
+            if let Goal::Move { from, to } = job.goal
+                && let Some(range) = ranges.find(|range| range.descriptor.range_id == job.range_id)
+            {
+                job.goal = move_goal(state, range, from, to);
+            }
+        }
         let plan = |job: &RangeJob| {
             let range = stored(state, job.range_id)?;
             Ok(convert::plan(range, vec![job.to_string()]))

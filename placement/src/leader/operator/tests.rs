@@ -86,6 +86,20 @@ fn leaving_a_joint_configuration_has_no_changes() {
 }
 
 #[test]
+fn a_cut_needs_ids_for_each_new_piece() {
+    let mut operators = OperatorController::default();
+    let cut = Operator { step: Step::Split { at: SplitAt::Pieces(3) }, ..add(1, 4, 0) };
+    operators.update(vec![cut], |_| 2, at(0));
+    assert_eq!(operators.missing_ids(), 6);
+    operators.add_ids(50..56);
+    let due = operators.due_commands(at(0));
+    let Some(Command::SplitRange(split)) = &due[0].command.command else { panic!("a split") };
+    assert_eq!((split.new_range_id, split.new_replica_ids.clone()), (50, vec![51, 52]));
+    let [last] = &split.more_parts[..] else { panic!("{split:?}") };
+    assert_eq!((last.new_range_id, last.new_replica_ids.clone()), (53, vec![54, 55]));
+}
+
+#[test]
 fn a_split_needs_an_id_for_the_range_and_for_each_replica() {
     let mut operators = OperatorController::default();
     let split = Operator { step: Step::Split { at: SplitAt::Size }, ..add(1, 4, 0) };

@@ -6,6 +6,7 @@
 //! in the view. What keeps a range available (leaving joint configurations, merges that have begun, repair of lost
 //! replicas) comes before its job.
 
+mod move_span;
 mod scatter;
 
 pub use scatter::scatter;
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-/// How long a job may run under one leader of placement.
+/// How long a job may run under one leader of placement; for the move of a large range, from piece to piece.
 const JOB_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long one step may show no effect. Its command is sent repeatedly in that time.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,6 +46,8 @@ struct RunningJob {
     /// The running step, or what the job waits for.
     progress: String,
     step: Option<RunningStep>,
+    /// The pieces that the move of a large range has yet to move.
+    pieces_left: usize,
 }
 
 /// A step that is requested in every round until the view shows its effect.
@@ -68,14 +71,11 @@ pub struct RangeJobs {
 }
 
 impl RangeJobs {
-    /// Keeps the planner from merging ranges again that were just split by hand or by load: makes them count as too
-    /// large for a merge.
-    pub fn prevent_merge_after_split(
-        &self,
-        jobs: &[RangeJob],
-        view: &mut ClusterView,
-        policy: &Policy,
-    ) {
+    /// Keeps the planner from merging ranges that were just split by hand or by load, or that a job is still to move.
+    pub fn prevent_merges(&self, jobs: &[RangeJob], view: &mut ClusterView) {
+        for job in jobs {
+            move_span::keep_pieces_apart(job, view);
+        }
         let is_split = |job: &&RangeJob| matches!(job.goal, Goal::Split { .. });
         let by_jobs = jobs.iter().chain(self.succeeded()).filter(is_split).map(|job| job.range_id);
         let split: BTreeSet<RangeId> = by_jobs.chain(self.load_splits.keys().copied()).collect();
@@ -95,8 +95,7 @@ impl RangeJobs {
                 || keys.contains(&range.descriptor.span.start[..])
                 || block.is_some_and(|(_, (end, _))| range_id.get() < *end)
             {
-                let size_bytes = range.size_bytes.unwrap_or_default();
-                range.size_bytes = Some(size_bytes.max(policy.merge_size_bytes));
+                range.kept_apart = true;
             }
         }
     }
@@ -148,9 +147,15 @@ impl RangeJobs {
         let mut finished = Vec::new();
         for job in jobs {
             let known = before.remove(&job.range_id).filter(|known| known.job == *job);
+            let (next, pieces_left) = match move_span::span_of(job) {
+                Some(span) => move_span::add_steps(job, &span, view, &mut round, &mut planner),
+                None => (
+                    round.wait_if_locked(job, planner.next_step(job.range_id, &wanted(&job.goal))),
+                    0,
+                ),
+            };
+            let known = known.filter(|known| known.pieces_left <= pieces_left);
             let since = known.as_ref().map_or(now, |known| known.since);
-            let next =
-                round.wait_if_locked(job, planner.next_step(job.range_id, &wanted(&job.goal)));
             let step = running_step(&next, known.and_then(|known| known.step), &planner, now);
             let next = check_timeouts(next, now.since(since), step.as_ref(), now);
             let progress = match round.add(job, next, &mut planner) {
@@ -160,7 +165,7 @@ impl RangeJobs {
                     continue;
                 }
             };
-            let running = RunningJob { job: job.clone(), since, progress, step };
+            let running = RunningJob { job: job.clone(), since, progress, step, pieces_left };
             self.running.insert(job.range_id, running);
         }
         round.apply(plan);
@@ -343,7 +348,7 @@ fn wanted(goal: &Goal) -> Wanted {
             Wanted::Split { at, version }
         }
         Goal::Merge { right, version } => Wanted::Merge { right, version },
-        Goal::Move { from, to } => Wanted::Move { from, to },
+        Goal::Move { from, to } | Goal::MoveSpan { from, to, .. } => Wanted::Move { from, to },
         Goal::TransferLeader { to } => Wanted::TransferLeader { to },
     }
 }

@@ -236,9 +236,8 @@ fn the_range_that_begins_at_the_key_of_a_job_is_not_merged() {
     let parts = [(RANGE, "", "c"), (RIGHT, "c", "m"), (RangeId(3), "m", "")];
     let mut view = cluster(1, parts.map(|(id, start, end)| range(id, start, end, &[1])).into());
     let split = job(Goal::Split { at: SplitMethod::Key(StoredKey("m".into())), version: 1 });
-    let policy = Policy::default();
-    RangeJobs::default().prevent_merge_after_split(&[split], &mut view, &policy);
-    let kept = view.ranges.iter().map(|range| range.size_bytes >= Some(policy.merge_size_bytes));
+    RangeJobs::default().prevent_merges(&[split], &mut view);
+    let kept = view.ranges.iter().map(|range| range.kept_apart);
     assert_eq!(kept.collect::<Vec<_>>(), [true, false, true]);
 }
 
@@ -259,8 +258,8 @@ fn ranges_from_splits_at_many_keys_or_by_load_are_not_merged_for_a_while() {
         jobs.drop_old_results(at(time));
         jobs.update_plan(&[], &view, &policy, &mut plan, at(time));
         let mut view = view.clone();
-        jobs.prevent_merge_after_split(&[], &mut view, &policy);
-        [0, 1].map(|index| view.ranges[index].size_bytes >= Some(policy.merge_size_bytes))
+        jobs.prevent_merges(&[], &mut view);
+        [0, 1].map(|index| view.ranges[index].kept_apart)
     };
     assert_eq!(kept(vec![by_load], Duration::ZERO), [true, true]);
     assert_eq!(kept(Vec::new(), LOAD_SPLIT_KEPT_FOR), [false, true]);
@@ -293,12 +292,50 @@ fn a_range_that_a_job_split_is_not_merged_at_once() {
     assert_eq!(merges(&view), 1);
     let mut range_jobs = RangeJobs::default();
     let mut held = view.clone();
-    range_jobs.prevent_merge_after_split(std::slice::from_ref(&job), &mut held, &policy);
+    range_jobs.prevent_merges(std::slice::from_ref(&job), &mut held);
     assert_eq!(merges(&held), 0, "the range is being split");
     let finished = vec![FinishedJob { job, succeeded: true, why: String::new() }];
     range_jobs.record_finished(finished, at(Duration::ZERO));
-    range_jobs.prevent_merge_after_split(&[], &mut view, &policy);
+    range_jobs.prevent_merges(&[], &mut view);
     assert_eq!(merges(&view), 0, "it was split recently");
+}
+
+#[test]
+fn the_move_of_a_large_range_cuts_it_and_ends_when_every_piece_has_moved() {
+    let (policy, now) = (Policy::with_pieces(1 << 20), at(Duration::ZERO));
+    let [start, end] = ["", "t"].map(|key| StoredKey(key.into()));
+    let request = job(Goal::MoveSpan { from: NodeId(2), to: NodeId(4), start, end });
+    let other = range(RangeId(9), "t", "", &[1, 2, 3]);
+    let large = RangeView { size_bytes: Some(3 << 20), ..range(RANGE, "", "t", &[1, 2, 3]) };
+    let view = cluster(4, vec![large, other.clone()]);
+    let (mut plan, _) = round(&request, &view);
+    rangedb_planner::Planner::default().cut_large_ranges(&view, &policy, &mut plan, now);
+    assert_eq!(plan[0].step, Step::Split { at: SplitAt::Pieces(3) });
+
+    let partly_reported = cluster(4, vec![range(RANGE, "", "c", &[1, 4, 3]), other.clone()]);
+    assert_eq!(round(&request, &partly_reported), (Vec::new(), Vec::new()));
+
+    let parts = [(RANGE, "", "c"), (RIGHT, "c", "m"), (RangeId(3), "m", "t")];
+    let mut view =
+        cluster(4, parts.map(|(id, start, end)| range(id, start, end, &[1, 2, 3])).into());
+    view.ranges.push(other.clone());
+    let (jobs, policy) = ([request], Policy { moves_per_node_max: 1, ..policy });
+    let mut range_jobs = RangeJobs::default();
+    // Together the pieces take longer than a job may.
+    let finished = (0..20).find_map(|round| {
+        let mut held = view.clone();
+        range_jobs.prevent_merges(&jobs, &mut held);
+        for piece in &held.ranges[..3] {
+            assert_eq!(piece.kept_apart, piece.descriptor.replica_on(NodeId(2)).is_some());
+        }
+        let (mut plan, now) = (Vec::new(), at(JOB_TIMEOUT / 5 * round));
+        let finished = range_jobs.update_plan(&jobs, &held, &policy, &mut plan, now).pop();
+        plan.iter().for_each(|operator| carry_out(&mut view, operator));
+        finished
+    });
+    assert!(finished.as_ref().is_some_and(|it| it.succeeded), "{finished:?}");
+    assert!(view.ranges[..3].iter().all(|it| it.descriptor.replica_on(NodeId(2)).is_none()));
+    assert_eq!(view.ranges[3], other);
 }
 
 #[test]

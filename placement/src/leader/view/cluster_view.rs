@@ -9,18 +9,31 @@ use std::ops::Bound;
 
 /// The planner's policy, from the runtime settings.
 pub fn policy(state: &State) -> Policy {
-    let may_be_large = state.levels().active >= FeatureLevel::SIXTH && state.cold_after().is_none();
-    Policy {
-        piece_bytes: if may_be_large { state.bytes_setting(settings::RANGE_PIECE_SIZE) } else { 0 },
-        layouts_change_bounds: state.integer_setting(settings::RANGE_SPLIT_REQUESTS) > 0,
+    let set = Policy {
         replication_factor: state.replication_factor(),
         moves_per_node_max: usize::try_from(state.integer_setting(settings::REPLICA_MOVES))
             .expect("the setting has a small upper bound"),
         split_size_bytes: state.bytes_setting(settings::RANGE_SPLIT_SIZE),
         merge_size_bytes: state.bytes_setting(settings::RANGE_MERGE_SIZE),
+        layouts_change_bounds: state.integer_setting(settings::RANGE_SPLIT_REQUESTS) > 0,
         split_requests_per_second: state.integer_setting(settings::RANGE_SPLIT_REQUESTS),
         split_bytes_per_second: state.bytes_setting(settings::RANGE_SPLIT_BYTES),
         ..Policy::default()
+    };
+    // Older nodes cannot cut pieces, and a range goes cold only as a whole.
+    if state.levels().active < FeatureLevel::SIXTH || state.cold_after().is_some() {
+        return set;
+    }
+    let auto = Policy::with_pieces(state.bytes_setting(settings::RANGE_PIECE_SIZE));
+    let of = |name| if state.is_automatic(name) { &auto } else { &set };
+    Policy {
+        piece_bytes: auto.piece_bytes,
+        split_size_bytes: of(settings::RANGE_SPLIT_SIZE).split_size_bytes,
+        merge_size_bytes: of(settings::RANGE_MERGE_SIZE).merge_size_bytes,
+        merges_any_size: of(settings::RANGE_MERGE_SIZE).merges_any_size,
+        split_requests_per_second: of(settings::RANGE_SPLIT_REQUESTS).split_requests_per_second,
+        split_bytes_per_second: of(settings::RANGE_SPLIT_BYTES).split_bytes_per_second,
+        ..set
     }
 }
 
@@ -197,5 +210,55 @@ fn with_bounds(range: RangeView, bounds: &RequiredBounds) -> RangeView {
         required_split: next.filter(|bound| span.contains(bound)).cloned(),
         start_pinned: bounds.pins(&span.start),
         ..range
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Command, Response};
+
+    #[test]
+    fn ranges_grow_large_from_the_sixth_level_on_unless_settings_keep_them_small() {
+        let set = |name: &str, value: &str| Command::SetConfig {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            expected_version: 0,
+        };
+        let mut state = State::default();
+        let small = Policy { split_requests_per_second: 25_000, ..Policy::default() };
+        assert_eq!(policy(&state), small);
+        for (name, value) in [("range_split_size", "auto"), ("range_piece_size", "1MiB")] {
+            assert!(matches!(state.apply(&set(name, value)).0, Response::Rejected(_)));
+        }
+        state.apply(&Command::SetTargetLevel { level: FeatureLevel::SIXTH });
+        state.apply(&Command::ActivateLevel { level: FeatureLevel::SIXTH });
+        let large = Policy::with_pieces(256 << 20);
+        assert_eq!((policy(&state), large.split_size_bytes), (large, 64 << 30));
+        for (name, value, expected) in [
+            ("range_split_size", "1MiB", Policy { split_size_bytes: 1 << 20, ..large }),
+            (
+                "range_merge_size",
+                "1GiB",
+                Policy { merge_size_bytes: 1 << 30, merges_any_size: false, ..large },
+            ),
+            (
+                "range_split_requests_per_second",
+                "0",
+                Policy { layouts_change_bounds: false, ..large },
+            ),
+            (
+                "range_split_bytes_per_second",
+                "1KiB",
+                Policy { split_bytes_per_second: 1024, ..large },
+            ),
+        ] {
+            state.apply(&set(name, value));
+            assert_eq!(policy(&state), expected, "{name}");
+            state.apply(&set(name, "auto"));
+            assert_eq!(policy(&state), large, "{name}");
+        }
+        state.apply(&set("cold_after", "1h"));
+        assert_eq!(policy(&state), small);
     }
 }

@@ -36,7 +36,7 @@ pub async fn check(cluster: &Cluster, client: &Client, facts: ClusterFacts) -> R
     }
     let mut found = diagnose(&Survey { taken, cluster: Ok(facts), processes, cut_off: Vec::new() });
     // These notes only describe what the seed has chosen.
-    found.retain(|diagnosis| diagnosis.rule != "leader_region");
+    found.retain(|diagnosis| !["leader_region", "node_empty"].contains(&diagnosis.rule));
     found.retain(|diagnosis| !diagnosis.problem.starts_with("replication_factor is "));
     if cluster.servers_of(Role::Member).len() < 3 {
         found.retain(|diagnosis| diagnosis.rule != "few_members");

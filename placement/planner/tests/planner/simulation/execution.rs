@@ -140,14 +140,31 @@ impl World {
         if self.ranges.get(index + 1).is_some_and(|right| right.merging.is_some()) {
             return;
         }
-        let middle = match at {
-            SplitAt::Key(key) => key.clone(),
-            SplitAt::Size | SplitAt::Load | SplitAt::Pieces(_) => {
-                between(&self.ranges[index].descriptor.span)
+        match at {
+            SplitAt::Key(key) => self.split_off(index, key.clone(), 2),
+            SplitAt::Size | SplitAt::Load => {
+                self.split_off(index, between(&self.ranges[index].descriptor.span), 2);
             }
-        };
+            SplitAt::Pieces(_) if self.cuts_fail => return,
+            SplitAt::Pieces(count) => {
+                let span = self.ranges[index].descriptor.span.clone();
+                let mut prefix = span.start;
+                while !span.end.is_empty() && span.end.starts_with(&prefix) {
+                    prefix.push(0);
+                }
+                for part in (1..*count as u16).rev() {
+                    let key = [&prefix[..], &(2 * part + 1).to_be_bytes()].concat();
+                    self.split_off(index, key, u64::from(part) + 1);
+                }
+            }
+        }
+        self.splits += 1;
+    }
+
+    /// Makes the last of so many equal parts a range of its own, which begins at `middle`.
+    fn split_off(&mut self, index: usize, middle: Vec<u8>, parts: u64) {
         let span = &self.ranges[index].descriptor.span;
-        assert!(!matches!(at, SplitAt::Key(_)) || (middle > span.start && span.contains(&middle)));
+        assert!(middle > span.start && span.contains(&middle));
         let ids: Vec<_> =
             (0..self.ranges[index].descriptor.replicas.len()).map(|_| self.new_id()).collect();
         let right_id = RangeId(self.new_id());
@@ -165,22 +182,24 @@ impl World {
             }
             replica.replica_id = ReplicaId(id);
         }
-        left.size_bytes /= 2;
-        left.reads /= 2;
-        left.writes /= 2;
+        let [size_bytes, reads, writes] = [&mut left.size_bytes, &mut left.reads, &mut left.writes]
+            .map(|whole| {
+                let part = *whole / parts;
+                *whole -= part;
+                part
+            });
         let right = Range {
             descriptor,
             leader: left.leader,
             filled,
-            size_bytes: left.size_bytes,
-            reads: left.reads,
-            writes: left.writes,
+            size_bytes,
+            reads,
+            writes,
             merging: None,
             frozen_since: 0,
             tier: left.tier,
         };
         self.ranges.insert(index + 1, right);
-        self.splits += 1;
     }
 
     /// Freezes the right range first. Commits if it is frozen for this merge and every replica is online and

@@ -150,7 +150,7 @@ impl World {
     pub fn fill_disk(&mut self, node_id: NodeId) {
         let used = self.used_bytes()[&node_id];
         let node = self.nodes.get_mut(&node_id).expect("the caller chose a node there is");
-        node.other_bytes = DISK_BYTES / 100 * 96 - (used - node.other_bytes) / 2;
+        node.other_bytes = self.disk_bytes / 100 * 96 - (used - node.other_bytes) / 2;
     }
 
     /// Ends all faults: nodes that are not dead come back, no message is lost, disks have space again.

@@ -10,6 +10,7 @@ mod invariants;
 mod large;
 mod load;
 mod packing;
+mod pieces;
 mod random_faults;
 mod regions;
 mod scale;

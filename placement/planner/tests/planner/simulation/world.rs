@@ -92,6 +92,13 @@ pub struct World {
     pub transfers: usize,
     pub splits: usize,
     pub merges: usize,
+    /// The size of all snapshots, and of the largest.
+    pub sent_bytes: u64,
+    pub snapshot_bytes_max: u64,
+    /// The size of every disk.
+    pub disk_bytes: u64,
+    /// Leaders find no key to cut at.
+    pub cuts_fail: bool,
     /// Commands are lost, delayed and made from old views.
     pub faulty: bool,
     pub bug: InjectedBug,
@@ -121,6 +128,10 @@ impl World {
             transfers: 0,
             splits: 0,
             merges: 0,
+            sent_bytes: 0,
+            snapshot_bytes_max: 0,
+            disk_bytes: DISK_BYTES,
+            cuts_fail: false,
             faulty: false,
             bug: InjectedBug::None,
             planner: Planner::default(),
@@ -136,8 +147,8 @@ impl World {
         let node_id = NodeId(self.nodes.len() as u64 + 1);
         let view = NodeView {
             zone: zone.to_owned(),
-            capacity_bytes: DISK_BYTES,
-            available_bytes: DISK_BYTES,
+            capacity_bytes: self.disk_bytes,
+            available_bytes: self.disk_bytes,
             ..NodeView::new(node_id)
         };
         let node = Node {
@@ -230,7 +241,7 @@ impl World {
                     _ => Liveness::Down,
                 },
                 catching_up: self.round < node.online_since + CATCH_UP_ROUNDS,
-                available_bytes: DISK_BYTES.saturating_sub(used),
+                available_bytes: self.disk_bytes.saturating_sub(used),
                 ..node.view.clone()
             };
             if self.bug == InjectedBug::ZonesAreHidden {
@@ -274,6 +285,8 @@ impl World {
                 .filter(|replica| !self.is_online(replica.node_id))
                 .map(|replica| replica.replica_id)
                 .collect(),
+            needs_snapshot: replicas()
+                .any(|it| self.is_online(it.node_id) && !range.filled.contains(&it.replica_id)),
             size_bytes: Some(range.size_bytes),
             reads_per_second: range.reads,
             writes_per_second: range.writes,
@@ -429,6 +442,9 @@ impl World {
                     let n = if self.faulty || self.traffic.is_some() { 4 } else { 2 };
                     if self.one_in(n) {
                         self.ranges[index].filled.insert(replica.replica_id);
+                        let bytes = self.ranges[index].size_bytes;
+                        self.sent_bytes += bytes;
+                        self.snapshot_bytes_max = self.snapshot_bytes_max.max(bytes);
                     }
                 }
             }

@@ -2,6 +2,7 @@
 
 pub mod disks;
 pub mod even;
+pub mod even_bytes;
 pub mod few_moves;
 pub mod last_good_replica;
 pub mod majority_kept;
