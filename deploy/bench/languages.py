@@ -38,7 +38,7 @@ CALLERS = [1, 64]
 ROUNDS, SECONDS, WARMUP_SECONDS = 3, 0.5, 0.15
 # For the start of a program, and for the calls that are open at the end of a round.
 LATE_SECONDS_MAX = 60
-# For the compactions and splits after an import.
+# For the compactions and merges after an import.
 QUIET_SECONDS_MAX = 45
 BALANCE = 1000
 DOCUMENT = f'{{"balance":{BALANCE},"text":"%s"}}'

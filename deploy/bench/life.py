@@ -24,6 +24,10 @@ IMPORTED, RESTORED = "data/", "copy/"
 KEY_DIGITS = 10
 SAMPLED_KEYS = 200
 REST_SECONDS = 5
+PIECE_BYTES = 256 << 20
+# Placement evens out the servers once they differ by more pieces than this. Less data gets smaller pieces.
+TOLERATED_PIECES = 8
+PIECES_MIN = 2 * TOLERATED_PIECES
 NEW_SERVER, LOST_SERVER = "server-4", "server-3"
 WAIT = ("--wait", "--timeout", f"{COMMAND_SECONDS_MAX}s")
 
@@ -70,14 +74,27 @@ class Life:
     def import_file(self) -> None:
         self.system.cli("import", self.file, "--format", "tsv")
 
+    def bytes_of_nodes(self) -> list[int]:
+        held = {node["node_id"]: 0 for node in splits.nodes(self.system)}
+        for one in self.system.cli("admin", "ranges", "list")["items"]:
+            for replica in one["replicas"]:
+                if replica["role"] == "voter":
+                    held[replica["node_id"]] += one["size_bytes"] or 0
+        return list(held.values())
+
     def add_server(self) -> None:
+        piece_bytes = min(PIECE_BYTES, self.data_bytes // PIECES_MIN)
+        if piece_bytes < PIECE_BYTES:
+            self.system.cli("admin", "config", "set", "range_piece_size", f"{piece_bytes}B")
+        # With much data, placement tolerates a tenth of the mean.
+        tolerated_bytes = max(TOLERATED_PIECES * piece_bytes, self.data_bytes // 10)
         start_one_server(self.settings, self.system.processes, NEW_SERVER)
         wait_until_ready(self.system.processes, [server_addresses(self.settings, NEW_SERVER).http])
 
         def has_its_share() -> bool:
             time.sleep(1)
-            counts = [node["replicas"] for node in splits.nodes(self.system)]
-            is_even = min(counts) + 1 >= sum(counts) / len(counts) / splits.EVEN_FACTOR
+            held = self.bytes_of_nodes()
+            is_even = min(held) > 0 and max(held) - min(held) <= tolerated_bytes
             return is_even and not self.system.cli("admin", "cluster", "status")["operators"]
 
         self.system.processes.wait_until("the new server has its share", has_its_share, COMMAND_SECONDS_MAX)

@@ -37,7 +37,6 @@ def warm_cluster(name: str, settings: Settings, work: str) -> Iterator[System]:
     with on_processors(of_servers), started(name, settings) as system, on_processors(of_generator):
         # A split would change the capacity in the middle of the run.
         fix_ranges(system)
-        system.cli("admin", "config", "set", "range_split_size", "8GiB")
         bench(system, work, "--clients", CLIENTS, "--seconds", WARMUP_SHARE * settings.overload_seconds)
         yield system
 

@@ -28,7 +28,6 @@ def fix_ranges(system: System) -> None:
     """Turns merges and splits by load off."""
     system.cli("admin", "config", "set", "range_merge_size", "0B")
     system.cli("admin", "config", "set", "range_split_requests_per_second", 0)
-    system.cli("admin", "config", "set", "range_split_bytes_per_second", "0B")
 
 
 def count_ranges(system: System) -> int:
