@@ -19,7 +19,10 @@ fn list(value: &Value) -> Result<&[Value]> {
 }
 
 fn check_single_finding(findings: &Value, killed: &Server) -> Result<()> {
-    let [finding] = list(findings)? else { anyhow::bail!("not one finding: {findings:#}") };
+    // The fourth server has a note until it gets the replica of the killed one.
+    let is_other = |finding: &&Value| !finding.to_string().contains("holds no data");
+    let others: Vec<_> = list(findings)?.iter().filter(is_other).collect();
+    let [finding] = others[..] else { anyhow::bail!("not one finding: {findings:#}") };
     let (text, peer) = (finding.to_string(), &killed.peer);
     ensure!(text.contains(&format!("the server at {peer} does not respond:")), "{text}");
     ensure!(text.contains(&format!("admin servers remove {peer} --lost")), "{text}");
