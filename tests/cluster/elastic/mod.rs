@@ -4,6 +4,7 @@
 mod bulk;
 mod hot;
 mod idle;
+mod large_move;
 mod nodes;
 mod pauses;
 mod sizes;
