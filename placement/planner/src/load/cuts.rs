@@ -3,7 +3,7 @@
 //! Neighbours that could be merged are cut as one run. So two ranges can become three, and nine can become one.
 
 use super::model::{Model, Part, Source, Work};
-use crate::merge_pairs::may_join;
+use crate::merge_pairs::{join_bytes_max, may_join};
 use rangedb_types::Span;
 
 /// A range's work grows with its requests to this power, because a busier range fills its batches better. Fitted to
@@ -80,8 +80,9 @@ pub(super) fn parts<'a>(model: &'a Model<'a>, grain: Grain) -> Vec<Part<'a>> {
 /// How many of the first ranges could be one range that no setting would split.
 fn run_length(model: &Model<'_>, sources: &[Source<'_>]) -> usize {
     let (cluster, policy) = (model.inputs.cluster, model.inputs.policy);
-    let limits =
-        [policy.merge_size_bytes, policy.split_requests_per_second, policy.split_bytes_per_second];
+    let bytes_max =
+        if policy.merges_any_size { join_bytes_max(policy) } else { policy.merge_size_bytes };
+    let limits = [bytes_max, policy.split_requests_per_second, policy.split_bytes_per_second];
     let figures = |Source { range, .. }: &Source<'_>| {
         [range.size_bytes.unwrap_or(0), range.requests(), range.bytes_written_per_second]
     };

@@ -1,6 +1,6 @@
 //! Steps ranges towards the goals of a layout: splits at their bounds, then copies and transfers.
 //!
-//! The replica checker completes each move, and `merge` joins the ranges that have met the same goal. A goal belongs to
+//! The replica checker completes each move, and `join` or `merge` joins the ranges that have met the same goal. A goal belongs to
 //! a span and not to a range, so the pieces into which a large range is cut for its copies all have it.
 
 use super::model::Inputs;
@@ -108,8 +108,11 @@ fn move_towards(plan: &mut PlanBuilder<'_>, index: usize, goal: &Goal) {
     } else if let Some(to) = goal.nodes.iter().find(|it| descriptor.replica_on(**it).is_none())
         && descriptor.replicas.len() == goal.nodes.len()
         && range.down.is_empty()
-        && plan.budget.allows(range, *to)
     {
-        plan.add_learner(index, *to, why());
+        if plan.budget.allows(range, *to) {
+            plan.add_learner(index, *to, why());
+        } else {
+            plan.wait_for_copy(index);
+        }
     }
 }

@@ -36,6 +36,8 @@ const HORIZON_MIN: Duration = Duration::from_secs(600);
 /// After so many layouts in a row the load moves, or the model is wrong: each further one doubles the pause.
 const PROMPT_LAYOUTS: u32 = 6;
 const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// At most so many windows in a row are dropped because other rules change the busy ranges.
+const UNSTEADY_WINDOWS_MAX: u32 = 9;
 /// The share by which a layout must lower the use of the nodes that it changes.
 const GAIN_MIN: f64 = 0.07;
 /// The same once a layout has stayed, or noise would lift a gain near the threshold over it sooner or later.
@@ -72,6 +74,7 @@ pub(crate) struct LoadPlacement {
     /// Since when some node is warm.
     warm_since: Option<MonotonicTime>,
     window: Option<LoadWindow>,
+    unsteady_windows: u32,
     layouts_in_a_row: u32,
     /// The last window has left the layout as it was.
     is_settled: bool,
@@ -101,7 +104,11 @@ impl LoadPlacement {
         let of = |range: &RangeView| match execution::overlapping(&self.goals, range).first() {
             Some(goal) => PlacedBy::Goal(goal),
             None if !self.kept.contains_key(&range.descriptor.range_id) => PlacedBy::Count,
-            None if range.reads_per_second > 0 && range.load.follower_micros == 0 => {
+            // Until then, a layout may have other nodes for the followers.
+            None if self.is_settled
+                && range.reads_per_second > 0
+                && range.load.follower_micros == 0 =>
+            {
                 PlacedBy::LeaderLoad
             }
             None => PlacedBy::Load,
@@ -200,6 +207,20 @@ impl LoadPlacement {
         let window = self.window.take_if(|window| window.is_complete(now))?;
         // A load that has ended within the window gets no layout.
         let horizon = now.since(self.warm_since?).max(HORIZON_MIN);
+        if !window.is_steady(inputs.view) && self.unsteady_windows < UNSTEADY_WINDOWS_MAX {
+            self.unsteady_windows += 1;
+            return None;
+        }
+        self.unsteady_windows = 0;
+        Some(self.choose(window, inputs, horizon))
+    }
+
+    fn choose(
+        &mut self,
+        window: LoadWindow,
+        inputs: Inputs<'_>,
+        horizon: Duration,
+    ) -> LoadDecision {
         let mut needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
         let requests = window.requests();
         let mut model = window.into_model(inputs, horizon);
@@ -219,7 +240,7 @@ impl LoadPlacement {
             self.layouts_in_a_row += 1;
             self.is_settled = false;
             self.layout_requests = Some(requests);
-            self.deadline = MonotonicTime(now.0 + LAYOUT_TIMEOUT);
+            self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
             let copying = Duration::from_secs((choice.bytes / COPY_BYTES_PER_SECOND_MIN) as u64);
             self.latest_deadline = MonotonicTime(self.deadline.0 + copying);
             ("changes", false)
@@ -234,6 +255,6 @@ impl LoadPlacement {
         let text = format!(
             "the layout {verdict}: gain {gain:.0} %, needed {needed:.0} %, copies of {megabytes:.0} MB; {figures}"
         );
-        Some(LoadDecision { text, is_repeated })
+        LoadDecision { text, is_repeated }
     }
 }

@@ -3,7 +3,7 @@
 use super::machines::{crowded_machine, load_of};
 use super::model::{Inputs, Model, ModelNode, Source, Work};
 use crate::cluster::{Cluster, Node};
-use crate::{Policy, RangeView, SplitKey};
+use crate::{ClusterView, Policy, RangeView, SplitKey};
 use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +20,8 @@ const SOURCES_MAX: usize = 1_024;
 const SOURCE_USE_MIN: f64 = 0.002;
 /// If this much of a range's load passes its middle key within a window, a split would be outdated at once.
 const DRIFT_PERMILLE_MAX: u32 = 250;
+/// If more of the leaders' work is in ranges that have changed within a window, a layout would miss too much.
+const UNSTEADY_SHARE_MAX: f64 = 0.2;
 /// The share of the node beside placement's leader that is left to the oracle. It makes that node the last choice for
 /// a busy leader, and is too small to drive away one that saves round trips there.
 const ORACLE_RESERVE: f64 = 0.04;
@@ -115,6 +117,17 @@ impl LoadWindow {
     /// The mean requests a second of all ranges.
     pub(super) fn requests(&self) -> u64 {
         (self.ranges.values().map(|sums| sums.requests).sum::<f64>() / self.samples) as u64
+    }
+
+    /// False if other rules are moving, cutting or merging much of the load.
+    pub(super) fn is_steady(&self, view: &ClusterView) -> bool {
+        let all: f64 = self.ranges.values().map(|sums| sums.work.leader).sum();
+        let work_if_steady = |range: &RangeView| {
+            let sums = self.ranges.get(&range.descriptor.range_id)?;
+            (sums.identity == identity(range) && !range.is_in_motion()).then_some(sums.work.leader)
+        };
+        view.ranges.iter().filter_map(work_if_steady).sum::<f64>()
+            >= (1.0 - UNSTEADY_SHARE_MAX) * all
     }
 
     pub(super) fn into_model(self, inputs: Inputs<'_>, horizon: Duration) -> Model<'_> {

@@ -1,5 +1,6 @@
 //! Executes commands on the simulated cluster. Like a real node, it rejects a stale epoch.
 
+use super::traffic::{key, position};
 use super::world::{InjectedBug, Range, World};
 use rangedb_planner::{Operator, PendingMerge, SplitAt, Step};
 use rangedb_types::{RangeId, Replica, ReplicaId, ReplicaRole};
@@ -141,6 +142,9 @@ impl World {
             return;
         }
         match at {
+            SplitAt::Key(_) | SplitAt::Pieces(_) if self.traffic.is_some() => {
+                self.split_by_positions(index, at);
+            }
             SplitAt::Key(key) => self.split_off(index, key.clone(), 2),
             SplitAt::Size | SplitAt::Load => {
                 self.split_off(index, between(&self.ranges[index].descriptor.span), 2);
@@ -159,6 +163,28 @@ impl World {
             }
         }
         self.splits += 1;
+    }
+
+    /// With traffic, keys are positions, and a range's bytes lie evenly between its bounds.
+    fn split_by_positions(&mut self, index: usize, at: &SplitAt) {
+        let ends = |range: &Range| {
+            let span = &range.descriptor.span;
+            (position(&span.start).unwrap_or(0.0), position(&span.end).unwrap_or(1.0))
+        };
+        let ((start, end), bytes) = (ends(&self.ranges[index]), self.ranges[index].size_bytes);
+        let bounds = match at {
+            SplitAt::Key(bound) => vec![bound.clone()],
+            SplitAt::Pieces(count) => {
+                let bound = |part| key(start + (end - start) * part as f64 / *count as f64);
+                (1..*count).map(bound).collect()
+            }
+            SplitAt::Size | SplitAt::Load => unreachable!("the leader chooses these keys"),
+        };
+        bounds.iter().rev().for_each(|bound| self.split_off(index, bound.clone(), 2));
+        for range in &mut self.ranges[index..=index + bounds.len()] {
+            let (from, to) = ends(range);
+            range.size_bytes = (bytes as f64 * (to - from) / (end - start)) as u64;
+        }
     }
 
     /// Makes the last of so many equal parts a range of its own, which begins at `middle`.

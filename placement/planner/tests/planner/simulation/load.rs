@@ -43,7 +43,7 @@ pub fn cluster(seed: u64, [nodes, ranges]: [usize; 2], operation: Operation, key
     world
 }
 
-fn grow(world: &mut World, nodes: usize) {
+pub fn grow(world: &mut World, nodes: usize) {
     for node in world.nodes.len()..nodes {
         world.add_node(&format!("z{}", node % 3));
     }

@@ -8,6 +8,7 @@ mod faults;
 mod injected_bugs;
 mod invariants;
 mod large;
+mod large_layouts;
 mod load;
 mod packing;
 mod pieces;

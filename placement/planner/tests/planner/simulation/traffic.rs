@@ -78,7 +78,7 @@ pub fn key(position: f64) -> Vec<u8> {
     format!("{:08}", ((position * KEYS) as u64).min(KEYS as u64 - 1)).into_bytes()
 }
 
-fn position(key: &[u8]) -> Option<f64> {
+pub fn position(key: &[u8]) -> Option<f64> {
     Some(std::str::from_utf8(key.get(..8)?).ok()?.parse::<f64>().ok()? / KEYS)
 }
 

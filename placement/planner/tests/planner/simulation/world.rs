@@ -97,6 +97,8 @@ pub struct World {
     pub snapshot_bytes_max: u64,
     /// The size of every disk.
     pub disk_bytes: u64,
+    /// The mean time of a copy, if it is not the usual one.
+    pub copy_rounds: Option<u64>,
     /// Leaders find no key to cut at.
     pub cuts_fail: bool,
     /// Commands are lost, delayed and made from old views.
@@ -131,6 +133,7 @@ impl World {
             sent_bytes: 0,
             snapshot_bytes_max: 0,
             disk_bytes: DISK_BYTES,
+            copy_rounds: None,
             cuts_fail: false,
             faulty: false,
             bug: InjectedBug::None,
@@ -440,7 +443,7 @@ impl World {
                 if empty && replica.node_id != leader && self.is_online(replica.node_id) {
                     // Busy nodes take seconds for a copy.
                     let n = if self.faulty || self.traffic.is_some() { 4 } else { 2 };
-                    if self.one_in(n) {
+                    if self.one_in(self.copy_rounds.unwrap_or(n)) {
                         self.ranges[index].filled.insert(replica.replica_id);
                         let bytes = self.ranges[index].size_bytes;
                         self.sent_bytes += bytes;
