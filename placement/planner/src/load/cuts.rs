@@ -61,6 +61,8 @@ struct Cut<'a> {
     inner_share: f64,
     /// The range of the run that has the key.
     source: usize,
+    /// Among the possible cuts of the run.
+    position: usize,
 }
 
 /// The parts in key order, each on the nodes of its source.
@@ -70,7 +72,7 @@ pub(super) fn parts<'a>(model: &'a Model<'a>, grain: Grain) -> Vec<Part<'a>> {
         let run;
         (run, rest) = rest.split_at(run_length(model, rest));
         match part_count(model, run, grain) {
-            Some(count) => parts.extend(cut(model, run, count)),
+            Some(count) => parts.extend(cut(model, run, grain, count)),
             None => parts.extend(run.iter().map(Part::unchanged)),
         }
     }
@@ -99,7 +101,7 @@ fn run_length(model: &Model<'_>, sources: &[Source<'_>]) -> usize {
 /// The run's share of the parts; `None` if its bounds stay.
 fn part_count(model: &Model<'_>, run: &[Source<'_>], grain: Grain) -> Option<usize> {
     let (cluster, policy) = (model.inputs.cluster, model.inputs.policy);
-    let holders = || run.iter().flat_map(|it| &it.nodes).map(|node| &model.nodes[*node]);
+    let is_saturated = run.iter().flat_map(|it| &it.nodes).any(|it| model.nodes[*it].is_saturated);
     if !policy.layouts_change_bounds || model.by_requests || !model.is_sound(&run[0]) {
         return None;
     }
@@ -121,18 +123,21 @@ fn part_count(model: &Model<'_>, run: &[Source<'_>], grain: Grain) -> Option<usi
         Grain::TwoPerNode => 2 * leaders.count(),
     };
     let count = ((count as f64 * own / all.max(own)).round() as usize).max(1);
-    holders()
-        .any(|node| if count < run.len() { node.is_warm } else { node.is_saturated })
-        .then_some(count)
+    (count < run.len() || is_saturated).then_some(count)
 }
 
-fn cut<'a>(model: &Model<'_>, run: &'a [Source<'a>], count: usize) -> Vec<Part<'a>> {
+fn cut<'a>(model: &Model<'_>, run: &'a [Source<'a>], grain: Grain, count: usize) -> Vec<Part<'a>> {
     let sum = |of: fn(&Source<'_>) -> f64| run.iter().map(of).sum::<f64>();
     let (work, spanning) = (sum(|it| it.work.leader), sum(|it| it.spanning));
     let written = (sum(|it| it.work.follower) / work / WRITTEN_FOLLOWER_SHARE).min(1.0);
     let exponent = READ_EXPONENT + written * (WRITE_EXPONENT - READ_EXPONENT);
     let possible = possible_cuts(run, exponent);
-    let chosen = choose_cuts(&possible, count);
+    let members = run[0].nodes.len();
+    let chosen = if matches!(grain, Grain::PerMember) && count.is_multiple_of(members) {
+        choose_cuts_in_groups(&possible, count / members, members)
+    } else {
+        choose_cuts(&possible, count)
+    };
     let is_united = chosen.len() == 2 && run.len() > 1;
     let factor = if is_united && spanning >= SELF_CONTAINED_SHARE * model.spanning {
         1.0 - (spanning / work).min(1.0) * (1.0 - 1.0 / SPANNING_FACTOR)
@@ -184,6 +189,7 @@ fn possible_cuts<'a>(run: &'a [Source<'a>], exponent: f64) -> Vec<Cut<'a>> {
         is_bound: true,
         inner_share: 0.0,
         source,
+        position: 0,
     };
     let (mut cuts, mut left) = (Vec::new(), 0.0);
     for (source, Source { range, work, split_keys, .. }) in run.iter().enumerate() {
@@ -197,22 +203,33 @@ fn possible_cuts<'a>(run: &'a [Source<'a>], exponent: f64) -> Vec<Cut<'a>> {
             is_bound: false,
             inner_share: f64::from(it.left_permille.min(1_000)) / 1e3,
             source,
+            position: 0,
         }));
         left += requests;
     }
     let last = run.len() - 1;
     cuts.push(Cut { inner_share: 1.0, ..bound(&run[last].range.descriptor.span.end, left, last) });
-    cuts
+    cuts.into_iter().enumerate().map(|(position, cut)| Cut { position, ..cut }).collect()
+}
+
+/// Chooses the bounds between groups first, so that present groups keep their keys.
+fn choose_cuts_in_groups<'a>(possible: &[Cut<'a>], groups: usize, members: usize) -> Vec<Cut<'a>> {
+    let mut chosen = vec![possible[0]];
+    for ends in choose_cuts(possible, groups).windows(2) {
+        chosen.extend(&choose_cuts(&possible[ends[0].position..=ends[1].position], members)[1..]);
+    }
+    chosen
 }
 
 /// Both ends, and between them the cuts nearest to equal steps. A hot key, or too few keys, leave fewer parts.
 fn choose_cuts<'a>(possible: &[Cut<'a>], count: usize) -> Vec<Cut<'a>> {
-    let end = possible[possible.len() - 1];
-    let step = end.left / count as f64;
-    let mut chosen = vec![possible[0]];
+    let (start, end) = (possible[0], possible[possible.len() - 1]);
+    let step = (end.left - start.left) / count as f64;
+    let mut chosen = vec![start];
     for number in 1..count {
         let distance = |cut: &Cut<'_>| {
-            (cut.left / step - number as f64).abs() - f64::from(cut.is_bound) * BOUND_TOLERANCE
+            ((cut.left - start.left) / step - number as f64).abs()
+                - f64::from(cut.is_bound) * BOUND_TOLERANCE
         };
         let nearest = possible.iter().min_by(|a, b| distance(a).total_cmp(&distance(b)));
         let previous = chosen[chosen.len() - 1].left;

@@ -6,6 +6,7 @@
 
 mod cuts;
 mod execution;
+mod kept;
 mod machines;
 mod model;
 pub(crate) mod packing;
@@ -20,8 +21,8 @@ use crate::goal::{Goal, PlacedBy};
 use crate::plan_builder::PlanBuilder;
 use crate::{ClusterView, Policy, RangeView};
 use cuts::Grain;
-use rangedb_types::{MonotonicTime, NodeId, RangeId};
-use std::collections::BTreeMap;
+use kept::KeptRanges;
+use rangedb_types::{MonotonicTime, NodeId};
 use std::time::Duration;
 use window::{LoadWindow, WARM, own_use, use_by_requests};
 
@@ -37,7 +38,7 @@ const HORIZON_MIN: Duration = Duration::from_secs(600);
 const PROMPT_LAYOUTS: u32 = 6;
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// At most so many windows in a row are dropped because other rules change the busy ranges.
-const UNSTEADY_WINDOWS_MAX: u32 = 9;
+const UNSTEADY_WINDOWS_MAX: u32 = 6;
 /// The share by which a layout must lower the use of the nodes that it changes.
 const GAIN_MIN: f64 = 0.07;
 /// The same once a layout has stayed, or noise would lift a gain near the threshold over it sooner or later.
@@ -45,19 +46,6 @@ const SETTLED_GAIN_MIN: f64 = 0.14;
 /// The same for the first moves after a node has joined or returned. One node among many gains little, but balancing
 /// by count cannot give it the ranges that are placed by load.
 const NEW_NODE_GAIN_MIN: f64 = 0.01;
-/// A range keeps its place for this long after its load has gone, which bridges the pauses of a workload.
-const KEPT_FOR: Duration = Duration::from_secs(60);
-/// The load of a range has gone when its requests have fallen to one in so many.
-const GONE_DIVISOR: u64 = 4;
-/// On a warm node, a range that takes this much of its leader's node is no longer placed by count.
-const KEPT_PERMILLE_MIN: u64 = 10;
-
-/// A range that is placed by load.
-struct Kept {
-    /// Its requests a second when it was placed; `None` until they are measured.
-    requests: Option<u64>,
-    until: MonotonicTime,
-}
 
 #[derive(Default)]
 pub(crate) struct LoadPlacement {
@@ -78,16 +66,15 @@ pub(crate) struct LoadPlacement {
     layouts_in_a_row: u32,
     /// The last window has left the layout as it was.
     is_settled: bool,
-    kept: BTreeMap<RangeId, Kept>,
-    /// The requests a second of all ranges for which the last layout was chosen, while any range is kept.
-    layout_requests: Option<u64>,
+    kept: KeptRanges,
 }
 
 impl LoadPlacement {
     /// Advances the cycle.
     pub(crate) fn update(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
         self.restart_if_changed(inputs);
-        self.keep_loaded_ranges(inputs);
+        let is_measured = inputs.now >= self.deadline;
+        self.kept.update(inputs, &self.goals, self.warm_since.is_some(), is_measured);
         if self.goals.is_empty() { self.measure(inputs) } else { self.check_goals(inputs) }
     }
 
@@ -103,7 +90,7 @@ impl LoadPlacement {
     pub(crate) fn placed_by(&self, view: &ClusterView) -> Vec<PlacedBy<'_>> {
         let of = |range: &RangeView| match execution::overlapping(&self.goals, range).first() {
             Some(goal) => PlacedBy::Goal(goal),
-            None if !self.kept.contains_key(&range.descriptor.range_id) => PlacedBy::Count,
+            None if !self.kept.contains(range) => PlacedBy::Count,
             // Until then, a layout may have other nodes for the followers.
             None if self.is_settled
                 && range.reads_per_second > 0
@@ -134,42 +121,9 @@ impl LoadPlacement {
         }
         // Unless their nodes are still warm, ranges are placed by count again, so that a new node gets its share.
         let until = MonotonicTime(now.0 + LAG);
-        let expiring = |range_id: &RangeId| (*range_id, Kept { requests: Some(u64::MAX), until });
-        let kept = self.kept.keys().map(expiring).collect();
+        let kept = std::mem::take(&mut self.kept).ending_at(until);
         let nodes_min = Some(conditions.0.len().min(self.nodes_min.unwrap_or(usize::MAX)));
         *self = Self { conditions, nodes_min, deadline: until, kept, ..Self::default() };
-    }
-
-    fn keep_loaded_ranges(&mut self, Inputs { view, cluster, packed, now, .. }: Inputs<'_>) {
-        let until = MonotonicTime(now.0 + KEPT_FOR);
-        let is_warm =
-            |node_id| cluster.get(node_id).is_some_and(|node| own_use(cluster, node) >= WARM);
-        // A range's own requests may have been noted after the load had gone, or while other work warmed a node.
-        let total = view.ranges.iter().map(RangeView::requests).fold(0, u64::saturating_add);
-        let has_load = self.warm_since.is_some()
-            || self.layout_requests.is_some_and(|then| total > then / GONE_DIVISOR);
-        for range in &view.ranges {
-            let (range_id, requests) = (range.descriptor.range_id, range.requests());
-            if !execution::overlapping(&self.goals, range).is_empty() {
-                self.kept.insert(range_id, Kept { requests: None, until });
-            } else if cluster.leader_permille(range) >= KEPT_PERMILLE_MIN
-                && range.descriptor.replicas.iter().any(|replica| is_warm(replica.node_id))
-                && !packed.contains(&range_id)
-            {
-                self.kept.insert(range_id, Kept { requests: Some(requests), until });
-            } else if let Some(kept) = self.kept.get_mut(&range_id) {
-                if now >= self.deadline {
-                    kept.requests.get_or_insert(requests);
-                }
-                if has_load && requests > kept.requests.unwrap_or(0) / GONE_DIVISOR {
-                    kept.until = until;
-                }
-            }
-        }
-        self.kept.retain(|_, kept| now < kept.until);
-        if self.kept.is_empty() {
-            self.layout_requests = None;
-        }
     }
 
     fn check_goals(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
@@ -201,45 +155,47 @@ impl LoadPlacement {
         }
         if self.window.is_none() && self.warm_since.is_none() {
             self.layouts_in_a_row = 0;
-            return None;
+            // A layout may have cooled its nodes, and left ranges that only another one joins.
+            if self.kept.len() < 2 {
+                return None;
+            }
         }
-        self.window.get_or_insert_with(|| LoadWindow::new(now)).add(inputs);
+        self.window.get_or_insert_with(|| LoadWindow::new(inputs)).add(inputs);
         let window = self.window.take_if(|window| window.is_complete(now))?;
-        // A load that has ended within the window gets no layout.
-        let horizon = now.since(self.warm_since?).max(HORIZON_MIN);
         if !window.is_steady(inputs.view) && self.unsteady_windows < UNSTEADY_WINDOWS_MAX {
             self.unsteady_windows += 1;
+            self.deadline = MonotonicTime(now.0 + LAG);
             return None;
         }
         self.unsteady_windows = 0;
-        Some(self.choose(window, inputs, horizon))
+        Some(self.choose(window, inputs))
     }
 
-    fn choose(
-        &mut self,
-        window: LoadWindow,
-        inputs: Inputs<'_>,
-        horizon: Duration,
-    ) -> LoadDecision {
-        let mut needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
+    fn choose(&mut self, window: LoadWindow, inputs: Inputs<'_>) -> LoadDecision {
+        let horizon = inputs.now.since(self.warm_since.unwrap_or(inputs.now)).max(HORIZON_MIN);
+        let needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
         let requests = window.requests();
         let mut model = window.into_model(inputs, horizon);
-        let mut choice = search::choose(&model, &Grain::ALL, GAIN_MIN);
+        if self.warm_since.is_none() {
+            // The load may have ended within the window.
+            model.nodes.iter_mut().for_each(|it| (it.is_warm, it.is_saturated) = (false, false));
+        }
+        let mut choice = search::choose(&model, &Grain::ALL, needed);
         let nodes = self.conditions.0.len();
         let has_new_node = self.nodes_min.replace(nodes).is_some_and(|before| before < nodes);
-        if choice.gain < needed && has_new_node && !self.kept.is_empty() {
+        if !choice.is_enough() && has_new_node && !self.kept.is_empty() {
             // Balancing would copy these bytes too.
             model.horizon = Duration::MAX;
-            let moves = search::choose(&model, &[Grain::Present], GAIN_MIN);
-            if moves.gain >= NEW_NODE_GAIN_MIN {
-                (choice, needed) = (moves, NEW_NODE_GAIN_MIN);
+            let moves = search::choose(&model, &[Grain::Present], NEW_NODE_GAIN_MIN);
+            if moves.is_enough() {
+                choice = moves;
             }
         }
-        let (verdict, is_repeated) = if choice.gain >= needed {
+        let (verdict, is_repeated) = if choice.is_enough() {
             self.goals = choice.goals;
             self.layouts_in_a_row += 1;
             self.is_settled = false;
-            self.layout_requests = Some(requests);
+            self.kept.layout_requests = Some(requests);
             self.deadline = MonotonicTime(inputs.now.0 + LAYOUT_TIMEOUT);
             let copying = Duration::from_secs((choice.bytes / COPY_BYTES_PER_SECOND_MIN) as u64);
             self.latest_deadline = MonotonicTime(self.deadline.0 + copying);
@@ -250,7 +206,7 @@ impl LoadPlacement {
             self.is_settled = true;
             ("stays", is_repeated)
         };
-        let (gain, needed, figures) = (100.0 * choice.gain, 100.0 * needed, choice.figures);
+        let (gain, needed, figures) = (100.0 * choice.gain, 100.0 * choice.needed, choice.figures);
         let megabytes = choice.bytes / 1e6;
         let text = format!(
             "the layout {verdict}: gain {gain:.0} %, needed {needed:.0} %, copies of {megabytes:.0} MB; {figures}"

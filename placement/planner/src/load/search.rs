@@ -14,6 +14,12 @@ use rangedb_types::Span;
 const NORM: i32 = 4;
 /// A layout that frees less than this share of a node gains nothing: the node is busy with something else.
 const RELIEF_MIN: f64 = 0.02;
+/// A later grain must be better than an earlier one by this share, unless it has fewer ranges.
+const GRAIN_MARGIN: f64 = 0.07;
+/// A layout that leaves fewer ranges needs only this gain. Cutting them again needs the usual one, so they stay joined.
+const JOIN_GAIN_MIN: f64 = 0.01;
+/// Both need one in so many ranges to go, or among many ranges every layout could count as a join.
+const FEWER_DIVISOR: usize = 5;
 /// After a move, the receiver must be emptier than the giver was, by this share of the use of the range's fullest node.
 const TRANSFER_MARGIN: f64 = 0.05;
 const COPY_MARGIN: f64 = 0.15;
@@ -30,14 +36,21 @@ pub(super) struct Choice {
     pub(super) goals: Vec<Goal>,
     /// Less the cost of its copies.
     pub(super) gain: f64,
+    pub(super) needed: f64,
     /// Of all copies.
     pub(super) bytes: f64,
     pub(super) figures: String,
 }
 
-/// A later grain must be better than an earlier one by the share `margin`.
-pub(super) fn choose(model: &Model<'_>, grains: &[Grain], margin: f64) -> Choice {
-    let (mut choice, mut best, mut best_cost) = (Choice::default(), model.nodes.clone(), 0.0);
+impl Choice {
+    pub(super) fn is_enough(&self) -> bool {
+        self.gain >= self.needed
+    }
+}
+
+pub(super) fn choose(model: &Model<'_>, grains: &[Grain], gain_min: f64) -> Choice {
+    let mut choice = Choice { needed: gain_min, ..Choice::default() };
+    let (mut best, mut best_cost, mut best_count) = (model.nodes.clone(), 0.0, model.sources.len());
     let mut gains = Vec::new();
     for &grain in grains {
         let mut parts = cuts::parts(model, grain);
@@ -50,18 +63,23 @@ pub(super) fn choose(model: &Model<'_>, grains: &[Grain], margin: f64) -> Choice
         let nodes = Search::place(model, &mut parts);
         let received = received_bytes(model, &parts);
         let cost = model.copy_cost(received.iter().copied().fold(0.0, f64::max));
-        let own = gain(&model.nodes, &nodes) - cost;
+        let is_clearly_below = |count: usize| parts.len() + count.div_ceil(FEWER_DIVISOR) <= count;
+        let joins = !parts.is_empty() && is_clearly_below(model.sources.len());
+        let is_free = joins && cost == 0.0;
+        let own = gain(&model.nodes, &nodes, is_free) - cost;
         gains.push(format!("{grain:?} ({} ranges) {:.0}", parts.len(), 100.0 * own));
-        let is_better = if choice.gain < margin {
-            own > choice.gain
+        let needed = if joins { JOIN_GAIN_MIN } else { gain_min };
+        let is_better = if choice.is_enough() {
+            let margin = if is_clearly_below(best_count) { 0.0 } else { GRAIN_MARGIN };
+            own >= needed && gain(&best, &nodes, is_free) - (cost - best_cost) >= margin
         } else {
-            own >= margin && gain(&best, &nodes) - (cost - best_cost) >= margin
+            own >= needed || own > choice.gain
         };
         if is_better {
+            (best, best_cost, best_count) = (nodes, cost, parts.len());
             let changed = parts.into_iter().filter(Part::is_changed);
             choice.goals = changed.map(|part| model.goal(part)).collect();
-            (choice.gain, choice.bytes) = (own, received.iter().sum());
-            (best, best_cost) = (nodes, cost);
+            (choice.gain, choice.needed, choice.bytes) = (own, needed, received.iter().sum());
         }
     }
     choice.figures = format!("gains: {}; {}", gains.join(", "), describe(model, &best));
@@ -108,8 +126,8 @@ fn unite<'a>(parts: &[Part<'a>]) -> Part<'a> {
 }
 
 /// Compares the nodes that differ, so that a large cluster does not hide a gain, and the fullest one, so that it is
-/// no gain to even out nodes far below it.
-fn gain(before: &[ModelNode], after: &[ModelNode]) -> f64 {
+/// no gain to even out nodes far below it. A join that copies nothing `is_free`: it counts however idle the nodes are.
+fn gain(before: &[ModelNode], after: &[ModelNode], is_free: bool) -> f64 {
     let changed =
         || before.iter().zip(after).filter(|(old, new)| (old.work - new.work).abs() >= 1.0);
     let power = |node: &ModelNode| node.share(node.work).powi(NORM);
@@ -119,7 +137,7 @@ fn gain(before: &[ModelNode], after: &[ModelNode]) -> f64 {
         .fold([unchanged; 2], |sum, (old, new)| [sum[0] + power(old), sum[1] + power(new)]);
     let [old, new] = sums.map(|sum| sum.powf(1.0 / f64::from(NORM)));
     let matters = (old - new).abs() >= RELIEF_MIN && changed().any(|(node, _)| node.is_warm);
-    if matters { 1.0 - new / old } else { 0.0 }
+    if matters || (is_free && old > 0.0) { 1.0 - new / old } else { 0.0 }
 }
 
 fn describe(model: &Model<'_>, after: &[ModelNode]) -> String {

@@ -8,7 +8,7 @@ use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// From this use of a node on, its leaders and replicas move for load, and its ranges are joined.
+/// From this use of a node on, its leaders and replicas move for load.
 pub(super) const WARM: f64 = 0.4;
 /// From this use on, its ranges are cut too.
 const SATURATED: f64 = 0.7;
@@ -20,7 +20,7 @@ const SOURCES_MAX: usize = 1_024;
 const SOURCE_USE_MIN: f64 = 0.002;
 /// If this much of a range's load passes its middle key within a window, a split would be outdated at once.
 const DRIFT_PERMILLE_MAX: u32 = 250;
-/// If more of the leaders' work is in ranges that have changed within a window, a layout would miss too much.
+/// If more of the leaders' work, or of all bytes, is in ranges that have changed within a window, a layout would miss too much.
 const UNSTEADY_SHARE_MAX: f64 = 0.2;
 /// The share of the node beside placement's leader that is left to the oracle. It makes that node the last choice for
 /// a busy leader, and is too small to drive away one that saves round trips there.
@@ -51,8 +51,6 @@ struct NodeSums {
 
 #[derive(Default)]
 struct RangeSums {
-    /// The leader and the version at the first sample.
-    identity: (Option<NodeId>, u64),
     work: Work,
     requests: f64,
     spanning: f64,
@@ -66,14 +64,18 @@ pub(super) struct LoadWindow {
     nodes: BTreeMap<NodeId, NodeSums>,
     /// For each machine, the samples in which one of its nodes has waited for its processors.
     crowded: BTreeMap<u64, f64>,
+    /// The leader and the version of every range at the first sample.
+    identities: BTreeMap<RangeId, (Option<NodeId>, u64)>,
     /// Only ranges with load.
     ranges: BTreeMap<RangeId, RangeSums>,
 }
 
 impl LoadWindow {
-    pub(super) fn new(now: MonotonicTime) -> Self {
+    pub(super) fn new(Inputs { view, now, .. }: Inputs<'_>) -> Self {
         let (nodes, crowded, ranges) = Default::default();
-        Self { since: now, next_sample_at: now, samples: 0.0, nodes, crowded, ranges }
+        let identities =
+            view.ranges.iter().map(|it| (it.descriptor.range_id, identity(it))).collect();
+        Self { since: now, next_sample_at: now, samples: 0.0, nodes, crowded, identities, ranges }
     }
 
     pub(super) fn is_complete(&self, now: MonotonicTime) -> bool {
@@ -101,8 +103,7 @@ impl LoadWindow {
         }
         for range in view.ranges.iter().filter(|it| it.requests() > 0 || it.load.leader_micros > 0)
         {
-            let first = || RangeSums { identity: identity(range), ..RangeSums::default() };
-            let sums = self.ranges.entry(range.descriptor.range_id).or_insert_with(first);
+            let sums = self.ranges.entry(range.descriptor.range_id).or_default();
             let load = &range.load;
             sums.work.leader += load.leader_micros as f64;
             sums.work.follower += load.follower_micros as f64;
@@ -119,15 +120,23 @@ impl LoadWindow {
         (self.ranges.values().map(|sums| sums.requests).sum::<f64>() / self.samples) as u64
     }
 
-    /// False if other rules are moving, cutting or merging much of the load.
+    /// False if other rules are moving, cutting or merging much of the load. A range that has just changed reports no
+    /// load, so its bytes count too.
     pub(super) fn is_steady(&self, view: &ClusterView) -> bool {
-        let all: f64 = self.ranges.values().map(|sums| sums.work.leader).sum();
-        let work_if_steady = |range: &RangeView| {
-            let sums = self.ranges.get(&range.descriptor.range_id)?;
-            (sums.identity == identity(range) && !range.is_in_motion()).then_some(sums.work.leader)
+        let work = |it: &RangeView| {
+            self.ranges.get(&it.descriptor.range_id).map_or(0.0, |sums| sums.work.leader)
         };
-        view.ranges.iter().filter_map(work_if_steady).sum::<f64>()
-            >= (1.0 - UNSTEADY_SHARE_MAX) * all
+        let bytes = |it: &RangeView| it.size_bytes.unwrap_or(0) as f64;
+        let unchanged = || view.ranges.iter().filter(|range| self.is_unchanged(range));
+        let is_most = |part: f64, all: f64| part >= (1.0 - UNSTEADY_SHARE_MAX) * all;
+        is_most(unchanged().map(work).sum(), self.ranges.values().map(|it| it.work.leader).sum())
+            && is_most(unchanged().map(bytes).sum(), view.ranges.iter().map(bytes).sum())
+    }
+
+    fn is_unchanged(&self, range: &RangeView) -> bool {
+        self.identities.get(&range.descriptor.range_id) == Some(&identity(range))
+            && !range.is_in_motion()
+            && !range.needs_snapshot
     }
 
     pub(super) fn into_model(self, inputs: Inputs<'_>, horizon: Duration) -> Model<'_> {
@@ -181,9 +190,8 @@ impl LoadWindow {
         model.nodes[nodes[0]].led_work += work.leader;
         let spanning = sums.spanning / self.samples;
         model.spanning += spanning;
-        let may_change = sums.identity == identity(range)
+        let may_change = self.is_unchanged(range)
             && nodes.len() == descriptor.replicas.len()
-            && range.merging.is_none()
             && range.size_bytes.is_some()
             && !range.keeps_leader()
             && !model.inputs.packed.contains(&descriptor.range_id);
