@@ -122,7 +122,10 @@ pub(crate) fn may_join(
     let sizes = left.size_bytes.zip(right.size_bytes);
     let fits = |(left, right): (u64, u64)| left.saturating_add(right) <= join_bytes_max(policy);
     (if policy.merges_any_size { sizes.is_some_and(fits) } else { are_small(left, right, policy) })
-        && ![left, right].iter().any(|range| range.kept_apart || range.needs_snapshot)
+        && ![left, right].iter().any(|range| range.kept_apart)
+        && !left.needs_snapshot
+        // The copy that brings it to its neighbour must not end the pair, or balancing would move the neighbour away.
+        && !(right.needs_snapshot && are_colocated(left, right))
         && !has_required_bound(left, right)
         && left.leader.is_some()
         && right.leader.is_some()
