@@ -105,7 +105,12 @@ fn place_in_groups(model: &Model<'_>, parts: &mut [Part<'_>]) {
     let mut united: Vec<_> = groups.iter().map(|group| unite(group)).collect();
     Search::place(model, &mut united);
     for (group, united) in groups.iter_mut().zip(united) {
-        group.iter_mut().for_each(|part| part.nodes.clone_from(&united.nodes));
+        for (member, part) in group.iter_mut().enumerate() {
+            part.nodes.clone_from(&united.nodes);
+            if part.nodes.get(member).is_some_and(|node| model.may_lead(part.source, *node)) {
+                part.nodes.swap(0, member);
+            }
+        }
     }
 }
 

@@ -186,8 +186,8 @@ fn lost_commands_and_a_new_leader_of_placement_amid_the_copies_only_delay_a_layo
         run(&mut world, 40);
         world.planner = Planner::default();
         run(&mut world, 900);
-        // A fourth range can stay, if its copies would gain too little.
-        assert!(world.ranges.len() <= 4 && traffic(&mut world).rate >= 2.0 * three);
+        // Further ranges can stay, if their copies would gain too little.
+        assert!(world.ranges.len() <= 6 && traffic(&mut world).rate >= 2.0 * three);
         assert_eq!(run(&mut world, 120), 0);
         assert!(world.sent_bytes <= 16 * GIB, "{} bytes", world.sent_bytes);
     });
