@@ -49,15 +49,16 @@ async fn a_server_does_not_start_without_writes_that_it_has_synced() -> Result<(
     }
     server.child()?.kill()?;
 
-    // As after a power cut, the engine has lost what it had not synced.
+    // As after a power cut before the engine's next sync, which may have come just before the kill.
     let node = server.data_dir().join("storage-node");
+    fs::remove_file(node.join("engine/SYNCED"))?;
     let (path, content) = newest(&node.join("engine"), "log")?;
     fs::write(path, &content[..position(&content, b"the value of key 0")?])?;
     let (path, intact) = newest(&node.join("raft-log"), "raftlog")?;
     let mut damaged = intact.clone();
     damaged[length_of_batch(&intact, b"the value of key 2")?] ^= 1;
     fs::write(&path, damaged)?;
-    server.expect_refusal("is damaged").await?;
+    server.expect_refusal("raftlog is damaged").await?;
     fs::write(&path, intact)?;
     server.start()?;
     server.wait_until_ready().await?;
