@@ -16,7 +16,7 @@ use rangedb_mvcc::fence::fences_for_parts;
 use rangedb_mvcc::state::{GcState, HistoryFloor, RangeRecord as _, SealedReplica};
 use rangedb_mvcc::{MvccError, tombstones_for_split};
 use rangedb_replica::INITIAL_POSITION;
-use rangedb_replica::apply::{Applier, Outcome};
+use rangedb_replica::apply::Applier;
 use rangedb_replica::command::BOUNDARY;
 use rangedb_types::{RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
@@ -84,7 +84,8 @@ impl ApplyThread {
     }
 
     /// Applies one entry above the commit index. Returns false, and ends the tail, if the entry changes the range's
-    /// version, removes the replica, or cannot be applied.
+    /// version, or cannot be applied. The replica's own removal does not end it: a leader sends later writes to the
+    /// replica until it has applied that entry.
     ///
     /// Stopping at a change of the version loses no write. If this log had a write for the new version, the append that
     /// carried it would also have shown that the change is committed.
@@ -101,8 +102,7 @@ impl ApplyThread {
             return false;
         }
         let mut next = applier.clone();
-        let ends =
-            matches!(next.apply(entry, supported, batch), Err(_) | Ok((Outcome::Removed(_), _)));
+        let ends = next.apply(entry, supported, batch).is_err();
         if ends || next.descriptor.epoch.version != applier.descriptor.epoch.version {
             return false;
         }
