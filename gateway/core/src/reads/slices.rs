@@ -7,6 +7,7 @@ use crate::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
 use bytes::Bytes;
 use rangedb_proto::v1::RangeStatus;
 use rangedb_service::calls::SMALL_BYTES_MAX;
+use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, is_before_end};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -17,10 +18,11 @@ pub const PAGES_BEFORE_SLICES: u32 = 2;
 const SLICED_RANGE_BYTES_MIN: u64 = 16 << 20;
 
 /// Divides a span at those of the bounds that lie inside it and ascend. Returns at least one slice.
+/// None begins at a system key, because clients get these bounds in cursors and lists, and may not name such keys.
 pub fn slices(mut span: Span<Bytes>, bounds: &[Bytes]) -> Vec<Span<Bytes>> {
     let mut slices = Vec::new();
     for bound in bounds {
-        if *bound > span.start && is_before_end(bound, &span.end) {
+        if *bound > span.start && is_before_end(bound, &span.end) && !is_system_key(bound) {
             // A copy does not keep the whole message of the node in memory.
             let end = Bytes::copy_from_slice(bound);
             slices.push(Span { start: std::mem::replace(&mut span.start, end.clone()), end });
@@ -66,5 +68,7 @@ mod tests {
         assert_eq!(slices(span("b", "x"), &bounds), [span("b", "d"), span("d", "x")]);
         assert_eq!(slices(span("x", ""), &bounds), [span("x", "z"), span("z", "")]);
         assert_eq!(slices(span("", ""), &[]), [span("", "")]);
+        let reserved = ["_/users", "m"].map(Bytes::from);
+        assert_eq!(slices(span("", ""), &reserved), [span("", "m"), span("m", "")]);
     }
 }
