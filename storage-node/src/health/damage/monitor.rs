@@ -121,7 +121,8 @@ impl DamageMonitor {
         self.publish(sentences, &files);
         self.store_journal().await;
         let is_decided = |file: &DamagedFile| self.stored.files_to_remove.contains(&file.number);
-        if files.iter().any(is_decided) {
+        // The stored decision may be one that the start has refused, if the disk is too full to replace it.
+        if self.journal == self.stored && files.iter().any(is_decided) {
             self.node.restart.cancel();
         }
         self.compare_again(&differing).await;
@@ -235,9 +236,12 @@ impl DamageMonitor {
         }
         let (replicas, mut report) = (self.node.store.statuses(), Vec::new());
         self.removals.observe(files, &replicas);
+        let halted = self.node.store.halted();
         for file in files {
             let obstacles = self.removals.obstacles(file, &replicas, |range_id| {
-                self.splits_damage_off() && !self.node.store.damaged().contains(range_id)
+                self.splits_damage_off()
+                    && !self.node.store.damaged().contains(range_id)
+                    && halted.iter().all(|it| it.range_id != range_id)
             });
             let affected = replicas.iter().filter(|it| affects(file, &it.descriptor.span));
             for replica in affected.filter(|it| may_transfer && it.is_leader) {

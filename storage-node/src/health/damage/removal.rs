@@ -82,7 +82,7 @@ impl Removals {
         }
     }
 
-    /// `must_split` is false for a replica that is marked already, and for all below feature level 6.
+    /// `must_split` is false for a marked or halted replica, which applies no split, and for all below feature level 6.
     pub(super) fn obstacles(
         &self,
         file: &DamagedFile,
