@@ -35,6 +35,20 @@ pub struct Fence {
 }
 
 impl Fence {
+    pub fn load(
+        snapshot: &dyn Snapshot,
+        range_id: RangeId,
+        request_id: RequestId,
+    ) -> Result<Option<Self>> {
+        let record = snapshot.get(Family::Meta, &state::fence_key(range_id, request_id))?;
+        record.map(|record| Self::decode(&record)).transpose()
+    }
+
+    /// True if every split leaves the fence in the range of this key.
+    pub fn follows(&self, key: &[u8]) -> bool {
+        self.span().contains(key)
+    }
+
     pub fn decode(record: &[u8]) -> Result<Self> {
         let mut reader = Reader::with_format(Family::Meta, record, FORMAT_WITH_KEY)?;
         let (at, key) = (Timestamp(reader.u64()?), reader.rest().to_vec());
@@ -102,6 +116,25 @@ pub fn fences_for_parts(
             mutations.push(remove_fence(from, request_id));
         }
     })?;
+    Ok(mutations)
+}
+
+/// The mutations that give the fences of the range `from` to the range `to`, which takes over all its keys. An id that
+/// the two have fenced for different keys gets a fence without a key.
+pub fn fences_for_merge(
+    snapshot: &dyn Snapshot,
+    from: RangeId,
+    to: RangeId,
+) -> Result<Vec<Mutation>> {
+    let mut moved = Vec::new();
+    for_each_stored(snapshot, from, |request_id, fence| moved.push((request_id, fence)))?;
+    let mut mutations = Vec::with_capacity(moved.len());
+    for (request_id, theirs) in moved {
+        mutations.push(match Fence::load(snapshot, to, request_id)? {
+            Some(ours) if ours.key != theirs.key => fence(to, request_id, ours.at.max(theirs.at)),
+            _ => theirs.put(to, request_id),
+        });
+    }
     Ok(mutations)
 }
 
@@ -304,9 +337,11 @@ mod tests {
         write(&*engine, fences_for_parts(&*engine.snapshot(), RangeId(0), parts).unwrap());
         assert_eq!([0, 1, 2, 3].map(ids), [vec![0, 1], vec![0, 2], vec![0, 3, 4], vec![0, 4, 5]]);
 
-        let all = Span::all();
-        let merged = fences_for_parts(&*engine.snapshot(), RangeId(1), vec![(RangeId(0), &all)]);
-        write(&*engine, merged.unwrap());
+        write(&*engine, vec![fence_at_key(RangeId(1), RequestId(1), Timestamp(4), b"m")]);
+        write(&*engine, fences_for_merge(&*engine.snapshot(), RangeId(1), RangeId(0)).unwrap());
         assert_eq!(ids(0), [0, 1, 2]);
+        let merged = |id| Fence::load(&*engine.snapshot(), RangeId(0), RequestId(id)).unwrap();
+        assert_eq!(merged(1), Some(Fence { at: Timestamp(5), key: Vec::new() }), "for a and m");
+        assert_eq!(merged(2), Some(Fence { at: Timestamp(5), key: b"m".to_vec() }));
     }
 }

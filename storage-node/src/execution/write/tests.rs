@@ -13,6 +13,7 @@ use crate::testing::{BEGINNING, RANGE, TestNode, until};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_mvcc::Condition;
+use rangedb_mvcc::fence::{Fence, fence_at_key};
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -298,6 +299,21 @@ async fn a_retry_whose_condition_fails_fences_off_the_first_attempt() {
         assert_eq!(late, Err(RequestError::Fenced));
     }
     assert_eq!(node.value("k").await, None);
+}
+
+#[tokio::test]
+async fn a_request_id_that_is_fenced_for_two_keys_stays_with_both() {
+    let node = TestNode::start();
+    let identity = first(9, node.oracle.now());
+    let fenced = vec![fence_at_key(RANGE, identity.request_id, node.oracle.now(), b"a")];
+    let fenced = crate::execution::write_path::command(fenced, Timestamp::ZERO);
+    node.replica.propose(node.replica.leadership().unwrap(), fenced).await.unwrap();
+    for (key, follows_z) in [("a", false), ("z", true)] {
+        assert_eq!(node.status(key, identity).await, Ok(None));
+        let stored = Fence::load(&*node.engine.snapshot(), RANGE, identity.request_id);
+        let stored = stored.unwrap().unwrap();
+        assert_eq!((stored.follows(b"a"), stored.follows(b"z")), (true, follows_z));
+    }
 }
 
 #[tokio::test]

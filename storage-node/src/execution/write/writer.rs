@@ -3,7 +3,7 @@
 use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::{KEYS_AWAITED, RequestError};
-use crate::execution::latch::{Latch, NOT_GRANTED_IN_TIME, Scope};
+use crate::execution::latch::{Latch, Latches, Mode, NOT_GRANTED_IN_TIME, Scope};
 use crate::execution::read::{RangeSnapshot, Reader, needs_confirmation};
 use crate::execution::state::RangeMetadata;
 use crate::execution::write_path::{Evaluated as _, Latched, Proposal, metrics};
@@ -15,7 +15,7 @@ use rangedb_mvcc::{
     ConditionError, DeleteRangeProgress, ExpectedWrite, FenceSet, TombstoneSet, check_condition,
     current_value, fence, find_delete_range, find_request, is_other_write,
 };
-use rangedb_types::{FeatureLevel, RequestId, Span, Timestamp};
+use rangedb_types::{FeatureLevel, RangeId, RequestId, Span, Timestamp};
 use std::sync::Arc;
 
 /// Maximum number of fences of one range while they name no key, because a split copies those to all of its parts.
@@ -26,11 +26,13 @@ const FENCES_REMOVED_MAX: usize = 64;
 /// Executes writes. The module documentation explains the order of its operations.
 pub struct Writer {
     pub(super) reader: Arc<Reader>,
+    /// Latches on the records of fences. Writes of different keys may have the same request id, and then share a record.
+    fence_latches: Latches,
 }
 
 impl Writer {
     pub fn new(reader: Arc<Reader>) -> Arc<Self> {
-        Arc::new(Self { reader })
+        Arc::new(Self { reader, fence_latches: Latches::default() })
     }
 
     /// True if the write, whose latch is held, needs nothing but a timestamp.
@@ -256,26 +258,34 @@ impl Writer {
         latched: Latched,
     ) -> Result<Option<Timestamp>, RequestError> {
         let CommitStatusQuery { target, key, identity, deadline } = query;
+        let (range_id, request_id) = (target.range_id(), identity.request_id);
+        let record = [&range_id.0.to_be_bytes()[..], &request_id.0.to_be_bytes()[..]].concat();
+        let mut record = self.fence_latches.enqueue(Scope::Key(record.into()), Mode::Exclusive)?;
+        record.wait(deadline).await?;
         // The time is fetched before the fences are read. A fence that has expired by `now` can be removed, because
         // later attempts of its request are refused as too old.
         let now = self.reader.timestamps.get(deadline).await?;
         let names_key = target.is_active(FeatureLevel::SIXTH);
         let named = if names_key { &key[..] } else { &[][..] };
-        let mut mutations =
-            vec![fence::fence_at_key(target.range_id(), identity.request_id, now, named)];
-        let evaluate =
-            move |view: &RangeSnapshot| evaluate_status(view, &key, identity, now, names_key);
+        let mut mutations = vec![fence::fence_at_key(range_id, request_id, now, named)];
+        let evaluate = move |view: &RangeSnapshot| {
+            evaluate_status(view, range_id, &key, identity, now, names_key)
+        };
         // Most outcomes are returned without a Raft proposal, so the read must confirm that this replica still leads.
         let expired = match self.reader.read_confirmed(&target, deadline, evaluate).await? {
             CommitStatus::Committed(version) => return Ok(Some(version)),
             CommitStatus::Fenced => return Ok(None),
+            CommitStatus::FencedForOtherKey => {
+                mutations = vec![fence::fence(range_id, request_id, now)];
+                Vec::new()
+            }
             CommitStatus::Undecided { expired } => expired,
         };
         if identity.is_too_old(now) {
             // No fence is needed: every later attempt is refused as too old.
             return Ok(None);
         }
-        mutations.extend(expired.into_iter().map(|id| fence::remove_fence(target.range_id(), id)));
+        mutations.extend(expired.into_iter().map(|id| fence::remove_fence(range_id, id)));
         metrics::FENCES.inc();
         fault_point!(task "before a fence");
         Proposal::without_timestamp(latched, mutations, Timestamp::ZERO)?.send().await?;
@@ -461,12 +471,17 @@ pub(super) fn check_intent(
 enum CommitStatus {
     Committed(Timestamp),
     Fenced,
-    Undecided { expired: Vec<RequestId> },
+    /// The fence of this id names another key, so a split could take it away from this one.
+    FencedForOtherKey,
+    Undecided {
+        expired: Vec<RequestId>,
+    },
 }
 
 /// Finds out whether a request is committed, fenced off or still undecided. Blocks on the engine.
 fn evaluate_status(
     view: &RangeSnapshot,
+    range_id: RangeId,
     key: &[u8],
     identity: WriteIdentity,
     now: Timestamp,
@@ -486,7 +501,9 @@ fn evaluate_status(
     }
     identity.check_searched(metadata.safe_points.highest(|span| span.contains(key)))?;
     if is_fenced(metadata, request_id) {
-        return Ok(CommitStatus::Fenced);
+        let stored = fence::Fence::load(&**snapshot, range_id, request_id)?;
+        let follows = stored.is_some_and(|it| it.follows(key));
+        return Ok(if follows { CommitStatus::Fenced } else { CommitStatus::FencedForOtherKey });
     }
     Ok(CommitStatus::Undecided { expired: make_room(&metadata.fences, now, names_key)? })
 }

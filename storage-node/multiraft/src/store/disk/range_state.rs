@@ -2,7 +2,7 @@
 
 use crate::store::{Result, StoreError};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
-use rangedb_mvcc::fence::fences_for_parts;
+use rangedb_mvcc::fence::{fences_for_merge, fences_for_parts};
 use rangedb_mvcc::state::{
     AppliedState, DamageMark, FreezeState, GcState, HistoryFloor, LevelState, RangeRecord,
     RangeState, ReplicaTombstone, range_bounds,
@@ -177,7 +177,7 @@ pub fn apply_merge(
 ) -> Result<()> {
     let right_id = right.descriptor.range_id;
     let snapshot = engine.snapshot();
-    for mutation in fences_for_parts(snapshot.as_ref(), right_id, vec![(left, &Span::all())])? {
+    for mutation in fences_for_merge(snapshot.as_ref(), right_id, left)? {
         mutation.add_to(batch);
     }
     let gc = |range_id| GcState::load(snapshot.as_ref(), range_id);
