@@ -256,6 +256,7 @@ impl ControlLoop<'_> {
             }
         }
         self.send_commands();
+        leader.operators.lock().drop_spare_ids();
         self.remove_finished_jobs(finished_jobs).await
     }
 

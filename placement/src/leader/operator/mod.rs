@@ -94,6 +94,12 @@ impl OperatorController {
         self.spare_ids.extend(ids);
     }
 
+    /// Drops the ids that no command has taken. A new replica needs a higher id than the others of its range, and
+    /// those may be allocated after these.
+    pub fn drop_spare_ids(&mut self) {
+        self.spare_ids.clear();
+    }
+
     /// The commands to send now.
     pub fn due_commands(&mut self, now: MonotonicTime) -> Vec<OutgoingCommand> {
         let mut due = Vec::new();
