@@ -148,7 +148,9 @@ impl RangeJobs {
         for job in jobs {
             let known = before.remove(&job.range_id).filter(|known| known.job == *job);
             let (next, pieces_left) = match move_span::span_of(job) {
-                Some(span) => move_span::add_steps(job, &span, view, &mut round, &mut planner),
+                Some(span) => {
+                    move_span::add_steps(job, &span, view, policy, &mut round, &mut planner)
+                }
                 None => (
                     round.wait_if_locked(job, planner.next_step(job.range_id, &wanted(&job.goal))),
                     0,
@@ -267,6 +269,8 @@ struct Round {
     operators: Vec<Operator>,
     /// Ranges that planned operators may not change.
     locked: BTreeSet<RangeId>,
+    /// Pieces that a running job has moved, and that need no repair. Balancing would move them away again.
+    arrived: BTreeSet<RangeId>,
 }
 
 impl Round {
@@ -328,7 +332,9 @@ impl Round {
         plan.retain(|planned| {
             let has_priority = matches!(planned.step, Step::LeaveJoint | Step::AbortMerge { .. });
             let is_locked = self.locked.contains(&planned.range_id)
-                || matches!(planned.step, Step::Merge { right, .. } if self.locked.contains(&right));
+                || matches!(planned.step, Step::Merge { right, .. } if self.locked.contains(&right))
+                || (matches!(planned.step, Step::AddLearner { .. })
+                    && self.arrived.contains(&planned.range_id));
             !own.contains(&planned.range_id) && (has_priority || !is_locked)
         });
         plan.extend(self.operators);

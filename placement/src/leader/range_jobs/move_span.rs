@@ -3,7 +3,7 @@
 
 use super::{Round, wanted};
 use crate::state::{Goal, RangeJob};
-use rangedb_planner::{ClusterView, JobPlanner, NextStep, RangeView, count_of};
+use rangedb_planner::{ClusterView, JobPlanner, NextStep, Policy, RangeView, count_of};
 use rangedb_types::Span;
 
 /// The span of such a job; `None` for any other.
@@ -12,9 +12,11 @@ pub(super) fn span_of(job: &RangeJob) -> Option<Span> {
     Some(Span { start: start.0.clone(), end: end.0.clone() })
 }
 
+/// A replica on the old node that is newer than the moved one is a repair, which the job must not remove.
 fn has_moved(job: &RangeJob, range: &RangeView) -> bool {
-    let is_on = |node_id| range.descriptor.replica_on(node_id).is_some();
-    matches!(job.goal, Goal::MoveSpan { from, to, .. } if !is_on(from) && is_on(to))
+    let Goal::MoveSpan { from, to, .. } = job.goal else { return false };
+    let id_on = |node_id| range.descriptor.replica_on(node_id).map(|it| it.replica_id);
+    id_on(to).is_some_and(|new| id_on(from).is_none_or(|old| old > new))
 }
 
 /// Only pieces that have arrived may merge. The first one keeps its id, under which the job's caller waits.
@@ -31,13 +33,21 @@ pub(super) fn add_steps(
     job: &RangeJob,
     span: &Span,
     view: &ClusterView,
+    policy: &Policy,
     round: &mut Round,
     planner: &mut JobPlanner<'_>,
 ) -> (NextStep, usize) {
     let pieces = || view.ranges.iter().filter(|range| range.descriptor.span.overlaps(span));
     let mut steps = Vec::new();
-    for range in pieces().filter(|range| !has_moved(job, range)) {
-        let piece = RangeJob { range_id: range.descriptor.range_id, goal: job.goal.clone() };
+    for range in pieces() {
+        let range_id = range.descriptor.range_id;
+        if has_moved(job, range) {
+            let is_complete = range.descriptor.replicas.len() >= policy.replication_factor
+                && !planner.has_lost_replica(range_id);
+            round.arrived.extend(is_complete.then_some(range_id));
+            continue;
+        }
+        let piece = RangeJob { range_id, goal: job.goal.clone() };
         let next = planner.next_step(piece.range_id, &wanted(&job.goal));
         let next = round.wait_if_locked(&piece, next);
         match round.add(&piece, next, planner) {

@@ -339,6 +339,31 @@ fn the_move_of_a_large_range_cuts_it_and_ends_when_every_piece_has_moved() {
 }
 
 #[test]
+fn a_piece_that_has_arrived_is_repaired_but_not_moved_away_while_the_others_follow() {
+    let [start, end] = ["", ""].map(|key| StoredKey(key.into()));
+    let jobs = [job(Goal::MoveSpan { from: NodeId(2), to: NodeId(4), start, end })];
+    let mut view =
+        cluster(4, vec![range(RANGE, "", "m", &[1, 3, 4]), range(RIGHT, "m", "", &[1, 2, 3])]);
+    let back = Operator {
+        range_id: RANGE,
+        epoch: view.ranges[0].descriptor.epoch,
+        leader: NodeId(1),
+        step: Step::AddLearner { node_id: NodeId(2) },
+        why: String::new(),
+    };
+    let changed = |view: &ClusterView, mut plan: Vec<Operator>| -> Vec<RangeId> {
+        let (policy, now) = (Policy::default(), at(Duration::ZERO));
+        RangeJobs::default().update_plan(&jobs, view, &policy, &mut plan, now);
+        plan.iter().map(|operator| operator.range_id).collect()
+    };
+    assert_eq!(changed(&view, vec![back.clone()]), [RIGHT]);
+    view.nodes[2].liveness = Liveness::Down;
+    assert!(changed(&view, vec![back.clone()]).contains(&RANGE), "a replica is lost");
+    carry_out(&mut view, &back);
+    assert!(!changed(&view, Vec::new()).contains(&RANGE), "its replacement stays");
+}
+
+#[test]
 fn a_merge_and_the_drain_of_its_leader_do_not_wait_for_each_other() {
     let ranges = vec![range(RANGE, "", "m", &[1, 2, 3]), range(RIGHT, "m", "", &[2, 1, 3])];
     let (mut view, policy) = (cluster(4, ranges), Policy::default());
