@@ -23,6 +23,7 @@ pub mod live_size;
 mod lock_family;
 mod read;
 pub mod record;
+mod remainder;
 mod scan;
 pub mod slices;
 pub mod state;
@@ -46,6 +47,7 @@ pub use read::{
     ReadContext, Value, get, get_and_cache, get_cached, get_cached_version, get_unchanged,
     multi_get,
 };
+pub use remainder::Remainder;
 pub use scan::{Entry, Page, ScanOptions, check_no_intents, keys_of_visible_intents, scan};
 pub use state::replicated_spans;
 pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};

@@ -5,7 +5,7 @@ use super::clients::{KEYS, key};
 use super::regressions::RIGHT;
 use crate::store::proves_unneeded;
 use rangedb_engine::Engine as _;
-use rangedb_mvcc::state::Remainder;
+use rangedb_mvcc::Remainder;
 use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{

@@ -2,13 +2,12 @@
 
 use super::{Result, SnapshotError, chunk, stage};
 use rangedb_engine::{Durability, Engine, Family, WriteBatch};
-use rangedb_mvcc::expiry;
 use rangedb_mvcc::key::split_version;
 use rangedb_mvcc::replicated_spans;
 use rangedb_mvcc::state::{
-    AppliedState, DamageMark, GcState, PendingInstall, RangeRecord, RangeState, Remainder,
-    ReplicaTombstone,
+    AppliedState, DamageMark, GcState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone,
 };
+use rangedb_mvcc::{Remainder, expiry};
 use rangedb_raft_log::LogPosition;
 use rangedb_service::advice::REPLACE_NODE;
 use rangedb_types::{RangeDescriptor, RangeId, Timestamp, planted};

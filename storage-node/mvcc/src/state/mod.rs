@@ -19,7 +19,7 @@
 //! | `08` id | [`SealedReplica`] |
 //! | `09` id | [`RejoiningReplica`] |
 //! | `0a` build id | [`BuildRecord`] |
-//! | `0b` first key | [`Remainder`] |
+//! | `0b` first key | [`Remainder`](crate::Remainder) |
 
 mod damage_mark;
 mod gc;
@@ -27,7 +27,6 @@ mod gc_counts;
 mod index_build;
 mod range;
 mod rejoining;
-mod remainder;
 mod sealed;
 mod span_versions;
 
@@ -39,8 +38,8 @@ pub use range::{
     AppliedState, FreezeState, HistoryFloor, LevelState, PendingInstall, RangeState,
     ReplicaTombstone,
 };
+pub(crate) use range::{put_descriptor, read_descriptor};
 pub use rejoining::RejoiningReplica;
-pub use remainder::Remainder;
 pub use sealed::SealedReplica;
 
 use crate::codec::{Reader, seal, unseal};
@@ -50,7 +49,7 @@ use rangedb_engine::{Family, Snapshot, WriteBatch};
 use rangedb_types::{RangeDescriptor, RangeId, RequestId};
 
 /// The format of new records.
-const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 
 const RANGE: u8 = 2;
 const REPLICA_TOMBSTONE: u8 = 3;
@@ -59,7 +58,7 @@ const DAMAGE_MARK: u8 = 6;
 const SEALED_REPLICA: u8 = 8;
 const REJOINING_REPLICA: u8 = 9;
 const INDEX_BUILD: u8 = 10;
-const REMAINDER: u8 = 11;
+pub(crate) const REMAINDER: u8 = 11;
 
 const RANGE_STATE: u8 = 1;
 const APPLIED_STATE: u8 = 2;
@@ -193,7 +192,7 @@ fn decode_numbers<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
 }
 
 /// Verifies a sealed record and returns a reader of its fields.
-fn open(record: &[u8]) -> Result<Reader<'_>> {
+pub(crate) fn open(record: &[u8]) -> Result<Reader<'_>> {
     // The format is checked before the checksum, because a newer format may have another checksum.
     Reader::with_format(Family::Meta, record, FORMAT)?;
     let mut reader = Reader::new(Family::Meta, unseal(Family::Meta, record)?);

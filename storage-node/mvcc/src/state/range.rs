@@ -195,7 +195,7 @@ impl RangeRecord for PendingInstall {
     }
 }
 
-pub(super) fn put_descriptor(record: &mut Vec<u8>, range: &RangeDescriptor) {
+pub(crate) fn put_descriptor(record: &mut Vec<u8>, range: &RangeDescriptor) {
     for number in [range.range_id.0, range.epoch.version, range.epoch.conf_version] {
         record.extend_from_slice(&number.to_be_bytes());
     }
@@ -215,7 +215,7 @@ pub(super) fn put_descriptor(record: &mut Vec<u8>, range: &RangeDescriptor) {
     }
 }
 
-pub(super) fn read_descriptor(reader: &mut Reader<'_>) -> Result<RangeDescriptor, MvccError> {
+pub(crate) fn read_descriptor(reader: &mut Reader<'_>) -> Result<RangeDescriptor, MvccError> {
     let range_id = RangeId(reader.u64()?);
     let epoch = Epoch { version: reader.u64()?, conf_version: reader.u64()? };
     let span = Span { start: reader.bytes()?.to_vec(), end: reader.bytes()?.to_vec() };

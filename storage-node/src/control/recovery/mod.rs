@@ -11,12 +11,12 @@ use rangedb_engine::{Durability, Engine, Snapshot, WriteBatch};
 use rangedb_host::blocking;
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::store::recovery_task::{RaftSurvey, Replacement};
-use rangedb_mvcc::TombstoneSet;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::state::{
-    AppliedState, DamageMark, GcState, HistoryFloor, RangeRecord as _, RangeState, Remainder,
+    AppliedState, DamageMark, GcState, HistoryFloor, RangeRecord as _, RangeState,
 };
 use rangedb_mvcc::txn::{ActionError, intents_below};
+use rangedb_mvcc::{Remainder, TombstoneSet};
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Span, Timestamp};

@@ -5,8 +5,8 @@ use super::removal::{affects, has_other_voter, is_replaceable};
 use rangedb_engine::{
     DamagedFile, Durability, Engine, EngineError, EngineKind, EngineSettings, WriteBatch,
 };
-use rangedb_mvcc::MvccError;
-use rangedb_mvcc::state::{BuildRecord, DamageMark, RangeRecord as _, RangeState, Remainder};
+use rangedb_mvcc::state::{BuildRecord, DamageMark, RangeRecord as _, RangeState};
+use rangedb_mvcc::{MvccError, Remainder};
 use rangedb_raft_log::RaftLog;
 use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::ReplicaId;

@@ -68,7 +68,7 @@ fn check(input: &[u8]) {
     check_state::<state::DamageMark>(input);
     check_state::<state::SealedReplica>(input);
     check_state::<state::RejoiningReplica>(input);
-    round_trip(input, state::Remainder::decode, state::Remainder::encode);
+    round_trip(input, rangedb_mvcc::Remainder::decode, rangedb_mvcc::Remainder::encode);
 }
 
 /// The records of an etcd store have exactly one encoding.

@@ -2,8 +2,8 @@
 //! remainder shares no key with a replica or another remainder.
 
 use rangedb_engine::{Family, Snapshot};
-use rangedb_mvcc::state::{PendingInstall, RangeRecord as _, Remainder};
-use rangedb_mvcc::{MvccError, bounds};
+use rangedb_mvcc::state::{PendingInstall, RangeRecord as _};
+use rangedb_mvcc::{MvccError, Remainder, bounds};
 use rangedb_types::{RangeDescriptor, Span};
 
 /// Checks the data engine of one node, which has the states of `ranges`.

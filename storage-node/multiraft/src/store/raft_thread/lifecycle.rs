@@ -42,7 +42,7 @@ use crate::store::replicas::changed_ranges::ChangeMarker;
 use crate::store::replicas::handle::ReplicaHandle;
 use crate::store::replicas::removal_candidates::proves_removal;
 use crate::store::{Result, StoreError};
-use rangedb_mvcc::state::Remainder;
+use rangedb_mvcc::Remainder;
 use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite};
 use rangedb_replica::apply::Applier;
 use rangedb_replica::log_storage::LogStorage;

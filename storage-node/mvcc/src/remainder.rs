@@ -14,13 +14,12 @@
 //! 1. A remainder overlaps no other one, and no range that has a [`RangeState`].
 //! 2. Its data is that of its replica at `applied`, and no range tombstone crosses its bounds.
 
-use super::range::{put_descriptor, read_descriptor};
-use super::{
-    AppliedState, DamageMark, FORMAT, GcState, REMAINDER, RangeRecord as _, RangeState, open,
-    replicated_spans,
-};
 use crate::codec::{put_bytes, seal};
 use crate::fence::{Fence, for_each_stored};
+use crate::state::{
+    AppliedState, DamageMark, FORMAT, GcState, REMAINDER, RangeRecord as _, RangeState, open,
+    put_descriptor, read_descriptor, replicated_spans,
+};
 use crate::{Result, tombstones_for_split};
 use rangedb_engine::{Family, Snapshot, WriteBatch};
 use rangedb_types::{RangeDescriptor, RangeId, RequestId, Span, Timestamp};
