@@ -29,7 +29,7 @@ pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
             SplitAt::Size | SplitAt::Pieces(_) => format!("its size is {percent} % of the limit"),
             SplitAt::Load => format!("its load is {percent} % of the limit"),
             SplitAt::Key(_) => {
-                "an etcd store or a key space with a byte limit or a tier begins or ends there"
+                "a damaged span, an etcd store, or a key space with a byte limit or a tier begins or ends there"
                     .to_owned()
             }
         };

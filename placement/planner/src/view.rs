@@ -120,8 +120,8 @@ pub struct RangeView {
     pub leader_cooldown: bool,
     /// An administrator chose the leader recently: it is not moved for balancing.
     pub leader_pinned: bool,
-    /// A key inside the range at which it must be split, whatever its size: a key space with a byte limit or a tier
-    /// begins or ends there.
+    /// A key inside the range at which it must be split, whatever its size: a damaged span, or a key space with a byte limit
+    /// or a tier, begins or ends there.
     pub required_split: Option<Vec<u8>>,
     /// The range begins at such a key: it is not merged into its left neighbour.
     pub start_pinned: bool,
