@@ -7,7 +7,7 @@ use super::comparison::{CALL_LIMIT, Compared, Comparer};
 use super::differences::Differences;
 use super::journal::DamageJournal;
 use super::majority::{Agreement, agreement};
-use super::removal::{Obstacles, Removals, affects, is_replaceable, merging_ranges};
+use super::removal::{Blockers, Removals, affects, is_replaceable, merging_ranges};
 use super::spans::{self, SPANS_MAX};
 use super::{DamageReport, DamageTasks, unix_time};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
@@ -238,21 +238,21 @@ impl DamageMonitor {
         self.removals.observe(files, &replicas);
         let halted = self.node.store.halted();
         for file in files {
-            let obstacles = self.removals.obstacles(file, &replicas, |range_id| {
+            let blockers = self.removals.blockers(file, &replicas, |range_id| {
                 self.splits_damage_off()
                     && !self.node.store.damaged().contains(range_id)
                     && halted.iter().all(|it| it.range_id != range_id)
             });
             let affected = replicas.iter().filter(|it| affects(file, &it.descriptor.span));
             for replica in affected.filter(|it| may_transfer && it.is_leader) {
-                if has_new_errors || obstacles.unled.contains(&replica.descriptor.range_id) {
+                if has_new_errors || blockers.unled.contains(&replica.descriptor.range_id) {
                     self.transfer_leadership(replica);
                 }
             }
-            if obstacles == Obstacles::default() && is_replaceable(file) {
+            if blockers == Blockers::default() && is_replaceable(file) {
                 self.journal.files_to_remove.push(file.number);
             }
-            report.push(describe_file(file, &obstacles));
+            report.push(describe_file(file, &blockers));
         }
         if !self.journal.files_to_remove.is_empty() && self.splits_damage_off() {
             self.journal.other_leaders = Some(self.removals.other_leaders.clone());
@@ -424,8 +424,8 @@ const REPLACE_NODE: &str = "add a node with an empty data folder, then drain and
 
 const SPLIT_NEEDS: &str = "which needs placement and most replicas";
 
-fn describe_file(file: &DamagedFile, obstacles: &Obstacles) -> (DamageState, String) {
-    let Obstacles { unsplit, unled } = obstacles;
+fn describe_file(file: &DamagedFile, blockers: &Blockers) -> (DamageState, String) {
+    let Blockers { unsplit, unled } = blockers;
     let next = if !is_replaceable(file) {
         format!("it holds the node's own state and cannot be repaired; {REPLACE_NODE}")
     } else if !unsplit.is_empty() {

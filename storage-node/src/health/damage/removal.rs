@@ -51,7 +51,7 @@ impl OtherLeader {
 
 /// What keeps a file from being removed.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Obstacles {
+pub(super) struct Blockers {
     /// The replicas that reach beyond the file's span, or may soon do so by a merge.
     pub unsplit: Vec<RangeId>,
     /// The other replicas, if no other node has led their ranges.
@@ -83,27 +83,27 @@ impl Removals {
     }
 
     /// `must_split` is false for a marked or halted replica, which applies no split, and for all below feature level 6.
-    pub(super) fn obstacles(
+    pub(super) fn blockers(
         &self,
         file: &DamagedFile,
         replicas: &[ReplicaStatus],
         must_split: impl Fn(RangeId) -> bool,
-    ) -> Obstacles {
+    ) -> Blockers {
         let (span, merging) = (spans::of_file(file), merging_ranges(replicas));
-        let mut obstacles = Obstacles::default();
+        let mut blockers = Blockers::default();
         for replica in replicas.iter().filter(|it| affects(file, &it.descriptor.span)) {
             let (range, range_id) = (&replica.descriptor, replica.descriptor.range_id);
             let is_apart = span.as_ref().is_none_or(|span| span.covers(&range.span))
                 && !merging.contains(&range_id);
             if !has_other_voter(range, replica.replica_id) {
-                obstacles.unled.push(range_id);
+                blockers.unled.push(range_id);
             } else if !is_apart && must_split(range_id) {
-                obstacles.unsplit.push(range_id);
+                blockers.unsplit.push(range_id);
             } else if !self.other_leaders.contains_key(&range_id.get()) {
-                obstacles.unled.push(range_id);
+                blockers.unled.push(range_id);
             }
         }
-        obstacles
+        blockers
     }
 }
 
@@ -161,9 +161,9 @@ pub(super) mod tests {
     }
 
     /// The ids of the unsplit and of the unled ranges.
-    fn obstacles(removals: &mut Removals, replicas: &[ReplicaStatus]) -> [Vec<u64>; 2] {
+    fn blockers(removals: &mut Removals, replicas: &[ReplicaStatus]) -> [Vec<u64>; 2] {
         removals.observe(&[file()], replicas);
-        let Obstacles { unsplit, unled } = removals.obstacles(&file(), replicas, |_| true);
+        let Blockers { unsplit, unled } = removals.blockers(&file(), replicas, |_| true);
         [unsplit, unled].map(|ids| ids.into_iter().map(RangeId::get).collect())
     }
 
@@ -180,21 +180,17 @@ pub(super) mod tests {
     fn a_file_stays_until_its_span_is_split_off_and_another_node_has_led_that() {
         let removals = &mut Removals::default();
         let whole = [replica(1, ("f", ""), 2)];
-        assert_eq!(obstacles(removals, &whole), [vec![1], vec![]]);
-        assert_eq!(removals.obstacles(&file(), &whole, |_| false), Obstacles::default());
+        assert_eq!(blockers(removals, &whole), [vec![1], vec![]]);
+        assert_eq!(removals.blockers(&file(), &whole, |_| false), Blockers::default());
 
         let split = |leader| {
             let mut left = replica(1, ("f", "h\0"), leader);
             Arc::make_mut(&mut left.descriptor).epoch.version += 1;
             [left, replica(2, ("h\0", ""), OWN)]
         };
-        assert_eq!(
-            obstacles(removals, &split(OWN)),
-            [vec![], vec![1]],
-            "that was before the split"
-        );
+        assert_eq!(blockers(removals, &split(OWN)), [vec![], vec![1]], "that was before the split");
         for leader in [3, 0] {
-            assert!(obstacles(removals, &split(leader)).iter().all(Vec::is_empty));
+            assert!(blockers(removals, &split(leader)).iter().all(Vec::is_empty));
         }
         assert_eq!(removals.other_leaders, [(1, OtherLeader { version: 2, term: 7 })].into());
     }
@@ -206,7 +202,7 @@ pub(super) mod tests {
                 [replica(1, ("", "f"), 2), replica(2, ("f", "h\0"), 2), replica(3, ("h\0", ""), 2)];
             let merge_id = MergeId { left_range_id, left_version: 1 };
             replicas[frozen].frozen = Some(Freeze { merge_id, position: LogPosition::default() });
-            assert_eq!(obstacles(&mut Removals::default(), &replicas), [vec![2], vec![]]);
+            assert_eq!(blockers(&mut Removals::default(), &replicas), [vec![2], vec![]]);
         }
     }
 }
