@@ -21,6 +21,9 @@ const GC_REMOVED: &str = "rangedb_node_gc_versions_removed_total";
 
 /// How much more the work within one slice may read in ten times the data.
 const SLICE_FACTOR_MAX: f64 = 2.0;
+/// A split and the checks of sizes after it may sample so many records in a range of any size. That is a third of a
+/// default slice. Samples are not scaled, so the short form has too little data to tell them from a scan.
+const SAMPLED_RECORDS: f64 = 40_000.0;
 /// How much more a job may cost for each key.
 const JOB_FACTOR_MAX: f64 = 1.4;
 /// Nodes sample the counters of their engines twice in this time.
@@ -55,8 +58,6 @@ impl Costs {
     pub async fn measure(database: &mut Database, expected: Option<&Self>) -> Result<Self> {
         let collection = collect_overwrites(database).await?;
         let mut meter = Meter::begin(database).await?;
-        change_bounds_under_watch(database).await?;
-        let changes_of_bounds = meter.take(database).await?;
 
         let (administrator, url) = (database.administrator(), folder_of(&database.cluster));
         let command = format!("backup create {url} {} --no-wait", bandwidth(database));
@@ -72,6 +73,15 @@ impl Costs {
         let command = format!("indexes create by-field --prefix {PREFIX} --field field --wait");
         let plan = expected.map(|it| (it.index, Interruption::RestartNode));
         let index = meter.run_job(database, "an index", administrator.run(&command), plan).await?;
+
+        if expected.is_some() {
+            // Another node leads now, and its first pass reads everything.
+            collect_overwrites(database).await?;
+            meter = Meter::begin(database).await?;
+        }
+        // This is the last measurement, because placement may move the leadership while there are two ranges.
+        change_bounds_under_watch(database).await?;
+        let changes_of_bounds = meter.take(database).await?;
         administrator.run("indexes drop by-field --yes").await?;
 
         let restore = Box::pin(restore(database, &url, expected.is_some())).await?;
@@ -82,9 +92,10 @@ impl Costs {
     }
 
     pub fn compare(&self, tenth: &Self) -> Result<()> {
+        let bounds_in_tenth = tenth.changes_of_bounds.max(SAMPLED_RECORDS);
         for (work, large, small, factor_max) in [
             ("a collection", self.collection, tenth.collection, SLICE_FACTOR_MAX),
-            ("new bounds", self.changes_of_bounds, tenth.changes_of_bounds, SLICE_FACTOR_MAX),
+            ("new bounds", self.changes_of_bounds, bounds_in_tenth, SLICE_FACTOR_MAX),
             ("a backup", self.backup, tenth.backup, JOB_FACTOR_MAX),
             ("a verification", self.verification, tenth.verification, JOB_FACTOR_MAX),
             ("an index", self.index, tenth.index, JOB_FACTOR_MAX),
