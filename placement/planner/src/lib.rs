@@ -7,11 +7,11 @@
 //! changes. Only placement by load, the balancing of bytes and the timeout of cuts keep state between plans. A new
 //! placement leader measures and chooses again, and continues all else where the previous one stopped.
 //!
-//! Urgent work comes first and uses the budget for moves first: joint configurations are left, replicas repaired,
-//! nodes drained, started merges completed, ranges split, leaders moved to the preferred region, small ranges merged,
-//! replicas spread over zones and racks and moved to their tier, busy ranges placed, written ones led beside
-//! placement, bytes balanced, neighbours on the same nodes merged, and last the numbers of small replicas and of leaders
-//! are balanced within each tier. A large range that any of these rules would copy is cut into pieces first.
+//! Urgent work comes first and uses the budget for moves first: joint configurations are left, replicas repaired, damage
+//! split off, nodes drained, started merges completed, ranges split, leaders moved to the preferred region, small
+//! ranges merged, replicas spread over zones and racks and moved to their tier, busy ranges placed, written ones led
+//! beside placement, bytes balanced, neighbours on the same nodes merged, and last the numbers of small replicas and of
+//! leaders are balanced within each tier. A large range that any of these rules would copy is cut into pieces first.
 
 mod balance;
 mod budget;
@@ -130,6 +130,7 @@ fn add_needed_steps(plan: &mut PlanBuilder<'_>) {
     }
     unreached::move_leaders(plan);
     drain::move_leaders_off_bad_disks(plan);
+    split::split_off_damage(plan);
     drain::drain(plan);
     merge::resume_merges(plan);
     split::split(plan);

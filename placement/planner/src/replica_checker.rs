@@ -44,7 +44,10 @@ pub(crate) fn check(plan: &mut PlanBuilder<'_>, index: usize) {
         plan.add_operator(index, Step::LeaveJoint, why);
         return;
     }
-    if plan.merge_pairs.is_merging(index) || is_complete(plan, range) {
+    if plan.merge_pairs.is_merging(index)
+        || is_complete(plan, range)
+        || move_waits_for_split(plan, range)
+    {
         return;
     }
     let membership = Membership::of(range, &plan.cluster, plan.replication_factor());
@@ -67,6 +70,15 @@ fn is_complete(plan: &PlanBuilder<'_>, range: &RangeView) -> bool {
         && replicas.iter().all(|replica| {
             replica.role == ReplicaRole::Voter && !plan.cluster.is_lost(replica.node_id)
         })
+}
+
+/// A move that repairs nothing waits for a split for damage. It may be that of a job, which alone knows the replica to
+/// remove, and does not lock the range meanwhile.
+fn move_waits_for_split(plan: &PlanBuilder<'_>, range: &RangeView) -> bool {
+    let voters = range.descriptor.with_role(ReplicaRole::Voter);
+    range.splits_for_damage
+        && voters.filter(|it| !plan.cluster.is_lost(it.node_id)).count()
+            >= plan.replication_factor()
 }
 
 impl ReachableCounts {

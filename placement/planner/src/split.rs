@@ -7,10 +7,19 @@ use std::cmp::Reverse;
 /// A split by load leaves at least one in so many requests on either side of its key.
 const SMALLEST_PART_DIVISOR: u64 = 4;
 
-/// Adds operators for the most urgent splits.
+/// Adds operators for the splits that a repair of damage waits for.
+pub(crate) fn split_off_damage(plan: &mut PlanBuilder<'_>) {
+    add_splits(plan, |range| range.splits_for_damage);
+}
+
+/// Adds operators for the most urgent other splits.
 pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
+    add_splits(plan, |range| !range.splits_for_damage);
+}
+
+fn add_splits(plan: &mut PlanBuilder<'_>, is_meant: fn(&RangeView) -> bool) {
     let mut due = Vec::new();
-    for (index, range) in plan.view.ranges.iter().enumerate() {
+    for (index, range) in plan.view.ranges.iter().enumerate().filter(|(_, it)| is_meant(it)) {
         let Some((percent, at)) = excess(range, plan.policy) else { continue };
         let helps = at != SplitAt::Load || other_node_can_take_load(plan, range);
         if helps && !plan.is_busy(index) && can_split(plan, index) {
@@ -19,12 +28,14 @@ pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
     }
     due.sort_unstable_by_key(|(percent, range_id, ..)| (*percent, *range_id));
     let most = plan.policy.splits_max;
-    for (_, range_id, _, _) in due.iter().skip(most) {
+    let planned = plan.operators.iter().filter(|it| matches!(it.step, Step::Split { .. })).count();
+    let room = most.saturating_sub(planned);
+    for (_, range_id, _, _) in due.iter().skip(room) {
         plan.explanation.add_pending(|| {
             format!("range {range_id} is to be split, and waits for other splits (at most {most} at once)")
         });
     }
-    for (Reverse(percent), _, index, at) in due.into_iter().take(most) {
+    for (Reverse(percent), _, index, at) in due.into_iter().take(room) {
         let why = match at {
             SplitAt::Size | SplitAt::Pieces(_) => format!("its size is {percent} % of the limit"),
             SplitAt::Load => format!("its load is {percent} % of the limit"),
@@ -73,11 +84,13 @@ fn other_node_can_take_load(plan: &PlanBuilder<'_>, range: &RangeView) -> bool {
     })
 }
 
-/// True if no other change is in progress, and every learner has its data.
+/// True if no other change is in progress, and every learner has its data. A split for damage waits for no move: the
+/// copy may be impossible until the damage is repaired.
 pub(crate) fn can_split(plan: &PlanBuilder<'_>, index: usize) -> bool {
     let range = plan.range(index);
+    let is_moving = range.is_in_motion() || plan.removals.contains_key(&index);
     range.leader.is_some()
-        && !range.is_in_motion()
+        && !range.descriptor.is_joint()
         && !plan.merge_pairs.is_merging(index)
-        && !plan.removals.contains_key(&index)
+        && (range.splits_for_damage || !is_moving)
 }

@@ -123,6 +123,8 @@ pub struct RangeView {
     /// A key inside the range at which it must be split, whatever its size: a damaged span, or a key space with a byte limit
     /// or a tier, begins or ends there.
     pub required_split: Option<Vec<u8>>,
+    /// A damaged span begins or ends inside the range, so a repair waits for its required splits.
+    pub splits_for_damage: bool,
     /// The range begins at such a key: it is not merged into its left neighbour.
     pub start_pinned: bool,
     /// It is merged with neither neighbour for now: it was split on purpose, or a job is still to move it.

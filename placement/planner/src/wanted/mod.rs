@@ -59,7 +59,23 @@ impl<'a> JobPlanner<'a> {
         Self { view, cluster, budget, positions, has_gap }
     }
 
+    /// A job neither changes nor locks a range that has to be split for damage.
     pub fn next_step(&self, range_id: RangeId, wanted: &Wanted) -> NextStep {
+        let next = self.step_towards(range_id, wanted);
+        let other = match (&next, wanted) {
+            (NextStep::Done | NextStep::Failed(_) | NextStep::WaitUnlocked(_), _) => return next,
+            (_, Wanted::Merge { right, .. }) => *right,
+            (NextStep::Run { range_id, .. }, _) => *range_id,
+            (NextStep::WaitLocked(_), _) => range_id,
+        };
+        let mut ranges = [range_id, other].into_iter().filter_map(|id| self.range(id));
+        if ranges.any(|range| range.splits_for_damage) {
+            return NextStep::WaitUnlocked("damaged keys must be split off first".to_owned());
+        }
+        next
+    }
+
+    fn step_towards(&self, range_id: RangeId, wanted: &Wanted) -> NextStep {
         let mut range = self.range(range_id);
         if let Wanted::Split { at: SplitAt::Key(key), .. } = wanted {
             // Another split or a merge may have moved the key to another range.

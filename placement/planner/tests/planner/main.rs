@@ -1,6 +1,7 @@
 //! The planner through its public interface: single plans, and a simulated cluster that executes them.
 
 mod changed;
+mod damage;
 mod decisions;
 mod jobs;
 mod large_ranges;

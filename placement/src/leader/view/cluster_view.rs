@@ -208,6 +208,7 @@ fn with_bounds(range: RangeView, bounds: &RequiredBounds) -> RangeView {
     let next = bounds.keys.range::<[u8], _>(after_start).next();
     RangeView {
         required_split: next.filter(|bound| span.contains(bound)).cloned(),
+        splits_for_damage: bounds.has_damage_bound_in(span),
         start_pinned: bounds.pins(&span.start),
         ..range
     }

@@ -33,6 +33,12 @@ impl RequiredBounds {
     pub(super) fn pins(&self, start: &[u8]) -> bool {
         self.keys.contains(start) || self.damaged.iter().any(|span| span.contains(start))
     }
+
+    /// True if a damaged span begins or ends inside a range with these keys.
+    pub(super) fn has_damage_bound_in(&self, range: &Span) -> bool {
+        let mut bounds = self.damaged.iter().flat_map(|span| [&span.start, &span.end]);
+        bounds.any(|bound| *bound != range.start && range.contains(bound))
+    }
 }
 
 impl View {
@@ -95,6 +101,9 @@ mod tests {
         view.connected(NODE, SessionId(1), START);
         view.heartbeat(NODE, SessionId(1), &heartbeat(&[("c", "g")]), START).unwrap();
         assert_eq!(bounds(&view, START), apart);
+        let ranges = view.cluster_view_of(&state, &Span::all(), START).ranges;
+        let for_damage: Vec<_> = ranges.iter().map(|range| range.splits_for_damage).collect();
+        assert_eq!(for_damage, [false, false, true, false]);
         view.disconnected(NODE, SessionId(1));
         assert_eq!(bounds(&view, START), apart);
         assert_eq!(bounds(&view, MonotonicTime(state.node_dead_after())), free);
