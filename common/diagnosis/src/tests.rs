@@ -146,6 +146,21 @@ fn each_state_of_storage_is_found_by_its_rule_only() {
     assert!(survey.blockers("node/2").contains("no majority of replicas"));
 }
 
+#[test]
+fn an_empty_node_waits_for_a_difference_in_bytes_only_where_bytes_are_balanced() {
+    for (level, cold_after, names_bytes) in [(6, "0s", true), (5, "0s", false), (6, "1h", false)] {
+        let mut survey = healthy();
+        let facts = survey.facts();
+        facts.ranges[0].replicas.truncate(1);
+        facts.status.nodes[1].replicas = 0;
+        (facts.upgrade.active_level, facts.upgrade.newest_level) = (level, level);
+        let (name, value) = ("cold_after".to_owned(), cold_after.to_owned());
+        facts.settings.push(ConfigEntry { name, value, ..Default::default() });
+        let note = diagnose(&survey).into_iter().find(|it| it.rule == "node_empty").unwrap();
+        assert_eq!(note.remedy.contains("2 GiB"), names_bytes, "{level} {cold_after}");
+    }
+}
+
 /// Returns the status of the first node.
 fn encrypt_all(survey: &mut Survey) -> &mut EncryptionStatus {
     for name in PROCESSES.into_iter().filter(|name| !name.starts_with('g')) {

@@ -10,6 +10,7 @@ use crate::survey::{
     ClusterFacts, MEMBER_LAG_MAX, ServerKind, SurveyedProcess, has_majority, is_live,
 };
 use rangedb_proto::v1::{NodeStatus, RangeStatus};
+use rangedb_types::FeatureLevel;
 use std::net::SocketAddr;
 
 /// With fewer members, placement does not survive the loss of one.
@@ -286,6 +287,14 @@ pub(super) fn is_on(range: &RangeStatus, node_id: u64) -> bool {
     range.replicas.iter().any(|replica| replica.node_id == node_id)
 }
 
+/// False where ranges stay small, and placement balances their numbers.
+fn balances_bytes(cluster: &ClusterFacts) -> bool {
+    let cold_after = cluster.settings.iter().find(|setting| setting.name == "cold_after");
+    let cold_after = cold_after.and_then(|it| humantime::parse_duration(&it.value).ok());
+    cluster.upgrade.active_level >= u32::from(FeatureLevel::SIXTH.0)
+        && cold_after.is_none_or(|period| period.is_zero())
+}
+
 /// Why an active node has no replica, and what would change that. `None` if it has one, or may be about to get one.
 fn why_empty(cluster: &ClusterFacts, node: &NodeStatus) -> Option<(&'static str, &'static str)> {
     let mut replicas = cluster.ranges.iter().flat_map(|range| &range.replicas);
@@ -303,6 +312,12 @@ fn why_empty(cluster: &ClusterFacts, node: &NodeStatus) -> Option<(&'static str,
         (
             "it is a cold node, and the cold tier has too little data for it",
             "`cold_after` or `admin keyspaces set --tier cold` moves keys to that tier",
+        )
+    } else if !balances_bytes(cluster) {
+        (
+            "the other nodes hold the keys, and there are too few ranges to share",
+            "none is needed. It gets data when ranges split by size or load, or when a node is lost or fills its disk, \
+             as far as zones allow (docs/operate/servers.md)",
         )
     } else {
         (
