@@ -153,7 +153,7 @@ impl Group {
             || total < USE_PERMILLE_MAX
             || moved < MOVED_PERMILLE_MAX;
         let has_goal = matches!(plan.placed_by[self.ranges.start], PlacedBy::Goal(_));
-        self.bytes <= join_bytes_max(plan.policy)
+        self.bytes <= join_bytes_max(plan.policy, plan.range(self.ranges.start))
             && self.fixed.len() <= 1
             && is_light
             && (has_goal || has_low_rates(self.requests, self.bytes_written, plan.policy))

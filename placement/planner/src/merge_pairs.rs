@@ -120,7 +120,8 @@ pub(crate) fn may_join(
     policy: &Policy,
 ) -> bool {
     let sizes = left.size_bytes.zip(right.size_bytes);
-    let fits = |(left, right): (u64, u64)| left.saturating_add(right) <= join_bytes_max(policy);
+    let bytes_max = join_bytes_max(policy, left);
+    let fits = |(left, right): (u64, u64)| left.saturating_add(right) <= bytes_max;
     (if policy.merges_any_size { sizes.is_some_and(fits) } else { are_small(left, right, policy) })
         && ![left, right].iter().any(|range| range.kept_apart)
         && !left.needs_snapshot
@@ -134,9 +135,9 @@ pub(crate) fn may_join(
         && can_be_colocated(left, right, cluster)
 }
 
-/// The largest result of a merge. It must grow by a third before it is split again.
-pub(crate) const fn join_bytes_max(policy: &Policy) -> u64 {
-    policy.split_size_bytes / 4 * 3
+/// The largest result of a merge with this range. It must grow by a third before it is split again.
+pub(crate) fn join_bytes_max(policy: &Policy, range: &RangeView) -> u64 {
+    policy.split_size_of(range) / 4 * 3
 }
 
 /// True if both belong on one tier, and the merge would move no replica off it.

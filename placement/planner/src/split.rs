@@ -59,8 +59,9 @@ fn excess(range: &RangeView, policy: &Policy) -> Option<(u64, SplitAt)> {
         _ => u64::try_from(u128::from(value) * 100 / u128::from(limit)).unwrap_or(u64::MAX),
     };
     let size_bytes = range.size_bytes.unwrap_or(0);
-    if policy.split_size_bytes > 0 && size_bytes > policy.split_size_bytes {
-        return Some((percent(size_bytes, policy.split_size_bytes), SplitAt::Size));
+    let size_bytes_max = policy.split_size_of(range);
+    if size_bytes_max > 0 && size_bytes > size_bytes_max {
+        return Some((percent(size_bytes, size_bytes_max), SplitAt::Size));
     }
     let load = percent(range.requests(), policy.split_requests_per_second)
         .max(percent(range.bytes_written_per_second, policy.split_bytes_per_second));

@@ -129,6 +129,8 @@ pub struct RangeView {
     pub start_pinned: bool,
     /// It is merged with neither neighbour for now: it was split on purpose, or a job is still to move it.
     pub kept_apart: bool,
+    /// It keeps the default size of small ranges, also where others grow large.
+    pub stays_small: bool,
     /// The tier that its replicas belong on; `None`: that of most of its voters.
     pub tier: Option<Tier>,
 }
@@ -230,6 +232,12 @@ impl Policy {
     /// Nodes that differ by less than these bytes count as equally full where that keeps pieces together.
     pub(crate) const fn run_bytes(&self) -> u64 {
         self.piece_bytes * (PIECES_MAX / 2)
+    }
+
+    /// The size above which the range is split; 0 if there is none.
+    pub(crate) fn split_size_of(&self, range: &RangeView) -> u64 {
+        let limit = if range.stays_small { Self::default().split_size_bytes } else { u64::MAX };
+        self.split_size_bytes.min(limit)
     }
 
     /// True if the range is cut into pieces before it is copied.

@@ -83,11 +83,16 @@ impl State {
         bounds.filter(|bound| !bound.is_empty()).collect()
     }
 
-    /// The tier of the key space that contains the whole span, if that is pinned to one.
-    pub fn pinned_tier(&self, span: &Span) -> Option<Tier> {
+    /// The key space that contains the whole span.
+    pub fn keyspace_of(&self, span: &Span) -> Option<&Keyspace> {
         let up_to_start = (Bound::Unbounded, Bound::Included(span.start.as_slice()));
         let (prefix, keyspace) = self.keyspaces.range::<[u8], _>(up_to_start).next_back()?;
-        keyspace.tier.filter(|_| Span::of_prefix(prefix).covers(span))
+        Span::of_prefix(prefix).covers(span).then_some(keyspace)
+    }
+
+    /// The tier of the key space that contains the whole span, if that is pinned to one.
+    pub fn pinned_tier(&self, span: &Span) -> Option<Tier> {
+        self.keyspace_of(span)?.tier
     }
 
     pub(super) fn set_keyspace(&self, rules: &Keyspace) -> Result<Change, Rejection> {

@@ -82,8 +82,11 @@ pub(super) fn parts<'a>(model: &'a Model<'a>, grain: Grain) -> Vec<Part<'a>> {
 /// How many of the first ranges could be one range that no setting would split.
 fn run_length(model: &Model<'_>, sources: &[Source<'_>]) -> usize {
     let (cluster, policy) = (model.inputs.cluster, model.inputs.policy);
-    let bytes_max =
-        if policy.merges_any_size { join_bytes_max(policy) } else { policy.merge_size_bytes };
+    let bytes_max = if policy.merges_any_size {
+        join_bytes_max(policy, sources[0].range)
+    } else {
+        policy.merge_size_bytes
+    };
     let limits = [bytes_max, policy.split_requests_per_second, policy.split_bytes_per_second];
     let figures = |Source { range, .. }: &Source<'_>| {
         [range.size_bytes.unwrap_or(0), range.requests(), range.bytes_written_per_second]

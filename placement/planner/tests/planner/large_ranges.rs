@@ -47,6 +47,20 @@ fn large_neighbours_merge_unless_a_reason_keeps_them_apart() {
 }
 
 #[test]
+fn ranges_that_stay_small_split_and_merge_at_small_sizes() {
+    let large = steps(|ranges, _| ranges.iter_mut().for_each(|it| it.stays_small = true));
+    assert_eq!(large, [SplitAt::Size, SplitAt::Size].map(|at| Step::Split { at }));
+    for (mib, merges) in [(90_u64, true), (100, false)] {
+        let (mut view, policy) = neighbours(|_, _| {});
+        for range in &mut view.ranges {
+            (range.stays_small, range.size_bytes) = (true, Some(mib << 20));
+        }
+        let (operators, _) = plan(&view, &policy, 1);
+        assert_eq!(operators.iter().any(|it| matches!(it.step, Step::Merge { .. })), merges);
+    }
+}
+
+#[test]
 fn a_leader_that_an_administrator_has_placed_draws_its_neighbours() {
     let steps = steps(|ranges, _| {
         (ranges[1].leader, ranges[1].leader_pinned) = (Some(NodeId(2)), true);

@@ -104,7 +104,8 @@ impl View {
         now: MonotonicTime,
     ) -> RangeView {
         let range = with_bounds(self.range_view(stored, now), bounds);
-        RangeView { tier: self.tier(state, &range.descriptor, now), ..range }
+        let stays_small = stays_small(state, &range.descriptor.span);
+        RangeView { tier: self.tier(state, &range.descriptor, now), stays_small, ..range }
     }
 
     /// All nodes that were not removed.
@@ -199,6 +200,12 @@ impl View {
         };
         self.with_health(range, reported, now)
     }
+}
+
+/// True in a key space with a byte limit, whose ranges every new leader reads whole.
+fn stays_small(state: &State, span: &Span) -> bool {
+    state.keyspace_of(span).is_some_and(|keyspace| keyspace.bytes_max > 0)
+        && state.is_automatic(settings::RANGE_SPLIT_SIZE)
 }
 
 /// Adds what the keys at which ranges must begin mean for this one.
