@@ -201,7 +201,7 @@ pub(crate) struct Cluster<'a> {
     pub(crate) has_localities: bool,
     has_hot_nodes: bool,
     pub(crate) has_cold_nodes: bool,
-    /// Decides whether a replica counts as one, or by its bytes. Whoever counts replicas sets it.
+    /// Determines whether a replica counts as one, or by its bytes. It must be set before replicas are counted.
     pub(crate) policy: Policy,
 }
 
