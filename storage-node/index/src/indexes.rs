@@ -121,9 +121,10 @@ impl Indexes {
         Ok(())
     }
 
-    /// The next removed build whose entries are to be deleted.
+    /// The next removed build whose entries are to be deleted. None is before the first free id is known, which must be
+    /// above theirs.
     pub(crate) fn next_garbage(&self, changes: &Changes) -> Option<BuildId> {
-        let id = *changes.garbage.last()?;
+        let id = *changes.garbage.last().filter(|_| changes.next_id.is_some())?;
         let is_in_use = self.table.read().builds().any(|build| build.id == id);
         invariant!(!is_in_use, "a build leaves the table before its entries are deleted");
         Some(id)

@@ -192,3 +192,18 @@ fn a_batch_without_indexed_versions_is_written_as_it_is() {
     batch.put(Family::Lock, &rangedb_mvcc::key::encode_key(key(1).as_bytes()), b"an intent");
     assert!(entries::extend(&node.indexes.table.read(), &*node.inner, &batch).is_none());
 }
+
+#[test]
+fn a_build_that_is_removed_before_the_first_review_leaves_its_id_to_no_other() {
+    let mut node = Node::new(EngineKind::Memory);
+    node.put(0..10, |_| r#"{"a":1}"#.to_owned());
+    node.define(&["a"]);
+    node.settle();
+    let removed = node.builds()[0].id;
+    node.restart();
+    node.remove_builds();
+    while node.builder.step().unwrap() != Step::Idle {}
+    node.define(&["a"]);
+    node.settle();
+    assert!(node.builds()[0].id > removed);
+}
