@@ -51,7 +51,7 @@ pub use operator::{Operator, SplitAt, Step};
 pub use view::{ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView};
 pub use wanted::{JobPlanner, NextStep, Wanted};
 
-use balance::Destinations;
+use balance::{Destinations, EarlierCuts, UndoneCuts};
 use cluster::Cluster;
 use load::packing::Packing;
 use load::{Inputs, LoadPlacement};
@@ -66,6 +66,7 @@ pub struct Planner {
     packing: Packing,
     destinations: Destinations,
     cuts: Cuts,
+    undone_cuts: UndoneCuts,
     decisions: Vec<LoadDecision>,
 }
 
@@ -89,7 +90,8 @@ impl Planner {
         add_needed_steps(&mut plan);
         self.load.add_steps(&mut plan);
         self.decisions.extend(self.packing.add_steps(&mut plan, now));
-        balance::balance(&mut plan, &mut self.destinations, &self.cuts);
+        let cuts = EarlierCuts { pending: &self.cuts, undone: &mut self.undone_cuts, now };
+        balance::balance(&mut plan, &mut self.destinations, cuts);
         under_replication::explain(&mut plan);
         let (mut operators, explanation) = (plan.operators, plan.explanation);
         self.cut_large_ranges(view, policy, &mut operators, now);

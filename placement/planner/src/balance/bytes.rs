@@ -8,13 +8,13 @@
 //! the first four the nodes B, C and D, and the next four A, C and D. No two nodes then differ by more than 2 GiB.
 
 use super::destinations::is_leaving;
-use super::stays_for_load;
+use super::{UndoneCuts, stays_for_load};
 use crate::cluster::{Locality, Node};
 use crate::goal::PlacedBy;
 use crate::membership::may_exchange;
 use crate::pieces::{Cuts, cut_step};
 use crate::plan_builder::PlanBuilder;
-use rangedb_types::{NodeId, Tier};
+use rangedb_types::{MonotonicTime, NodeId, Tier};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -25,8 +25,15 @@ const TOLERANCE_DIVISOR: u64 = 10;
 /// Maximum number of moves that one plan chooses.
 const MOVES_MAX: usize = 1_000;
 
+/// What earlier plans have learned about cuts.
+pub(crate) struct EarlierCuts<'p> {
+    pub pending: &'p Cuts,
+    pub undone: &'p mut UndoneCuts,
+    pub now: MonotonicTime,
+}
+
 /// Returns false if the choice continues in the next plan, which needs the pieces as they are.
-pub(super) fn choose_destinations(plan: &mut PlanBuilder<'_>, cuts: &Cuts) -> bool {
+pub(super) fn choose_destinations(plan: &mut PlanBuilder<'_>, cuts: EarlierCuts<'_>) -> bool {
     if plan.policy.piece_bytes == 0 {
         return true;
     }
@@ -57,7 +64,7 @@ struct Candidate {
 
 struct ByteBalancer<'a, 'p> {
     plan: &'p mut PlanBuilder<'a>,
-    cuts: &'p Cuts,
+    cuts: EarlierCuts<'p>,
     /// By the index of the node.
     shares: Vec<Share>,
     /// The nodes of each range after all chosen moves, in ascending order.
@@ -66,7 +73,7 @@ struct ByteBalancer<'a, 'p> {
 }
 
 impl<'a, 'p> ByteBalancer<'a, 'p> {
-    fn of(plan: &'p mut PlanBuilder<'a>, cuts: &'p Cuts) -> Self {
+    fn of(plan: &'p mut PlanBuilder<'a>, cuts: EarlierCuts<'p>) -> Self {
         let share = |node: &Node<'_>| Share { room_bytes: node.room_bytes(), ..Share::default() };
         let mut shares: Vec<_> = plan.cluster.nodes.iter().map(share).collect();
         let nodes: Vec<_> = (0..plan.view.ranges.len()).map(|it| plan.planned_nodes(it)).collect();
@@ -233,13 +240,15 @@ impl<'a, 'p> ByteBalancer<'a, 'p> {
             let range = self.plan.range(*index);
             !self.plan.is_busy(*index)
                 && self.plan.is_healthy(*index)
-                && !self.cuts.has_failed(range)
+                && !self.cuts.pending.has_failed(range)
+                && self.cuts.undone.allows(range, self.cuts.now)
         };
         let Some(index) = too_large.iter().map(|it| it.ranges.start).find(can_be_cut) else {
             return Ok(false);
         };
         let [from, to] = [from, to].map(|node| self.plan.cluster.nodes[node].view.node_id);
         let why = format!("node {to} has room for a part of it, and node {from} is fuller");
+        self.cuts.undone.record(self.plan.range(index), self.cuts.now);
         self.plan.add_operator(index, cut_step(self.plan.range(index), self.plan.policy), why);
         Err(Unfinished)
     }

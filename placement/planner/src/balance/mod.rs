@@ -5,14 +5,16 @@ mod bytes;
 mod destinations;
 mod leaders;
 mod replicas;
+mod undone_cuts;
 
+pub(crate) use bytes::EarlierCuts;
 pub(crate) use destinations::Destinations;
 pub(crate) use leaders::possible_leaders;
+pub(crate) use undone_cuts::UndoneCuts;
 
 use crate::cluster::{LeaderGroup, Node};
 use crate::goal::PlacedBy;
 use crate::join;
-use crate::pieces::Cuts;
 use crate::plan_builder::PlanBuilder;
 use rangedb_types::Tier;
 
@@ -71,7 +73,11 @@ impl EvenSpread {
 }
 
 /// Merges of large ranges belong in between: only now is it known which pieces stay, and even counts must not part them.
-pub(crate) fn balance(plan: &mut PlanBuilder<'_>, destinations: &mut Destinations, cuts: &Cuts) {
+pub(crate) fn balance(
+    plan: &mut PlanBuilder<'_>,
+    destinations: &mut Destinations,
+    cuts: EarlierCuts<'_>,
+) {
     // While the parts of a split or merge are reported one by one, the view lacks bytes or has them twice.
     let ranges = &plan.view.ranges;
     let is_whole = ranges.first().is_some_and(|first| first.descriptor.span.start.is_empty())

@@ -3,7 +3,8 @@
 use crate::decisions::{node, range};
 use rangedb_planner::{ClusterView, Planner, Policy, RangeView, SplitAt, Step, plan};
 use rangedb_types::ReplicaRole::Voter;
-use rangedb_types::{NodeId, RangeId, Span};
+use rangedb_types::{MonotonicTime, NodeId, RangeId, Span};
+use std::time::Duration;
 
 type Change = fn(&mut [RangeView], &mut Policy);
 
@@ -76,4 +77,22 @@ fn merges_and_cuts_are_not_missed_by_a_plan_of_changed_ranges() {
     for (view, policy) in [neighbours(|_, _| {}), neighbours(needs_snapshot)] {
         assert_eq!(Planner::default().plan_changed(&view, &policy, 1), None);
     }
+}
+
+#[test]
+fn a_span_whose_pieces_merge_again_is_cut_ever_more_rarely() {
+    let (mut view, policy) = neighbours(|ranges, _| ranges[0].size_bytes = Some(4 << 30));
+    view.ranges.truncate(1);
+    view.ranges[0].descriptor.span = Span::all();
+    view.nodes.push(node(4));
+    let (mut planner, mut cut_at) = (Planner::default(), Vec::new());
+    for second in (0..1_000).step_by(10) {
+        let now = MonotonicTime::default() + Duration::from_secs(second);
+        let (operators, _) = planner.plan(&view, &policy, 1, now);
+        if operators.iter().any(|it| it.step == Step::Split { at: SplitAt::Pieces(16) }) {
+            cut_at.push(second);
+            view.ranges[0].descriptor.epoch.version += 2;
+        }
+    }
+    assert_eq!(cut_at, [0, 60, 180, 420, 900]);
 }
