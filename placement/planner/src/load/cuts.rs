@@ -71,8 +71,8 @@ pub(super) fn parts<'a>(model: &'a Model<'a>, grain: Grain) -> Vec<Part<'a>> {
     while !rest.is_empty() {
         let run;
         (run, rest) = rest.split_at(run_length(model, rest));
-        match part_count(model, run, grain) {
-            Some(count) => parts.extend(cut(model, run, grain, count)),
+        match part_count(model, run, grain).and_then(|count| cut(model, run, grain, count)) {
+            Some(new) => parts.extend(new),
             None => parts.extend(run.iter().map(Part::unchanged)),
         }
     }
@@ -129,7 +129,13 @@ fn part_count(model: &Model<'_>, run: &[Source<'_>], grain: Grain) -> Option<usi
     (count < run.len() || is_saturated).then_some(count)
 }
 
-fn cut<'a>(model: &Model<'_>, run: &'a [Source<'a>], grain: Grain, count: usize) -> Vec<Part<'a>> {
+/// `None` if a part would join ranges of which none has nodes that may receive the others.
+fn cut<'a>(
+    model: &Model<'_>,
+    run: &'a [Source<'a>],
+    grain: Grain,
+    count: usize,
+) -> Option<Vec<Part<'a>>> {
     let sum = |of: fn(&Source<'_>) -> f64| run.iter().map(of).sum::<f64>();
     let (work, spanning) = (sum(|it| it.work.leader), sum(|it| it.spanning));
     let written = (sum(|it| it.work.follower) / work / WRITTEN_FOLLOWER_SHARE).min(1.0);
@@ -152,23 +158,19 @@ fn cut<'a>(model: &Model<'_>, run: &'a [Source<'a>], grain: Grain, count: usize)
     let part = |ends: &[Cut<'_>]| {
         let (start, end) = (ends[0], ends[1]);
         let middle = possible.partition_point(|it| it.left <= start.left.midpoint(end.left));
-        let source = &run[possible[middle.saturating_sub(1)].source];
-        let covered = run[start.source..].iter().take_while(|it| {
-            end.key.is_empty() || it.range.descriptor.span.start.as_slice() < end.key
-        });
-        let all = covered.fold(Work::default(), |sum, it| Work {
+        let middle = &run[possible[middle.saturating_sub(1)].source];
+        let contents = contents(run, start, end);
+        let covered = || contents.iter().map(|(source, _)| *source);
+        let source = std::iter::once(middle)
+            .chain(covered())
+            .find(|it| model.may_hold(&contents, &it.nodes))?;
+        let all = covered().fold(Work::default(), |sum, it| Work {
             leader: sum.leader + it.work.leader,
             follower: sum.follower + it.work.follower,
         });
         let work = all.times(factor * (end.left - start.left).powf(exponent) / all.leader);
         let span = Span { start: start.key.to_vec(), end: end.key.to_vec() };
-        Part {
-            source,
-            span,
-            nodes: source.nodes.clone(),
-            work,
-            contents: contents(run, start, end),
-        }
+        Some(Part { source, span, nodes: source.nodes.clone(), work, contents })
     };
     chosen.windows(2).map(part).collect()
 }
@@ -180,7 +182,10 @@ fn contents<'a>(run: &'a [Source<'a>], start: Cut<'_>, end: Cut<'_>) -> Vec<(&'a
         let to = if index == end.source { end.inner_share } else { 1.0 };
         (&run[index], run[index].bytes() * (to - from).max(0.0))
     };
-    (start.source..=end.source).map(of).collect()
+    let begins_before_end = |index: &usize| {
+        end.key.is_empty() || run[*index].range.descriptor.span.start.as_slice() < end.key
+    };
+    (start.source..=end.source).filter(begins_before_end).map(of).collect()
 }
 
 /// In key order, from the start of the run to its end.

@@ -91,7 +91,7 @@ impl Source<'_> {
 
 /// A range of a layout.
 pub(super) struct Part<'a> {
-    /// The present range with the middle of its load.
+    /// The present range on whose nodes it starts: if they may hold it, the one with the middle of its load.
     pub(super) source: &'a Source<'a>,
     pub(super) span: Span,
     pub(super) nodes: Vec<usize>,
@@ -151,6 +151,23 @@ impl Model<'_> {
             && nodes[node].may_lead()
             && nodes[node].group() == nodes[source.nodes[0]].group()
             && replica.is_none_or(|replica| !range.down.contains(&replica.replica_id))
+    }
+
+    /// True if the node may get a copy of the range for load.
+    pub(super) fn may_receive(&self, source: &Source<'_>, node: usize) -> bool {
+        let (cluster, range) = (self.inputs.cluster, source.range);
+        let node = &cluster.nodes[node];
+        node.can_receive_replicas()
+            && node.has_room_for_load()
+            && !cluster.is_misplaced(range, node)
+            && !range.avoided_nodes.contains_key(&node.view.node_id)
+    }
+
+    /// True if each of the nodes has all these contents of a part, or may receive what it lacks.
+    pub(super) fn may_hold(&self, contents: &[(&Source<'_>, f64)], nodes: &[usize]) -> bool {
+        contents.iter().all(|(source, _)| {
+            nodes.iter().all(|node| source.nodes.contains(node) || self.may_receive(source, *node))
+        })
     }
 
     /// False if a more urgent rule has to change the range's replicas: then only its leadership moves for load.

@@ -106,6 +106,9 @@ fn place_in_groups(model: &Model<'_>, parts: &mut [Part<'_>]) {
     Search::place(model, &mut united);
     for (group, united) in groups.iter_mut().zip(united) {
         for (member, part) in group.iter_mut().enumerate() {
+            if !model.may_hold(&part.contents, &united.nodes) {
+                continue;
+            }
             part.nodes.clone_from(&united.nodes);
             if part.nodes.get(member).is_some_and(|node| model.may_lead(part.source, *node)) {
                 part.nodes.swap(0, member);
@@ -292,8 +295,7 @@ impl<'a> Search<'a> {
         if work == 0.0 || !self.model.is_sound(part.source) {
             return None;
         }
-        let (cluster, range) = (self.model.inputs.cluster, part.source.range);
-        let (nodes, from) = (&cluster.nodes, part.nodes[member]);
+        let (nodes, from) = (&self.model.inputs.cluster.nodes, part.nodes[member]);
         let staying = || part.nodes.iter().filter(|it| **it != from).map(|it| &nodes[*it]);
         let overlap =
             |node: usize| nodes[node].locality.overlap_with(staying().map(|it| it.locality));
@@ -301,10 +303,7 @@ impl<'a> Search<'a> {
             let node = &nodes[to];
             !part.nodes.contains(&to)
                 && self.nodes[to].may_take_work()
-                && node.can_receive_replicas()
-                && node.has_room_for_load()
-                && !cluster.is_misplaced(range, node)
-                && !range.avoided_nodes.contains_key(&node.view.node_id)
+                && self.model.may_receive(part.source, to)
                 && overlap(to) <= overlap(from)
                 && (!nodes[from].view.preferred
                     || staying().chain([node]).any(|it| it.view.preferred))

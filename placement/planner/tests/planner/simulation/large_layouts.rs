@@ -108,6 +108,29 @@ fn groups_stay_for_gets_and_puts_and_join_for_transfers() {
 }
 
 #[test]
+fn groups_do_not_join_on_nearly_full_disks() {
+    // The groups with such disks, and the ranges that are left.
+    for (full, ranges) in [(1..2, 1), (0..3, 3)] {
+        let mut world = one_range(1, 3, 4 * GIB, Put);
+        run(&mut world, 60);
+        grow(&mut world, 9);
+        run(&mut world, 180);
+        check_three_groups(&mut world, 1);
+        let replicas = world.ranges[full].iter().flat_map(|it| &it.descriptor.replicas);
+        let full: Vec<_> = replicas.map(|it| it.node_id).collect();
+        for node_id in &full {
+            world.nodes.get_mut(node_id).unwrap().other_bytes = world.disk_bytes / 100 * 89;
+        }
+        let before = world.used_bytes();
+        traffic(&mut world).operation = AnyTransfer;
+        run(&mut world, 240);
+        let after = world.used_bytes();
+        assert!(full.iter().all(|it| after[it] <= before[it]), "{before:?}, then {after:?}");
+        assert_eq!((world.ranges.len(), run(&mut world, 120)), (ranges, 0));
+    }
+}
+
+#[test]
 fn on_three_nodes_only_reads_split_and_one_range_is_left_two_minutes_after_any_load() {
     for_some_seeds(|seed| {
         for (operation, ranges) in
