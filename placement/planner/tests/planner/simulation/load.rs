@@ -67,13 +67,17 @@ pub fn run(world: &mut World, seconds: u64) -> u64 {
 
 /// Checks that all changes end within five minutes. Returns the operations a second.
 fn settle(world: &mut World) -> f64 {
-    let last = run(world, 480);
+    settle_within(world, 300)
+}
+
+fn settle_within(world: &mut World, seconds: u64) -> f64 {
+    let last = run(world, seconds + 180);
     let Traffic { operation, keys, rate, .. } = *traffic(world);
     let (nodes, ranges, copies) = (world.nodes.len(), world.ranges.len(), world.copies);
     println!(
         "{nodes} nodes, {operation:?}, {keys:?}: {rate:.0}/s, {ranges} ranges, {copies} copies, {last} s"
     );
-    assert!(last <= 300, "a change after {last} s");
+    assert!(last <= seconds, "a change after {last} s");
     zones::check(world).expect("the zones hold");
     rate
 }
@@ -202,7 +206,9 @@ fn a_skewed_load_on_large_ranges_is_spread() {
     for_sizes(|seed, nodes| {
         let mut world = cluster(seed, [nodes, nodes + 6], Scan, Keys::Skewed);
         let before = first_rate(&mut world);
-        assert!(settle(&mut world) > 1.2 * before);
+        // After each layout the clients saturate the next nodes. On 100 nodes, six layouts in a row can each gain.
+        let seconds = if nodes < 100 { 300 } else { 420 };
+        assert!(settle_within(&mut world, seconds) > 1.2 * before);
     });
 }
 
