@@ -11,7 +11,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 if [ "${1:-}" = page ]; then
-    for setting in CONTENTION_MANY_RANGES=10000 LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
+    for setting in LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
         name=RANGEDB_BENCH_${setting%=*}
         export "$name=${!name:-${setting#*=}}"
     done

@@ -1,30 +1,25 @@
-"""Transfers, a queue and plain operations on three `server`s in one range and in 50, beside etcd and PostgreSQL.
+"""Transfers, a queue and plain operations beside etcd, on as little data as etcd usually holds.
 
-All systems run all the time, and one is measured at a time."""
+Both systems run all the time, and one is measured at a time."""
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from statistics import mean
 
-import postgres
-import splits
-from postgres import Postgres
 from processes import processors
 from results import Record, Results, uncertainty
 from settings import Settings, say
+from splits import KEYS
 from systems import System, etcd_version, started, wait_until_quiet
 
 PART = "contention"
-RANGES = [1, 50]
+SYSTEMS = ("server", "etcd")
 SECONDS = 3
 # A row is repeated until the ratios between its systems have at most this standard error.
 UNCERTAINTY_MAX = 0.05
 ROUNDS_MIN, ROUNDS_MAX = 4, 12
 COUNTS = ("operations", "conflicts", "errors")
 RATES = ("ops_per_second", "start_ops_per_second", "end_ops_per_second")
-# Between the ports of two clusters.
-PORT_DISTANCE = 600
 # The rounds are short, and so is the wait for the compactions of the previous one.
 QUIET_SECONDS_MAX = 0.3
 BALANCE_BYTES = 8
@@ -32,7 +27,7 @@ BALANCE_BYTES = 8
 
 @dataclass(frozen=True)
 class KeySet:
-    """The keys below `/NAME/`, or a table of PostgreSQL."""
+    """The keys below `/NAME/`."""
 
     name: str
     keys: int
@@ -45,9 +40,6 @@ class KeySet:
     def flags(self, settings: Settings) -> list[object]:
         return ["--prefix", f"/{self.name}/", "--keys", self.keys, "--value-size", self.value_bytes(settings)]
 
-    def split_keys(self, count: int) -> set[str]:
-        return {f"/{self.name}/{number * self.keys // count:010}" for number in range(count)}
-
 
 @dataclass(frozen=True)
 class Row:
@@ -58,10 +50,10 @@ class Row:
     key_set: KeySet
 
 
-ACCOUNTS = KeySet("accounts", splits.KEYS, "transfer")
+ACCOUNTS = KeySet("accounts", KEYS, "transfer")
 HOT = KeySet("hot", 10, "transfer")
-PLAIN = KeySet("plain", splits.KEYS, "get")
-# Each measurement fills a new queue. It is not split, because its keys move on.
+PLAIN = KeySet("plain", KEYS, "get")
+# Each measurement fills a new queue.
 JOBS = KeySet("queue", 100, "queue")
 ROWS = [
     *(Row(f"transfer-{it}", f"transfers among {ACCOUNTS.keys:,} keys", it, "transfer", ACCOUNTS) for it in (1, 64)),
@@ -72,7 +64,6 @@ ROWS = [
     Row("plain-batch", "batch of 10 puts", 64, "batch", PLAIN),
     Row("plain-scan", "scan of 100 keys", 64, "scan", PLAIN),
 ]
-MANY_RANGES_ROWS = ("plain-get", "plain-put", "plain-scan")
 
 
 def run(settings: Settings, results: Results) -> None:
@@ -81,70 +72,28 @@ def run(settings: Settings, results: Results) -> None:
     key_sets = [it for it in (ACCOUNTS, HOT, PLAIN) if any(row.key_set == it for row in rows)]
     with ExitStack() as stack:
         systems = []
-        for name, starting in chosen_systems(settings, key_sets).items():
+        for name in [it for it in SYSTEMS if it in settings.systems]:
             say(f"starting {name}")
             with results.attempt(f"the start of {name}"):
-                system = stack.enter_context(starting)
-                for key_set in [PLAIN] if has_many_ranges(system) else key_sets:
-                    fill(system, key_set)
+                system = stack.enter_context(started(name, settings))
+                for key_set in key_sets:
+                    briefly = ["--clients", 1, "--seconds", 0.2, "--warmup", 0.01]
+                    system.bench(key_set.filled_by, *key_set.flags(settings), *briefly)
                 systems.append(system)
         measure_rounds(rows, systems, settings, results)
 
 
-def has_many_ranges(system: System | Postgres) -> bool:
-    return system.name == splits.name_of(system.settings.contention_many_ranges)
-
-
-def chosen_systems(settings: Settings, key_sets: list[KeySet]) -> dict[str, AbstractContextManager[System | Postgres]]:
-    chosen: dict[str, AbstractContextManager[System | Postgres]] = {}
-    clusters = dict.fromkeys(settings.ranges or RANGES, key_sets)
-    if settings.contention_many_ranges:
-        clusters[settings.contention_many_ranges] = [PLAIN]
-    for index, count in enumerate(clusters if "server" in settings.systems else []):
-        offset = settings.port_offset + index * PORT_DISTANCE
-        own = replace(settings, folder=settings.folder / f"{PART}-{count}", port_offset=offset)
-        chosen[splits.name_of(count)] = started_servers(own, count, clusters[count])
-    if "etcd" in settings.systems:
-        chosen["etcd"] = started("etcd", settings)
-    if "postgres" in settings.systems:
-        chosen[Postgres.name] = postgres.started(settings)
-    return chosen
-
-
-@contextmanager
-def started_servers(settings: Settings, count: int, key_sets: list[KeySet]) -> Iterator[System]:
-    """Each set lies in `count` ranges, or has one for each key. Fails at the end if the ranges have changed."""
-    split_keys = sorted(key for it in key_sets for key in it.split_keys(count)) if count > 1 else []
-    with started("server", settings) as system:
-        splits.fix_ranges(system)
-        if split_keys:
-            splits.split_at(system, split_keys)
-            splits.wait_until_leaders_rest(system)
-        yield replace(system, name=splits.name_of(count))
-        splits.check_count(system, len(split_keys) + 1)
-
-
-def fill(system: System | Postgres, key_set: KeySet) -> None:
-    if isinstance(system, Postgres):
-        system.fill(key_set.name, key_set.keys, key_set.value_bytes(system.settings))
-    else:
-        briefly = ["--clients", 1, "--seconds", 0.2, "--warmup", 0.01]
-        system.bench(key_set.filled_by, *key_set.flags(system.settings), *briefly)
-
-
-def measure_rounds(rows: list[Row], systems: list[System | Postgres], settings: Settings, results: Results) -> None:
+def measure_rounds(rows: list[Row], systems: list[System], settings: Settings, results: Results) -> None:
     conditions = {"seconds": settings.seconds, "processors": processors()}
-    columns = {system.name: (place, heading(system)) for place, system in enumerate(systems)}
+    headings = {it.name: f"etcd {etcd_version(settings)}" if it.speaks_etcd else "RangeDB" for it in systems}
     for number in range(settings.rounds or ROUNDS_MAX):
         for row in rows:
-            able = [it for it in systems if row.name in MANY_RANGES_ROWS or not has_many_ranges(it)]
-            first = number % max(1, len(able))
-            for system in able[first:] + able[:first]:
+            for system in reversed(systems) if number % 2 else systems:
                 with results.attempt(f"{row.name} of {system.name}"):
-                    wait_until_quiet([it for it in systems if isinstance(it, System)], QUIET_SECONDS_MAX)
+                    wait_until_quiet(systems, QUIET_SECONDS_MAX)
                     figures = measure(row, system) | conditions
                     system.processes.check_running()
-                    results.add(PART, row.name, system.name, round=number + 1, column=columns[system.name], **figures)
+                    results.add(PART, row.name, system.name, round=number + 1, heading=headings[system.name], **figures)
                     say(f"round {number + 1}, {row.name}, {system.name}: {figures['ops_per_second']:,.0f}/s")
         if not settings.rounds and number + 1 >= ROUNDS_MIN:
             rows = [row for row in rows if needs_more_rounds(row, results)]
@@ -155,32 +104,19 @@ def needs_more_rounds(row: Row, results: Results) -> bool:
     return bool(records) and uncertainty(records) > UNCERTAINTY_MAX
 
 
-def heading(system: System | Postgres) -> str:
-    if isinstance(system, Postgres):
-        return f"{system.name} {system.version()}"
-    return f"etcd {etcd_version(system.settings)}" if system.speaks_etcd else system.name
-
-
-def measure(row: Row, system: System | Postgres) -> Record:
+def measure(row: Row, system: System) -> Record:
     before = sum(system.processes.cpu_seconds().values())
     reports = bench(row, system)
     figures = {name: sum(it[name] for it in reports) for name in COUNTS}
     figures |= {name: mean(it[name] for it in reports) for name in RATES}
     figures |= {f"{name}_ms": mean(it["latency_us"][name] for it in reports) / 1000 for name in ("p50", "p99")}
-    # PostgreSQL works in child processes, whose time is not counted.
-    if isinstance(system, System):
-        used = sum(system.processes.cpu_seconds().values()) - before
-        operations = figures["operations"] + sum(it["unmeasured_operations"] for it in reports)
-        figures["servers_cpu_us"] = used * 1e6 / max(1, operations)
-    return figures
+    used = sum(system.processes.cpu_seconds().values()) - before
+    operations = figures["operations"] + sum(it["unmeasured_operations"] for it in reports)
+    return figures | {"servers_cpu_us": used * 1e6 / max(1, operations)}
 
 
-def bench(row: Row, system: System | Postgres) -> list[Record]:
+def bench(row: Row, system: System) -> list[Record]:
     settings, key_set = system.settings, row.key_set
-    if isinstance(system, Postgres):
-        if key_set == JOBS:
-            fill(system, key_set)
-        return [system.bench(row.work, row.clients, key_set.name, key_set.keys)]
     # A single client is much faster at the leader's server, so it spends a part of each round at every server.
     turns = [replace(system, endpoints=[it]) for it in system.endpoints] if row.clients == 1 else [system]
     seconds = settings.seconds / len(turns)

@@ -178,7 +178,7 @@ def copy_accounts(rival: Postgres, numbers: range) -> None:
 
 def check_totals(cluster: System, rival: Postgres, keys: int) -> None:
     own = cluster.cli("--timeout", "2m", "query", 'SELECT sum(balance) AS total FROM "accounts/"')["total"]
-    other = rival.query("SET enable_seqscan = on; SELECT sum(balance) FROM accounts").split()[-1]
+    other = rival.query("SELECT sum(balance) FROM accounts")
     if not int(own) == int(other) == keys * BALANCE:
         raise BenchError(f"RangeDB has {own} and PostgreSQL {other}, instead of {keys * BALANCE}")
 

@@ -1,78 +1,26 @@
-"""PostgreSQL with two standbys, of which one must sync each commit, and the works of the benchmark for `pgbench`."""
+"""PostgreSQL with two standbys, of which one must sync each commit."""
 
-import math
 import os
 import pwd
 import secrets
 import signal
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from processes import COMMAND_SECONDS_MAX, Processes, processors
-from results import Record
+from processes import COMMAND_SECONDS_MAX, Processes
 from settings import CACHE, REPOSITORY, BenchError, Settings, say
 
 PRIMARY_PORT = 8390
-# The first one whose pgbench repeats transactions after a conflict.
 VERSION_MIN = 15
-# In this time pgbench connects, and the new backends load their catalogs.
-WARMUP_SECONDS_MIN = 0.5
-# As in `rangedb-cli bench`, for the rates at the start and at the end.
-EDGE_SECONDS_MAX = 5
 CONFIGURATION = """
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 synchronous_standby_names = 'ANY 1 (*)'
-# A serializable scan of a small table would conflict with every write to it.
-enable_seqscan = off
-# Each conflict is an error, which would be logged.
-log_min_messages = fatal
 """
-TABLE = """
-DROP TABLE IF EXISTS {table};
-CREATE TABLE {table} (id bigserial PRIMARY KEY, balance bigint DEFAULT 1000, value text);
-INSERT INTO {table} (value) SELECT '{value}' FROM generate_series(1, {keys});
-ANALYZE {table};
-"""
-# Rows are written in the order of their keys, because a deadlock would last a second.
-SCRIPTS = {
-    "transfer": r"""
-        \set payer random(1, {keys})
-        \set payee 1 + (:payer + random(0, {keys} - 2)) % {keys}
-        \set low least(:payer, :payee)
-        \set high greatest(:payer, :payee)
-        \set amount random(1, 100)
-        BEGIN ISOLATION LEVEL SERIALIZABLE;
-        SELECT balance FROM {table} WHERE id IN (:low, :high);
-        UPDATE {table} SET balance = balance - :amount WHERE id = :low;
-        UPDATE {table} SET balance = balance + :amount WHERE id = :high;
-        COMMIT;""",
-    "queue": r"""
-        INSERT INTO {table} (value) VALUES ('{value}');
-        BEGIN ISOLATION LEVEL SERIALIZABLE;
-        SELECT id, value FROM {table} ORDER BY id LIMIT 1 \gset
-        DELETE FROM {table} WHERE id = :id;
-        COMMIT;""",
-    "put": r"""
-        \set id random(1, {keys})
-        INSERT INTO {table} (id, value) VALUES (:id, '{value}')
-            ON CONFLICT (id) DO UPDATE SET value = excluded.value;""",
-    "get": r"""
-        \set id random(1, {keys})
-        SELECT value FROM {table} WHERE id = :id;""",
-    "batch": r"""
-        INSERT INTO {table} (id, value)
-            SELECT DISTINCT 1 + floor(random() * {keys}), '{value}' FROM generate_series(1, 10) ORDER BY 1
-            ON CONFLICT (id) DO UPDATE SET value = excluded.value;""",
-    "scan": r"""
-        \set id random(1, {keys} - 99)
-        SELECT id, value FROM {table} WHERE id BETWEEN :id AND :id + 99 ORDER BY id;""",
-}
 
 
 class Postgres:
@@ -116,24 +64,6 @@ class Postgres:
 
     def version(self) -> str:
         return self.query("SHOW server_version").split()[0]
-
-    def fill(self, table: str, keys: int, value_bytes: int) -> None:
-        self.query(TABLE.format(table=table, keys=keys, value=random_text(value_bytes)))
-
-    def bench(self, work: str, clients: int, table: str, keys: int) -> Record:
-        """Returns figures with the names that `rangedb-cli bench` gives them."""
-        script = SCRIPTS[work].format(table=table, keys=keys, value=random_text(self.settings.value_bytes))
-        (self.home / "script.sql").write_text(script)
-        # pgbench has no warm-up and counts whole seconds, so the measured time is cut from its log.
-        duration = math.ceil(self.settings.seconds + WARMUP_SECONDS_MIN)
-        load = [f"--client={clients}", f"--jobs={max(1, processors() // 2)}", f"--time={duration}"]
-        start = time.time() + duration - self.settings.seconds
-        self.call("pgbench", "--file=script.sql", "--no-vacuum", "--protocol=prepared", "--max-tries=0", "--log", *load)
-        lines = []
-        for log in self.home.glob("pgbench_log.*"):
-            lines += log.read_text().splitlines()
-            log.unlink()
-        return figures_of_log(lines, start, self.settings.seconds)
 
     def url(self) -> str:
         return f"postgresql://postgres:{self.password}@127.0.0.1:{self.port}/postgres?sslmode=disable"
@@ -192,28 +122,3 @@ def find_programs(home: Path) -> Path:
 
 def random_text(length: int) -> str:
     return secrets.token_hex(length)[:length]
-
-
-def figures_of_log(lines: list[str], start: float, seconds: float) -> Record:
-    """A line is a transaction. One that was still being repeated at the end has a word in place of its latency."""
-    commits, latencies, conflicts = [], [], 0
-    for line in lines:
-        _client, _number, latency, _script, second, microsecond, retries = line.split()
-        ended = int(second) + int(microsecond) / 1e6 - start
-        if ended >= 0:
-            conflicts += int(retries)
-        if 0 <= ended < seconds and latency.isdigit():
-            commits.append(ended)
-            latencies.append(int(latency))
-    latencies = sorted(latencies) or [0]
-    edge = min(seconds / 5, EDGE_SECONDS_MAX)
-    return {
-        "operations": len(commits),
-        "conflicts": conflicts,
-        # Any other error than a conflict ends pgbench.
-        "errors": 0,
-        "ops_per_second": len(commits) / seconds,
-        "latency_us": {f"p{it}": latencies[len(latencies) * it // 100] for it in (50, 99)},
-        "start_ops_per_second": sum(it < edge for it in commits) / edge,
-        "end_ops_per_second": sum(it >= seconds - edge for it in commits) / edge,
-    }

@@ -55,8 +55,6 @@ class Settings:
     overload_seconds: float
     overload_work: list[str]
     many_ranges: int
-    # The ranges of a further cluster, which gets only puts, gets and scans. 0: there is none.
-    contention_many_ranges: int
     etcd: str
     # Empty: the default.
     server_memory_limit: str = ""
@@ -92,7 +90,6 @@ class Settings:
                 overload_seconds=float(text("OVERLOAD_SECONDS", "90")),
                 overload_work=chosen("OVERLOAD", ["batches"], ["puts"]),
                 many_ranges=int(text("MANY_RANGES", "100000")),
-                contention_many_ranges=int(text("CONTENTION_MANY_RANGES", "0")),
                 etcd=text("ETCD", ""),
             )
         except ValueError as error:

@@ -12,7 +12,6 @@ SPLIT_SECONDS_MAX = 1200
 # The nodes are even if none has more replicas or leaders than this multiple of the mean, and one.
 EVEN_FACTOR = 1.2
 EVEN_SECONDS_MAX = 60
-REST_SECONDS = 5
 
 
 def name_of(count: int) -> str:
@@ -71,17 +70,6 @@ def split_at(system: System, keys: list[str]) -> float:
         SPLIT_SECONDS_MAX,
     )
     return time.monotonic() - began
-
-
-def wait_until_leaders_rest(system: System) -> None:
-    """Placement may pack or spread them."""
-
-    def is_at_rest() -> bool:
-        before = [node["leaders"] for node in nodes(system)]
-        time.sleep(REST_SECONDS)
-        return before == [node["leaders"] for node in nodes(system)]
-
-    system.processes.wait_until("the leaders stay where they are", is_at_rest)
 
 
 def wait_until_even(system: System, seconds_max: int = EVEN_SECONDS_MAX) -> None:

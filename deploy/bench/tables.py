@@ -1,5 +1,6 @@
 """Markdown tables of stored results. A part without results has an empty one."""
 
+import math
 from collections.abc import Callable, Iterable
 
 import contention
@@ -10,7 +11,6 @@ from postgres import Postgres
 from results import Record, Results, median, select, uncertainty
 
 NOTHING = "-"
-RIVALS = ("etcd", Postgres.name)
 ROWS = {row.name: row for row in contention.ROWS}
 README_ROWS = ("plain-get", "plain-put", "plain-batch", "plain-scan", "transfer-64", "transfer-1")
 RATE_ROWS = (*README_ROWS, "hot-64", "hot-16", "hot-1", "queue")
@@ -109,31 +109,31 @@ class Comparison:
 
     def __init__(self, results: Results) -> None:
         self.records = results.last_run(contention.PART)
-        columns = sorted({(*it["column"], it["system"]) for it in self.records})
-        self.headings = {system: text if system in RIVALS else f"RangeDB, {text}" for _, text, system in columns}
+        headings = {it["system"]: it.get("heading", it["system"]) for it in self.records}
+        self.headings = {it: headings[it] for it in contention.SYSTEMS if it in headings}
 
     def is_complete(self) -> bool:
-        return all(select(self.records, row, system) for row in RATE_ROWS for system in ("1 range", *RIVALS))
+        return all(select(self.records, row, system) for row in RATE_ROWS for system in contention.SYSTEMS)
 
-    def of_rivals(self, own: Record, figure: str) -> list[float]:
-        """Empty for a rival itself."""
-        groups = [select(self.records, own["row"], it) for it in RIVALS if own["system"] not in RIVALS]
-        return [median(rounds, figure) for rounds in groups if rounds]
+    def of_etcd(self, own: Record, figure: str) -> float:
+        """Of the same row. Without such a figure, every comparison with the result is false."""
+        rounds = select(self.records, own["row"], "etcd")
+        return median(rounds, figure) if rounds else math.nan
 
     def rate(self, rounds: list[Record]) -> str:
         rate = median(rounds, "ops_per_second")
-        is_loss = any(it > rate for it in self.of_rivals(rounds[0], "ops_per_second"))
+        is_loss = self.of_etcd(rounds[0], "ops_per_second") > rate
         return bold_if(is_loss, rate_text(rate, sum(it["errors"] for it in rounds)))
 
     def latency(self, rounds: list[Record]) -> str:
         def cell(figure: str) -> str:
             own = median(rounds, figure)
-            return bold_if(any(it < own for it in self.of_rivals(rounds[0], figure)), number(own))
+            return bold_if(self.of_etcd(rounds[0], figure) < own, number(own))
 
         return f"{cell('p50_ms')} and {cell('p99_ms')}"
 
     def processor_time(self, rounds: list[Record]) -> str:
-        return number(median(rounds, "servers_cpu_us")) if "servers_cpu_us" in rounds[0] else NOTHING
+        return number(median(rounds, "servers_cpu_us"))
 
     def table(self, rows: Iterable[str], cell: Callable[[list[Record]], str], shows_rounds: bool = False) -> str:
         lines = []
