@@ -179,6 +179,16 @@ if [ "$purpose" = helm ] && [ ! -x "$helm/bin/helm" ]; then
     conda "$helm" kubernetes-helm=4 kubernetes-client=1.34
 fi
 
+# The databases that the benchmarks compare with. A benchmark reports a missing one, and measures the others.
+install_database() { # PACKAGE VERSION
+    compgen -G "$cache/$1/conda-meta/$1-$2.*" >/dev/null || conda "$cache/$1" "$1=$2" ||
+        echo "setup: $1 is not installed, so it is not measured; install micromamba" >&2
+}
+if [ "$purpose" = bench ]; then
+    install_database postgresql 18
+    install_database mongodb 8.3
+fi
+
 clients=$cache/etcd-clients
 requirements=$(dirname "$0")/../tests/ecosystem/etcd/clients-requirements.txt
 if [ "$purpose" = etcd-clients ] && ! cmp -s "$requirements" "$clients/installed.txt"; then

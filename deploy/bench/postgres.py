@@ -3,6 +3,7 @@
 import os
 import pwd
 import secrets
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -12,10 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from processes import COMMAND_SECONDS_MAX, Processes
-from settings import CACHE, REPOSITORY, BenchError, Settings, say
+from settings import CACHE, BenchError, Settings, say
 
 PRIMARY_PORT = 8390
-VERSION_MIN = 15
 CONFIGURATION = """
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
@@ -45,7 +45,9 @@ class Postgres:
         self.start_member(0)
         self.processes.wait_until("the primary serves", lambda: self.query("SELECT 1") == "1")
         for number in (1, 2):
-            self.call("pg_basebackup", f"--pgdata=postgres-{number}", "--write-recovery-conf", "--checkpoint=fast")
+            # Without a slot, a checkpoint during an import may delete log files that the slower standby needs.
+            own = [f"--pgdata=postgres-{number}", "--create-slot", f"--slot=standby_{number}"]
+            self.call("pg_basebackup", *own, "--write-recovery-conf", "--checkpoint=fast")
             self.start_member(number)
         standbys = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
         self.processes.wait_until("both standbys follow", lambda: self.query(standbys) == "2")
@@ -104,20 +106,12 @@ def started(settings: Settings) -> Iterator[Postgres]:
 
 
 def find_programs(home: Path) -> Path:
-    """Unless PostgreSQL is installed, its packages are unpacked into `home`. An installation would start a service."""
-
-    def newest(root: Path) -> Path | None:
-        found = {float(it.parts[-3]): it.parent for it in root.glob("usr/lib/postgresql/*/bin/postgres")}
-        return found[max(found)] if max(found, default=0) >= VERSION_MIN else None
-
-    if installed := newest(Path("/")):
-        return installed
-    subprocess.check_call([REPOSITORY / "deploy/setup.sh", "patroni"])
-    for package in CACHE.glob("patroni/postgresql-*.deb"):
-        subprocess.check_call(["dpkg-deb", "--extract", package, home / "unpacked"])
-    if unpacked := newest(home / "unpacked"):
-        return unpacked
-    raise BenchError(f"this system has no package of PostgreSQL {VERSION_MIN} or later")
+    """Those from conda-forge are copied into `home`, because `nobody` may not reach the cache folder."""
+    if (CACHE / "postgresql/bin/postgres").exists():
+        return shutil.copytree(CACHE / "postgresql", home / "programs", symlinks=True) / "bin"
+    if installed := {float(it.parts[-3]): it.parent for it in Path("/usr/lib/postgresql").glob("*/bin/postgres")}:
+        return installed[max(installed)]
+    raise BenchError("PostgreSQL is not installed; run `deploy/setup.sh bench`")
 
 
 def random_text(length: int) -> str:
