@@ -90,7 +90,7 @@ def measure_rounds(rows: list[Row], systems: list[System], settings: Settings, r
         for row in rows:
             for system in reversed(systems) if number % 2 else systems:
                 with results.attempt(f"{row.name} of {system.name}"):
-                    wait_until_quiet(systems, QUIET_SECONDS_MAX)
+                    wait_until_quiet([it.processes for it in systems], QUIET_SECONDS_MAX)
                     figures = measure(row, system) | conditions
                     system.processes.check_running()
                     results.add(PART, row.name, system.name, round=number + 1, heading=headings[system.name], **figures)

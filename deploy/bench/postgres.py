@@ -3,16 +3,14 @@
 import os
 import pwd
 import secrets
-import shutil
 import signal
-import subprocess
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
-from processes import COMMAND_SECONDS_MAX, Processes
+from processes import Processes, output_of
 from settings import CACHE, BenchError, Settings, say
 
 PRIMARY_PORT = 8390
@@ -70,23 +68,19 @@ class Postgres:
     def url(self) -> str:
         return f"postgresql://postgres:{self.password}@127.0.0.1:{self.port}/postgres?sslmode=disable"
 
-    def copy(self, statements: str, rows: Iterable[str]) -> None:
-        """Runs statements of which the last is a COPY from the standard input."""
-        command = [self.programs / "psql", "--no-psqlrc", "--quiet", "--command", statements]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, text=True, **self.options) as psql:
-            psql.stdin.writelines(rows)
-        if psql.returncode != 0:
-            raise BenchError(f"psql failed with {psql.returncode}")
+    def settle(self) -> None:
+        """Finishes the work that an import leaves behind."""
+        level = "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_flush_lsn()"
+        self.processes.wait_until("both standbys have caught up", lambda: self.query(level) == "2")
+        self.query("CHECKPOINT")
 
-    def query(self, statements: str) -> str:
-        return self.call("psql", "--no-psqlrc", "--tuples-only", "--no-align", "--command", statements)
+    def query(self, *statements: str, stdin: IO[bytes] | None = None) -> str:
+        """Runs the statements in one transaction."""
+        flags = ["--no-psqlrc", "--tuples-only", "--no-align", "--single-transaction", "--set=ON_ERROR_STOP=1"]
+        return self.call("psql", *flags, *(f"--command={it}" for it in statements), stdin=stdin)
 
-    def call(self, program: str, *arguments: str) -> str:
-        command = [str(self.programs / program), *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, **self.options)
-        if done.returncode != 0:
-            raise BenchError(f"{program} failed: {done.stderr.strip()[-500:]}")
-        return str(done.stdout).strip()
+    def call(self, program: str, *arguments: str, stdin: IO[bytes] | None = None) -> str:
+        return output_of(self.programs / program, *arguments, options=self.options | {"stdin": stdin})
 
 
 @contextmanager
@@ -106,13 +100,15 @@ def started(settings: Settings) -> Iterator[Postgres]:
 
 
 def find_programs(home: Path) -> Path:
-    """Those from conda-forge are copied into `home`, because `nobody` may not reach the cache folder."""
-    if (CACHE / "postgresql/bin/postgres").exists():
-        return shutil.copytree(CACHE / "postgresql", home / "programs", symlinks=True) / "bin"
+    """Prefers those from conda-forge to the system's."""
+    own = CACHE / "postgresql"
+    if (own / "bin/postgres").exists():
+        if os.geteuid() != 0:
+            return own / "bin"
+        # `nobody` may not reach the cache folder. A plain copy would still read its files there.
+        clone = ["create", "--quiet", "--yes", "--offline", "--clone", own, "--prefix", home / "programs"]
+        output_of("micromamba", *clone)
+        return home / "programs/bin"
     if installed := {float(it.parts[-3]): it.parent for it in Path("/usr/lib/postgresql").glob("*/bin/postgres")}:
         return installed[max(installed)]
     raise BenchError("PostgreSQL is not installed; run `deploy/setup.sh bench`")
-
-
-def random_text(length: int) -> str:
-    return secrets.token_hex(length)[:length]

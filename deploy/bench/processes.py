@@ -7,7 +7,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +69,25 @@ def cli(settings: Settings, endpoints: Sequence[str], *arguments: object) -> Rec
     lines = done.stdout.splitlines()
     document = json.loads(lines[-1]) if lines else {}
     return document if isinstance(document, dict) else {"items": document}
+
+
+def output_of(program: object, *arguments: object, options: dict[str, Any] | None = None) -> str:
+    """Runs a program to its end. `options` are those of `Popen`."""
+    command = [str(word) for word in (program, *arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS_MAX, **(options or {}))
+    if done.returncode != 0:
+        raise BenchError(f"{Path(command[0]).name} failed: {done.stderr.strip()[-500:]}")
+    return str(done.stdout).strip()
+
+
+def tree_cpu_seconds(pid: int) -> float:
+    """Of a process with its running and ended children, in which PostgreSQL does its work."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    used = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+    for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+        with suppress(FileNotFoundError, ProcessLookupError):
+            used += tree_cpu_seconds(int(child))
+    return used
 
 
 class Processes:
@@ -149,9 +168,4 @@ class Processes:
 
     def cpu_seconds(self) -> dict[str, float]:
         """The processor time so far, for each process."""
-        used = {}
-        for name, process in self.running.items():
-            if process.poll() is None:
-                fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-                used[name] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        return used
+        return {name: tree_cpu_seconds(it.pid) for name, it in self.running.items() if it.poll() is None}

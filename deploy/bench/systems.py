@@ -93,11 +93,11 @@ def wait_until_ready(
     processes.wait_until("all processes are ready", are_ready, seconds)
 
 
-def wait_until_quiet(systems: list[System], seconds_max: float = 5) -> None:
+def wait_until_quiet(processes: list[Processes], seconds_max: float) -> None:
     """Otherwise the compactions after one measurement would slow the next one down."""
 
     def used() -> float:
-        return sum(sum(system.processes.cpu_seconds().values()) for system in systems)
+        return sum(sum(it.cpu_seconds().values()) for it in processes)
 
     deadline = time.monotonic() + seconds_max
     while time.monotonic() < deadline:

@@ -8,6 +8,7 @@ import languages
 import life
 import scale
 from postgres import Postgres
+from programs import LANGUAGES
 from results import Record, Results, median, select, uncertainty
 
 NOTHING = "-"
@@ -189,7 +190,7 @@ class ClientTables:
             [f"{language.title} · {language.driver}", str(callers)]
             + [cell(keys, name, callers, work) for work in languages.WORKS]
             for callers in sorted({it["callers"] for it in self.records}, reverse=True)
-            for name, language in languages.LANGUAGES.items()
+            for name, language in LANGUAGES.items()
         ]
         return table(["program", "callers", *languages.WORKS], [it for it in lines if set(it[2:]) != {NOTHING}])
 
@@ -201,7 +202,7 @@ class ClientTables:
         works = languages.WORKS[:3]
         lines = [
             [f"{language.title} · {language.driver}", *(self.rate(keys, name, callers, work) for work in works)]
-            for name, language in languages.LANGUAGES.items()
+            for name, language in LANGUAGES.items()
         ]
         return table([f"{callers} callers on {keys:,} keys", *works], lines)
 
@@ -210,7 +211,7 @@ class ClientTables:
         for keys, name, callers, work, system in self.rounds:
             both = system == languages.PREVIOUS and self.medians((keys, name, callers, work), system, "cpu_us")
             if both:
-                case = [languages.LANGUAGES[name].title, f"{keys:,}", str(callers)]
+                case = [LANGUAGES[name].title, f"{keys:,}", str(callers)]
                 lines.append([*case, *map(number, both), f"{both[0] / both[1]:.2f}"])
         return table(["program", "keys", "callers", "this release", languages.PREVIOUS, "ratio"], lines)
 

@@ -5,9 +5,11 @@ package main
 import "github.com/jackc/pgx/v5"
 
 const (
-	getRow = "SELECT balance, text FROM accounts WHERE id = $1"
-	putRow = `INSERT INTO accounts VALUES ($1, $2, $3)
-		ON CONFLICT (id) DO UPDATE SET balance = excluded.balance, text = excluded.text`
+	getRow  = "SELECT balance, text FROM accounts WHERE id = $1"
+	replace = " ON CONFLICT (id) DO UPDATE SET balance = excluded.balance, text = excluded.text"
+	putRow  = "INSERT INTO accounts VALUES ($1, $2, $3)" + replace
+	// It locks the rows in the order of the ids, so batches do not deadlock.
+	putRows  = "INSERT INTO accounts SELECT unnest($1::bigint[]), $2, $3" + replace
 	lockRows = "SELECT id, balance FROM accounts WHERE id IN ($1, $2) ORDER BY id FOR UPDATE"
 	moveOne  = "UPDATE accounts SET balance = balance + CASE id WHEN $1 THEN -1 ELSE 1 END WHERE id IN ($1, $2)"
 	scanRows = "SELECT id, balance, text FROM accounts WHERE id >= $1 ORDER BY id LIMIT 100"
@@ -35,6 +37,8 @@ func (c connection) get(id int64) int {
 }
 
 func (c connection) put(id int64) { must(c.db.Exec(ctx, putRow, id, balance, setup.Text)) }
+
+func (c connection) batch(ids []int64) { must(c.db.Exec(ctx, putRows, ids, balance, setup.Text)) }
 
 func (c connection) transfer(payer, payee int64) {
 	check(pgx.BeginFunc(ctx, c.db, func(tx pgx.Tx) error {

@@ -34,6 +34,15 @@ func (c client) put(id int64) {
 	must(c.db.Put(ctx, key(id), must(json.Marshal(account{balance, setup.Text}))))
 }
 
+func (c client) batch(ids []int64) {
+	value := must(json.Marshal(account{balance, setup.Text}))
+	var writes []rangedb.Write
+	for _, id := range ids {
+		writes = append(writes, rangedb.Put(key(id), value))
+	}
+	must(c.db.Batch(ctx, writes))
+}
+
 func (c client) transfer(payer, payee int64) {
 	must(c.db.Transact(ctx, func(ctx context.Context, tx *rangedb.Tx) error {
 		entries, err := tx.GetMany(ctx, key(payer), key(payee))

@@ -1,4 +1,4 @@
-"""What both Python programs of the benchmark of clients use. `deploy/bench/languages.py` describes their input."""
+"""What both Python programs of the benchmark of clients use. `deploy/bench/programs.py` describes their input."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-// The TypeScript program of the benchmark of clients. deploy/bench/languages.py describes its input and its works.
+// The TypeScript program of the benchmark of clients. deploy/bench/programs.py describes its input and its works.
 
 import { equal, ok } from "node:assert/strict";
 import { createInterface } from "node:readline";
