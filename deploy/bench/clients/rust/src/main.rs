@@ -1,10 +1,10 @@
-//! The Rust program of the benchmark of clients. `deploy/bench/languages.py` describes its input and its works.
+//! The Rust program of the benchmark of clients. `deploy/bench/programs.py` describes its input and its works.
 
 #[cfg(feature = "postgres")]
 mod postgres;
 mod rangedb;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures::future::try_join_all;
 use rand::random_range;
 use serde::Deserialize;
@@ -14,6 +14,11 @@ use std::time::{Duration, Instant};
 
 const BALANCE: i64 = 1000;
 const SPAN: i64 = 100;
+const BATCH_KEYS: usize = 10;
+/// The skew of YCSB.
+const THETA: f64 = 0.99;
+/// A prime above any number of keys.
+const SCATTER: i64 = 2_654_435_761;
 
 #[derive(Deserialize)]
 struct Setup {
@@ -24,9 +29,10 @@ struct Setup {
     callers_max: usize,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Copy, Deserialize)]
 struct Round {
     work: Work,
+    distribution: Distribution,
     callers: usize,
     seconds: f64,
 }
@@ -36,9 +42,45 @@ struct Round {
 enum Work {
     Get,
     Put,
+    Batch,
     Transfer,
     Scan,
     Query,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Distribution {
+    Uniform,
+    Zipfian,
+}
+
+impl Distribution {
+    /// A number below `count`.
+    fn choose(self, count: i64) -> i64 {
+        match self {
+            Self::Uniform => random_range(0..count),
+            Self::Zipfian => {
+                let (low, high) =
+                    (0.5_f64.powf(1.0 - THETA), (count as f64 + 0.5).powf(1.0 - THETA));
+                let point: f64 = random_range(low..high);
+                let rank = (point.powf(1.0 / (1.0 - THETA)) - 0.5) as i64;
+                rank * SCATTER % count
+            }
+        }
+    }
+
+    /// So many different accounts below `keys` whose numbers have this remainder modulo 2.
+    fn different(self, count: usize, remainder: i64, keys: i64) -> Vec<i64> {
+        let mut ids = Vec::with_capacity(count);
+        while ids.len() < count {
+            let id = 2 * self.choose(keys / 2) + remainder;
+            if !ids.contains(&id) {
+                ids.push(id);
+            }
+        }
+        ids
+    }
 }
 
 /// What one caller uses.
@@ -46,6 +88,10 @@ trait Store: Send + Sync + 'static {
     /// Returns the length of the value.
     fn get(&self, id: i64) -> impl Future<Output = Result<usize>> + Send;
     fn put(&self, id: i64, text: &str) -> impl Future<Output = Result<()>> + Send;
+    /// Only RangeDB's batches are measured from Rust.
+    fn batch(&self, _ids: &[i64], _text: &str) -> impl Future<Output = Result<()>> + Send {
+        std::future::ready(Err(anyhow!("this program has no batches for that system")))
+    }
     fn transfer(&mut self, payer: i64, payee: i64) -> impl Future<Output = Result<()>> + Send;
     /// Returns the number of rows.
     fn scan(&self, first: i64) -> impl Future<Output = Result<usize>> + Send;
@@ -67,10 +113,10 @@ async fn main() -> Result<()> {
 async fn serve<S: Store>(mut stores: Vec<S>, setup: Setup) -> Result<()> {
     let setup = Arc::new(setup);
     for line in stdin().lines() {
-        let Round { work, callers, seconds } = serde_json::from_str(&line?)?;
-        let end = Instant::now() + Duration::from_secs_f64(seconds);
-        let tasks = stores.split_off(stores.len() - callers).into_iter();
-        let tasks = tasks.map(|store| tokio::spawn(repeat(store, work, Arc::clone(&setup), end)));
+        let round: Round = serde_json::from_str(&line?)?;
+        let end = Instant::now() + Duration::from_secs_f64(round.seconds);
+        let tasks = stores.split_off(stores.len() - round.callers).into_iter();
+        let tasks = tasks.map(|store| tokio::spawn(repeat(store, round, Arc::clone(&setup), end)));
         let mut operations = 0;
         for ended in try_join_all(tasks).await? {
             let (store, count) = ended?;
@@ -84,33 +130,42 @@ async fn serve<S: Store>(mut stores: Vec<S>, setup: Setup) -> Result<()> {
 
 async fn repeat<S: Store>(
     mut store: S,
-    work: Work,
+    round: Round,
     setup: Arc<Setup>,
     end: Instant,
 ) -> Result<(S, u64)> {
     let mut count = 0;
     while Instant::now() < end {
-        perform(&mut store, work, &setup).await?;
+        perform(&mut store, round, &setup).await?;
         count += 1;
     }
     Ok((store, count))
 }
 
-async fn perform<S: Store>(store: &mut S, work: Work, setup: &Setup) -> Result<()> {
-    let pairs = setup.keys / 2;
-    let (pair, first) = (random_range(0..pairs), random_range(0..setup.keys - SPAN));
-    match work {
+async fn perform<S: Store>(store: &mut S, round: Round, setup: &Setup) -> Result<()> {
+    let (distribution, keys) = (round.distribution, setup.keys);
+    match round.work {
         Work::Get => {
-            let id = random_range(0..setup.keys);
+            let id = distribution.choose(keys);
             ensure!(store.get(id).await? >= setup.text.len(), "the value of {id} is short");
         }
-        Work::Put => store.put(2 * pair + 1, &setup.text).await?,
-        Work::Transfer => {
-            let other = (pair + random_range(1..pairs)) % pairs;
-            store.transfer(2 * pair, 2 * other).await?;
+        Work::Put => store.put(2 * distribution.choose(keys / 2) + 1, &setup.text).await?,
+        Work::Batch => {
+            let ids = distribution.different(BATCH_KEYS, 1, keys);
+            store.batch(&ids, &setup.text).await?;
         }
-        Work::Scan => ensure!(store.scan(first).await? == SPAN as usize, "a scan lacks rows"),
-        Work::Query => ensure!(store.query(first).await? == SPAN, "a query lacks rows"),
+        Work::Transfer => {
+            let ids = distribution.different(2, 0, keys);
+            store.transfer(ids[0], ids[1]).await?;
+        }
+        Work::Scan => {
+            let first = distribution.choose(keys - SPAN);
+            ensure!(store.scan(first).await? == SPAN as usize, "a scan lacks rows");
+        }
+        Work::Query => {
+            let first = distribution.choose(keys - SPAN);
+            ensure!(store.query(first).await? == SPAN, "a query lacks rows");
+        }
     }
     Ok(())
 }

@@ -33,6 +33,16 @@ impl Store for Client {
         Ok(())
     }
 
+    async fn batch(&self, ids: &[i64], text: &str) -> Result<()> {
+        let value = serde_json::to_vec(&Account { balance: BALANCE, text })?;
+        let mut writes = Vec::with_capacity(ids.len());
+        for id in ids {
+            writes.push((key(*id).into(), Some(value.clone().into())));
+        }
+        Client::batch(self, writes).await?;
+        Ok(())
+    }
+
     async fn transfer(&mut self, payer: i64, payee: i64) -> Result<()> {
         self.transact(TransactionOptions::default(), move |txn| async move {
             let values = txn.get_many([key(payer), key(payee)]).await?;
