@@ -61,8 +61,8 @@ down: ## Stop it and keep its data; DATA=delete deletes them
 demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
 	@exec deploy/demo.sh
 
-bench_parts := scale|contention|clients|failover|overload|idle|life
-bench: setup-test ## Measure speed, then run the tests that have bounds on it; PART=scale, contention, clients, failover, overload, idle, life, distance or bounds
+bench_parts := scale|large|contention|clients|failover|overload|idle|life
+bench: setup-test ## Measure speed, then run the tests that have bounds on it; PART=scale, large, contention, clients, failover, overload, idle, life, distance or bounds
 	@[[ "$(PART)" =~ ^(|$(bench_parts)|distance|bounds)$$ ]] || { echo "PART must be one of $(bench_parts)|distance|bounds" >&2; exit 2; }
 	@[[ "$(PART)" =~ distance|bounds ]] || deploy/setup.sh bench
 	@[[ ! "$(PART)" =~ $(bench_parts) ]] || export RANGEDB_BENCH_PARTS=$(PART); \

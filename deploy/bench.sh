@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Measures the speed beside etcd. docs/internals/measurements.md describes the method and the RANGEDB_BENCH_ variables.
+# Measures the speed beside etcd, PostgreSQL and MongoDB.
+# docs/internals/measurements.md describes the method and the RANGEDB_BENCH_ variables.
 #   bench.sh [run]    build, measure, print the tables
 #   bench.sh show     print the tables of the stored results
 #   bench.sh page     as run, with the sizes that docs/reference/benchmarks.md shows
 #   bench.sh docs     write the tables of that page and of the README
-#   bench.sh prepare [PROGRAM…]   build and install the programs of the part `clients`
+#   bench.sh prepare [PROGRAM…]   build and install the programs of the parts `clients` and `large`
 #   bench.sh distance [PART…]   build, and measure over links with a delay; exits with 77 if that is not possible here
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
@@ -21,7 +22,12 @@ fi
 case ${1:-run} in
     run | page)
         build local
-        [[ -n ${RANGEDB_BIN_DIR:-} || ! ${RANGEDB_BENCH_PARTS:-clients} =~ clients ]] || "$repository/deploy/bench/clients/prepare.sh"
+        if [[ -z ${RANGEDB_BIN_DIR:-} ]]; then
+            case ${RANGEDB_BENCH_PARTS:-clients} in
+                *clients*) "$repository/deploy/bench/clients/prepare.sh" ;;
+                *large*) "$repository/deploy/bench/clients/prepare.sh" rust go ;;
+            esac
+        fi
         ;;
     prepare) exec "$repository/deploy/bench/clients/prepare.sh" "${@:2}" ;;
     distance)

@@ -7,6 +7,7 @@ import contention
 import failover
 import idle
 import languages
+import large
 import life
 import many_ranges
 import overload
@@ -18,6 +19,7 @@ from settings import BenchError, Settings, check_known, say
 
 PARTS = {
     "scale": scale.run,
+    "large": large.run,
     "contention": contention.run,
     "clients": languages.run,
     "failover": failover.run,
@@ -30,7 +32,7 @@ PARTS = {
 
 def run(settings: Settings, results: Results) -> None:
     rows = [row.name for group in (scale.ROWS, contention.ROWS) for row in group]
-    check_known("ROWS", settings.rows, [*rows, *failover.FAULTS, *languages.WORKS])
+    check_known("ROWS", settings.rows, [*rows, *failover.FAULTS, *dict.fromkeys(large.WORKS + languages.WORKS)])
     for part in settings.parts:
         PARTS[part](settings, results)
     print(tables.of_parts(results, settings.parts))

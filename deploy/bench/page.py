@@ -15,6 +15,10 @@ def write(results: Results) -> None:
     page = {part: tables.of_part(results, part) for part in PARTS}
     readme = {"scale": tables.scale_rates(results), "contention": comparison.table(tables.README_ROWS, comparison.rate)}
     readme["clients"] = tables.ClientTables(results).headline()
+    large = tables.LargeTables(results)
+    readme["large"] = large.rates()
+    if not large.is_complete():
+        page["large"] = readme["large"] = ""
     if not comparison.is_complete():
         page["contention"] = readme["contention"] = ""
     replace_sections(PAGE, page)

@@ -42,8 +42,8 @@ class Results:
             self.failures.append(f"{what}: {error if isinstance(error, BenchError) else repr(error)}")
             say(self.failures[-1])
 
-    def last_run(self, part: str) -> list[Record]:
-        found = [record for record in self.records if record["part"] == part]
+    def last_run(self, part: str, system: str | None = None) -> list[Record]:
+        found = [it for it in self.records if it["part"] == part and system in (None, it["system"])]
         return [record for record in found if record["run"] == found[-1]["run"]]
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rangedb"
-SYSTEMS = ("server", "etcd", "postgres")
-PARTS = ("scale", "contention", "clients", "failover", "overload", "idle", "life")
+SYSTEMS = ("server", "etcd", "postgres", "mongodb")
+PARTS = ("scale", "large", "contention", "clients", "failover", "overload", "idle", "life")
 LANGUAGES = ("rust", "go", "typescript", "asyncio", "threads")
 LIFE_STAGES = ("rest", "import", "grow", "lose", "backup", "restore")
 
@@ -46,7 +46,7 @@ class Settings:
     seconds: float
     warmup: float
     value_bytes: int
-    # Of the part `clients`.
+    # The sizes of the part `clients`. The part `large` has the greatest.
     keys: list[int]
     languages: list[str]
     life_bytes: int

@@ -5,8 +5,10 @@ from collections.abc import Callable, Iterable
 
 import contention
 import languages
+import large
 import life
 import scale
+import splits
 from postgres import Postgres
 from programs import LANGUAGES
 from results import Record, Results, median, select, uncertainty
@@ -47,6 +49,8 @@ def of_parts(results: Results, parts: Iterable[str]) -> str:
 def of_part(results: Results, part: str) -> str:
     if part == contention.PART:
         return Comparison(results).markdown()
+    if part == large.PART:
+        return LargeTables(results).markdown()
     if part == languages.PART:
         return ClientTables(results).markdown()
     if part == scale.PART:
@@ -159,6 +163,68 @@ class Comparison:
                 "Processor time of all servers for an operation, in µs:": self.table(README_ROWS, self.processor_time),
             }
         )
+
+
+class LargeTables:
+    """The last run of each system in the part `large`, so that one can be repeated after a failure. Systems that were
+    last measured with other sizes than the latest one are left out."""
+
+    def __init__(self, results: Results) -> None:
+        runs = {it: results.last_run(large.PART, it) for it in large.SYSTEMS}
+        self.sizes = {name: it[name] for it in results.last_run(large.PART)[-1:] for name in large.SIZES}
+        self.runs = {system: run for system, run in runs.items() if run and self.sizes.items() <= run[0].items()}
+        self.headings = [run[0]["heading"] for run in self.runs.values()]
+
+    def rounds(self, row: str, system: str) -> list[Record]:
+        return select(self.runs.get(system, []), row, system)
+
+    def is_complete(self) -> bool:
+        return all(self.rounds(row, system) for row in [*large.ROWS, large.CHECK] for system in large.SYSTEMS)
+
+    def median(self, row: str, system: str, figure: str) -> float:
+        """Without such a figure, every comparison with the result is false."""
+        return median(rounds, figure) if (rounds := self.rounds(row, system)) else math.nan
+
+    def rate(self, row: str, system: str) -> str:
+        rate, used = (self.median(row, system, it) for it in ("ops_per_second", "servers_cpu_us"))
+        rivals = large.SYSTEMS if system == "server" else ()
+        is_slower = any(self.median(row, it, "ops_per_second") > rate for it in rivals)
+        is_dearer = any(self.median(row, it, "servers_cpu_us") < used for it in rivals)
+        return f"{bold_if(is_slower, f'{rate:,.0f}')} ({bold_if(is_dearer, number(used))} µs)"
+
+    def ratio(self, row: str) -> str:
+        own, other = (self.median(row, it, "ops_per_second") for it in ("server", "postgres"))
+        return NOTHING if math.isnan(own + other) else f"{own / max(1, other):.2f} ×"
+
+    def details(self, row: str, system: str) -> str:
+        rates = sorted({round(it["ops_per_second"]) for it in self.rounds(row, system)})
+        spread = f"{rates[0]:,} to {rates[-1]:,}" if len(rates) > 1 else f"{rates[0]:,}"
+        return f"{spread} ({number(self.median(row, system, 'cpu_us'))} µs)"
+
+    def lines(self, cell: Callable[[str, str], str]) -> dict[str, list[str]]:
+        cells = {row: [cell(row, it) if self.rounds(row, it) else NOTHING for it in self.runs] for row in large.ROWS}
+        return {row: [large.ROWS[row], *line] for row, line in cells.items() if set(line) - {NOTHING}}
+
+    def rates(self) -> str:
+        if not self.runs:
+            return ""
+        corner = f"{self.sizes['callers']} callers on {self.sizes['keys']:,} keys"
+        lines = [[*line, self.ratio(row)] for row, line in self.lines(self.rate).items()]
+        return table([corner, *self.headings, "RangeDB / PostgreSQL"], lines)
+
+    def markdown(self) -> str:
+        if not self.runs:
+            return ""
+        count = max(it.get("round", 1) for run in self.runs.values() for it in run)
+        rates = (
+            f"Operations a second, and the processor time of all three servers for one, with values of "
+            f"{self.sizes['value_bytes']:,} bytes.\nThey are medians of {count} rounds of {self.sizes['seconds']:g} s"
+        )
+        if ranges := [it["ranges"] for it in self.runs.get("server", []) if "ranges" in it]:
+            rates += f", in which RangeDB had {'at most ' * (max(ranges) > 1)}{splits.name_of(max(ranges))}"
+        details = "The slowest and the fastest round, and the processor time of the calling program for an operation:"
+        lines = list(self.lines(self.details).values())
+        return with_captions({f"{rates}:": self.rates(), details: table(["work", *self.headings], lines)})
 
 
 class ClientTables:
