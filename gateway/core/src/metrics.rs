@@ -75,7 +75,7 @@ rangedb_types::metrics! {
 pub static REFUSED: LazyLock<[IntCounter; Priority::ALL.len()]> =
     LazyLock::new(|| Priority::ALL.map(|priority| REFUSALS.with_label_values(&[priority.into()])));
 static METHODS: LazyLock<Vec<CallSeries>> =
-    LazyLock::new(|| Method::iter().map(|method| CallSeries::of(method.name())).collect());
+    LazyLock::new(|| Method::iter().map(|method| CallSeries::of(method.into())).collect());
 
 /// Registers every metric at zero, with the series of all priorities and methods.
 pub fn register_series() {
@@ -111,13 +111,6 @@ pub enum Method {
     Conditional,
     Watch,
     Query,
-}
-
-impl Method {
-    /// The value of the label `method`.
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// Records a finished call.

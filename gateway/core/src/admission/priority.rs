@@ -3,7 +3,6 @@
 //! The requester is task-local, like the span of a trace, because the functions between the interface and the connection
 //! would only pass it on. Work that moves to another task must be wrapped in [`Requester::scope`] again.
 
-use std::future::Future;
 use tonic::codegen::http::HeaderMap;
 
 /// The header by which a client chooses the priority of a call, over gRPC and HTTP alike.

@@ -213,7 +213,7 @@ impl Dispatcher {
             },
             None => None,
         };
-        self.attempt_until_answered(operation, execution, first).await
+        self.repeat_attempts(operation, execution, first).await
     }
 
     /// Returns the cached route for the fast path, and reserves memory for the answer. `None` means that the slow path
@@ -232,64 +232,59 @@ impl Dispatcher {
     /// The slow path of [`Self::execute`]: makes attempts until the operation ends. `failed` is the result of the first
     /// attempt, or `None` if there was none yet.
     #[inline(never)]
-    fn attempt_until_answered<'a>(
+    fn repeat_attempts<'a>(
         &'a self,
         operation: &'a Operation,
-        execution: Execution,
-        failed: Option<AttemptResult>,
-    ) -> BoxFuture<'a, Result<OperationAnswer, StepError>> {
-        Box::pin(self.repeat_attempts(operation, execution, failed))
-    }
-
-    async fn repeat_attempts(
-        &self,
-        operation: &Operation,
         mut execution: Execution,
         mut failed: Option<AttemptResult>,
-    ) -> Result<OperationAnswer, StepError> {
-        if failed.is_none() {
-            if !self.try_reserve_first_answer(operation, &mut execution) {
-                self.reserve_answer(&mut execution, operation.answer_bytes()).await?;
-            }
-            if let Some((answer, route)) = self.read_from_replica(operation, &mut execution).await {
-                return Ok(OperationAnswer::new(answer, route, execution));
-            }
-        }
-        // The operation is cloned only after it meets an intent, because a read may then be changed to bypass the
-        // transaction.
-        let mut operation = Cow::Borrowed(operation);
-        let mut resolver = None;
-        loop {
-            let (result, route) = match failed.take() {
-                Some(result) => (result, None),
-                None => self.attempt(&operation, &execution).await,
-            };
-            match result {
-                AttemptResult::Done(answer) => {
-                    let route = route.expect("an answer implies a route");
+    ) -> BoxFuture<'a, Result<OperationAnswer, StepError>> {
+        Box::pin(async move {
+            if failed.is_none() {
+                if !self.try_reserve_first_answer(operation, &mut execution) {
+                    self.reserve_answer(&mut execution, operation.answer_bytes()).await?;
+                }
+                if let Some((answer, route)) =
+                    self.read_from_replica(operation, &mut execution).await
+                {
                     return Ok(OperationAnswer::new(answer, route, execution));
                 }
-                AttemptResult::Failed(StepError::Failed(failure)) => {
-                    return Err(execution.failure_after_refusal(&operation, failure).into());
-                }
-                AttemptResult::Failed(error) => return Err(error),
-                AttemptResult::AnswerTooLarge(bytes) => {
-                    self.reserve_answer(&mut execution, bytes).await?;
-                }
-                AttemptResult::Retry(retry) => {
-                    self.prepare_retry(&operation, &mut execution, retry).await?;
-                }
-                AttemptResult::KeyLocked(intent) => {
-                    execution.record_intent(&operation, &intent)?;
-                    metrics::RETRIES.with_label_values(&["locked"]).inc();
-                    let resolver = resolver.get_or_insert_with(|| {
-                        (self.new_intent_resolver)(execution.budget.waits_end)
-                    });
-                    let resolved = resolver.resolve(self, operation.to_mut(), &intent).await;
-                    execution.after_conflict(&operation, resolved)?;
+            }
+            // The operation is cloned only after it meets an intent, because a read may then be changed to bypass the
+            // transaction.
+            let mut operation = Cow::Borrowed(operation);
+            let mut resolver = None;
+            loop {
+                let (result, route) = match failed.take() {
+                    Some(result) => (result, None),
+                    None => self.attempt(&operation, &execution).await,
+                };
+                match result {
+                    AttemptResult::Done(answer) => {
+                        let route = route.expect("an answer implies a route");
+                        return Ok(OperationAnswer::new(answer, route, execution));
+                    }
+                    AttemptResult::Failed(StepError::Failed(failure)) => {
+                        return Err(execution.failure_after_refusal(&operation, failure).into());
+                    }
+                    AttemptResult::Failed(error) => return Err(error),
+                    AttemptResult::AnswerTooLarge(bytes) => {
+                        self.reserve_answer(&mut execution, bytes).await?;
+                    }
+                    AttemptResult::Retry(retry) => {
+                        self.prepare_retry(&operation, &mut execution, retry).await?;
+                    }
+                    AttemptResult::KeyLocked(intent) => {
+                        execution.record_intent(&operation, &intent)?;
+                        metrics::RETRIES.with_label_values(&["locked"]).inc();
+                        let resolver = resolver.get_or_insert_with(|| {
+                            (self.new_intent_resolver)(execution.budget.waits_end)
+                        });
+                        let resolved = resolver.resolve(self, operation.to_mut(), &intent).await;
+                        execution.after_conflict(&operation, resolved)?;
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Reserves memory for the first answer and sets its size limit, unless the caller has set one. Returns false if
@@ -364,13 +359,10 @@ impl Dispatcher {
         operation: &Operation,
         execution: &Execution,
     ) -> (AttemptResult, Option<Arc<Route>>) {
-        match self.routes.try_find(&operation.position(), execution.budget.deadline).await {
+        let found = self.routes.try_find(&operation.position(), execution.budget.deadline).await;
+        match found.inspect_err(|error| tracing::debug!(%error, "no route for an operation")) {
             Ok(Some(route)) => (self.attempt_on(&route, operation, execution).await, Some(route)),
-            Ok(None) => (no_route(RangeId(0)), None),
-            Err(error) => {
-                tracing::debug!(%error, "no route for an operation");
-                (no_route(RangeId(0)), None)
-            }
+            Ok(None) | Err(_) => (no_route(RangeId(0)), None),
         }
     }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// Routes that one eviction examines before it removes one that is in use.
 const EVICTION_STEPS_MAX: usize = 64;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RouteCache {
     routes: BTreeMap<Vec<u8>, Arc<Route>>,
     /// An index of `routes` by range id, without the provisional routes from [`remainder_of_split`].
@@ -27,12 +27,7 @@ pub struct RouteCache {
 
 impl RouteCache {
     pub fn new(routes_max: usize) -> Self {
-        Self {
-            routes: BTreeMap::new(),
-            by_id: HashMap::default(),
-            routes_max: routes_max.max(1),
-            clock_hand: Vec::new(),
-        }
+        Self { routes_max: routes_max.max(1), ..Self::default() }
     }
 
     pub fn len(&self) -> usize {

@@ -48,10 +48,7 @@ impl Route {
 
     /// The leader, if one is known.
     pub fn leader(&self) -> Option<NodeId> {
-        match self.leader.load(Ordering::Relaxed) {
-            0 => None,
-            node => Some(NodeId(node)),
-        }
+        Some(NodeId(self.leader.load(Ordering::Relaxed))).filter(|node| node.get() != 0)
     }
 
     /// The node to send a request to: the leader, or each voter in turn while the leader is unknown. `None` if there

@@ -64,7 +64,7 @@ impl Batch {
     fn new(changes: Vec<NodeChange>, memory: &QueueMemory) -> Self {
         let bytes = changes.iter().map(change_bytes).sum::<u64>() as usize;
         memory.used.fetch_add(bytes as u64, Ordering::Relaxed);
-        metrics::WATCH_QUEUE_BYTES.add(to_i64(bytes));
+        metrics::WATCH_QUEUE_BYTES.add(bytes as i64);
         Self { changes, bytes, memory: memory.clone() }
     }
 }
@@ -72,12 +72,8 @@ impl Batch {
 impl Drop for Batch {
     fn drop(&mut self) {
         self.memory.used.fetch_sub(self.bytes as u64, Ordering::Relaxed);
-        metrics::WATCH_QUEUE_BYTES.sub(to_i64(self.bytes));
+        metrics::WATCH_QUEUE_BYTES.sub(self.bytes as i64);
     }
-}
-
-fn to_i64(bytes: usize) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
 /// A watch is woken even without changes once its feed is this far ahead. If the feed ends, the watch resumes from the

@@ -23,10 +23,8 @@ pub async fn list(
 ) -> Result<Vec<EtcdStore>, Failure> {
     let list =
         |mut rpc: AdminRpc| async move { rpc.list_etcd_stores(ListEtcdStoresRequest {}).await };
-    match placement.call_admin(list, deadline).await {
-        Ok(listed) => Ok(listed.stores),
-        Err(error) => Err(Failure::PlacementUnavailable { why: error.to_string() }),
-    }
+    let listed = placement.call_admin(list, deadline).await;
+    Ok(listed.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?.stores)
 }
 
 /// Gives a store another id, which ends its watches.

@@ -58,6 +58,7 @@ struct Barrier {
     held: HashMap<i64, Delivery>,
 }
 
+#[derive(Default)]
 pub(super) struct Outbox {
     /// Without a revision.
     header: ResponseHeader,
@@ -74,16 +75,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub fn new(header: ResponseHeader, fragment_bytes_max: usize) -> Self {
-        Self {
-            header,
-            fragment_bytes_max,
-            watches: HashMap::new(),
-            next_id: 0,
-            barrier: None,
-            is_progress_requested: false,
-            responses: VecDeque::new(),
-            ready: Vec::new(),
-        }
+        Self { header, fragment_bytes_max, ..Self::default() }
     }
 
     /// The id for a new watch; `None` if the one that the client has chosen is in use.

@@ -103,6 +103,7 @@ enum ConnectionError {
     Stalled,
 }
 
+#[derive(Default)]
 struct State {
     /// The circuit breaker: false from a failure until the stream is open again.
     accepts: bool,
@@ -134,19 +135,7 @@ pub struct Connection {
 
 impl Connection {
     pub fn new(stall_timeout: Duration) -> Arc<Self> {
-        let state = State {
-            accepts: true,
-            up: false,
-            stream: 0,
-            table: PendingTable::default(),
-            queues: Default::default(),
-            window: Window::default(),
-            bulk: BulkPacer::default(),
-            is_held_back: false,
-            gauges: [0; 4],
-            liveness: Liveness::default(),
-            idle_sweeps: 0,
-        };
+        let state = State { accepts: true, ..State::default() };
         let (state, output) = (Mutex::new(state), AtomicWaker::new());
         Arc::new(Self { state, output, resume_sweeps: Notify::new(), stall_timeout })
     }
@@ -446,7 +435,7 @@ impl Connection {
             &metrics::QUEUE_BYTES,
         ];
         for ((gauge, old), new) in gauges.into_iter().zip(&mut state.gauges).zip(values) {
-            gauge.add(to_i64(new) - to_i64(std::mem::replace(old, new)));
+            gauge.add(new as i64 - std::mem::replace(old, new) as i64);
         }
     }
 }
@@ -501,10 +490,6 @@ fn next_tag(state: &mut State) -> Option<u64> {
         return next;
     }
     pop(batch)
-}
-
-fn to_i64(bytes: usize) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
 /// Removes the requests of the next message from the queues. From here on they count as sent. Requests whose caller is
