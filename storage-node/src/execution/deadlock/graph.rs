@@ -57,10 +57,9 @@ impl WaitForGraph {
         let youngest = youngest.map_or(0, |(at, _)| at);
         cycle.rotate_left(youngest);
         let victim = cycle[0];
-        let holders = self.holders_of.get(&victim);
-        let nodes = holders.into_iter().flat_map(BTreeMap::values).copied().collect();
-        self.remove_waiter(victim);
-        Deadlock { victim, nodes, cycle }
+        let holders = self.holders_of.remove(&victim).unwrap_or_default();
+        self.edges -= holders.len();
+        Deadlock { victim, nodes: holders.into_values().collect(), cycle }
     }
 
     /// Removes an edge, unless a node other than `node` has reported it last.
@@ -87,10 +86,6 @@ impl WaitForGraph {
 
     pub const fn edges(&self) -> usize {
         self.edges
-    }
-
-    fn remove_waiter(&mut self, waiter: Timestamp) {
-        self.edges -= self.holders_of.remove(&waiter).map_or(0, |holders| holders.len());
     }
 
     /// A path along the edges, including both ends. Depth first, visits every transaction once.

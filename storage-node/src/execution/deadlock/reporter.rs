@@ -85,9 +85,9 @@ impl WaitForReporter {
     pub async fn run(self: Arc<Self>, client: DetectorClient) {
         loop {
             self.changed.notified().await;
-            let mut source = LeaderSource::LocalReplica;
+            let mut asks_replica = true;
             while !self.state.lock().edges.is_empty() {
-                if let Err(why) = self.run_stream(&client, &mut source).await {
+                if let Err(why) = self.run_stream(&client, &mut asks_replica).await {
                     tracing::debug!(why, "lost the stream to the deadlock detector");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -101,12 +101,14 @@ impl WaitForReporter {
     async fn run_stream(
         &self,
         client: &DetectorClient,
-        source: &mut LeaderSource,
+        asks_replica: &mut bool,
     ) -> Result<(), String> {
         let (reports, outgoing) = mpsc::channel(REPORTS_MAX);
-        let now = std::mem::replace(source, source.other());
-        let mut found = client.open(now, outgoing).await?;
-        *source = LeaderSource::LocalReplica;
+        // Attempts alternate between the local replica and placement as the source of the leader. A local replica
+        // notices an election earlier than placement; placement learns of every one.
+        *asks_replica = !*asks_replica;
+        let mut found = client.open(!*asks_replica, outgoing).await?;
+        *asks_replica = true;
         let mut first = true;
         loop {
             if let Some(report) = self.report(client.identity.node_id, std::mem::take(&mut first)) {
@@ -145,31 +147,14 @@ impl WaitForReporter {
     }
 }
 
-/// Where the leader of the first range is looked up. A local replica notices an election earlier than placement;
-/// placement learns of every one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LeaderSource {
-    LocalReplica,
-    Placement,
-}
-
-impl LeaderSource {
-    const fn other(self) -> Self {
-        match self {
-            Self::LocalReplica => Self::Placement,
-            Self::Placement => Self::LocalReplica,
-        }
-    }
-}
-
 impl DetectorClient {
     /// Opens a stream to the detector.
     async fn open(
         &self,
-        source: LeaderSource,
+        asks_replica: bool,
         reports: mpsc::Receiver<WaitForReport>,
     ) -> Result<Streaming<DeadlockFound>, String> {
-        let hint = self.leader_by_local_replica().filter(|_| source == LeaderSource::LocalReplica);
+        let hint = self.leader_by_local_replica().filter(|_| asks_replica);
         let limit = if hint.is_some() { LOCAL_TIMEOUT } else { FIND_TIMEOUT };
         let opened = tokio::time::timeout(limit, async {
             let node = match hint {
