@@ -10,19 +10,11 @@ mod runner;
 pub use runner::{JobError, LocalCluster};
 
 use rangedb_host::Tasks;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-/// Executes jobs and links until `stop` is cancelled; then other gateways continue them. Administrators see `address`.
-pub fn start(
-    cluster: &LocalCluster,
-    address: &str,
-    tracker: &TaskTracker,
-    stop: &CancellationToken,
-) {
-    let tasks = Tasks { tracker: tracker.clone(), cancel: stop.clone() };
+/// Executes jobs and links until `tasks` is cancelled; then other gateways continue them. Administrators see `address`.
+pub fn start(cluster: &LocalCluster, address: &str, tasks: &Tasks) {
     let (jobs, links) = (backup::Jobs(cluster.clone()), links::Replication(cluster.clone()));
     tasks.run(closed::publish(cluster.clone()));
-    tasks.run(backup::execute_jobs(jobs, address.to_owned(), tracker.clone()));
-    tasks.run(links::execute_links(links, address.to_owned(), tracker.clone()));
+    tasks.run(backup::execute_jobs(jobs, address.to_owned(), tasks.tracker.clone()));
+    tasks.run(links::execute_links(links, address.to_owned(), tasks.tracker.clone()));
 }

@@ -119,23 +119,21 @@ impl CallKind {
     /// version counts as a later step.
     pub(super) fn treatment(self, request: &Request, message: Option<Bytes>) -> Treatment {
         let call = request.uri().path().strip_prefix("/rangedb.v1.").zip(message);
-        let (applies, treatment) = match (self, call) {
-            (Self::Commit, _) => (true, Treatment::LaterStep),
+        let has_condition = || request.headers().contains_key(header::IF_MATCH);
+        let has_version = || parameter(request.uri(), "at").is_some_and(|it| it != "0");
+        match (self, call) {
+            (Self::Commit, _) => Treatment::LaterStep,
             (Self::Read, Some((call, message))) => {
-                return Treatment::of_read(context_of(call, message).as_ref());
+                Treatment::of_read(context_of(call, message).as_ref())
             }
-            (Self::Read, None) => {
-                (parameter(request.uri(), "at").is_some_and(|it| it != "0"), Treatment::LaterStep)
-            }
+            (Self::Read, None) if has_version() => Treatment::LaterStep,
+            (Self::Read, None) => Treatment::NewWork,
             (Self::Write, Some(("KeyValue/Put", message))) => {
-                return Treatment::of_put(&PutRequest::decode(message).unwrap_or_default());
+                Treatment::of_put(&PutRequest::decode(message).unwrap_or_default())
             }
-            _ => {
-                let has_condition = request.headers().contains_key(header::IF_MATCH);
-                (request.method() == HttpMethod::PATCH && has_condition, Treatment::Renewal)
-            }
-        };
-        if applies { treatment } else { Treatment::NewWork }
+            _ if request.method() == HttpMethod::PATCH && has_condition() => Treatment::Renewal,
+            _ => Treatment::NewWork,
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Translates the context of a read into its version and the replicas that may answer it.
 
+use super::grpc::KeyValueService;
 use super::validation;
 use crate::auth::Caller;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
@@ -17,40 +18,46 @@ const PRECISE_AGE_MS: u64 = 1000;
 /// A range chooses the version of a scan from the last seconds.
 const SCAN_VERSION_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The options of a read with this context.
-pub async fn read_options(
-    dispatcher: &Dispatcher,
-    tokens: &TokenSigner,
-    caller: &Caller,
-    context: Option<&RequestContext>,
-    deadline: Instant,
-) -> Result<ReadOptions, Failure> {
-    let Some(context) = context else {
-        return Ok(ReadOptions { accepts_newer: true, ..ReadOptions::default() });
-    };
-    if !context.transaction.is_empty() {
-        return transaction_read_options(dispatcher, tokens, caller, context, deadline).await;
-    }
-    let at_version = Timestamp(context.at_version);
-    dispatcher.cluster.history_start.check_read(at_version)?;
-    let (version, policy) = match context.consistency.and_then(|it| it.level) {
-        None | Some(Level::Linearizable(_)) => (at_version, ReadPolicy::Leader),
-        Some(Level::Stale(stale)) => {
-            if !at_version.is_zero() {
-                let message = "a stale read determines its own version; set only one of the two";
-                return Err(Failure::invalid("context.at_version", message));
+impl KeyValueService {
+    /// The options of a read with this context.
+    pub(super) async fn read_options(
+        &self,
+        caller: &Caller,
+        context: Option<&RequestContext>,
+        deadline: Instant,
+    ) -> Result<ReadOptions, Failure> {
+        let Self { dispatcher, tokens, .. } = self;
+        let Some(context) = context else {
+            return Ok(ReadOptions { accepts_newer: true, ..ReadOptions::default() });
+        };
+        if !context.transaction.is_empty() {
+            return transaction_read_options(dispatcher, tokens, caller, context, deadline).await;
+        }
+        let at_version = Timestamp(context.at_version);
+        dispatcher.cluster.history_start.check_read(at_version)?;
+        let (version, policy) = match context.consistency.and_then(|it| it.level) {
+            None | Some(Level::Linearizable(_)) => (at_version, ReadPolicy::Leader),
+            Some(Level::Stale(stale)) => {
+                if !at_version.is_zero() {
+                    let message =
+                        "a stale read determines its own version; set only one of the two";
+                    return Err(Failure::invalid("context.at_version", message));
+                }
+                let session = Timestamp(context.session_version);
+                (
+                    stale_version(dispatcher, stale, deadline).await?.max(session),
+                    ReadPolicy::StaleRead,
+                )
             }
-            let session = Timestamp(context.session_version);
-            (stale_version(dispatcher, stale, deadline).await?.max(session), ReadPolicy::StaleRead)
-        }
-        Some(Level::Follower(_)) if at_version.is_zero() => {
-            (dispatcher.timestamp(deadline).await?, ReadPolicy::FollowerRead)
-        }
-        Some(Level::Follower(_)) => (at_version, ReadPolicy::FollowerRead),
-    };
-    let accepts_newer = at_version.is_zero();
-    let is_estimated = policy == ReadPolicy::StaleRead && version.0 > context.session_version;
-    Ok(ReadOptions { version, policy, accepts_newer, is_estimated, ..ReadOptions::default() })
+            Some(Level::Follower(_)) if at_version.is_zero() => {
+                (dispatcher.timestamp(deadline).await?, ReadPolicy::FollowerRead)
+            }
+            Some(Level::Follower(_)) => (at_version, ReadPolicy::FollowerRead),
+        };
+        let accepts_newer = at_version.is_zero();
+        let is_estimated = policy == ReadPolicy::StaleRead && version.0 > context.session_version;
+        Ok(ReadOptions { version, policy, accepts_newer, is_estimated, ..ReadOptions::default() })
+    }
 }
 
 /// Keeps a read away from the versions at which a link, a restore or a rewind had written only some of its keys.

@@ -122,6 +122,13 @@ impl WriteBuffer {
     }
 }
 
+/// Checks the writes of one message, and sorts them by key.
+pub async fn sorted_writes(writes: Vec<v1::TransactionWrite>) -> Result<Vec<Write>, Failure> {
+    let mut buffer = WriteBuffer::default();
+    writes.into_iter().try_for_each(|write| buffer.add(write))?;
+    buffer.sorted_off_thread().await
+}
+
 /// Keeps long work off the async runtime. A panic there becomes `Internal`.
 pub async fn off_thread_unless<T: Send + 'static>(
     is_small: bool,

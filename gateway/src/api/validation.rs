@@ -112,9 +112,9 @@ pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
     Ok(ttl_ms)
 }
 
-/// Checks a put, which then only lacks its identity; `key_field` names its key in the error.
-pub fn put(key_field: &'static str, request: &v1::PutRequest) -> Result<NodePut, Failure> {
-    key(key_field, &request.key)?;
+/// Checks a put, which then only lacks its identity.
+pub fn put(request: &v1::PutRequest) -> Result<NodePut, Failure> {
+    key("key", &request.key)?;
     let (is_permanent, keep_value) = (request.ttl_ms == TTL_MS_NEVER, request.keep_value);
     let ttl_ms = if is_permanent { 0 } else { ttl_ms("ttl_ms", request.ttl_ms)? };
     if keep_value && !request.value.is_empty() {
@@ -127,18 +127,15 @@ pub fn put(key_field: &'static str, request: &v1::PutRequest) -> Result<NodePut,
 }
 
 /// As [`put`], for a delete.
-pub fn delete(key_field: &'static str, request: &v1::DeleteRequest) -> Result<NodeDelete, Failure> {
-    key(key_field, &request.key)?;
+pub fn delete(request: &v1::DeleteRequest) -> Result<NodeDelete, Failure> {
+    key("key", &request.key)?;
     let condition = condition(request.condition)?;
     Ok(NodeDelete { key: request.key.clone(), condition, identity: None })
 }
 
 /// As [`put`], for an increment.
-pub fn increment(
-    key_field: &'static str,
-    request: &v1::IncrementRequest,
-) -> Result<NodeIncrement, Failure> {
-    key(key_field, &request.key)?;
+pub fn increment(request: &v1::IncrementRequest) -> Result<NodeIncrement, Failure> {
+    key("key", &request.key)?;
     let (delta, ttl_ms) = (request.delta.unwrap_or(1), ttl_ms("ttl_ms", request.ttl_ms)?);
     Ok(NodeIncrement { key: request.key.clone(), delta, ttl_ms, identity: None })
 }

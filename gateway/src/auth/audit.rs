@@ -88,11 +88,6 @@ pub enum AuditLog {
 }
 
 impl AuditLog {
-    /// Events go to the log of the process.
-    pub fn in_process_log() -> Self {
-        Self::Process(Arc::default())
-    }
-
     /// Opens a file, which a thread of its own writes.
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut changes = AuditFile::open(path.to_owned())?;
@@ -140,18 +135,15 @@ impl AuditLog {
             Self::File(lines) => lines,
         };
         let (written, result) = oneshot::channel();
-        let stopped = |()| AuditError("its thread has stopped".to_owned());
         let writing = async {
-            lines
-                .send(AuditLine { event, written: Some(written) })
-                .await
-                .map_err(|_| stopped(()))?;
-            result.await.map_err(|_| stopped(()))?
+            lines.send(AuditLine { event, written: Some(written) }).await.ok()?;
+            result.await.ok()
         };
-        tokio::time::timeout(WRITE_TIMEOUT, writing).await.unwrap_or_else(|_| {
+        let Ok(result) = tokio::time::timeout(WRITE_TIMEOUT, writing).await else {
             metrics::AUDIT_FAILING.set(1);
-            Err(AuditError("its disk does not respond".to_owned()))
-        })
+            return Err(AuditError("its disk does not respond".to_owned()));
+        };
+        result.unwrap_or_else(|| Err(AuditError("its thread has stopped".to_owned())))
     }
 }
 

@@ -27,10 +27,6 @@ impl<T: Protected> Authorized<T> {
 }
 
 impl<T> Authorized<T> {
-    pub const fn caller(&self) -> &Caller {
-        &self.caller
-    }
-
     pub fn into_inner(self) -> T {
         self.request.into_inner()
     }

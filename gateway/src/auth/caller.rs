@@ -10,7 +10,6 @@ use rangedb_service::grpc::{ConnectionInfo, PeerIdentity};
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::LimitError;
 use rangedb_types::{Span, invariant, is_before_end, planted};
-use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -46,12 +45,6 @@ struct FirstGateway {
 
 /// A session by newer records, or why it has ended, and the generation of those records.
 type Renewal = (Result<Session, Failure>, u64);
-
-impl fmt::Debug for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Caller({})", self.session.identity())
-    }
-}
 
 fn refused(error: CredentialError) -> Failure {
     let reason = match error {

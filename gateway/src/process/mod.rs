@@ -283,14 +283,11 @@ async fn start_server(settings: Settings, process: SharedProcess) -> Result<Serv
 
     let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()), &dispatcher);
     let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));
-    let http_calls = HttpCalls {
-        entrance,
-        hosts: hosts.clone(),
-        open: open_http_calls.clone(),
-        stop: stop.clone(),
-    };
+    let tasks = Tasks { tracker: open_http_calls.clone(), cancel: stop.clone() };
+    let http_calls = HttpCalls { entrance, hosts: hosts.clone(), tasks };
     let (failed, failure) = watch::channel(None);
-    rangedb_gateway_jobs::start(&jobs, &address, &background.tracker, &stop);
+    let calls = Tasks { tracker: background.tracker.clone(), cancel: stop.clone() };
+    rangedb_gateway_jobs::start(&jobs, &address, &calls);
     let served_store = etcd.as_ref().map(|etcd| (etcd.settings.prefix.clone(), etcd.url.clone()));
     let creation = Vec::from_iter(etcd.as_ref().map(|etcd| etcd.creation.clone()));
     let process_health = health.with_others([process.others, creation.clone()].concat());
@@ -306,7 +303,7 @@ async fn start_server(settings: Settings, process: SharedProcess) -> Result<Serv
             forwarder: Arc::clone(&forwarder),
             watches,
             address: address.clone(),
-            calls: Tasks { tracker: http_calls.open.clone(), cancel: stop.clone() },
+            calls: http_calls.tasks.clone(),
             health: process_health.clone(),
             grpc_health: TonicRoutes::new(health_service).prepare(),
         };
@@ -373,7 +370,7 @@ fn open_auth(
     background: &Tasks,
 ) -> Result<Arc<Auth>, StartError> {
     let audit = match &settings.audit_log {
-        None => AuditLog::in_process_log(),
+        None => AuditLog::Process(Arc::default()),
         Some(path) => AuditLog::open(path).map_err(|source| {
             let path = path.display().to_string();
             StartError::AuditLog { path, source }

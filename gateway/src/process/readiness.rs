@@ -82,9 +82,7 @@ pub async fn watch(
 
 /// Sets the status of gRPC health. A new reporter says `Serving`, so this is also called before the server starts.
 pub async fn report(reporter: &HealthReporter, status: ServingStatus) {
-    reporter.set_service_status("", status).await;
-    let named = [key_value_server::SERVICE_NAME, admin_server::SERVICE_NAME];
-    for service in named {
+    for service in ["", key_value_server::SERVICE_NAME, admin_server::SERVICE_NAME] {
         reporter.set_service_status(service, status).await;
     }
 }

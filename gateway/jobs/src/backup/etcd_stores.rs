@@ -260,7 +260,9 @@ pub(super) async fn add_restored(
                 added?;
                 let (snapshot, into) = (snapshot.clone(), keys.prefix().clone());
                 let users = ImportStoreUsersRequest { snapshot, prefix, into, with_secrets };
-                let skipped = jobs.import_store_users(users).await?;
+                let import =
+                    jobs.call(users, |mut rpc, it| async move { rpc.import_store_users(it).await });
+                let skipped = import.await?.skipped;
                 lines.extend(skipped.iter().map(|what| format!("not restored: {what}")));
                 let store = restart_history(run, &keys, (task.to, now)).await?;
                 lines.push(format!("restored the etcd store `{name}`"));

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use rangedb_backup::MetadataChange;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::backup::LogPosition;
+use rangedb_proto::internal::v1::FollowMetadataRequest;
 use rangedb_types::Timestamp;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -98,7 +99,13 @@ impl MetadataLog {
     pub(super) async fn follow(self, jobs: Jobs) -> Infallible {
         loop {
             let Followed { epoch, revision, with_secrets, .. } = *self.0.borrow();
-            let answer = jobs.follow_metadata(revision, with_secrets).await;
+            // Placement answers when the metadata has changed after the revision, or after a second. Its limits for users,
+            // roles, keys and key spaces bound the size.
+            let request = FollowMetadataRequest { after_revision: revision, with_secrets };
+            let answer = jobs.call(request, |rpc, it| async move {
+                rpc.max_decoding_message_size(usize::MAX).follow_metadata(it).await
+            });
+            let answer = answer.await.map_err(JobError::from);
             let has_failed = answer.is_err();
             self.0.send_modify(|followed| match answer {
                 _ if followed.epoch != epoch => {}

@@ -7,7 +7,7 @@ use rangedb_jobs::backup::{Change, Job, Location};
 use rangedb_placement_client::{AdminRpc, PlacementError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::v1::{EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, SetKeyspaceRequest};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::Span;
 use std::ops::Deref;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -88,20 +88,6 @@ impl Jobs {
         }
     }
 
-    /// The portable metadata, as soon as it has changed after a revision or a second has passed.
-    pub(super) async fn follow_metadata(
-        &self,
-        after_revision: u64,
-        with_secrets: bool,
-    ) -> Result<wire::FollowMetadataResponse, JobError> {
-        let request = wire::FollowMetadataRequest { after_revision, with_secrets };
-        // Placement's limits for users, roles, keys and key spaces bound the size.
-        let followed = self.call(request, |rpc, it| async move {
-            rpc.max_decoding_message_size(usize::MAX).follow_metadata(it).await
-        });
-        Ok(followed.await?)
-    }
-
     pub(super) async fn import_metadata(
         &self,
         request: wire::ImportMetadataRequest,
@@ -110,16 +96,6 @@ impl Jobs {
             rpc.max_decoding_message_size(usize::MAX).import_metadata(it).await
         });
         Ok(imported.await?)
-    }
-
-    /// Returns what was left out.
-    pub(super) async fn import_store_users(
-        &self,
-        request: wire::ImportStoreUsersRequest,
-    ) -> Result<Vec<String>, JobError> {
-        let imported =
-            self.call(request, |mut rpc, it| async move { rpc.import_store_users(it).await });
-        Ok(imported.await?.skipped)
     }
 
     /// The stores of the etcd API in a portable snapshot.
@@ -137,12 +113,6 @@ impl Jobs {
         let request = &SetKeyspaceRequest { keyspace: Some(keyspace), replace: false };
         let set = |mut rpc: AdminRpc| async move { rpc.set_keyspace(request.clone()).await };
         self.placement.call_admin(set, deadline()).await.map(|_| ())
-    }
-
-    pub(super) async fn raise_timestamps(&self, above: Timestamp) -> Result<(), JobError> {
-        let request = wire::RaiseTimestampsRequest { above: above.0 };
-        self.call(request, |mut rpc, it| async move { rpc.raise_timestamps(it).await }).await?;
-        Ok(())
     }
 
     /// All key spaces with their sizes, in key order.

@@ -8,6 +8,7 @@ use rangedb_backup::{Archive, Catalog, EncryptionKey, INCREMENTALS_MAX, Store};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_jobs::backup::{Change, Job, JobState, Restore, Schedule, StoredEncryptionKey, Task};
+use rangedb_proto::internal::v1::RaiseTimestampsRequest;
 use rangedb_proto::v1::{
     BackupLocation, CreateBackupRequest, DeleteBackupRequest, ListBackupsResponse, RestoreRequest,
     RewindRequest, ScheduleBackupsRequest, StoredBackup,
@@ -240,7 +241,8 @@ impl Jobs {
                 let message = "the backups are more than a year ahead of this cluster's time; correct its clocks";
                 return Err(JobError::Refused(message.to_owned()));
             }
-            self.raise_timestamps(newest).await?;
+            let raise = RaiseTimestampsRequest { above: newest.0 };
+            self.call(raise, |mut rpc, it| async move { rpc.raise_timestamps(it).await }).await?;
         }
         let (location, prefix, into) = (location_of(&archive), prefix.into(), into.into());
         let task = Task::Restore(Restore { location, backup, to, prefix, into, metadata });

@@ -4,7 +4,6 @@ use super::create::{check_keyspaces, check_no_cycle};
 use super::error::LinkError;
 use super::position::Cursor;
 use super::registry::Replication;
-use super::remote::Remote;
 use super::status::{export_to_wire, link_to_wire};
 use crate::runner::deadline;
 use futures::FutureExt as _;
@@ -35,7 +34,7 @@ impl Replication {
         check_name(&name)?;
         let (prefix, hold_time) = (prefix.to_vec(), Duration::from_millis(hold_ms));
         let stored = self.change(&Change::Allow { name: name.clone(), prefix, hold_time }).await?;
-        self.export_status(&stored.records, &name).await
+        Ok(export_to_wire(stored.records.export(&name)?, self.now().await?))
     }
 
     pub async fn pause(&self, name: String) -> Result<ReplicationLink, LinkError> {
@@ -56,9 +55,7 @@ impl Replication {
         let link = self.stored().await?.records.link(&name)?.clone();
         link.check_not_promoted()?;
         let stored = self.stored_with(link.id).await?;
-        let remote =
-            Remote::new(&name, &link.source, &stored.credentials, self.cluster_id().await?)?;
-        let (_, export) = remote.connect().await?;
+        let (_, export) = self.connect(&name, &link.source, &stored.credentials).await?;
         link.check_prefix(&export.prefix)?;
         check_no_cycle(&export)?;
         check_keyspaces(&stored, &export, false)?;
@@ -182,7 +179,7 @@ impl Replication {
             let version = final_version(&self.dispatcher, placement, &span, end).boxed().await?;
             records = self.change(&freeze(version)).await?.records;
         }
-        self.export_status(&records, &name).await
+        Ok(export_to_wire(records.export(&name)?, self.now().await?))
     }
 
     pub async fn thaw(&self, request: ThawExportRequest) -> Result<ReplicationExport, LinkError> {
@@ -190,6 +187,6 @@ impl Replication {
         check_name(&name)?;
         let stored = self.change(&Change::Thaw { name: name.clone(), switch_id }).await?;
         await_guards(&self.placement, deadline()).await?;
-        self.export_status(&stored.records, &name).await
+        Ok(export_to_wire(stored.records.export(&name)?, self.now().await?))
     }
 }

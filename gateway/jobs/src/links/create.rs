@@ -2,7 +2,6 @@
 
 use super::error::LinkError;
 use super::registry::{Replication, Stored};
-use super::remote::Remote;
 use crate::runner::{deadline, scan};
 use futures::TryStreamExt as _;
 use rangedb_gateway_core::errors::Failure;
@@ -30,8 +29,7 @@ impl Replication {
         let known = stored.records.link(&name).ok().filter(|link| !link.is_promoted());
         let cluster_id = known.map(|link| link.source.cluster_id.clone()).unwrap_or_default();
         let mut source = Source { cluster_id, endpoints: request.endpoints.clone() };
-        let remote = Remote::new(&name, &source, &credentials, self.cluster_id().await?)?;
-        let (_, export) = remote.connect().await?;
+        let (_, export) = self.connect(&name, &source, &credentials).await?;
         source.cluster_id.clone_from(&export.cluster_id);
         check_keyspaces(&stored, &export, request.two_way)?;
         if request.dry_run {

@@ -33,7 +33,6 @@ impl StoredKeys {
         {
             self.page = page.into();
         }
-        let is_due = self.page.front().is_some_and(|entry| is_due(&entry.key));
-        Ok(if is_due { self.page.pop_front() } else { None })
+        Ok(self.page.pop_front_if(|entry| is_due(&entry.key)))
     }
 }

@@ -1,6 +1,7 @@
 //! The calls of a target to its source.
 
 use super::error::{LinkError, LostHistory};
+use super::registry::Replication;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
@@ -13,7 +14,7 @@ use rangedb_proto::v1::{
     ExportChanges, ExportPage, ExportReader, HoldExportRequest, HoldExportResponse,
     ReadExportChangesRequest, ReadExportPagesRequest,
 };
-use rangedb_service::grpc::{self, Endpoint, ProcessKind, Security};
+use rangedb_service::grpc::{self, ProcessKind, Security};
 use rangedb_service::security::expiry::{self, CredentialExpiry, CredentialKind};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::text::{printable, shortened};
@@ -38,13 +39,6 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const TEXT_BYTES_MAX: usize = 512;
 const RENEWAL_ADVICE: &str = "repeat `admin replication create` to give a link new certificates";
 
-/// The gateways of a source.
-pub(super) struct Remote {
-    endpoints: Vec<(String, Endpoint)>,
-    authorization: Option<AsciiMetadataValue>,
-    reader: ExportReader,
-}
-
 /// The connection to one of them.
 #[derive(Clone)]
 pub(super) struct Session {
@@ -54,19 +48,21 @@ pub(super) struct Session {
     reader: ExportReader,
 }
 
-impl Remote {
-    /// An empty `source.cluster_id` accepts any other cluster.
-    pub(super) fn new(
+impl Replication {
+    /// Connects to any gateway of the source that describes the export. An empty `source.cluster_id` accepts any other
+    /// cluster.
+    pub(super) async fn connect(
+        &self,
         name: &str,
         source: &Source,
         credentials: &Credentials,
-        own_cluster_id: String,
-    ) -> Result<Self, Failure> {
+    ) -> Result<(Session, DescribeExportResponse), LinkError> {
+        let own_cluster_id = self.cluster_id().await?;
         let is_long = source.endpoints.iter().any(|it| it.len() > ENDPOINT_BYTES_MAX);
         if is_long || !(1..=ENDPOINTS_MAX).contains(&source.endpoints.len()) {
             let message =
                 format!("name from 1 to {ENDPOINTS_MAX} gateways of the source, as HOST:PORT");
-            return Err(Failure::invalid("endpoints", message));
+            return Err(Failure::invalid("endpoints", message).into());
         }
         let (security, mut endpoints) = (security(credentials)?, Vec::new());
         for address in &source.endpoints {
@@ -84,21 +80,17 @@ impl Remote {
             source_cluster_id: source.cluster_id.clone(),
             ..ExportReader::default()
         };
-        Ok(Self { endpoints, authorization: authorization(credentials)?, reader })
-    }
-
-    /// Connects to any gateway that describes the export.
-    pub(super) async fn connect(&self) -> Result<(Session, DescribeExportResponse), LinkError> {
-        let first = SystemRandom.next_u64() as usize % self.endpoints.len();
-        let (before, after) = self.endpoints.split_at(first);
+        let authorization = authorization(credentials)?;
+        let first = SystemRandom.next_u64() as usize % endpoints.len();
+        let (before, after) = endpoints.split_at(first);
         let mut asking = FuturesUnordered::new();
         for ((address, endpoint), turn) in after.iter().chain(before).zip(0_u32..) {
             let client = ReplicationSourceClient::new(endpoint.connect_lazy());
             let session = Session {
                 address: address.clone(),
                 client: client.max_decoding_message_size(MESSAGE_BYTES_MAX),
-                authorization: self.authorization.clone(),
-                reader: self.reader.clone(),
+                authorization: authorization.clone(),
+                reader: reader.clone(),
             };
             asking.push(async move {
                 sleep(ENDPOINT_DELAY * turn).await;

@@ -87,14 +87,6 @@ impl Replication {
         Ok(link_to_wire(&link, self.now().await?))
     }
 
-    pub(super) async fn export_status(
-        &self,
-        records: &Records,
-        name: &str,
-    ) -> Result<ReplicationExport, LinkError> {
-        Ok(export_to_wire(records.export(name)?, self.now().await?))
-    }
-
     /// Replaces the reported version by that of the position.
     async fn with_position(&self, mut link: Link) -> Link {
         if !matches!(link.state, LinkState::Copying | LinkState::Promoted { .. })

@@ -8,7 +8,7 @@ use super::checksum::{self, SPAN_KEYS_MAX};
 use super::error::LinkError;
 use super::keys::StoredKeys;
 use super::registry::{Replication, replicated_spans};
-use super::remote::{Remote, Session};
+use super::remote::Session;
 use futures::FutureExt as _;
 use rangedb_gateway_core::dispatch::ReadPolicy;
 use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};
@@ -65,8 +65,7 @@ impl Replication {
             return Err(incomplete(link));
         }
         let credentials = self.stored_with(link.id).await?.credentials;
-        let remote = Remote::new(&name, &link.source, &credentials, self.cluster_id().await?)?;
-        let (source, export) = remote.connect().await?;
+        let (source, export) = self.connect(&name, &link.source, &credentials).await?;
         link.check_prefix(&export.prefix)?;
         let (sides, now) =
             (Sides { cluster: self, link, source, export: &export }, self.now().await?);

@@ -51,13 +51,16 @@ impl AdminService {
     }
 
     /// Forwards a call that only reads; it may be retried.
-    async fn read<M, T, F, A>(&self, request: Request<M>, attempt: F) -> Result<Response<T>, Status>
+    async fn read<M, T, F, A>(
+        &self,
+        request: Authorized<M>,
+        attempt: F,
+    ) -> Result<Response<T>, Status>
     where
         M: Clone + Protected,
         F: Fn(AdminRpc, M) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let request = Authorized::check(request)?;
         let deadline = self.deadline(request.metadata())?;
         let message = request.into_inner();
         let answer = self.placement.call_admin(|rpc| attempt(rpc, message.clone()), deadline).await;
@@ -66,19 +69,6 @@ impl AdminService {
 
     /// Forwards a call that changes something. It is sent again only if a member refused it because it does not lead.
     async fn change<M, T, F, A>(
-        &self,
-        request: Request<M>,
-        attempt: F,
-    ) -> Result<Response<T>, Status>
-    where
-        M: Clone + Debug + Protected,
-        F: Fn(AdminRpc, M) -> A,
-        A: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.forward_change(Authorized::check(request)?, attempt).await
-    }
-
-    async fn forward_change<M, T, F, A>(
         &self,
         request: Authorized<M>,
         attempt: F,
@@ -95,17 +85,14 @@ impl AdminService {
             let leader = self.placement.leader(deadline).await?;
             let sent = attempt(admin_client(leader.channel.clone()), message.clone());
             match timeout_at(deadline, sent).await {
-                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(status)) if is_misdirected(&status) => {
                     self.placement.invalidate(&leader, Some(&status));
                 }
-                Ok(Err(status)) => {
-                    if matches!(status.code(), Code::Unavailable | Code::Cancelled) {
-                        self.placement.invalidate(&leader, None);
-                        return Err(unknown_change());
-                    }
-                    return Err(status);
+                Ok(Err(status)) if matches!(status.code(), Code::Unavailable | Code::Cancelled) => {
+                    self.placement.invalidate(&leader, None);
+                    return Err(unknown_change());
                 }
+                Ok(answer) => return answer,
                 Err(_) => return Err(unknown_change()),
             }
         }
@@ -122,11 +109,9 @@ fn unknown_change() -> Status {
 /// Writes the methods that only forward their request by `read` or `change`.
 macro_rules! forward {
     ($($kind:ident $method:ident($request:ty) -> $response:ty;)+) => {$(
-        fn $method(
-            &self,
-            request: Request<$request>,
-        ) -> impl Future<Output = Result<Response<$response>, Status>> {
-            self.$kind(request, |mut rpc, it| async move { rpc.$method(it).await })
+        async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
+            let request = Authorized::check(request)?;
+            self.$kind(request, |mut rpc, it| async move { rpc.$method(it).await }).await
         }
     )+};
 }
@@ -189,13 +174,14 @@ impl Admin for AdminService {
                 validation::keeps_rules(&old, new)?;
             }
         }
-        self.forward_change(request, |mut rpc, it| async move { rpc.set_keyspace(it).await }).await
+        self.change(request, |mut rpc, it| async move { rpc.set_keyspace(it).await }).await
     }
 
     async fn list_ranges(
         &self,
         request: Request<ListRangesRequest>,
     ) -> Result<Response<ListRangesResponse>, Status> {
+        let request = Authorized::check(request)?;
         let (deadline, asked) = (self.deadline(request.metadata()), request.get_ref().clone());
         let mut listed =
             self.read(request, |mut rpc, it| async move { rpc.list_ranges(it).await }).await?;
@@ -263,6 +249,7 @@ impl Admin for AdminService {
         request: Request<WatchMetaRequest>,
     ) -> Result<Response<Self::WatchMetaStream>, Status> {
         let open = OpenCall::new(caller_of(&request, "WatchMeta")?, request.get_ref().clone());
+        let request = Authorized::check(request)?;
         let opened =
             self.read(request, |mut rpc, it| async move { rpc.watch_meta(it).await }).await?;
         let events = stream::unfold(Some((opened.into_inner(), open)), |watch| async move {

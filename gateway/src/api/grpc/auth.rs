@@ -120,9 +120,8 @@ impl AuthService {
         let address = client_address(&request);
         let request = Authorized::check(request)?;
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let call =
-            ChangeCall { caller: request.caller().clone(), name: T::NAME, address, deadline };
-        Ok((call, request.into_inner()))
+        let (caller, message) = request.into_parts();
+        Ok((ChangeCall { caller, name: T::NAME, address, deadline }, message))
     }
 
     /// Records a change in the audit log, has placement make it, and waits until this gateway knows it.
@@ -178,15 +177,10 @@ impl AuthService {
         Err(Failure::invalid("current_password", message))
     }
 
-    /// Answers from the records of this gateway.
-    fn read<T: Protected, R>(
-        &self,
-        request: Request<T>,
-        read: impl FnOnce(&Principals, T) -> Result<R, Failure>,
-    ) -> Result<Response<R>, Status> {
+    /// The users, roles and API keys, if the caller may make this request.
+    fn principals_for(&self, request: Request<impl Protected>) -> Result<Arc<Principals>, Failure> {
         let principals = self.principals()?;
-        let request = Authorized::check(request)?;
-        Ok(Response::new(read(&principals, request.into_inner())?))
+        Authorized::check(request).map(|_| principals)
     }
 }
 
@@ -264,8 +258,8 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         &self,
         request: Request<v1::WhoAmIRequest>,
     ) -> Result<Response<v1::WhoAmIResponse>, Status> {
-        let request = Authorized::check(request)?;
-        let session = request.caller().session();
+        let (caller, _) = Authorized::check(request)?.into_parts();
+        let session = caller.session();
         let grants = match self.auth.records.as_ref() {
             Some(records) => {
                 let (principals, _) = records.current()?;
@@ -395,10 +389,9 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         &self,
         request: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
-        self.read(request, |principals, _| {
-            let users = principals.directory().users().map(|(name, user)| wire_user(name, user));
-            Ok(v1::ListUsersResponse { users: users.collect() })
-        })
+        let principals = self.principals_for(request)?;
+        let users = principals.directory().users().map(|(name, user)| wire_user(name, user));
+        Ok(Response::new(v1::ListUsersResponse { users: users.collect() }))
     }
 
     async fn put_role(
@@ -424,14 +417,13 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         &self,
         request: Request<v1::ListRolesRequest>,
     ) -> Result<Response<v1::ListRolesResponse>, Status> {
-        self.read(request, |principals, _| {
-            let roles = principals.directory().roles().into_iter().map(|(name, grants)| v1::Role {
-                name: name.to_owned(),
-                grants: grants.iter().map(from_grant).collect(),
-                built_in: BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name),
-            });
-            Ok(v1::ListRolesResponse { roles: roles.collect() })
-        })
+        let principals = self.principals_for(request)?;
+        let roles = principals.directory().roles().into_iter().map(|(name, grants)| v1::Role {
+            name: name.to_owned(),
+            grants: grants.iter().map(from_grant).collect(),
+            built_in: BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name),
+        });
+        Ok(Response::new(v1::ListRolesResponse { roles: roles.collect() }))
     }
 
     async fn create_api_key(
@@ -477,9 +469,8 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         &self,
         request: Request<v1::ListApiKeysRequest>,
     ) -> Result<Response<v1::ListApiKeysResponse>, Status> {
-        self.read(request, |principals, _| {
-            let keys = principals.directory().api_keys().map(|(id, key)| wire_api_key(id, key));
-            Ok(v1::ListApiKeysResponse { keys: keys.collect() })
-        })
+        let principals = self.principals_for(request)?;
+        let keys = principals.directory().api_keys().map(|(id, key)| wire_api_key(id, key));
+        Ok(Response::new(v1::ListApiKeysResponse { keys: keys.collect() }))
     }
 }

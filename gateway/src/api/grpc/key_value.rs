@@ -10,17 +10,15 @@ use super::responses::{
 use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, flag_of};
 use crate::api::cursors::Cursors;
 use crate::api::forwarding::NativeCall;
-use crate::api::read_options::{outside_copies, read_options, scan_outside_copies};
-use crate::api::transaction_buffers::WriteBuffer;
+use crate::api::read_options::{outside_copies, scan_outside_copies};
+use crate::api::transaction_buffers::sorted_writes;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
-use crate::auth::{Authorized, Caller, OpenCall, Protected};
+use crate::auth::{Authorized, OpenCall, Protected};
 use crate::metrics;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
 use rangedb_gateway_core::admission::deadline;
-use rangedb_gateway_core::dispatch::{
-    Dispatcher, Execution, Operation, OperationAnswer, ReadOptions,
-};
+use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, OperationAnswer};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::metrics::{CallTimer, Method};
@@ -130,15 +128,6 @@ impl KeyValueService {
                 tracing::debug!(%error, "could not fetch a recent version");
             }
         }
-    }
-
-    pub(super) async fn read_options(
-        &self,
-        caller: &Caller,
-        context: Option<&RequestContext>,
-        deadline: Instant,
-    ) -> Result<ReadOptions, Failure> {
-        read_options(&self.dispatcher, &self.tokens, caller, context, deadline).await
     }
 
     async fn dispatch(
@@ -369,8 +358,7 @@ impl KeyValue for KeyValueService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         self.unary(Method::Put, request, |request, budget| async move {
-            let (put, context) =
-                (validation::put("key", request.get_ref())?, &request.get_ref().context);
+            let (put, context) = (validation::put(request.get_ref())?, &request.get_ref().context);
             let written =
                 self.write(&request, context.as_ref(), budget, |id| Operation::Put(put, id));
             Ok(PutResponse { version: version_of(&written.await?)? })
@@ -384,7 +372,7 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<DeleteResponse>, Status> {
         self.unary(Method::Delete, request, |request, budget| async move {
             let (delete, context) =
-                (validation::delete("key", request.get_ref())?, &request.get_ref().context);
+                (validation::delete(request.get_ref())?, &request.get_ref().context);
             let written =
                 self.write(&request, context.as_ref(), budget, |id| Operation::Delete(delete, id));
             Ok(DeleteResponse { version: version_of(&written.await?)? })
@@ -398,7 +386,7 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<IncrementResponse>, Status> {
         self.unary(Method::Increment, request, |request, budget| async move {
             let (add, context) =
-                (validation::increment("key", request.get_ref())?, &request.get_ref().context);
+                (validation::increment(request.get_ref())?, &request.get_ref().context);
             match self
                 .write(&request, context.as_ref(), budget, |id| Operation::Increment(add, id))
                 .await?
@@ -432,11 +420,7 @@ impl KeyValue for KeyValueService {
             let mut memory = RequestMemory::new(&request, &self.dispatcher);
             let (caller, request) = request.into_parts();
             memory.reserve_elements(request.writes.len(), deadline).await?;
-            let mut writes = WriteBuffer::default();
-            for write in request.writes {
-                writes.add(write)?;
-            }
-            let writes = writes.sorted_off_thread().await?;
+            let writes = sorted_writes(request.writes).await?;
             if writes.is_empty() {
                 return Err(Failure::invalid("writes", "the batch contains no writes"));
             }

@@ -4,7 +4,7 @@
 //! themselves.
 
 use super::KeyValueService;
-use super::short_errors::ErrorLength;
+use super::short_errors::{shorten_if, wants_short_errors};
 use crate::api::{CallKind, Entrance, Interface, waiting_call};
 use axum::body::{Body, HttpBody as _};
 use axum::http::{Request, Response};
@@ -50,17 +50,17 @@ impl GrpcRouter {
     }
 
     fn call(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
-        let errors = ErrorLength::of(&request);
+        let is_short = wants_short_errors(&request);
         if request.uri().path().starts_with(KEY_VALUE) {
             let served = self.key_value.clone().call(request);
-            return Either::Left(served.map(move |Ok(response)| errors.apply(response)));
+            return Either::Left(served.map(move |Ok(response)| shorten_if(is_short, response)));
         }
         let served = if request.uri().path().starts_with(ETCD) {
             async { Status::unimplemented(ETCD_ADVICE).into_http::<Body>() }.boxed()
         } else {
             Arc::clone(&self.others).serve(request)
         };
-        Either::Right(served.map(move |response| errors.apply(response)))
+        Either::Right(served.map(move |response| shorten_if(is_short, response)))
     }
 }
 

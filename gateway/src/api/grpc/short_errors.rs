@@ -7,32 +7,21 @@ use http_body::Frame;
 use http_body_util::BodyExt as _;
 use rangedb_proto::error::{SHORT_ERRORS_METADATA, shorten_error};
 
-/// The errors that a caller accepts.
-#[derive(Clone, Copy)]
-pub enum ErrorLength {
-    Full,
-    Short,
+pub fn wants_short_errors(request: &Request<Body>) -> bool {
+    request.headers().get(SHORT_ERRORS_METADATA).is_some_and(|it| it == "true")
 }
 
-impl ErrorLength {
-    pub fn of(request: &Request<Body>) -> Self {
-        let value = request.headers().get(SHORT_ERRORS_METADATA);
-        if value.is_some_and(|it| it == "true") { Self::Short } else { Self::Full }
+/// With `is_short`, shortens an error in the headers or the trailers of the response.
+pub fn shorten_if<B>(is_short: bool, mut response: Response<B>) -> Response<Body>
+where
+    B: HttpBody<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    if !is_short {
+        return response.map(Body::new);
     }
-
-    pub fn apply<B>(self, mut response: Response<B>) -> Response<Body>
-    where
-        B: HttpBody<Data = Bytes> + Send + 'static,
-        B::Error: Into<BoxError>,
-    {
-        match self {
-            Self::Full => response.map(Body::new),
-            Self::Short => {
-                shorten_error(response.headers_mut());
-                response.map(|body| Body::new(body.map_frame(shorten_trailers)))
-            }
-        }
-    }
+    shorten_error(response.headers_mut());
+    response.map(|body| Body::new(body.map_frame(shorten_trailers)))
 }
 
 /// A stream that has begun reports its error in the trailers.

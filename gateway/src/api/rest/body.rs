@@ -150,19 +150,16 @@ fn check_json(call: &Call) -> Result<(), Problem> {
 /// Refuses compressed bodies, which would be stored or decoded as they are.
 pub fn check_encoding(call: &Call) -> Result<(), Problem> {
     let encoding = call.header(header::CONTENT_ENCODING, "Content-Encoding")?;
-    if encoding.is_some_and(|encoding| !encoding.eq_ignore_ascii_case("identity")) {
-        let message = "send the body without Content-Encoding: this server does not decompress it";
-        let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        return Err(Problem::new(status, "unsupported_content_encoding", message));
-    }
     // The HTTP server removes only the chunks.
-    let transfer = call.header(header::TRANSFER_ENCODING, "Transfer-Encoding")?;
-    if transfer.is_some_and(|coding| !coding.eq_ignore_ascii_case("chunked")) {
-        let message = "the only Transfer-Encoding is `chunked`: this server does not decompress";
-        let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        return Err(Problem::new(status, "unsupported_content_encoding", message));
-    }
-    Ok(())
+    let transfer = || call.header(header::TRANSFER_ENCODING, "Transfer-Encoding");
+    let message = if encoding.is_some_and(|encoding| !encoding.eq_ignore_ascii_case("identity")) {
+        "send the body without Content-Encoding: this server does not decompress it"
+    } else if transfer()?.is_some_and(|coding| !coding.eq_ignore_ascii_case("chunked")) {
+        "the only Transfer-Encoding is `chunked`: this server does not decompress"
+    } else {
+        return Ok(());
+    };
+    Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_content_encoding", message))
 }
 
 #[cfg(test)]

@@ -51,13 +51,13 @@ fn id_of(key: &str) -> RequestId {
 pub fn context(id: RequestId, now: Timestamp) -> RequestContext {
     let age = u64::try_from(SEEN_AGE.as_millis()).unwrap_or(u64::MAX);
     let seen = Timestamp::new(now.physical_ms().saturating_sub(age), 0);
-    RequestContext {
-        request_id: Bytes::copy_from_slice(&id.to_bytes()),
-        seen_version: seen.0.max(1),
-        retry: true,
-        search_kept_only: true,
-        ..RequestContext::default()
-    }
+    RequestContext { search_kept_only: true, ..repetition(id, seen.0.max(1)) }
+}
+
+/// The context of a write that may have been sent before.
+fn repetition(id: RequestId, seen_version: u64) -> RequestContext {
+    let request_id = Bytes::copy_from_slice(&id.to_bytes());
+    RequestContext { request_id, seen_version, retry: true, ..RequestContext::default() }
 }
 
 /// The context of a write with this id, if the client names a version from before its first attempt.
@@ -73,12 +73,7 @@ pub fn exact_context(call: &Call, id: RequestId) -> Result<Option<RequestContext
                 "send the version of an answer from before the first attempt",
             )
         })?;
-    Ok(Some(RequestContext {
-        request_id: Bytes::copy_from_slice(&id.to_bytes()),
-        seen_version,
-        retry: true,
-        ..RequestContext::default()
-    }))
+    Ok(Some(repetition(id, seen_version)))
 }
 
 /// Makes a write of a list safe to repeat.
@@ -101,12 +96,8 @@ impl IdJson {
         if self.key.is_empty() {
             return Err(Failure::invalid("id", "the key of `id` is empty; send a random UUID"));
         }
-        Ok(RequestContext {
-            request_id: Bytes::copy_from_slice(&id_of(&self.key).to_bytes()),
-            seen_version: version("seen_version", &self.seen_version)?,
-            retry: self.first_attempt != Some(true),
-            ..RequestContext::default()
-        })
+        let context = repetition(id_of(&self.key), version("seen_version", &self.seen_version)?);
+        Ok(RequestContext { retry: self.first_attempt != Some(true), ..context })
     }
 }
 

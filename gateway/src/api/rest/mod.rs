@@ -49,14 +49,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, delete, get, post, put};
 use call::Call;
 use problem::Problem;
+use rangedb_host::Tasks;
 use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{BatchGetRequest, RequestContext};
 use rangedb_service::calls::{CallMemory, Protocol};
 use rangedb_service::http::AllowedHosts;
 use rangedb_types::Timestamp;
 use std::sync::Arc;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 /// What the routes use.
@@ -99,15 +98,14 @@ const HTTP: Interface =
 pub struct HttpCalls {
     pub entrance: Entrance,
     pub hosts: AllowedHosts,
-    /// The open calls. Shutdown waits until their responses are sent or dropped.
-    pub open: TaskTracker,
-    /// Cancelled when the server stops. Later calls are refused.
-    pub stop: CancellationToken,
+    /// The open calls. Shutdown waits until their responses are sent or dropped. Cancelled when the server stops; later
+    /// calls are refused.
+    pub tasks: Tasks,
 }
 
 async fn admit(State(calls): State<Arc<HttpCalls>>, request: Request, next: Next) -> Response {
-    let open = calls.open.token();
-    if calls.stop.is_cancelled() {
+    let open = calls.tasks.tracker.token();
+    if calls.tasks.cancel.is_cancelled() {
         return refuse(Status::unavailable("this server is stopping; use another one"));
     }
     let kind = CallKind::of_rest(request.method(), request.uri().path()).unwrap_or_default();
@@ -138,18 +136,17 @@ pub fn starting_routes(settings: &crate::Settings) -> Router {
     let router = Router::new()
         .fallback(problem)
         .layer(from_fn(events::keep_reconnecting))
-        .layer(from_fn_with_state(unread::Receivers::default(), unread::receive_rest));
+        .layer(from_fn_with_state(Tasks::default(), unread::receive_rest));
     // The start of the gateway reports invalid origins.
     allow_origins(router, settings.cors_origins().unwrap_or_default())
 }
 
 /// Adds what all routes for applications need: pages of other sites are refused, and a refusal reaches its client.
 pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
-    let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
     let port = browser::GuardedPort { hosts: calls.hosts.clone(), is_loopback };
     router
         .layer(from_fn_with_state(port, browser::guard))
-        .layer(from_fn_with_state(receivers, unread::receive_rest))
+        .layer(from_fn_with_state(calls.tasks.clone(), unread::receive_rest))
 }
 
 fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 20] {

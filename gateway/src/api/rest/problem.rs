@@ -90,7 +90,6 @@ impl Problem {
             status,
             detail: shortened(&detail.into(), DETAIL_BYTES_MAX).into_owned(),
             code,
-            retry: Retry::Never,
             ..Document::default()
         }))
     }

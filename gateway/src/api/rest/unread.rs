@@ -14,25 +14,16 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
-use rangedb_host::boxed;
+use rangedb_host::{Tasks, boxed};
 use rangedb_service::http::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// A response does not wait for a longer rest.
 const SHORT_BYTES_MAX: u64 = 256 << 10;
-
-/// The owner of the tasks that receive long rests. There is at most one for each stream of a connection.
-#[derive(Clone, Default)]
-pub struct Receivers {
-    pub tasks: TaskTracker,
-    pub stop: CancellationToken,
-}
 
 /// A body that keeps its unread part, and fails if it is truncated.
 struct ReturnedBody {
@@ -74,11 +65,7 @@ impl Drop for ReturnedBody {
 }
 
 /// Passes a request on, and receives the rest of its body.
-pub async fn receive_rest(
-    State(receivers): State<Receivers>,
-    request: Request,
-    next: Next,
-) -> Response {
+pub async fn receive_rest(State(tasks): State<Tasks>, request: Request, next: Next) -> Response {
     let (version, expects) = (request.version(), request.headers().contains_key(header::EXPECT));
     let rest = Arc::new(Mutex::new(None));
     let request = request
@@ -97,8 +84,9 @@ pub async fn receive_rest(
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         return response;
     }
-    let Receivers { tasks, stop } = receivers;
-    tasks.spawn(boxed(async move {
+    // There is at most one such task for each stream of a connection.
+    let stop = tasks.cancel;
+    tasks.tracker.spawn(boxed(async move {
         stop.run_until_cancelled(timeout(LINGER_TIMEOUT, discard(&mut body, u64::MAX))).await;
     }));
     response
@@ -134,7 +122,7 @@ mod tests {
         let refuse = put(|| async { StatusCode::FORBIDDEN });
         let mut router = Router::new()
             .route("/", refuse)
-            .layer(from_fn_with_state(Receivers::default(), receive_rest));
+            .layer(from_fn_with_state(Tasks::default(), receive_rest));
         for (parts, part_bytes, received) in [(10, 4, 10), (1000, 64 << 10, 5)] {
             let sent = Arc::new(AtomicUsize::new(0));
             let counter = Arc::clone(&sent);

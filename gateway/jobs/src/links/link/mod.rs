@@ -9,7 +9,7 @@ use super::create::check_keyspaces;
 use super::error::LinkError;
 use super::position::Cursor;
 use super::registry::Replication;
-use super::remote::{Remote, Session, report_expiry};
+use super::remote::{Session, report_expiry};
 use crate::runner::{Leased, Listing, Runner, while_leased};
 use futures::FutureExt as _;
 use rangedb_gateway_core::admission::Priority;
@@ -98,9 +98,8 @@ async fn attempt(run: &Run, is_copy_void: &mut bool) -> Result<(), LinkError> {
     // After the read: an administrator who stops the link first ends its lease, and then replaces the position.
     run.report().await?;
     cursor.begin(link).await?;
-    let cluster_id = run.cluster.cluster_id().await?;
-    let remote = Remote::new(&link.name, &link.source, &run.credentials, cluster_id)?;
-    let (mut source, export) = remote.connect().await?;
+    let (mut source, export) =
+        run.cluster.connect(&link.name, &link.source, &run.credentials).await?;
     let is_copying = run.state() == LinkState::Copying;
     let position = cursor.position.as_ref().filter(|position| position.copy == link.copy);
     link.check_prefix(&export.prefix)?;

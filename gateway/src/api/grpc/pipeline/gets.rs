@@ -28,7 +28,7 @@ const GROUP_KEYS_MAX: usize = 64;
 const OPEN_GROUPS_MAX: usize = 16;
 
 #[derive(Default)]
-pub struct GetGroups(Vec<GetGroup>);
+pub struct GetGroups(pub Vec<GetGroup>);
 
 pub struct GetGroup {
     route: Arc<Route>,
@@ -68,15 +68,6 @@ impl GetGroups {
             }
             _ => Some(received),
         }
-    }
-}
-
-impl IntoIterator for GetGroups {
-    type Item = GetGroup;
-    type IntoIter = std::vec::IntoIter<GetGroup>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.0.into_iter()
     }
 }
 

@@ -222,7 +222,7 @@ impl Operations {
             (self.open, self.open_bytes) = (self.open + 1, self.open_bytes + bytes);
             started += 1;
         }
-        for group in groups {
+        for group in groups.0 {
             let read = group.read(Arc::clone(&executor));
             self.running.push(read.map(|(found, rest)| Ended::Group(found, rest)).boxed());
         }

@@ -6,7 +6,7 @@ use super::KeyValueService;
 use super::responses::ReadAnswer;
 use crate::api::forwarding::NativeCall;
 use crate::api::read_options::own_token;
-use crate::api::transaction_buffers::WriteBuffer;
+use crate::api::transaction_buffers::sorted_writes;
 use crate::api::validation;
 use crate::api::values::remaining_ttl_ms;
 use crate::auth::{Authorized, Caller, Protected};
@@ -123,11 +123,7 @@ impl KeyValueService {
             return Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation });
         }
         let asked: Vec<Bytes> = request.writes.iter().map(|write| write.key.clone()).collect();
-        let mut writes = WriteBuffer::default();
-        for write in request.writes {
-            writes.add(write)?;
-        }
-        let writes = writes.sorted_off_thread().await?;
+        let writes = sorted_writes(request.writes).await?;
         if writes.is_empty() {
             return Err(Failure::invalid("writes", "there is no key to acquire"));
         }
@@ -250,14 +246,11 @@ impl Transactions for KeyValueService {
                     state.add(&request.key);
                 }
                 roll_back_pessimistic(&self.dispatcher, &token, deadline).await?;
-                return Ok(RollbackResponse {});
-            }
-            if request.key.is_empty() {
+            } else if !request.key.is_empty() {
                 // Before its Commit, an optimistic transaction has no intents.
-                return Ok(RollbackResponse {});
+                let id = TransactionId::new(token.id);
+                roll_back(&self.dispatcher, id, &request.key, deadline).await?;
             }
-            roll_back(&self.dispatcher, TransactionId::new(token.id), &request.key, deadline)
-                .await?;
             Ok(RollbackResponse {})
         })
         .await
