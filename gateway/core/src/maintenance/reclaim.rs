@@ -10,7 +10,7 @@ use crate::nodes::NodeChannel;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use rangedb_placement_client::{AdminRpc, PlacementClient};
+use rangedb_placement_client::AdminRpc;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{
     CompactRequest, ReclaimRequest, ReclaimResponse, ReclaimVersionRequest,
@@ -29,7 +29,6 @@ const COMPACTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Reclaims the space of a prefix; an empty prefix means all keys.
 pub fn reclaim<'a>(
-    placement: &'a PlacementClient,
     dispatcher: &'a Dispatcher,
     prefix: &'a [u8],
     deadline: Instant,
@@ -43,7 +42,7 @@ pub fn reclaim<'a>(
         let request = &ReclaimVersionRequest { prefix: Bytes::copy_from_slice(prefix) };
         let ask = |mut rpc: AdminRpc| async move { rpc.reclaim_version(request.clone()).await };
         let within = |time: Duration| deadline.min(Instant::now() + time);
-        let oldest = placement.call_admin(ask, within(STEP_TIMEOUT)).await;
+        let oldest = dispatcher.cluster.placement.call_admin(ask, within(STEP_TIMEOUT)).await;
         let oldest =
             oldest.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
         let span = Span::of_prefix(prefix);

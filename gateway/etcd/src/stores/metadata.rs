@@ -5,9 +5,8 @@ use bytes::Bytes;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::batch_get;
-use rangedb_gateway_core::transaction::{CommitPlan, ReadSet, Write, WriteOp, commit};
+use rangedb_gateway_core::transaction::{Write, WriteOp};
 use rangedb_types::Timestamp;
-use std::sync::Arc;
 use tokio::time::Instant;
 
 pub(super) async fn value(
@@ -45,27 +44,9 @@ pub(super) fn put(keys: &Keys, metadata: Metadata) -> Write {
     Write { key: keys.metadata(), write_op: WriteOp::Put(metadata.encode()), ttl_ms: 0 }
 }
 
-/// Compacts a store at the present, after its records were written by other means than the etcd API. The present
-/// revision becomes at least `revision_min`, which renumbers records without explicit revisions if it was lower. Does
-/// nothing if the prefix has no metadata record. Makes a single attempt.
-pub async fn restart_history(
-    dispatcher: &Arc<Dispatcher>,
-    keys: &Keys,
-    revision_min: i64,
-    deadline: Instant,
-) -> Result<(), Failure> {
-    if let Some((now, write)) = restarting_write(dispatcher, keys, revision_min, deadline).await? {
-        commit(
-            dispatcher,
-            CommitPlan::aligned(dispatcher, now, vec![write], ReadSet::default()),
-            deadline.into(),
-        )
-        .await?;
-    }
-    Ok(())
-}
-
-/// The snapshot and the write of [`restart_history`], which must commit at an aligned timestamp.
+/// The snapshot and the write that compact a store at the present, after its records were written by other means than the
+/// etcd API. The write must commit at an aligned timestamp. The present revision becomes at least `revision_min`, which
+/// renumbers records without explicit revisions if it was lower. `None` if the prefix has no metadata record.
 pub async fn restarting_write(
     dispatcher: &Dispatcher,
     keys: &Keys,

@@ -130,7 +130,11 @@ impl Stores<'_> {
         let store = registry::add(&self.0.cluster.placement, &entry, deadline).await?;
         creation.is_added = true;
         if creation.is_adopted {
-            metadata::restart_history(dispatcher, &keys, 1, deadline).await?;
+            let restart = metadata::restarting_write(dispatcher, &keys, 1, deadline).await?;
+            if let Some((now, write)) = restart {
+                let plan = CommitPlan::aligned(dispatcher, now, vec![write], ReadSet::default());
+                commit(dispatcher, plan, deadline.into()).await?;
+            }
         } else if contents == Contents::Import {
             let now = dispatcher.aligned_timestamp(deadline).await?;
             let done = Write { key: keys.import_progress(), write_op: WriteOp::Delete, ttl_ms: 0 };

@@ -27,16 +27,6 @@ pub async fn list(
     Ok(listed.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?.stores)
 }
 
-/// Gives a store another id, which ends its watches.
-pub async fn renew_id(
-    placement: &PlacementClient,
-    prefix: Bytes,
-    deadline: Instant,
-) -> Result<EtcdStore, Failure> {
-    add(placement, &AddEtcdStoreRequest { prefix, new_id: true, ..Default::default() }, deadline)
-        .await
-}
-
 /// Adds a store, or changes its retention unless that is 0.
 pub async fn add(
     placement: &PlacementClient,

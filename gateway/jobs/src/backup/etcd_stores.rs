@@ -209,7 +209,10 @@ pub(super) async fn restart_history(
         let options = RunOptions { is_aligned: true, ..run.write_options() };
         write_runs(&jobs.dispatcher, snapshot, &[write], options, deadline().into()).await?;
     }
-    Ok(registry::renew_id(&jobs.placement, keys.prefix().clone(), deadline()).await?)
+    // Another id ends the watches.
+    let renewal =
+        AddEtcdStoreRequest { prefix: keys.prefix().clone(), new_id: true, ..Default::default() };
+    Ok(registry::add(&jobs.placement, &renewal, deadline()).await?)
 }
 
 /// What the administrator must know about who can read the keys.

@@ -215,8 +215,7 @@ impl Admin for AdminService {
         let (caller, ReclaimRequest { prefix, all_keys }) = request.into_parts();
         Failure::check_prefix("prefix", &prefix, all_keys)?;
         caller.record_change("Reclaim", &prefix.escape_ascii().to_string()).await?;
-        let reclaimed = reclaim(&self.placement, &self.dispatcher, &prefix, deadline).await;
-        Ok(Response::new(reclaimed?))
+        Ok(Response::new(reclaim(&self.dispatcher, &prefix, deadline).await?))
     }
 
     async fn create_etcd_store(

@@ -90,8 +90,10 @@ fn read_history(
     // reader needs, however old the position is.
     let has_newer = applied.max_version > position.after || position.from_key.is_some();
     let may_have_gaps = has_newer && !planted!("resumed-watch-misses-delete");
-    if may_have_gaps {
-        check_changes_kept(view, &spans, &position)?;
+    let safe_points = &view.metadata.safe_points;
+    // Garbage collection may have removed a change after the position.
+    if may_have_gaps && last_complete(&position) < safe_points.newest_discarded(&spans) {
+        return Err(RequestError::TooOld { oldest: safe_points.of_spans(&spans) });
     }
     let (applied, has_later) = (applied.index, applied.max_version > at.version);
     check_settled(snapshot, tombstones, &spans, &at.context())?;
@@ -114,19 +116,6 @@ fn read_history(
     }
     // If the range has no later version yet, all of them will follow in the log. So a scan yields a cursor, too.
     Ok((page, if has_later { next } else { next.max(applied) }))
-}
-
-/// Fails with `TooOld` if garbage collection may have removed a change after `position`.
-fn check_changes_kept(
-    view: &RangeSnapshot,
-    spans: &[Span],
-    position: &Position,
-) -> Result<(), RequestError> {
-    let state = &view.metadata.safe_points;
-    if last_complete(position) < state.newest_discarded(spans) {
-        return Err(RequestError::TooOld { oldest: state.of_spans(spans) });
-    }
-    Ok(())
 }
 
 /// The version up to which the reader has all changes. A position in the middle of a version still needs the rest of it.
