@@ -154,7 +154,8 @@ impl DetectorClient {
         asks_replica: bool,
         reports: mpsc::Receiver<WaitForReport>,
     ) -> Result<Streaming<DeadlockFound>, String> {
-        let hint = self.leader_by_local_replica().filter(|_| asks_replica);
+        let local = first_range(&*self.replicas).and_then(|replica| replica.leader());
+        let hint = local.map(|leader| leader.node_id).filter(|_| asks_replica);
         let limit = if hint.is_some() { LOCAL_TIMEOUT } else { FIND_TIMEOUT };
         let opened = tokio::time::timeout(limit, async {
             let node = match hint {
@@ -170,11 +171,6 @@ impl DetectorClient {
             Ok(opened.map_err(|status| status.message().to_owned())?.into_inner())
         });
         opened.await.map_err(|_| "timed out while connecting to the detector".to_owned())?
-    }
-
-    /// The leader of the first range, according to the local replica.
-    fn leader_by_local_replica(&self) -> Option<NodeId> {
-        first_range(&*self.replicas)?.leader().map(|leader| leader.node_id)
     }
 
     /// The leader of the first range, according to placement.

@@ -240,12 +240,8 @@ impl TransactionStep {
 
     /// True if the timestamp of the step must be aligned.
     pub(super) const fn is_aligned(&self) -> bool {
-        match self {
-            Self::Prewrite { transaction, .. } | Self::OnePhaseCommit { transaction, .. } => {
-                transaction.is_aligned
-            }
-            _ => false,
-        }
+        matches!(self, Self::Prewrite { transaction, .. } | Self::OnePhaseCommit { transaction, .. }
+            if transaction.is_aligned)
     }
 
     /// The reads of a one-phase commit, which no other request may write until the step is applied.
