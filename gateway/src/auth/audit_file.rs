@@ -85,9 +85,7 @@ impl AuditFile {
     }
 
     fn neighbour(&self, extension: impl std::fmt::Display) -> PathBuf {
-        let mut path = self.path.clone().into_os_string();
-        path.push(format!(".{extension}"));
-        path.into()
+        self.path.with_added_extension(extension.to_string())
     }
 
     fn rotate(&self) -> io::Result<()> {

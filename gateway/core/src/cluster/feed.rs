@@ -58,13 +58,11 @@ impl<S: StreamFeed> PlacementFeed for S {
         let opened = tokio::time::timeout_at(deadline, self.open(rpc)).await;
         let mut messages = match opened {
             Ok(Ok(messages)) => messages.into_inner(),
-            Ok(Err(status)) => {
-                tracing::debug!(%status, watch = S::NAME, "placement refused a watch");
-                self.refused(&status);
-                placement.invalidate_leader();
-                return FeedEnd::Failed;
-            }
-            Err(_) => {
+            failed => {
+                if let Ok(Err(status)) = failed {
+                    tracing::debug!(%status, watch = S::NAME, "placement refused a watch");
+                    self.refused(&status);
+                }
                 placement.invalidate_leader();
                 return FeedEnd::Failed;
             }

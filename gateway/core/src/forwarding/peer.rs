@@ -106,10 +106,8 @@ impl Peer {
 
     /// `store` is that of a call of etcd.
     pub fn accepts(&self, store: Option<&ForwardedStore>) -> bool {
-        match &*self.state.lock() {
-            PeerState::Accepting(offered) => store.is_none() || store == offered.as_ref(),
-            PeerState::Declining | PeerState::Silent => false,
-        }
+        matches!(&*self.state.lock(), PeerState::Accepting(offered)
+            if store.is_none() || store == offered.as_ref())
     }
 
     pub fn is_listed(&self, nodes: &Nodes) -> bool {

@@ -85,7 +85,7 @@ impl FeedHandle {
 
 /// The task of a feed.
 pub(super) struct Feed {
-    handle: Arc<FeedHandle>,
+    pub(super) handle: Arc<FeedHandle>,
     subscriptions: mpsc::Receiver<Subscription>,
     hub: Arc<Hub>,
     reader: HistoryReader,
@@ -123,10 +123,6 @@ impl Feed {
             moved_at: now,
             unused_since: now,
         }
-    }
-
-    pub(super) const fn handle(&self) -> &Arc<FeedHandle> {
-        &self.handle
     }
 
     /// Runs until the feed has had no watches for `UNUSED_TIME`, its version is too old, or a read fails or stalls while
@@ -228,14 +224,6 @@ impl Feed {
         true
     }
 
-    /// Ends the notifications for keys that are no longer watched.
-    fn narrow_notified(&mut self) {
-        if self.subscribers.filter() != self.notified {
-            let spans = self.subscribers.filter().to_vec();
-            self.set_notified(spans);
-        }
-    }
-
     fn set_notified(&mut self, spans: Vec<Span>) {
         if spans != self.notified {
             self.hub.notifier.replace_spans(self.handle.id, &self.notified, &spans);
@@ -257,7 +245,11 @@ impl Feed {
 
     async fn advance(&mut self, until: Timestamp, policy: ReadPolicy) -> Result<(), Failure> {
         let previous_values = self.subscribers.need_previous_values();
-        self.narrow_notified();
+        // End the notifications for keys that are no longer watched.
+        if self.subscribers.filter() != self.notified {
+            let spans = self.subscribers.filter().to_vec();
+            self.set_notified(spans);
+        }
         let filter = HistoryFilter { spans: &self.notified, previous_values, policy };
         let page = self.reader.advance(until, filter).await?;
         self.subscribers.publish(page.changes, self.reader.reached());

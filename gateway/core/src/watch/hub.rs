@@ -114,7 +114,7 @@ impl Hub {
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let feed = Feed::new(self, id, span, after);
-        let handle = Arc::clone(feed.handle());
+        let handle = Arc::clone(&feed.handle);
         feeds.insert(handle.span.clone(), Arc::clone(&handle));
         metrics::WATCH_FEEDS.inc();
         drop(feeds);

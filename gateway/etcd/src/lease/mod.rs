@@ -19,7 +19,6 @@ use crate::wire::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _};
 use rangedb_host::SystemRandom;
 use rangedb_types::{Random as _, Timestamp};
@@ -143,7 +142,18 @@ impl Store {
         response.ttl = left.as_secs().cast_signed();
         response.granted_ttl = lease.record.ttl_seconds;
         if request.keys {
-            response.keys = self.readable_keys(call, lease.id, now).await?;
+            let attachments = Scan::all(self.keys.attachments(lease.id), now);
+            let records = self.backend.scan(call, attachments).await?;
+            // The caller must be allowed to read each attached key.
+            let check = || {
+                let keys: Vec<_> =
+                    records.iter().map(|it| self.keys.attached_key(&it.key)).collect();
+                keys.iter()
+                    .try_for_each(|key| call.may(Access::Read, &self.keys.span(key, &[])))?;
+                Ok(keys)
+            };
+            response.keys =
+                self.computations.run_until(call.deadline, records.len(), check).await?;
         }
         Ok(response)
     }
@@ -238,22 +248,5 @@ impl Store {
     fn decode_lease(&self, stored: &Record) -> Result<Lease, Error> {
         let id = self.keys.lease_of(&stored.key).ok_or(Error::Corrupt { of: "a lease" })?;
         Ok(Lease { id, record: LeaseRecord::decode(&stored.value)?, version: stored.version })
-    }
-
-    /// The client's keys that are attached to a lease, if the caller may read each of them.
-    async fn readable_keys(
-        &self,
-        call: &Call,
-        id: LeaseId,
-        version: Timestamp,
-    ) -> Result<Vec<Bytes>, Error> {
-        let records =
-            self.backend.scan(call, Scan::all(self.keys.attachments(id), version)).await?;
-        let check = || {
-            let keys: Vec<_> = records.iter().map(|it| self.keys.attached_key(&it.key)).collect();
-            keys.iter().try_for_each(|key| call.may(Access::Read, &self.keys.span(key, &[])))?;
-            Ok(keys)
-        };
-        self.computations.run_until(call.deadline, records.len(), check).await
     }
 }

@@ -252,26 +252,23 @@ pub(super) async fn add_restored(
             close: requires_login,
             ..Default::default()
         };
-        match registry::add(&jobs.placement, &entry, deadline()).await {
-            Err(Failure::ChangeRefused { message, .. }) => {
-                let why = format!(
-                    "all keys are written, but the etcd store `{name}` cannot be added: {message}"
-                );
-                return Err(JobError::Refused(why));
-            }
-            added => {
-                added?;
-                let (snapshot, into) = (snapshot.clone(), keys.prefix().clone());
-                let users = ImportStoreUsersRequest { snapshot, prefix, into, with_secrets };
-                let import =
-                    jobs.call(users, |mut rpc, it| async move { rpc.import_store_users(it).await });
-                let skipped = import.await?.skipped;
-                lines.extend(skipped.iter().map(|what| format!("not restored: {what}")));
-                let store = restart_history(run, &keys, (task.to, now)).await?;
-                lines.push(format!("restored the etcd store `{name}`"));
-                lines.extend(closed_notice(&store));
-            }
+        let added = registry::add(&jobs.placement, &entry, deadline()).await;
+        if let Err(Failure::ChangeRefused { message, .. }) = &added {
+            let why = format!(
+                "all keys are written, but the etcd store `{name}` cannot be added: {message}"
+            );
+            return Err(JobError::Refused(why));
         }
+        added?;
+        let (snapshot, into) = (snapshot.clone(), keys.prefix().clone());
+        let users = ImportStoreUsersRequest { snapshot, prefix, into, with_secrets };
+        let import =
+            jobs.call(users, |mut rpc, it| async move { rpc.import_store_users(it).await });
+        let skipped = import.await?.skipped;
+        lines.extend(skipped.iter().map(|what| format!("not restored: {what}")));
+        let store = restart_history(run, &keys, (task.to, now)).await?;
+        lines.push(format!("restored the etcd store `{name}`"));
+        lines.extend(closed_notice(&store));
     }
     Ok(lines)
 }

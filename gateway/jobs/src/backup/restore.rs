@@ -15,8 +15,8 @@ use futures::future::join;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, Manifest,
-    MetadataChange, Verifier, data_files, read_data,
+    Archive, Catalog, ChangeLog, ChangeSet, Entry, EntryKind, LogChanges, Manifest, MetadataChange,
+    Verifier, data_files, read_data,
 };
 use rangedb_gateway_core::dispatch::BULK_BYTES_MIN;
 use rangedb_gateway_core::errors::Failure;
@@ -210,7 +210,13 @@ impl Restorer<'_> {
         concurrent: usize,
     ) -> Result<u64, JobError> {
         let files = data_files(&self.archive, backup, span).zip(stream::iter(files_before + 1..));
-        let written = files.map(|(file, number)| self.write_file(file, number));
+        let written = files.map(|(file, number)| async move {
+            let file = file?;
+            if number > self.run.progress().restored_files {
+                self.write(read_data(&self.archive, &file, &self.source).await?).await?;
+            }
+            Ok::<_, JobError>(number)
+        });
         let (mut written, mut last) = (written.buffered(concurrent).boxed(), files_before);
         while let Some(number) = written.try_next().await? {
             // The progress must not pass an unfinished file of an earlier slice.
@@ -222,18 +228,6 @@ impl Restorer<'_> {
             last = number;
         }
         Ok(last)
-    }
-
-    async fn write_file(
-        &self,
-        file: rangedb_backup::Result<DataFile>,
-        number: u64,
-    ) -> Result<u64, JobError> {
-        let file = file?;
-        if number > self.run.progress().restored_files {
-            self.write(read_data(&self.archive, &file, &self.source).await?).await?;
-        }
-        Ok(number)
     }
 
     /// Returns the last change of the metadata.

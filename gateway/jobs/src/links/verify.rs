@@ -165,7 +165,15 @@ impl Comparison<'_> {
         let mut stored = StoredKeys::new(cluster, spans, self.local_version);
         for theirs in &listed.spans {
             let mut span = beginning(&rest, &theirs.end)?;
-            let own = self.own_keys(&mut stored, &mut span).await?;
+            // The keys that this cluster has in the span, which is cut if they are too many.
+            let mut own: Vec<OfKey> = Vec::new();
+            while let Some(entry) = stored.next_if(|key| span.contains(key)).await? {
+                own.extend(checksum::of_key(&entry, self.expired_version()));
+                if own.len() == OWN_KEYS_MAX {
+                    span.end = next_key(&entry.key);
+                    break;
+                }
+            }
             let is_cut = span.end != theirs.end;
             page.keys += own.len() as u64;
             if is_cut || checksum::of_span(&own) != theirs.checksum {
@@ -186,23 +194,6 @@ impl Comparison<'_> {
             return Err(invalid_answer());
         }
         Ok(VerifyLinkResponse { next_key: rest.start.into(), ..page })
-    }
-
-    /// The keys that this cluster has in the span, which is cut if they are too many.
-    async fn own_keys(
-        &self,
-        stored: &mut StoredKeys,
-        span: &mut Span,
-    ) -> Result<Vec<OfKey>, LinkError> {
-        let mut keys = Vec::new();
-        while let Some(entry) = stored.next_if(|key| span.contains(key)).await? {
-            keys.extend(checksum::of_key(&entry, self.expired_version()));
-            if keys.len() == OWN_KEYS_MAX {
-                span.end = next_key(&entry.key);
-                break;
-            }
-        }
-        Ok(keys)
     }
 
     /// Compares a span key by key.

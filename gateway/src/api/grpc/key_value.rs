@@ -130,15 +130,6 @@ impl KeyValueService {
         }
     }
 
-    async fn dispatch(
-        &self,
-        operation: &Operation,
-        budget: Budget,
-    ) -> Result<OperationAnswer, Failure> {
-        let execution = Execution::new(Instant::now(), budget, false);
-        self.dispatcher.execute(operation, execution).await
-    }
-
     /// Executes a put, delete or increment.
     async fn write<T>(
         &self,
@@ -315,7 +306,8 @@ impl KeyValue for KeyValueService {
             let at = outside_copies(&caller, at, |span| span.contains(&request.key))?;
             let read = |at| {
                 let operation = Operation::Get { keys: vec![request.key.clone()], at };
-                async move { self.dispatch(&operation, deadline.into()).await }
+                let execution = Execution::new(Instant::now(), deadline, false);
+                async move { self.dispatcher.execute(&operation, execution).await }
             };
             let (OperationAnswer { answer, reservation, .. }, version) =
                 read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
@@ -535,7 +527,8 @@ impl KeyValue for KeyValueService {
                 let status =
                     NodeCommitStatus { key: request.key, request_id, seen_version: seen.0 };
                 let operation = Operation::CommitStatus(status);
-                match self.dispatch(&operation, budget).await?.answer {
+                let execution = Execution::new(Instant::now(), budget, false);
+                match self.dispatcher.execute(&operation, execution).await?.answer {
                     Answer::CommitStatus(status) => Ok(CommitStatusResponse {
                         committed: status.committed,
                         version: status.version,

@@ -20,6 +20,8 @@ use tonic::{Code, Response, Status};
 
 /// How often the permission of an open watch is checked again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STOPPING: &str =
+    "the gateway is stopping; watch at another one, after the version of the last response";
 /// Metadata of a Watch request. With `true`, the watch ends when this gateway is cut off, so that its client tries another.
 pub const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
 /// Such a watch ends after this time without a response and without a report of placement. A gateway that still reaches
@@ -67,25 +69,19 @@ impl OpenWatch {
             let (stop, added) = (stop.clone(), added.clone());
             async move {
                 let (mut watch, call) = open?;
-                match watch.next(&stop).await {
+                let (code, status) = match watch.next(&stop).await {
                     Ok((response, reservation)) => {
                         added.add(reservation);
-                        Some((Ok(response), Some((watch, call))))
+                        return Some((Ok(response), Some((watch, call))));
                     }
-                    Err(End::Failed(failure)) => {
-                        call.record(failure.code());
-                        Some((Err(failure.into()), None))
-                    }
-                    Err(End::Stopping) => {
-                        call.record(Code::Ok);
-                        let message = "the gateway is stopping; watch at another one, after the version of the last response";
-                        Some((Err(Status::unavailable(message)), None))
-                    }
+                    Err(End::Failed(failure)) => (failure.code(), failure.into()),
+                    Err(End::Stopping) => (Code::Ok, Status::unavailable(STOPPING)),
                     Err(End::Deadline) => {
-                        call.record(Code::Ok);
-                        Some((Err(Status::deadline_exceeded("the deadline of the watch")), None))
+                        (Code::Ok, Status::deadline_exceeded("the deadline of the watch"))
                     }
-                }
+                };
+                call.record(code);
+                Some((Err(status), None))
             }
         });
         let mut response = Response::new(responses.boxed());

@@ -114,11 +114,7 @@ pub async fn share(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
             Ok(response)
         }
         first => {
-            let later =
-                stream::unfold(
-                    lines,
-                    |mut lines| async move { Some((lines.next().await?, lines)) },
-                );
+            let later = stream::unfold(lines, async |mut it| Some((it.next().await?, it)));
             let texts = stream::iter([first]).chain(later);
             Ok(answer::stream(LINES_TYPE, texts.flat_map(|text| stream::iter(text.parts())), sent))
         }

@@ -43,15 +43,8 @@ impl KeyValueService {
         &self,
         request: Request<CommitRequest>,
     ) -> Result<Response<CommitResponse>, Status> {
-        self.commit_messages(request.map(|message| stream::iter([Ok(message)]))).await
-    }
-
-    pub(super) async fn commit_messages(
-        &self,
-        request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
-    ) -> Result<Response<CommitResponse>, Status> {
         let call = CallTimer::start(Method::Commit);
-        call.finish(self.handle_commit(request).await)
+        call.finish(self.handle_commit(request.map(|message| stream::iter([Ok(message)]))).await)
     }
 
     pub(in crate::api::grpc) async fn handle_commit(

@@ -187,7 +187,8 @@ impl Transactions for KeyValueService {
         &self,
         request: Request<Streaming<CommitRequest>>,
     ) -> Result<Response<CommitResponse>, Status> {
-        self.commit_messages(request).await
+        let call = CallTimer::start(Method::Commit);
+        call.finish(self.handle_commit(request).await)
     }
 
     async fn acquire(
