@@ -50,11 +50,12 @@ pub async fn run(
         journal::reached("transactions: abandoned before the commit");
         return Ok(());
     }
-    match attempt.handle.roll_back().await {
-        // A resumed transaction cannot know that no other copy has sent a Commit. It must still have no effect.
-        Err(error) if is_unknown(&error) => prepared,
-        rolled_back => prepared.and(rolled_back.map_err(Into::into)),
-    }
+    prepared.and(roll_back(attempt.handle).await.map_err(Into::into))
+}
+
+/// A resumed transaction cannot know that no other copy has sent a Commit. It must still have no effect.
+async fn roll_back(handle: Handle) -> Result<(), Error> {
+    handle.roll_back().await.or_else(|error| if is_unknown(&error) { Ok(()) } else { Err(error) })
 }
 
 /// Begins as a transaction that has lost three conflicts. Without a Commit, the reservation is that of a holder that has died.
@@ -258,7 +259,7 @@ impl Attempt<'_> {
             Err(_) => Outcome::Unknown,
             Ok(Err(error @ Error::Conflict { .. })) => return Err(error.into()),
             Ok(Err(error)) => {
-                let rolled_back = Handle::resume(callers.any_client(), saved).roll_back().await;
+                let rolled_back = roll_back(Handle::resume(callers.any_client(), saved)).await;
                 return Err(rolled_back.err().filter(|it| !is_refusal(it)).unwrap_or(error).into());
             }
         };
