@@ -148,7 +148,7 @@ pub(super) const BUGS: &[Bug] = &[
         description: "an index stays in use after a snapshot has replaced its keys",
         workload: Workload::Indexes,
         checkers: &["indexes"],
-        flags: "",
+        flags: "--work=indexes --faults=cut,pause --nodes=3 --members=1 --no-administrator --seconds=30",
     },
     Bug {
         name: "reader-commits-too-early",
