@@ -23,8 +23,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 const MEMORY_LIMIT: u64 = 768 << 20;
-/// Less than the values that one caller locks.
-const MEMORY_LIMIT_FOR_LOCKS: u64 = 256 << 20;
+/// Less than the values that one caller locks. Full caches and the code of a debug build must stay below three quarters
+/// of it, or no write is admitted.
+const MEMORY_LIMIT_FOR_LOCKS: u64 = 352 << 20;
 /// So long that a call which reaches it was not refused in time.
 const CALL_LIMIT: Duration = Duration::from_secs(60);
 /// For all callers of one round.
@@ -206,7 +207,7 @@ async fn etcd_watches_of_one_large_revision_keep_a_server_below_its_memory_limit
     small.finish(&format!("{} etcd watches", served.len())).await
 }
 
-/// Only the kernel can judge so small a limit, because the resident code of a debug build takes a third of it. The short
+/// Only the kernel can judge so small a limit, because the resident code of a debug build takes a quarter of it. The short
 /// form of this test is in `locked_values`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_survives_locks_on_values_that_exceed_its_memory() -> Result<()> {
