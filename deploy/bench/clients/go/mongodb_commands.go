@@ -46,9 +46,8 @@ func settle(address string, _ []string) {
 func importFile(address string, arguments []string) {
 	// A retryable insert would also log the id of each statement.
 	accounts, inserts := openAccounts(address+"&retryWrites=false"), make(chan []document)
-	// A clustered collection stores its documents by their ids, and needs no further index.
-	clustered := options.CreateCollection().SetClusteredIndex(bson.M{"key": withID(1), "unique": true})
-	check(accounts.Database().CreateCollection(ctx, accounts.Name(), clustered))
+	// Not a clustered collection: there, a find of two ids reads all documents between them.
+	check(accounts.Database().CreateCollection(ctx, accounts.Name()))
 	var running sync.WaitGroup
 	for range importers {
 		running.Go(func() {
