@@ -119,6 +119,15 @@ impl Node<'_> {
         !self.is_low_on_space() && (space.size_bytes == 0 || space.free_bytes >= self.line_bytes())
     }
 
+    /// The bytes that the node may receive for load.
+    pub(crate) fn room_for_load_bytes(&self) -> u64 {
+        let space = self.space();
+        if space.size_bytes == 0 {
+            return u64::MAX;
+        }
+        space.free_bytes.saturating_sub(self.line_bytes())
+    }
+
     /// The bytes that the node may receive for balancing.
     pub(crate) fn room_bytes(&self) -> u64 {
         let space = self.space();

@@ -56,6 +56,8 @@ pub(super) struct ModelNode {
     pub(super) work: f64,
     pub(super) led_work: f64,
     pub(super) replicas: usize,
+    /// Of the copies that a layout sends to it.
+    pub(super) received_bytes: u64,
 }
 
 impl ModelNode {
@@ -108,9 +110,8 @@ impl<'a> Part<'a> {
     }
 
     /// The bytes of the part that a node does not hold now.
-    pub(super) fn bytes_missing_on(&self, node: usize) -> f64 {
-        let missing = self.contents.iter().filter(|(source, _)| !source.nodes.contains(&node));
-        missing.map(|(_, bytes)| bytes).sum()
+    pub(super) fn bytes_missing_on(&self, node: usize) -> u64 {
+        missing_bytes(&self.contents, node)
     }
 
     pub(super) fn is_changed(&self) -> bool {
@@ -118,6 +119,11 @@ impl<'a> Part<'a> {
             || self.nodes[0] != self.source.nodes[0]
             || self.nodes.iter().any(|node| !self.source.nodes.contains(node))
     }
+}
+
+fn missing_bytes(contents: &[(&Source<'_>, f64)], node: usize) -> u64 {
+    let missing = contents.iter().filter(|(source, _)| !source.nodes.contains(&node));
+    missing.map(|(_, bytes)| bytes).sum::<f64>() as u64
 }
 
 pub(super) struct Model<'a> {
@@ -140,8 +146,8 @@ impl Model<'_> {
     }
 
     /// The share of the load's time that passes while one node receives these bytes. A gain must exceed it.
-    pub(super) fn copy_cost(&self, bytes: f64) -> f64 {
-        bytes / COPY_BYTES_PER_SECOND / self.horizon.as_secs_f64()
+    pub(super) fn copy_cost(&self, bytes: u64) -> f64 {
+        bytes as f64 / COPY_BYTES_PER_SECOND / self.horizon.as_secs_f64()
     }
 
     pub(super) fn may_lead(&self, source: &Source<'_>, node: usize) -> bool {
@@ -163,10 +169,17 @@ impl Model<'_> {
             && !range.avoided_nodes.contains_key(&node.view.node_id)
     }
 
+    /// True if the node's disk can take so many bytes of copies. What the node gives away does not count: that is freed late.
+    pub(super) fn has_room(&self, node: usize, bytes: u64) -> bool {
+        bytes <= self.inputs.cluster.nodes[node].room_for_load_bytes()
+    }
+
     /// True if each of the nodes has all these contents of a part, or may receive what it lacks.
     pub(super) fn may_hold(&self, contents: &[(&Source<'_>, f64)], nodes: &[usize]) -> bool {
-        contents.iter().all(|(source, _)| {
-            nodes.iter().all(|node| source.nodes.contains(node) || self.may_receive(source, *node))
+        nodes.iter().all(|node| {
+            let mut sources = contents.iter().map(|(source, _)| *source);
+            sources.all(|source| source.nodes.contains(node) || self.may_receive(source, *node))
+                && self.has_room(*node, missing_bytes(contents, *node))
         })
     }
 

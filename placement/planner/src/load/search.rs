@@ -2,7 +2,7 @@
 //!
 //! For each grain, the parts start where their keys are now. Leaders and replicas then move to emptier nodes while
 //! that is worth a move, so a layout stays close to the present one. Each move, and each layout as a whole, is charged
-//! for the time that its copies take.
+//! for the time that its copies take. Invariant: the copies of a layout fit on the disks that receive them.
 
 use super::cuts::{self, Grain};
 use super::model::{Model, ModelNode, Part, Work};
@@ -61,8 +61,13 @@ pub(super) fn choose(model: &Model<'_>, grains: &[Grain], gain_min: f64) -> Choi
             place_in_groups(model, &mut parts);
         }
         let nodes = Search::place(model, &mut parts);
-        let received = received_bytes(model, &parts);
-        let cost = model.copy_cost(received.iter().copied().fold(0.0, f64::max));
+        let received: Vec<_> = nodes.iter().map(|node| node.received_bytes).collect();
+        // Joined parts that fit one by one may not fit together.
+        if !received.iter().enumerate().all(|(node, bytes)| model.has_room(node, *bytes)) {
+            gains.push(format!("{grain:?} (too little disk space)"));
+            continue;
+        }
+        let cost = model.copy_cost(received.iter().copied().max().unwrap_or(0));
         let is_clearly_below = |count: usize| parts.len() + count.div_ceil(FEWER_DIVISOR) <= count;
         let joins = !parts.is_empty() && is_clearly_below(model.sources.len());
         let is_free = joins && cost == 0.0;
@@ -79,20 +84,12 @@ pub(super) fn choose(model: &Model<'_>, grains: &[Grain], gain_min: f64) -> Choi
             (best, best_cost, best_count) = (nodes, cost, parts.len());
             let changed = parts.into_iter().filter(Part::is_changed);
             choice.goals = changed.map(|part| model.goal(part)).collect();
-            (choice.gain, choice.needed, choice.bytes) = (own, needed, received.iter().sum());
+            (choice.gain, choice.needed) = (own, needed);
+            choice.bytes = received.iter().map(|bytes| *bytes as f64).sum();
         }
     }
     choice.figures = format!("gains: {}; {}", gains.join(", "), describe(model, &best));
     choice
-}
-
-/// For each node.
-fn received_bytes(model: &Model<'_>, parts: &[Part<'_>]) -> Vec<f64> {
-    let mut received = vec![0.0; model.nodes.len()];
-    for part in parts {
-        part.nodes.iter().for_each(|node| received[*node] += part.bytes_missing_on(*node));
-    }
-    received
 }
 
 /// Moves new neighbours together, as many as a range has replicas, so that each of their nodes can lead one.
@@ -237,6 +234,7 @@ impl<'a> Search<'a> {
         for (node, work) in part.work.on(&part.nodes) {
             self.nodes[node].work += work;
             self.nodes[node].replicas += 1;
+            self.nodes[node].received_bytes = self.received_with(node, part);
         }
     }
 
@@ -244,7 +242,13 @@ impl<'a> Search<'a> {
         for (node, work) in part.work.on(&part.nodes) {
             self.nodes[node].work -= work;
             self.nodes[node].replicas -= 1;
+            let received = &mut self.nodes[node].received_bytes;
+            *received = received.saturating_sub(part.bytes_missing_on(node));
         }
+    }
+
+    fn received_with(&self, node: usize, part: &Part<'_>) -> u64 {
+        self.nodes[node].received_bytes.saturating_add(part.bytes_missing_on(node))
     }
 
     fn use_with(&self, node: usize, work: f64) -> f64 {
@@ -281,7 +285,8 @@ impl<'a> Search<'a> {
             }
             for leads in [true, false].into_iter().filter(|leads| *leads || member > 0) {
                 if let Some(to) = self.replacement(part, member, leads) {
-                    let bytes = (part.bytes_missing_on(to) - part.bytes_missing_on(node)).max(0.0);
+                    let bytes =
+                        part.bytes_missing_on(to).saturating_sub(part.bytes_missing_on(node));
                     offer(member, to, leads, COPY_MARGIN + self.model.copy_cost(bytes));
                 }
             }
@@ -308,6 +313,7 @@ impl<'a> Search<'a> {
                 && (!nodes[from].view.preferred
                     || staying().chain([node]).any(|it| it.view.preferred))
                 && (!leads || self.model.may_lead(part.source, to))
+                && self.model.has_room(to, self.received_with(to, part))
         };
         let (mut best, mut lowest) = (None, f64::INFINITY);
         for to in 0..nodes.len() {

@@ -131,6 +131,28 @@ fn groups_do_not_join_on_nearly_full_disks() {
 }
 
 #[test]
+fn a_layout_sends_no_node_more_than_its_disk_has_room_for() {
+    // Of twelve nodes, six more are empty.
+    for (nodes, short_nodes) in [(9, 4..=9), (12, 4..=6)] {
+        let mut world = one_range(1, 3, 4 * GIB, Put);
+        run(&mut world, 60);
+        let three = traffic(&mut world).rate;
+        grow(&mut world, nodes);
+        let (short_nodes, full_bytes) = (short_nodes.map(NodeId), world.disk_bytes / 8 * 7);
+        for node_id in short_nodes.clone() {
+            world.nodes.get_mut(&node_id).unwrap().other_bytes = full_bytes - GIB / 2;
+        }
+        for _ in 0..400 {
+            run(&mut world, 1);
+            let used = world.used_bytes();
+            // The bytes between split keys are estimates.
+            assert!(short_nodes.clone().all(|it| used[&it] <= full_bytes + PIECE), "{used:?}");
+        }
+        assert!(nodes == 9 || traffic(&mut world).rate >= 1.5 * three);
+    }
+}
+
+#[test]
 fn on_three_nodes_only_reads_split_and_one_range_is_left_two_minutes_after_any_load() {
     for_some_seeds(|seed| {
         for (operation, ranges) in
