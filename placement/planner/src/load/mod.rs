@@ -59,7 +59,9 @@ pub(crate) struct LoadPlacement {
     deadline: MonotonicTime,
     /// Copies postpone the deadline of the goals up to this time.
     latest_deadline: MonotonicTime,
-    /// Since when some node is warm.
+    /// Some node is warm.
+    is_warm: bool,
+    /// Since when the load has lasted. A pause ends it only once no range is kept.
     warm_since: Option<MonotonicTime>,
     window: Option<LoadWindow>,
     unsteady_windows: u32,
@@ -74,13 +76,13 @@ impl LoadPlacement {
     pub(crate) fn update(&mut self, inputs: Inputs<'_>) -> Option<LoadDecision> {
         self.restart_if_changed(inputs);
         let is_measured = inputs.now >= self.deadline;
-        self.kept.update(inputs, &self.goals, self.warm_since.is_some(), is_measured);
+        self.kept.update(inputs, &self.goals, self.is_warm, is_measured);
         if self.goals.is_empty() { self.measure(inputs) } else { self.check_goals(inputs) }
     }
 
     /// True if time alone can change a later plan.
     pub(crate) fn is_active(&self) -> bool {
-        self.warm_since.is_some() || self.window.is_some() || !self.kept.is_empty()
+        self.is_warm || self.window.is_some() || !self.kept.is_empty()
     }
 
     pub(crate) const fn has_goals(&self) -> bool {
@@ -149,11 +151,16 @@ impl LoadPlacement {
         let Inputs { cluster, policy, now, .. } = inputs;
         let is_warm =
             |node| own_use(cluster, node).max(use_by_requests(node.requests, policy)) >= WARM;
-        self.warm_since = cluster.nodes.iter().any(is_warm).then(|| self.warm_since.unwrap_or(now));
+        self.is_warm = cluster.nodes.iter().any(is_warm);
+        if self.is_warm {
+            self.warm_since.get_or_insert(now);
+        } else if self.kept.is_empty() {
+            self.warm_since = None;
+        }
         if now < self.deadline {
             return None;
         }
-        if self.window.is_none() && self.warm_since.is_none() {
+        if self.window.is_none() && !self.is_warm {
             self.layouts_in_a_row = 0;
             // A layout may have cooled its nodes, and left ranges that only another one joins.
             if self.kept.len() < 2 {
@@ -176,7 +183,7 @@ impl LoadPlacement {
         let needed = if self.is_settled { SETTLED_GAIN_MIN } else { GAIN_MIN };
         let requests = window.requests();
         let mut model = window.into_model(inputs, horizon);
-        if self.warm_since.is_none() {
+        if !self.is_warm {
             // The load may have ended within the window.
             model.nodes.iter_mut().for_each(|it| (it.is_warm, it.is_saturated) = (false, false));
         }

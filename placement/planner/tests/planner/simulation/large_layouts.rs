@@ -239,7 +239,7 @@ fn lost_commands_and_a_new_leader_of_placement_amid_the_copies_only_delay_a_layo
 }
 
 #[test]
-fn many_bytes_move_only_for_a_load_that_has_lasted() {
+fn many_bytes_move_only_for_a_load_that_has_lasted_and_short_pauses_do_not_end_it() {
     let mut world = one_range(1, 3, 512 * GIB, Put);
     world.policy = Policy::with_pieces(16 * GIB);
     run(&mut world, 60);
@@ -248,7 +248,13 @@ fn many_bytes_move_only_for_a_load_that_has_lasted() {
     world.planner = Planner::default();
     run(&mut world, 900);
     assert_eq!(world.copies, 0);
-    let has_moved = (0..240).any(|_| run(&mut world, 60) > 0 && world.copies > 0);
+    let has_moved = (0..240).any(|_| {
+        for (rate_max, seconds) in [(0.0, 15), (2e5, 105)] {
+            traffic(&mut world).rate_max = rate_max;
+            run(&mut world, seconds);
+        }
+        world.copies > 0
+    });
     assert!(has_moved);
 }
 
