@@ -74,12 +74,11 @@ class Life:
     def import_file(self) -> None:
         self.system.cli("import", self.file, "--format", "tsv")
 
-    def bytes_of_nodes(self) -> list[int]:
+    def bytes_of_nodes(self, ranges: list[Record]) -> list[int]:
         held = {node["node_id"]: 0 for node in splits.nodes(self.system)}
-        for one in self.system.cli("admin", "ranges", "list")["items"]:
+        for one in ranges:
             for replica in one["replicas"]:
-                if replica["role"] == "voter":
-                    held[replica["node_id"]] += one["size_bytes"] or 0
+                held[replica["node_id"]] += one["size_bytes"]
         return list(held.values())
 
     def add_server(self) -> None:
@@ -93,7 +92,10 @@ class Life:
 
         def has_its_share() -> bool:
             time.sleep(1)
-            held = self.bytes_of_nodes()
+            ranges = self.system.cli("admin", "ranges", "list")["items"]
+            if splits.is_changing_replicas(ranges) or any(it["size_bytes"] is None for it in ranges):
+                return False
+            held = self.bytes_of_nodes(ranges)
             is_even = min(held) > 0 and max(held) - min(held) <= tolerated_bytes
             return is_even and not self.system.cli("admin", "cluster", "status")["operators"]
 

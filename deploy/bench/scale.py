@@ -3,7 +3,10 @@
 Each workload and each larger size has two new clusters of three servers, which get no command. One of them grows.
 Both are measured in the same seconds, so that a change in the machine's speed does not alter their ratio. The three get
 each number of clients in turn, the larger cluster always the most, and the smallest ratio counts. A cluster without
-splits is compared in the same way, with one of its own size that may split."""
+splits is compared in the same way, with one of its own size that may split.
+
+For puts and gets, gigabytes of cold keys lie evenly between the keys of the load. So a server that takes a share of the
+load has to receive that share of the data, while the requests are still answered from the caches."""
 
 import json
 import math
@@ -12,9 +15,11 @@ import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import islice, product
 
+import accounts
 import costs
 import quotas
 import splits
@@ -22,7 +27,7 @@ from processes import environment, processors
 from results import Record, Results
 from settings import BenchError, Settings, say
 from splits import KEYS
-from systems import FOUNDERS, System, server_addresses, start_one_server, started, wait_until_ready
+from systems import FOUNDERS, System, server_addresses, start_one_server, started, wait_until_quiet, wait_until_ready
 
 PART = "scale"
 CLIENTS = [144, 432]
@@ -37,6 +42,11 @@ PATIENCE = 2
 PORT_DISTANCE = 1000
 # Until nodes report a new quota. Placement would take those that report it first for smaller, and move leaders.
 QUOTA_LAG_SECONDS = 12
+# Until placement has noticed the load of three servers. Before that, it would only even out the bytes of new ones.
+SATURATING_SECONDS = 45
+COLD_VALUE_BYTES = 512
+# For the ranges of an import to merge, and then for its compactions.
+IMPORT_SETTLE_SECONDS_MAX = 90
 
 
 @dataclass(frozen=True)
@@ -50,6 +60,10 @@ class Work:
     # The load costs nearly as much for a get as the servers do, and has to fit into two processors beside the quotas.
     quota_factor: float = 1
     round_seconds: int = 4
+
+    @property
+    def is_transfer(self) -> bool:
+        return self.method == "commit"
 
 
 ANY_KEYS = Work("any", "transfer between any keys", "transfer", "commit")
@@ -68,13 +82,16 @@ class Placement:
     # For each range its id and the numbers of its servers, the leader first.
     ranges: list[str]
     busy_servers: list[int]
+    # The different sets of servers that busy ranges have.
+    groups: list[list[int]]
     placement_leader: int
-    has_operators: bool
+    is_moving: bool
 
     def __str__(self) -> str:
         return (
-            f"ranges {' '.join(self.ranges)}{' (moving)' if self.has_operators else ''}; "
-            f"busy replicas on {len(self.busy_servers)} servers; placement on {self.placement_leader}"
+            f"ranges {' '.join(self.ranges)}{' (moving)' if self.is_moving else ''}; "
+            f"busy replicas on {len(self.busy_servers)} servers in {len(self.groups)} groups; "
+            f"placement on {self.placement_leader}"
         )
 
 
@@ -95,13 +112,33 @@ class Cluster:
     def fill(self, work: Work) -> None:
         """Without the quotas, which saves time."""
         self.limit(0)
+        # The check of the transfers' total would read the cold keys.
+        if not work.is_transfer:
+            self.import_cold_keys()
         briefly = ["--clients", 1, "--seconds", 0.2, "--warmup", 0.01]
-        self.system.bench("transfer" if work.method == "commit" else "get", *self.key_flags(work), *briefly)
+        self.system.bench("transfer" if work.is_transfer else "get", *self.key_flags(work), *briefly)
         self.limit(self.settings.quota)
         time.sleep(QUOTA_LAG_SECONDS)
 
+    def import_cold_keys(self) -> None:
+        system, began = self.system, time.monotonic()
+        file, each = system.processes.data / "cold.tsv", math.ceil(max(self.settings.keys) / KEYS)
+        with file.open("w") as output:
+            keys = product(map(splits.key, range(KEYS)), range(each))
+            output.writelines(f"{key}/{it:06}\t{accounts.random_text(COLD_VALUE_BYTES)}\n" for key, it in keys)
+        size = file.stat().st_size
+        system.cli("import", file, "--format", "tsv")
+        file.unlink()
+        # Ranges that remain show in the lines of progress.
+        with suppress(BenchError):
+            system.processes.wait_until(
+                "the ranges merge", lambda: splits.count_ranges(system) == 1, IMPORT_SETTLE_SECONDS_MAX
+            )
+        wait_until_quiet([system.processes], IMPORT_SETTLE_SECONDS_MAX)
+        say(f"imported {size / 1e9:.2f} GB of cold keys in {time.monotonic() - began:.0f} s")
+
     def key_flags(self, work: Work) -> list[object]:
-        size = [] if work.method == "commit" else ["--value-size", self.settings.value_bytes]
+        size = [] if work.is_transfer else ["--value-size", self.settings.value_bytes]
         return ["--prefix", splits.PREFIX, "--keys", KEYS, *size]
 
     def grow(self, size: int) -> None:
@@ -140,9 +177,10 @@ class Cluster:
             voters = {of_node[it["node_id"]] for it in one["replicas"] if it["role"] == "voter"}
             texts.append(f"{one['range_id']}:{leader}+{','.join(map(str, sorted(voters - {leader})))}")
             if count > BUSY_SHARE * sum(requests) / max(len(numbers), len(requests)):
-                busy |= voters
+                busy.add(tuple(sorted(voters)))
         leader = next((numbers[it["address"]] for it in status["placement"] if it["role"] == "leader"), 0)
-        return Placement(texts, sorted(busy), leader, bool(status["operators"]))
+        is_moving = bool(status["operators"]) or splits.is_changing_replicas(ranges["items"])
+        return Placement(texts, sorted(set().union(*busy)), sorted(map(list, busy)), leader, is_moving)
 
     def uses(self, before: costs.Counters, after: costs.Counters) -> list[int]:
         """For each server the percentage of its quota, or without one of a processor."""
@@ -153,29 +191,42 @@ class Cluster:
         series = f'rangedb_gateway_requests_total{{code="ok",method="{work.method}"}}'
 
         def read() -> tuple[costs.Counters, costs.Counters]:
-            self.system.processes.check_running()
             return costs.now(self.system.processes.cpu_seconds()), costs.metric(self.system, series)
 
         cpu, calls = read()
         while load.poll() is None:
             time.sleep(PROGRESS_SECONDS)
-            cpu_before, calls_before, (cpu, calls), placement = cpu, calls, read(), self.placement()
+            self.system.processes.check_running()
+            try:
+                cpu_before, calls_before, (cpu, calls), placement = cpu, calls, read(), self.placement()
+            except (BenchError, OSError) as error:
+                # A server that copies gigabytes within its quota may answer late.
+                if time.monotonic() > began + self.settings.settle_seconds_max:
+                    raise
+                say(f"{work.name}: no reading of progress: {error}")
+                continue
             rate, uses = sum(calls.rates_since(calls_before).values()), self.uses(cpu_before, cpu)
             say(f"{work.name}, {time.monotonic() - began:3.0f} s: {rate:,.0f}/s; use {uses} %; {placement}")
             yield placement
         raise BenchError(f"the load has ended with {load.returncode}")
 
-    def settle(self, work: Work, clients: int, began: float) -> float | None:
-        """The seconds from `began` to the last change of the ranges. None if they still changed near the limit."""
+    def settle(self, work: Work, clients: int, began: float, unsettled: set[Cluster]) -> float | None:
+        """The seconds from `began` to the last change of the ranges. None if they still changed near the limit.
+
+        The load lasts until no cluster is `unsettled`, because the ranges of an idle one would merge again."""
         changed, ranges = began, self.placement().ranges
         with self.load(work, clients) as load:
             for placement in self.follow(work, load, began):
                 now = time.monotonic()
-                if placement.has_operators or placement.ranges != ranges:
+                if placement.is_moving or placement.ranges != ranges:
                     changed, ranges = now, placement.ranges
                 is_spread = len(placement.busy_servers) == len(self.servers) or not work.may_split
                 quiet = self.settings.quiet_seconds * (1 if is_spread else PATIENCE)
-                if now >= min(changed + quiet, began + self.settings.settle_seconds_max):
+                if now >= changed + quiet:
+                    unsettled.discard(self)
+                else:
+                    unsettled.add(self)
+                if not unsettled or now >= began + self.settings.settle_seconds_max:
                     break
         return changed - began if now >= changed + self.settings.quiet_seconds else None
 
@@ -241,6 +292,16 @@ def run(settings: Settings, results: Results) -> None:
                 for measured, record in zip(works, records):
                     if measured == work and (record["servers"] == size or size == larger[0]):
                         results.add(PART, work.name, f"{record['servers']} servers", **record)
+                if not work.is_transfer:
+                    check_groups(records[-1])
+
+
+def check_groups(record: Record) -> None:
+    """Servers that can form disjoint groups of three must have done so."""
+    servers, groups = record["servers"], record["groups"]
+    members = sorted(server for group in groups for server in group)
+    if servers % len(FOUNDERS) == 0 and members != list(range(1, servers + 1)):
+        raise BenchError(f"the busy ranges are on {groups}, and not on disjoint groups of all servers")
 
 
 def compare(settings: Settings, works: list[Work], sizes: list[int]) -> list[Record]:
@@ -252,7 +313,8 @@ def compare(settings: Settings, works: list[Work], sizes: list[int]) -> list[Rec
             folder = settings.folder / f"{PART}-{work.name}-{size}"
             own = replace(settings, folder=folder, port_offset=settings.port_offset + index * PORT_DISTANCE)
             clusters.append(Cluster(stack.enter_context(started("server", own)), groups))
-        states = list(threads.map(prepare, clusters, works, sizes))
+        unsettled = set(clusters)
+        states = list(threads.map(prepare, clusters, works, sizes, [unsettled] * len(sizes)))
         counts = sorted(settings.clients or CLIENTS, reverse=True)
         turns = [list(threads.map(measure_rounds, clusters, works, states, (it, counts[0]))) for it in counts]
     if len(sizes) == 1:
@@ -264,19 +326,23 @@ def compare(settings: Settings, works: list[Work], sizes: list[int]) -> list[Rec
     return min(turns, key=lambda it: it[1]["factor"])
 
 
-def prepare(cluster: Cluster, work: Work, size: int) -> Record:
+def prepare(cluster: Cluster, work: Work, size: int, unsettled: set[Cluster]) -> Record:
     """Lets the cluster grow and settle under load, and returns its state."""
-    settings, began = cluster.settings, time.monotonic()
+    settings = cluster.settings
     clients = max(settings.clients or CLIENTS)
-    if not work.may_split:
-        splits.fix_ranges(cluster.system)
-    cluster.fill(work)
-    if size > len(FOUNDERS):
-        with cluster.load(work, clients) as load:
-            next(cluster.follow(work, load, began))
-            began = time.monotonic()
-            cluster.grow(size)
-    settled, placement = cluster.settle(work, clients, began), cluster.placement()
+    try:
+        if not work.may_split:
+            splits.fix_ranges(cluster.system)
+        cluster.fill(work)
+        began = time.monotonic()
+        if size > len(FOUNDERS):
+            with cluster.load(work, clients) as load:
+                list(islice(cluster.follow(work, load, began), SATURATING_SECONDS // PROGRESS_SECONDS))
+                began = time.monotonic()
+                cluster.grow(size)
+        settled, placement = cluster.settle(work, clients, began, unsettled), cluster.placement()
+    finally:
+        unsettled.discard(cluster)
     outcome = "NOT settled" if settled is None else f"settled after {settled:.0f} s"
     say(f"{work.name}, {size} servers: {outcome}; {placement}")
     return {"servers": size, "quota": settings.quota, "settled_seconds": settled, **vars(placement)}

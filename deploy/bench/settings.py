@@ -46,7 +46,7 @@ class Settings:
     seconds: float
     warmup: float
     value_bytes: int
-    # The sizes of the part `clients`. The part `large` has the greatest.
+    # The sizes of the part `clients`. The parts `large` and `scale` have the greatest.
     keys: list[int]
     languages: list[str]
     life_bytes: int
@@ -71,7 +71,7 @@ class Settings:
                 servers=[int(word) for word in words("SERVERS", "3 6 9")],
                 quota=float(text("QUOTA", "0.11")),
                 quiet_seconds=float(text("QUIET_SECONDS", "50")),
-                settle_seconds_max=float(text("SETTLE_SECONDS", "300")),
+                settle_seconds_max=float(text("SETTLE_SECONDS", "1200")),
                 folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),
                 port_offset=int(os.environ.get("RANGEDB_CLUSTER_PORT_OFFSET") or 12000),
                 systems=chosen("SYSTEMS", SYSTEMS, ["separate"]),

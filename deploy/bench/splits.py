@@ -39,6 +39,11 @@ def check_count(system: System, count: int) -> None:
         raise BenchError(f"there are {found:,} ranges instead of {count:,}")
 
 
+def is_changing_replicas(ranges: list[Record]) -> bool:
+    """Placement has no operator for a range while its learner receives the copy."""
+    return any(replica["role"] != "voter" for one in ranges for replica in one["replicas"])
+
+
 def nodes(system: System) -> list[Record]:
     return list(system.cli("admin", "nodes", "list")["items"])
 

@@ -97,6 +97,7 @@ def scale_costs(results: Results) -> str:
         costs = it["servers_cpu_us"], it["client_frames"] + it["peer_frames"], it["syncs"], it["wakeups"]
         return [
             f"{len(it['busy_servers'])} of {it['servers']}",
+            str(len(it["groups"])) if "groups" in it else NOTHING,
             str(len(it["ranges"])),
             "no" if it["settled_seconds"] is None else f"{it['settled_seconds']:.0f}",
             str(it["clients"]),
@@ -104,7 +105,8 @@ def scale_costs(results: Results) -> str:
             *map(number, costs),
         ]
 
-    head = ["work", "busy servers", "ranges", "settled, s", "clients", "use, %", "µs", "frames", "syncs", "wake-ups"]
+    head = ["work", "busy servers", "groups", "ranges", "settled, s", "clients", "use, %"]
+    head += ["µs", "frames", "syncs", "wake-ups"]
     runs = last_scale_runs(results)
     return table(head, [[title, *cells(it)] for title, sizes in runs.items() for it in sizes.values()])
 
