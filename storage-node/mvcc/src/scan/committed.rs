@@ -75,14 +75,15 @@ fn scan_part(
             finder.pass_live(&cursor.encoded)?;
             return Ok(PageState::Full);
         }
-        let (version, stored) = if reverse {
-            (cursor.copy_visible_back(first, read_ts, &mut copy)?, copy.as_slice())
+        let visible = if reverse {
+            let version = cursor.copy_visible_back(first, read_ts, &mut copy)?;
+            with_record(version, &copy)?
+        } else if let Some(record) = cursor.visible_here(first, read_ts)? {
+            // Most keys are read at their newest record, which is decoded only once.
+            Some((first, record))
         } else {
-            (cursor.seek_visible(first, read_ts)?, cursor.iter.value())
-        };
-        let visible = match version {
-            Some(version) => Some((version, WriteRecord::decode(stored)?)),
-            None => None,
+            let version = cursor.seek_visible(first, read_ts)?;
+            with_record(version, cursor.iter.value())?
         };
         let deaths = builder.enter_key(&cursor.encoded, cursor.newest, visible.as_ref())?;
         match deaths {
@@ -94,10 +95,20 @@ fn scan_part(
         {
             return Ok(PageState::Full);
         }
-        valid = if reverse { cursor.skip_key_back()? } else { cursor.skip_key()? };
+        let is_on_key = visible.is_some();
+        valid = if reverse { cursor.skip_key_back()? } else { cursor.skip_key(is_on_key)? };
     }
     finder.finish(span)?;
     Ok(PageState::Open)
+}
+
+/// Adds the decoded record to a version. Without a version, `stored` is ignored.
+fn with_record(
+    version: Option<Timestamp>,
+    stored: &[u8],
+) -> Result<Option<(Timestamp, WriteRecord<'_>)>> {
+    let Some(version) = version else { return Ok(None) };
+    Ok(Some((version, WriteRecord::decode(stored)?)))
 }
 
 /// Iterates over the write records, key by key.
@@ -138,23 +149,20 @@ impl<'a> Cursor<'a> {
 
     /// Makes the key at the iterator's position the current one, and returns the version there.
     fn enter_key(&mut self) -> Result<Timestamp> {
-        let (encoded, version) = split_version(Family::Write, self.iter.key())?;
+        let key = self.iter.key();
+        let (encoded, version) = split_version(Family::Write, key)?;
         self.encoded.clear();
         self.encoded.extend_from_slice(encoded);
         self.newest = version;
-        self.count_record();
+        self.work.add_record(key.len() + self.iter.value().len());
         Ok(version)
-    }
-
-    fn count_record(&mut self) {
-        self.work.add_record(self.iter.key().len() + self.iter.value().len());
     }
 
     /// As [`Self::version_here`] after a move, which counts as work. The first record of a key counts when it is entered.
     fn version_reached(&mut self) -> Result<Option<Timestamp>> {
         let version = self.version_here()?;
         if version.is_some() {
-            self.count_record();
+            self.work.add_record(self.iter.key().len() + self.iter.value().len());
         }
         Ok(version)
     }
@@ -179,6 +187,15 @@ impl<'a> Cursor<'a> {
     fn next_version(&mut self) -> Result<Option<Timestamp>> {
         self.iter.next()?;
         self.version_reached()
+    }
+
+    /// The record of the version `here`, at which the iterator is, if a read at `read_ts` can see it.
+    fn visible_here(&self, here: Timestamp, read_ts: Timestamp) -> Result<Option<WriteRecord<'_>>> {
+        if here > read_ts {
+            return Ok(None);
+        }
+        let record = WriteRecord::decode(self.iter.value())?;
+        Ok(record.kind.is_version().then_some(record))
     }
 
     /// Moves from the version `here`, at which the iterator is, to the one that a read at `read_ts` sees.
@@ -254,9 +271,9 @@ impl<'a> Cursor<'a> {
         Ok(Some(version))
     }
 
-    /// Moves past every version of the current key.
-    fn skip_key(&mut self) -> Result<bool> {
-        if self.version_here()?.is_some() {
+    /// Moves past every version of the current key. `is_on_key`: the iterator is known to be on one of them.
+    fn skip_key(&mut self, is_on_key: bool) -> Result<bool> {
+        if is_on_key || self.version_here()?.is_some() {
             return Ok(self.iter.next_prefix()?);
         }
         Ok(self.iter.valid())
@@ -415,6 +432,9 @@ mod tests {
             let id = TransactionId::new(Timestamp(start_ts));
             apply(roll_back(&*engine.snapshot(), id, b"b").unwrap());
         }
+        // Neither of these newest records is the version that the scan reads.
+        apply(roll_back(&*engine.snapshot(), TransactionId::new(Timestamp(5)), b"a").unwrap());
+        apply(put(b"c", b"later", 0, Timestamp(2_000), RequestId(2)).into_iter().collect());
         let (snapshot, tombstones) = (engine.snapshot(), TombstoneSet::empty());
         for (reverse, expected) in [(false, ["a", "c"]), (true, ["c", "a"])] {
             let options = ScanOptions { reverse, ..ScanOptions::default() };
@@ -422,6 +442,7 @@ mod tests {
             let page = scan(&*snapshot, &tombstones, &Span::all(), read, &options).unwrap();
             let keys: Vec<_> = page.entries.iter().map(|entry| &entry.key[..]).collect();
             assert_eq!(keys, expected.map(str::as_bytes));
+            assert!(page.entries.iter().all(|entry| entry.version == Timestamp(1)));
         }
     }
 }
