@@ -28,6 +28,8 @@ use tokio::time::{Instant, sleep};
 /// Limits of a small batch. A single value may be larger.
 const SMALL_BATCH_KEYS_MAX: usize = 256;
 const SMALL_BATCH_BYTES_MAX: u64 = 512 << 10;
+/// A bandwidth is divided into at least so many large batches a second, so that the job keeps to it evenly.
+const BATCHES_PER_SECOND_MIN: u64 = 4;
 const CONCURRENT_BATCHES_MAX: usize = 4;
 /// How long a batch waits for space in a key space, and the pause between its attempts. Nodes measure deletes much sooner.
 const FULL_TIME_MAX: Duration = Duration::from_secs(20);
@@ -87,20 +89,31 @@ pub(super) async fn write(
     moment: Timestamp,
     when_full: WhenFull,
 ) -> Result<u64, JobError> {
-    // Small batches keep to a bandwidth evenly, and need less free space in a quota beside the values that they replace.
-    let is_large = matches!(run.job.task, Task::Restore(_))
-        && run.job.bytes_per_second == 0
-        && when_full == WhenFull::Return;
-    let (keys_max, bytes_max) = if is_large {
-        (RUN_KEYS_MAX, RUN_BYTES_MAX as u64)
+    // Small batches need less free space in a quota beside the values that they replace.
+    let may_be_large = matches!(run.job.task, Task::Restore(_)) && when_full == WhenFull::Return;
+    let bytes_max = if may_be_large {
+        large_batch_bytes(run.job.bytes_per_second)
     } else {
-        (SMALL_BATCH_KEYS_MAX, SMALL_BATCH_BYTES_MAX)
+        SMALL_BATCH_BYTES_MAX
     };
+    let keys_max =
+        if bytes_max > SMALL_BATCH_BYTES_MAX { RUN_KEYS_MAX } else { SMALL_BATCH_KEYS_MAX };
     let batcher = Batcher { run, entries: entries.fuse().boxed(), keys_max, bytes_max, next: None };
     let batches = stream::try_unfold(batcher, Batcher::next_batch).boxed();
     let written = batches.map_ok(|batch| write_batch(run, batch, moment, when_full));
     let written = written.try_buffer_unordered(CONCURRENT_BATCHES_MAX);
     written.try_fold(0, |sum, keys| ready(Ok(sum + keys))).boxed().await
+}
+
+/// The largest batch that a bandwidth allows; 0 is no limit. Nodes ingest only large runs as files. Smaller ones pass
+/// through their write buffers and compactions, whose backlog slows the job down.
+fn large_batch_bytes(bytes_per_second: u64) -> u64 {
+    match bytes_per_second {
+        0 => RUN_BYTES_MAX as u64,
+        bytes => {
+            (bytes / BATCHES_PER_SECOND_MIN).clamp(SMALL_BATCH_BYTES_MAX, RUN_BYTES_MAX as u64)
+        }
+    }
 }
 
 /// Deletes the keys of entries, and returns their number.
@@ -201,4 +214,16 @@ async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError>
         read_back::compare_keys(dispatcher, part, version).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_low_bandwidth_makes_the_batches_of_a_restore_small() {
+        let kibibytes =
+            [0, 100, 1 << 20, 16 << 20, 256 << 20].map(|it| large_batch_bytes(it) >> 10);
+        assert_eq!(kibibytes, [5_120, 512, 512, 4_096, 5_120]);
+    }
 }
