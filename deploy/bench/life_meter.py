@@ -16,7 +16,7 @@ from systems import System, connect, request, server_addresses
 
 APPLICATION_PAUSE_SECONDS = 0.05
 MEMORY_PAUSE_SECONDS = 0.2
-# The work that follows a stage has ended when these gauges have been zero for so long. A node samples them every 5 s.
+# The work that follows a stage has ended when these gauges have been zero for so long.
 BACKGROUND_WORK = ("rangedb_engine_running_compactions", "rangedb_engine_running_flushes")
 SETTLED_SECONDS = 6
 # Linux counts the written bytes of each thread, and the start of its name says what they are. An apply thread writes

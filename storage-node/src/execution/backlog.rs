@@ -2,7 +2,7 @@
 //! slows down by that figure (`docs/internals/overload.md`). The same samples adapt the node to an exhausted
 //! processor quota.
 
-use rangedb_engine::Engine;
+use rangedb_engine::{Engine, EngineStats};
 use rangedb_host::load::{SATURATED_PERMILLE, processor_use};
 use rangedb_host::{ProcessorUse, blocking, poll_pause};
 use rangedb_multiraft::store::Store;
@@ -40,7 +40,13 @@ impl WriteBacklog {
         BACKLOG.set(f64::from(percent) / 100.0);
     }
 
-    pub async fn keep_sampling(self, store: Store, engine: Arc<dyn Engine>) {
+    /// `observe` gets every sample of the engine.
+    pub async fn keep_sampling(
+        self,
+        store: Store,
+        engine: Arc<dyn Engine>,
+        mut observe: impl FnMut(EngineStats) + Send,
+    ) {
         register();
         loop {
             let sampled = Arc::clone(&engine);
@@ -50,6 +56,7 @@ impl WriteBacklog {
             let has_time = stats.backlog_percent <= PACED_BACKLOG_PERCENT_MAX;
             engine.pace_background_work(quota.filter(|_| has_time).map(|it| it / QUOTA_PARTS));
             self.record(stats.backlog_percent, store.apply_queue_percent());
+            observe(stats);
             poll_pause(SAMPLE_INTERVAL).await;
         }
     }

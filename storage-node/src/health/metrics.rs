@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two samples.
+/// Pause between two samples of [`MetricSampler`].
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 rangedb_types::metrics! {
@@ -66,7 +66,6 @@ pub fn show_storage(settings: &Settings, store: &Store) {
 pub struct MetricSampler {
     store: Store,
     engine: Arc<dyn Engine>,
-    last_stats: EngineStats,
     changes: ReplicaChanges,
     lagging: BTreeMap<RangeId, (u64, usize)>,
 }
@@ -74,8 +73,8 @@ pub struct MetricSampler {
 impl MetricSampler {
     pub fn new(store: Store, engine: Arc<dyn Engine>) -> Self {
         register();
-        let (changes, last_stats) = (store.replica_changes(), EngineStats::default());
-        Self { store, engine, last_stats, changes, lagging: BTreeMap::new() }
+        let changes = store.replica_changes();
+        Self { store, engine, changes, lagging: BTreeMap::new() }
     }
 }
 
@@ -83,11 +82,15 @@ impl Periodic for MetricSampler {
     async fn round(&mut self) {
         update_followers(&self.store, self.changes.take(), &mut self.lagging);
         let engine = Arc::clone(&self.engine);
-        let (stats, usage) = blocking(move || (engine.stats(), engine.disk_usage())).await;
+        let usage = blocking(move || engine.disk_usage()).await;
         usage.memory.into_iter().for_each(update_memory);
-        update_engine(&self.last_stats, &stats);
-        self.last_stats = stats;
     }
+}
+
+/// Shows the samples of the engine that the write backlog takes several times a second.
+pub fn engine_observer() -> impl FnMut(EngineStats) + Send {
+    let mut before = EngineStats::default();
+    move |now: EngineStats| update_engine(&std::mem::replace(&mut before, now), &now)
 }
 
 /// Converts a size or a count to the type of a gauge.
@@ -154,8 +157,9 @@ mod tests {
         register();
         let figures = EngineStats { stalled: Duration::from_millis(1500), ..Default::default() };
         let before = STALLED.get();
-        update_engine(&EngineStats::default(), &figures);
-        update_engine(&figures, &figures);
+        let mut observe = engine_observer();
+        observe(figures);
+        observe(figures);
         assert!((STALLED.get() - before - 1.5).abs() < 1e-9, "it is counted once");
         let families = prometheus::gather();
         let mut names: Vec<_> = families.iter().map(|family| family.get_name()).collect();

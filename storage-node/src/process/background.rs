@@ -149,7 +149,8 @@ impl SharedParts {
             connections.identity.node_id,
         );
         background.run(sender.run());
-        background.run(backlog.clone().keep_sampling(store.clone(), self.engine()));
+        let observe = metrics::engine_observer();
+        background.run(backlog.clone().keep_sampling(store.clone(), self.engine(), observe));
         let indexes = IndexUpkeep::new(
             store.clone(),
             self.engine(),
