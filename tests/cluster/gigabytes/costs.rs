@@ -4,14 +4,15 @@
 //! after its first half. One that began again would then cost more for each key than is accepted.
 
 use super::database::{Database, PREFIX, key, until};
-use crate::backup::commands::folder_of;
+use crate::backup::commands::{Administrator, folder_of};
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use futures::future::try_join;
 use rangedb_client::proto::MergeRangeRequest;
-use rangedb_client::{Changes, RangeQuery, WatchQuery};
-use rangedb_tests::{admin, full};
+use rangedb_client::{Changes, WatchQuery};
+use rangedb_tests::{admin, full, skip, wait};
 use serde_json::Value;
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 const RECORDS_READ: &str = "rangedb_engine_iterator_moves_total";
@@ -26,8 +27,10 @@ const SLICE_FACTOR_MAX: f64 = 2.0;
 const SAMPLED_RECORDS: f64 = 40_000.0;
 /// How much more a job may cost for each key.
 const JOB_FACTOR_MAX: f64 = 1.4;
-/// Nodes sample the counters of their engines twice in this time.
-const SAMPLE_TIME: Duration = Duration::from_secs(11);
+/// An interruption counts if records for this share of the keys are read after it.
+const RESUMED_SHARE_MIN: f64 = 0.02;
+/// In this time a node checks the size of a changed range, and samples the counters of its engine many times.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// The passes of garbage collection that may still read what the load has written.
 const FIRST_PASSES: u32 = 2;
 const PASSES_MAX: u32 = 6;
@@ -38,8 +41,9 @@ pub struct Costs {
     collection: f64,
     /// Records that a split, a merge, and the first events of a watch after each of them read together.
     changes_of_bounds: f64,
-    /// Records that one node reads for each key.
+    /// Records that all nodes together read for each key.
     backup: f64,
+    /// Records that one node reads for each key.
     verification: f64,
     index: f64,
     /// Bytes that are written for each byte of the data.
@@ -53,6 +57,15 @@ enum Interruption {
     RestartNode,
 }
 
+/// The nodes whose records count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Readers {
+    /// The leader at the beginning, for work that only it does, or that each replica repeats.
+    Leader,
+    /// For reads that any replica may answer.
+    All,
+}
+
 impl Costs {
     /// The jobs are interrupted if their `expected` costs are given.
     pub async fn measure(database: &mut Database, expected: Option<&Self>) -> Result<Self> {
@@ -64,15 +77,16 @@ impl Costs {
         let create =
             async { administrator.wait_for_success(&administrator.run(&command).await?).await };
         let plan = expected.map(|it| (it.backup, Interruption::KillGateway));
-        let backup = meter.run_job(database, "a backup", create, plan).await?;
+        let backup = meter.run_job(database, ("a backup", Readers::All), create, plan).await?;
 
         let verify = administrator.run("ranges verify --all");
         let plan = expected.map(|it| (it.verification, Interruption::TransferLeadership));
-        let verification = meter.run_job(database, "a verification", verify, plan).await?;
+        let verification =
+            meter.run_job(database, ("a verification", Readers::Leader), verify, plan).await?;
 
-        let command = format!("indexes create by-field --prefix {PREFIX} --field field --wait");
+        let build = create_index(&administrator);
         let plan = expected.map(|it| (it.index, Interruption::RestartNode));
-        let index = meter.run_job(database, "an index", administrator.run(&command), plan).await?;
+        let index = meter.run_job(database, ("an index", Readers::Leader), build, plan).await?;
 
         if expected.is_some() {
             // Another node leads now, and its first pass reads everything.
@@ -81,7 +95,7 @@ impl Costs {
         }
         // This is the last measurement, because placement may move the leadership while there are two ranges.
         change_bounds_under_watch(database).await?;
-        let changes_of_bounds = meter.take(database).await?;
+        let changes_of_bounds = meter.take(database, Readers::Leader).await?;
         administrator.run("indexes drop by-field --yes").await?;
 
         let restore = Box::pin(restore(database, &url, expected.is_some())).await?;
@@ -113,72 +127,116 @@ fn bandwidth(database: &Database) -> String {
     format!("--bandwidth {}B", if full() { database.scale.piece_bytes } else { 0 })
 }
 
-/// Counts the records that one node reads: the leader at the beginning.
+/// Returns when all replicas have the index. The command does not wait for a node that is restarting.
+async fn create_index(administrator: &Administrator) -> Result<Value> {
+    let command = format!("indexes create by-field --prefix {PREFIX} --field field --wait");
+    administrator.run(&command).await?;
+    until("every replica has built the index", async || {
+        let listed = administrator.run("indexes list").await?;
+        let index = &listed[0];
+        ensure!(
+            index["state"] == "ready" && index["ready_replicas"] == index["replicas"],
+            "{index}"
+        );
+        Ok(listed)
+    })
+    .await
+}
+
+/// Counts the records that nodes read.
 struct Meter {
-    node: usize,
-    /// Its counter at the end of the last work.
-    counted: f64,
+    /// The leader at the beginning.
+    leader: usize,
+    /// The counter of each node at the end of the last work.
+    counted: Vec<f64>,
 }
 
 impl Meter {
     async fn begin(database: &Database) -> Result<Self> {
-        let mut meter = Self { node: database.leader().await?, counted: 0.0 };
-        meter.take(database).await?;
+        let counted = vec![0.0; database.cluster.nodes.len()];
+        let mut meter = Self { leader: database.leader().await?, counted };
+        meter.take(database, Readers::All).await?;
         Ok(meter)
     }
 
-    /// The records since the last call. It waits for the node's next sample, which a short scan makes visible on a leader.
-    async fn take(&mut self, database: &Database) -> Result<f64> {
-        let (old, began) = (database.counter(self.node, RECORDS_READ).await?, Instant::now());
-        let scan = RangeQuery::prefix(PREFIX).limit(1).reverse();
-        database.client.range(scan).await?.try_next().await?;
-        let new = until("the node samples its engine", async || {
-            let new = database.counter(self.node, RECORDS_READ).await?;
-            ensure!(new > old || began.elapsed() > SAMPLE_TIME);
-            Ok(new)
-        })
-        .await?;
-        Ok(new - std::mem::replace(&mut self.counted, new))
+    /// The records since the last work.
+    async fn read(&self, database: &Database, readers: Readers) -> Result<f64> {
+        let mut records = 0.0;
+        for (node, counted) in self.counted.iter().enumerate() {
+            if readers == Readers::All || node == self.leader {
+                records += database.counter(node, RECORDS_READ).await? - counted;
+            }
+        }
+        Ok(records)
+    }
+
+    /// Ends a work, and returns its records.
+    async fn take(&mut self, database: &Database, readers: Readers) -> Result<f64> {
+        wait::let_run(SETTLING_TIME).await;
+        let records = self.read(database, readers).await?;
+        for (node, counted) in self.counted.iter_mut().enumerate() {
+            *counted = database.counter(node, RECORDS_READ).await?;
+        }
+        Ok(records)
     }
 
     /// Returns the records for each key. A plan has the expected number, and what happens after half of it.
     async fn run_job(
         &mut self,
         database: &mut Database,
-        name: &str,
+        (name, readers): (&str, Readers),
         job: impl Future<Output = Result<Value>>,
         plan: Option<(f64, Interruption)>,
     ) -> Result<f64> {
-        let (keys, began) = (database.keys as f64, Instant::now());
+        let (keys, began, has_ended) = (database.keys as f64, Instant::now(), Cell::new(false));
+        let work = async {
+            job.await?;
+            has_ended.set(true);
+            anyhow::Ok(began.elapsed())
+        };
         let interrupt = async {
-            let Some((per_key, interruption)) = plan else { return Ok(()) };
+            let Some((per_key, interruption)) = plan else { return anyhow::Ok(None) };
             until("half of the job is done", async || {
-                let read = database.counter(self.node, RECORDS_READ).await? - self.counted;
-                ensure!(read >= per_key * keys / 2.0, "{name} has read {read} records");
+                let read = self.read(database, readers).await?;
+                let is_due = has_ended.get() || read >= per_key * keys / 2.0;
+                ensure!(is_due, "{name} has read {read} records");
                 Ok(())
             })
             .await?;
             println!("{name}: {interruption:?} after {:.1?}", began.elapsed());
-            interruption.apply(database, self.node).await
+            Ok(Some(self.interrupt(database, readers, interruption).await?))
         };
-        let (took, ()) = try_join(async { job.await.map(|_| began.elapsed()) }, interrupt).await?;
+        let (took, interrupted_at) = try_join(work, interrupt).await?;
         println!("{}: {name} took {took:.1?}", database.scale);
-        Ok(self.take(database).await? / keys)
-    }
-}
-
-impl Interruption {
-    async fn apply(self, database: &mut Database, node: usize) -> Result<()> {
-        match self {
-            Self::KillGateway => database.kill_and_start_gateway().await,
-            Self::TransferLeadership => {
-                admin::transfer_leader_of_first_range(&database.client).await
-            }
-            Self::RestartNode => {
-                database.stop_node(node).await?;
-                database.start_node(node).await
-            }
+        let records = self.take(database, readers).await?;
+        if interrupted_at.is_some_and(|read| records - read < keys * RESUMED_SHARE_MIN) {
+            let late = format!("{name} had ended before its interruption");
+            // Little data can be read faster than a node stops.
+            ensure!(database.scale.is_scaled(), "{late}");
+            skip(&late)?;
         }
+        Ok(records / keys)
+    }
+
+    /// Returns the records that were read before the job could go on.
+    async fn interrupt(
+        &self,
+        database: &mut Database,
+        readers: Readers,
+        interruption: Interruption,
+    ) -> Result<f64> {
+        match interruption {
+            Interruption::KillGateway => database.kill_and_start_gateway().await?,
+            Interruption::TransferLeadership => {
+                admin::transfer_leader_of_first_range(&database.client).await?;
+            }
+            Interruption::RestartNode => database.stop_node(self.leader).await?,
+        }
+        let records = self.read(database, readers).await?;
+        if matches!(interruption, Interruption::RestartNode) {
+            database.start_node(self.leader).await?;
+        }
+        Ok(records)
     }
 }
 

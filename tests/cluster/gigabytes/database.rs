@@ -57,13 +57,14 @@ impl Scale {
         self.data_bytes as usize / VALUE_BYTES
     }
 
-    const fn is_scaled(self) -> bool {
+    pub const fn is_scaled(self) -> bool {
         self.piece_bytes < DEFAULT_PIECE_BYTES
     }
 
-    /// The engine `memory` gets half of the limit for its data.
+    /// The engine `memory` gets half of the limit for its data. Each value takes a page of 8 KiB there, which costs
+    /// 10 KiB of memory, and placement moves nothing to a node that is nearly full.
     fn node_memory_bytes(self) -> u64 {
-        (1 << 30) + if engine() == "memory" { 4 * self.data_bytes } else { 0 }
+        (1 << 30) + if engine() == "memory" { 6 * self.data_bytes } else { 0 }
     }
 
     fn node_settings(self) -> String {

@@ -37,8 +37,10 @@ async fn a_large_range_rests_whole_moves_in_pieces_and_works_by_slices() -> Resu
     }
     let small = Box::pin(costs_on_one_node(scale.tenth())).await?;
     let mut database = fill(scale, 3).await?;
-    Box::pin(Costs::measure(&mut database, Some(&small))).await?.compare(&small)?;
-    Box::pin(move_and_finish(database)).await
+    let large = Box::pin(Costs::measure(&mut database, Some(&small))).await?;
+    // The costs are printed, so one long run shows both them and the moves.
+    Box::pin(move_and_finish(database)).await?;
+    large.compare(&small)
 }
 
 async fn costs_on_one_node(scale: Scale) -> Result<Costs> {
