@@ -30,7 +30,7 @@ use source::{Source, Tally};
 use std::path::PathBuf;
 use tokio::time::Instant;
 use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN};
-use write::RunWriter;
+use write::{RunLimit, RunWriter};
 
 const IN_FLIGHT_MAX: i64 = 4096;
 /// A smaller file has too few windows to gain from a sort on disk.
@@ -185,7 +185,7 @@ async fn write(
             client: database.clone(),
             pipeline: database.pipeline(),
             in_flight,
-            concurrent_runs: 1.into(),
+            run_limit: RunLimit::new(),
             copies_expiry: opened.kind().state_expiry.into(),
         },
         state,
