@@ -36,6 +36,10 @@ class TableFile final : public rocksdb::FSWritableFileOwnerWrapper {
     return Append(data, options, debug);
   }
 
+  // Only the writer of a file for ingestion calls this, which the C interface cannot turn off. RocksDB reads such a file
+  // again at once, to ingest it and to clear its sequence number, so it stays in the page cache like any other new file.
+  IOStatus InvalidateCache(size_t, size_t) override { return IOStatus::OK(); }
+
  private:
   const RangedbReport report_;
   uint64_t offset_ = 0;
