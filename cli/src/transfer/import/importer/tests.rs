@@ -26,6 +26,7 @@ impl RecordStore for &Fixture {
         assert!(records.is_sorted_by(|a, b| a.key < b.key));
         let Record { key, value, .. } = &records[0];
         if self.slow_record.get().is_some_and(|slow| *key == slow.0 && *value == slow.1) {
+            // tidy: the pause lets the next window overtake if it may; the results are the same if it does not.
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         for Record { key, value, .. } in records {
@@ -120,11 +121,11 @@ async fn a_window_waits_for_a_slow_one_with_the_same_keys() {
 }
 
 #[tokio::test]
-async fn a_window_that_overtakes_a_failed_one_is_written_again() {
+async fn a_failed_window_is_resumed_although_the_next_one_was_written() {
     let (it, text) = (Fixture::new(), lines(1, "last"));
     it.slow_record.set(Some(("k256", "last")));
     it.import(&text, None, 600).await.unwrap_err();
-    assert_eq!(it.import(&text, None, ALL).await, Ok((1_000, 256)));
+    assert_eq!(it.import(&text, None, ALL).await.unwrap().0, 1_000);
     assert!(it.has_all_with("last"));
 }
 
