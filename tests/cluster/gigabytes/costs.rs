@@ -3,7 +3,7 @@
 //! All values have one size, so records stand for bytes. In the long form each job on the large data is interrupted
 //! after its first half. One that began again would then cost more for each key than is accepted.
 
-use super::database::{Database, PREFIX, key, until};
+use super::database::{Database, PREFIX, Scale, key, until};
 use crate::backup::commands::{Administrator, folder_of};
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
@@ -22,8 +22,10 @@ const GC_REMOVED: &str = "rangedb_node_gc_versions_removed_total";
 
 /// How much more the work within one slice may read in ten times the data.
 const SLICE_FACTOR_MAX: f64 = 2.0;
-/// A split and the checks of sizes after it may sample so many records in a range of any size. That is a third of a
-/// default slice. Samples are not scaled, so the short form has too little data to tell them from a scan.
+/// Fewer records count as so many, because the nodes' own work also reads some during a measurement.
+const NOISE_RECORDS: f64 = 300.0;
+/// Replaces that floor at scaled sizes. A split or a check of a size may sample so many records, and samples do not
+/// shrink with the data. So they cover all of a small tenth, and ten times the data rightly takes more of them.
 const SAMPLED_RECORDS: f64 = 40_000.0;
 /// How much more a job may cost for each key.
 const JOB_FACTOR_MAX: f64 = 1.4;
@@ -39,15 +41,31 @@ const PASSES_MAX: u32 = 6;
 pub struct Costs {
     /// Records that one pass reads after overwrites of neighbouring keys.
     collection: f64,
-    /// Records that a split, a merge, and the first events of a watch after each of them read together.
-    changes_of_bounds: f64,
+    bounds: BoundsCosts,
     /// Records that all nodes together read for each key.
     backup: f64,
     /// Records that one node reads for each key.
     verification: f64,
     index: f64,
-    /// Bytes that are written for each byte of the data.
-    restore: f64,
+    restore: RestoreCosts,
+}
+
+/// Records that the leader reads for each step by itself.
+#[derive(Debug)]
+struct BoundsCosts {
+    split: f64,
+    /// The first events of a watch that resumes from before the split.
+    watch_after_split: f64,
+    /// The first events of a watch that is open during a merge, and the merge, to which the watch reacts at once.
+    watch_after_merge: f64,
+}
+
+#[derive(Debug)]
+struct RestoreCosts {
+    /// Bytes that the job reports as written, for each byte of the data.
+    written: f64,
+    /// Records that the target's nodes read for each key.
+    read: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -94,32 +112,53 @@ impl Costs {
             meter = Meter::begin(database).await?;
         }
         // This is the last measurement, because placement may move the leadership while there are two ranges.
-        change_bounds_under_watch(database).await?;
-        let changes_of_bounds = meter.take(database, Readers::Leader).await?;
+        let bounds = change_bounds(database, &mut meter).await?;
         administrator.run("indexes drop by-field --yes").await?;
 
         let restore = Box::pin(restore(database, &url, expected.is_some())).await?;
         std::fs::remove_dir_all(&url)?;
-        let costs = Self { collection, changes_of_bounds, backup, verification, index, restore };
-        println!("{}: {costs:.2?}", database.scale);
+        let costs = Self { collection, bounds, backup, verification, index, restore };
+        println!("{}: {costs:.3?}", database.scale);
         Ok(costs)
     }
 
-    pub fn compare(&self, tenth: &Self) -> Result<()> {
-        let bounds_in_tenth = tenth.changes_of_bounds.max(SAMPLED_RECORDS);
+    /// These are the costs at `scale`.
+    pub fn compare(&self, tenth: &Self, scale: Scale) -> Result<()> {
+        let floor = if scale.is_scaled() { SAMPLED_RECORDS } else { NOISE_RECORDS };
+        let (bounds, in_tenth) = (&self.bounds, &tenth.bounds);
+        for (work, large, small) in [
+            ("a split", bounds.split, in_tenth.split),
+            ("a watch after a split", bounds.watch_after_split, in_tenth.watch_after_split),
+            ("a watch after a merge", bounds.watch_after_merge, in_tenth.watch_after_merge),
+        ] {
+            ensure!(large.min(small) > 0.5, "the cost of {work} was not measured");
+            check_growth(work, large, small, SLICE_FACTOR_MAX * small.max(floor))?;
+        }
         for (work, large, small, factor_max) in [
             ("a collection", self.collection, tenth.collection, SLICE_FACTOR_MAX),
-            ("new bounds", self.changes_of_bounds, bounds_in_tenth, SLICE_FACTOR_MAX),
             ("a backup", self.backup, tenth.backup, JOB_FACTOR_MAX),
             ("a verification", self.verification, tenth.verification, JOB_FACTOR_MAX),
             ("an index", self.index, tenth.index, JOB_FACTOR_MAX),
-            ("a restore", self.restore, tenth.restore, JOB_FACTOR_MAX),
+            (
+                "the writes of a restore",
+                self.restore.written,
+                tenth.restore.written,
+                JOB_FACTOR_MAX,
+            ),
         ] {
             ensure!(large.min(small) > 0.5, "the cost of {work} was not measured");
-            ensure!(large <= factor_max * small, "{work}: {large:.2}, and {small:.2} at a tenth");
+            check_growth(work, large, small, factor_max * small)?;
         }
-        Ok(())
+        // A restore need not read its keys, so these figures may be near zero.
+        let (large, small) = (self.restore.read, tenth.restore.read);
+        let read_max = JOB_FACTOR_MAX * small.max(floor / scale.keys() as f64);
+        check_growth("the reads of a restore", large, small, read_max)
     }
+}
+
+fn check_growth(work: &str, large: f64, small: f64, large_max: f64) -> Result<()> {
+    ensure!(large <= large_max, "{work}: {large:.3} exceeds {large_max:.3}; {small:.3} at a tenth");
+    Ok(())
 }
 
 /// The option of a job. A job stores its progress after one second of its bandwidth, so this scales its slices.
@@ -272,12 +311,18 @@ async fn collect_overwrites(database: &Database) -> Result<f64> {
     bail!("{PASSES_MAX} passes have removed no overwritten version")
 }
 
-async fn change_bounds_under_watch(database: &Database) -> Result<()> {
+/// Splits the range and merges it again.
+async fn change_bounds(database: &Database, meter: &mut Meter) -> Result<BoundsCosts> {
     let client = &database.client;
-    let mut changes = client.watch(WatchQuery::prefix(PREFIX)).await?;
-    change_both_ends(database, &mut changes).await?;
+    // The watch begins only after the split is counted, because an open one would read during it.
+    let before_split = client.put(key(0), database.value(0)).await?;
     admin::split_at(client, &key(database.keys / 2)).await?;
+    let split = meter.take(database, Readers::Leader).await?;
+
+    let mut changes = client.watch(WatchQuery::prefix(PREFIX).after(before_split)).await?;
     change_both_ends(database, &mut changes).await?;
+    let watch_after_split = meter.take(database, Readers::Leader).await?;
+
     until("the ranges are merged", async || {
         let [first, _, ..] = &admin::ranges(client).await?[..] else { return Ok(()) };
         let request = MergeRangeRequest { range_id: first.range_id, ..Default::default() };
@@ -285,7 +330,9 @@ async fn change_bounds_under_watch(database: &Database) -> Result<()> {
         bail!("a merge has begun")
     })
     .await?;
-    change_both_ends(database, &mut changes).await
+    change_both_ends(database, &mut changes).await?;
+    let watch_after_merge = meter.take(database, Readers::Leader).await?;
+    Ok(BoundsCosts { split, watch_after_split, watch_after_merge })
 }
 
 async fn change_both_ends(database: &Database, changes: &mut Changes) -> Result<()> {
@@ -298,9 +345,10 @@ async fn change_both_ends(database: &Database, changes: &mut Changes) -> Result<
     Ok(())
 }
 
-/// Restores the backup into a new cluster, and reads all keys there. Returns the written bytes for each byte of data.
-async fn restore(source: &Database, url: &str, is_interrupted: bool) -> Result<f64> {
+/// Restores the backup into a new cluster, and reads all keys there.
+async fn restore(source: &Database, url: &str, is_interrupted: bool) -> Result<RestoreCosts> {
     let mut target = Database::start(source.scale, 1).await?;
+    let mut meter = Meter::begin(&target).await?;
     let (administrator, began) = (target.administrator(), Instant::now());
     let command = format!("backup restore {url} --keys-only {} --no-wait", bandwidth(source));
     let job = administrator.run(&command).await?;
@@ -315,8 +363,9 @@ async fn restore(source: &Database, url: &str, is_interrupted: bool) -> Result<f
     // The next gateway continues the count.
     let written = done_bytes(&administrator.wait_for_success(&job).await?);
     println!("{}: a restore took {:.1?}", source.scale, began.elapsed());
+    let records = meter.take(&target, Readers::All).await?;
     target.keys = source.keys;
     target.check_data().await?;
     target.finish().await?;
-    Ok(written / source.bytes())
+    Ok(RestoreCosts { written: written / source.bytes(), read: records / source.keys as f64 })
 }

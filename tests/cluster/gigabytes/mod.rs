@@ -33,14 +33,14 @@ async fn a_large_range_rests_whole_moves_in_pieces_and_works_by_slices() -> Resu
             Box::pin(moved),
         )
         .await?;
-        return large.compare(&small);
+        return large.compare(&small, scale);
     }
     let small = Box::pin(costs_on_one_node(scale.tenth())).await?;
     let mut database = fill(scale, 3).await?;
     let large = Box::pin(Costs::measure(&mut database, Some(&small))).await?;
     // The costs are printed, so one long run shows both them and the moves.
     Box::pin(move_and_finish(database)).await?;
-    large.compare(&small)
+    large.compare(&small, scale)
 }
 
 async fn costs_on_one_node(scale: Scale) -> Result<Costs> {
