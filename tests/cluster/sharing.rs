@@ -363,9 +363,21 @@ async fn a_denied_call_leaves_the_others_of_its_request_alone() -> Result<()> {
 /// The part `upgrade` names the programs of 0.4.0 in `RANGEDB_PREVIOUS_BIN_DIR`.
 mod previous_release {
     use super::*;
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
+    use rangedb_client::proto::{FinaliseUpgradeRequest, GetUpgradeRequest};
+
+    /// These keys have 288 MiB, and 0.4.0 splits a range above 256 MiB by default. A size that the test set instead
+    /// would keep its meaning at level 6, and so keep the ranges apart.
+    const BULK_KEYS: usize = 4608;
+    const BULK_VALUE_BYTES: usize = 64 << 10;
+    const BATCH_KEYS: usize = 16;
+    /// Placement plans about twenty times in this time.
+    const APART_TIME: Duration = Duration::from_secs(10);
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_gateway_without_share_gets_plain_calls() -> Result<()> {
+    async fn a_server_without_share_gets_plain_calls_and_its_ranges_merge_at_level_6() -> Result<()>
+    {
         let folder = tempfile::tempdir()?;
         let mut servers = [Server::new(folder.path(), "--cluster-init")?];
         servers[0].program_dir = Some(rangedb_tests::previous_programs()?);
@@ -380,6 +392,74 @@ mod previous_release {
         let pipeline = client.pipeline();
         try_join_all((0..500).map(|_| pipeline.increment("count", 1))).await?;
         ensure!(client.increment("count", 0).await? == 500);
+        check_balances(&client, 3).await?;
+
+        Box::pin(check_merge_after_upgrade(&mut servers[0], &client)).await?;
+        ensure!(client.increment("count", 0).await? == 500);
         check_balances(&client, 3).await
+    }
+
+    /// Ranges that the previous release has split by size stay apart at level 5, and become one at level 6.
+    async fn check_merge_after_upgrade(server: &mut Server, client: &Client) -> Result<()> {
+        let key = |number: usize| Bytes::from(format!("bulk/{number:04}"));
+        let mut value = vec![0; BULK_VALUE_BYTES];
+        StdRng::seed_from_u64(0).fill_bytes(&mut value);
+        let value = Bytes::from(value);
+        for first in (0..BULK_KEYS).step_by(BATCH_KEYS) {
+            let batch = first..first + BATCH_KEYS;
+            client.batch(batch.map(|number| (key(number), Some(value.clone())))).await?;
+        }
+        let split = wait::until("the range is split by size", LIMIT, async || {
+            let ranges = admin::ranges(client).await?;
+            ensure!(ranges.len() > 1, "{ranges:?}");
+            Ok(ranges)
+        })
+        .await?;
+
+        server.stop().await?;
+        server.program_dir = None;
+        server::start_all(std::slice::from_mut(server)).await?;
+        // A range without a leader or a size is not merged at any level.
+        wait::until("all ranges are measured", LIMIT, async || {
+            let ranges = admin::ranges(client).await?;
+            let are_measured =
+                ranges.iter().all(|it| it.leader_node_id != 0 && it.size_bytes.is_some());
+            ensure!(are_measured, "{ranges:?}");
+            Ok(())
+        })
+        .await?;
+        wait::let_run(APART_TIME).await;
+        ensure!(active_level(client).await? == 5);
+        // A merge and a new split would give the right range another id.
+        let ranges = admin::ranges(client).await?;
+        let is_kept = |range_id| ranges.iter().any(|it| it.range_id == range_id);
+        ensure!(split.iter().all(|it| is_kept(it.range_id)), "{split:?} became {ranges:?}");
+
+        // A new leader of placement first waits for gateways.
+        wait::until("level 6 is active", LIMIT, async || {
+            client.admin().finalise_upgrade(FinaliseUpgradeRequest {}).await?;
+            ensure!(active_level(client).await? == 6);
+            Ok(())
+        })
+        .await?;
+        wait::until("the ranges are merged", 2 * LIMIT, async || {
+            let ranges = admin::ranges(client).await?;
+            ensure!(ranges.len() == 1, "{ranges:?}");
+            Ok(())
+        })
+        .await?;
+
+        let mut entries = client.range(RangeQuery::prefix("bulk/")).await?;
+        for number in 0..BULK_KEYS {
+            let entry = entries.try_next().await?.context("the last keys are lost")?;
+            ensure!(entry.key == key(number), "the key {number} is lost");
+            ensure!(entry.value == value, "the key {number} has another value");
+        }
+        ensure!(entries.try_next().await?.is_none(), "there are too many keys");
+        Ok(())
+    }
+
+    async fn active_level(client: &Client) -> Result<u32> {
+        Ok(client.admin().get_upgrade(GetUpgradeRequest {}).await?.into_inner().active_level)
     }
 }
