@@ -1,6 +1,6 @@
 //! Runs the planner against a simulated cluster with seeded randomness. A failure prints its seed;
 //! `RANGEDB_SIM_SEED` replays it, `RANGEDB_SIM_SEEDS` sets the number of seeds, `RANGEDB_SIM_TRACE` prints every
-//! plan.
+//! plan. `RANGEDB_SIM_RANGES` sets the number of ranges in `large`, and with any value selects the full sizes in `pieces`.
 
 mod busy_ranges;
 mod execution;

@@ -1,10 +1,12 @@
 //! Large ranges: they rest as few as the nodes need, and move in pieces.
 
 use super::for_seeds;
-use super::invariants::{self, disks, even_bytes, stability, tiers, zones};
+use super::invariants::{self, CheckResult, disks, even_bytes, stability, tiers, zones};
+use super::load::for_some_seeds;
 use super::world::{ROUND, World};
 use rangedb_planner::Policy;
-use rangedb_types::{NodeId, Random as _, Tier};
+use rangedb_types::{NodeId, Random as _, ReplicaRole, Tier};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const GIB: u64 = 1 << 30;
@@ -213,6 +215,80 @@ fn a_hundred_nodes_keep_a_hundred_tebibytes_even() {
     assert!(cost.sent_bytes <= 16 * TIB && cost.ranges <= 600, "{cost:?}");
     assert!(world.used_bytes()[&NodeId(20)] <= world.disk_bytes / 10 * 9);
     assert_eq!([7, 50].map(|node| world.used_bytes()[&NodeId(node)]), [0, 0]);
+}
+
+/// Adds hot and cold nodes in turn. Zone `z0` is the preferred region, and the other two zones share a region.
+fn add_mixed_nodes(world: &mut World, count: u64) {
+    for (index, node_id) in add_nodes(world, count, 3).into_iter().enumerate() {
+        let view = &mut world.nodes.get_mut(&node_id).expect("it was added").view;
+        (view.tier, view.preferred) = (Tier::ALL[index % 2], view.zone == "z0");
+        view.region = if view.preferred { "r0" } else { "r1" }.to_owned();
+    }
+}
+
+/// No disk is full, no replica is outside its tier, and every range has a voter in each zone, and so in each region.
+fn check_places(world: &World) -> CheckResult {
+    for range in &world.ranges {
+        let replicas = || range.descriptor.replicas.iter();
+        if replicas().any(|it| Some(world.nodes[&it.node_id].view.tier) != range.tier) {
+            return Err(format!("a replica is outside its tier: {:?}", range.descriptor));
+        }
+        let voters = replicas().filter(|it| it.role != ReplicaRole::Learner);
+        let zones: BTreeSet<_> = voters.map(|it| &world.nodes[&it.node_id].view.zone).collect();
+        if zones.len() < 3 {
+            return Err(format!("voters only in the zones {zones:?}: {:?}", range.descriptor));
+        }
+    }
+    disks::check(world)
+}
+
+/// Returns the bytes sent. Leaders are checked only at rest: while the replica in the preferred region moves, another
+/// region leads.
+fn settle_in_places(world: &mut World, what: &str) -> u64 {
+    stability::converge_checking(world, ROUNDS_MAX, check_places).expect(what);
+    let sent_bytes = world.sent_bytes;
+    println!("{what}: {} GiB sent", sent_bytes / GIB);
+    assert_eq!(settle(world).sent_bytes, 0, "{what}");
+    even_bytes::check(world).expect(what);
+    let mut leaders = world.ranges.iter().map(|range| range.leader.expect("it has a leader"));
+    assert!(leaders.all(|it| world.nodes[&it].view.preferred), "{what}: led outside the region");
+    sent_bytes
+}
+
+/// `first` is a multiple of six, so that each zone begins with equally many nodes of each tier.
+fn grow_and_lose_a_node(seed: u64, [first, added]: [u64; 2], [short_tib, full_tib]: [u64; 2]) {
+    let is_full = std::env::var_os("RANGEDB_SIM_RANGES").is_some();
+    let bytes = TIB * if is_full { full_tib } else { short_tib };
+    let mut world = World::new(seed, Policy { merges_max: 256, ..Policy::with_pieces(16 * GIB) });
+    // Three replicas fill half of the first disks.
+    world.disk_bytes = 6 * bytes / first;
+    add_mixed_nodes(&mut world, first);
+    add_ranges(&mut world, 2 * first as usize, bytes / (2 * first));
+    for (range, index) in world.ranges.iter_mut().zip(0_u64..) {
+        range.tier = Some(Tier::ALL[index as usize % 2]);
+        // Every second node is in the same tier, and in another zone.
+        for (replica, offset) in range.descriptor.replicas.iter_mut().zip([0, 2, 4]) {
+            replica.node_id = NodeId(1 + (index + offset) % first);
+        }
+    }
+    settle_in_places(&mut world, "at the start");
+    add_mixed_nodes(&mut world, added);
+    assert!(settle_in_places(&mut world, "after nodes were added") >= 2 * TIB);
+    // Each of the first three nodes has an added one in its zone and tier.
+    let lost = NodeId(1 + seed % 3);
+    world.kill_now(lost);
+    settle_in_places(&mut world, "after a node was lost");
+    assert_eq!(world.used_bytes()[&lost], 0);
+}
+
+#[test]
+fn zones_tiers_and_regions_hold_while_terabytes_move_on_nine_nodes() {
+    for_some_seeds(|seed| grow_and_lose_a_node(seed, [6, 3], [4, 20]));
+}
+
+#[test]
+fn zones_tiers_and_regions_hold_while_terabytes_move_on_a_hundred_nodes() {
+    for_some_seeds(|seed| grow_and_lose_a_node(seed, [90, 10], [20, 100]));
 }
 
 #[test]

@@ -11,10 +11,20 @@ const STABLE_ROUNDS: usize = 20;
 
 /// Runs until the cluster has converged; returns the number of rounds it took.
 pub fn converge(world: &mut World, rounds_max: usize) -> Result<usize, String> {
+    converge_checking(world, rounds_max, |_| Ok(()))
+}
+
+/// As [`converge`], with a further check after every round.
+pub fn converge_checking(
+    world: &mut World,
+    rounds_max: usize,
+    check_round: fn(&World) -> CheckResult,
+) -> Result<usize, String> {
     let mut idle_rounds = 0;
     for round in 0..rounds_max {
         let steps = world.step();
         super::always(world)?;
+        check_round(world)?;
         let is_idle = steps == 0 && world.in_flight.is_empty() && !world.is_filling();
         idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
         world.round += u64::from(is_idle) * SKIPPED_ROUNDS;
