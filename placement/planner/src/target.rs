@@ -6,7 +6,7 @@ use crate::membership::locality_overlap;
 use crate::merge_pairs::missing_nodes;
 use crate::plan_builder::PlanBuilder;
 use crate::view::PIECES_MAX;
-use rangedb_types::{NodeId, Replica, ReplicaRole, Tier};
+use rangedb_types::{NodeId, Replica, ReplicaRole};
 use std::collections::BTreeSet;
 
 /// Maximum number of ranges on other nodes that a range looks at on each side.
@@ -102,8 +102,8 @@ struct Score {
     node_id: NodeId,
 }
 
-/// The best node for a new replica among those that its [`Preference`] accepts, as far apart from `stay` as possible. It
-/// is in the tier of the best node of all: a copy to the other tier would have to be repeated.
+/// The best node for a new replica among those that its [`Preference`] accepts. It is in the tier of the best node of all,
+/// and as far apart from `stay`: another copy would have to be repeated.
 pub(crate) fn best_node(plan: &PlanBuilder<'_>, index: usize, stay: &[Replica]) -> Option<NodeId> {
     let (cluster, range) = (&plan.cluster, plan.range(index));
     let preference = Preference::of(plan, index);
@@ -116,15 +116,14 @@ pub(crate) fn best_node(plan: &PlanBuilder<'_>, index: usize, stay: &[Replica]) 
         rank: preference.rank(node),
         node_id: node.view.node_id,
     };
-    let tier = if cluster.has_cold_nodes {
-        repair_candidates(cluster, range).min_by_key(score)?.view.tier
-    } else {
-        Tier::Hot
-    };
-    repair_candidates(cluster, range)
-        .filter(|node| node.view.tier == tier && preference.accepts(plan, node))
-        .min_by_key(score)
-        .map(|node| node.view.node_id)
+    let candidates = || repair_candidates(cluster, range);
+    let accepted = || candidates().filter(|node| preference.accepts(plan, node));
+    if !cluster.has_cold_nodes && !cluster.has_localities {
+        return accepted().min_by_key(score).map(|node| node.view.node_id);
+    }
+    let best = candidates().min_by_key(score)?;
+    let found = accepted().filter(|it| it.view.tier == best.view.tier).min_by_key(score)?;
+    (score(&found).overlap == score(&best).overlap).then_some(found.view.node_id)
 }
 
 /// Nodes that can receive a replica of this range, and where no copy of it failed lately.

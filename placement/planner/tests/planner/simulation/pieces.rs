@@ -256,9 +256,8 @@ fn settle_in_places(world: &mut World, what: &str) -> u64 {
 }
 
 /// `first` is a multiple of six, so that each zone begins with equally many nodes of each tier.
-fn grow_and_lose_a_node(seed: u64, [first, added]: [u64; 2], [short_tib, full_tib]: [u64; 2]) {
-    let is_full = std::env::var_os("RANGEDB_SIM_RANGES").is_some();
-    let bytes = TIB * if is_full { full_tib } else { short_tib };
+fn grow_and_lose_a_node(seed: u64, [first, added]: [u64; 2], tebibytes: u64) {
+    let bytes = TIB * tebibytes;
     let mut world = World::new(seed, Policy { merges_max: 256, ..Policy::with_pieces(16 * GIB) });
     // Three replicas fill half of the first disks.
     world.disk_bytes = 6 * bytes / first;
@@ -283,12 +282,13 @@ fn grow_and_lose_a_node(seed: u64, [first, added]: [u64; 2], [short_tib, full_ti
 
 #[test]
 fn zones_tiers_and_regions_hold_while_terabytes_move_on_nine_nodes() {
-    for_some_seeds(|seed| grow_and_lose_a_node(seed, [6, 3], [4, 20]));
+    for_some_seeds(|seed| grow_and_lose_a_node(seed, [6, 3], 20));
 }
 
 #[test]
 fn zones_tiers_and_regions_hold_while_terabytes_move_on_a_hundred_nodes() {
-    for_some_seeds(|seed| grow_and_lose_a_node(seed, [90, 10], [20, 100]));
+    let tebibytes = if std::env::var_os("RANGEDB_SIM_RANGES").is_some() { 100 } else { 20 };
+    for_some_seeds(|seed| grow_and_lose_a_node(seed, [90, 10], tebibytes));
 }
 
 #[test]
