@@ -4,7 +4,7 @@
 //! another gateway would serve, and callers can be recognised. Invariants: a range that no gateway can serve does not
 //! affect readiness; a short failure, such as an election, does not make a ready gateway unready.
 //!
-//! A gateway becomes ready after a successful linearizable read. From then on the probe asks only placement, because
+//! A gateway becomes ready after a node has answered a linearizable read. From then on the probe asks only placement, because
 //! reads would keep idle ranges from becoming quiescent. It reads again only if placement names no leader: a new leader
 //! of placement knows none until the nodes have connected to it.
 
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, select_ok};
 use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::routing::Route;
 use rangedb_host::{Tasks, until_next_calls};
 use rangedb_proto::v1::{admin_server, key_value_server};
@@ -202,8 +203,11 @@ impl Probe {
             let operation = Operation::get(vec![key.into()]);
             let mut execution = Execution::new(Instant::now(), deadline, false);
             execution.priority = Priority::System;
-            let answer = dispatcher.execute(&operation, execution).await;
-            answer.map(|_| ()).map_err(|failure| failure.to_string())
+            match dispatcher.execute(&operation, execution).await {
+                // A restore may close all keys for hours, and is watched through the gateways.
+                Ok(_) | Err(Failure::PrefixClosed { .. }) => Ok(()),
+                Err(failure) => Err(failure.to_string()),
+            }
         }
         .boxed()
     }
