@@ -10,7 +10,7 @@ mod moves;
 use anyhow::{Result, ensure};
 use costs::Costs;
 use database::{Database, LIMIT, Scale, key};
-use futures::future::try_join3;
+use futures::future::try_join;
 use rangedb_client::{Error, TransactionOptions};
 use rangedb_tests::{full, wait};
 use std::time::Duration;
@@ -22,24 +22,27 @@ const PROPOSALS: &str = "rangedb_node_proposals_total";
 const COMMITS: u32 = 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_range_rests_whole_moves_in_pieces_and_works_by_slices() -> Result<()> {
+async fn a_large_range_rests_whole_and_moves_in_pieces() -> Result<()> {
+    let mut database = fill(Scale::given(), 3).await?;
+    check_proposals(&database).await?;
+    Box::pin(moves::check(&mut database)).await?;
+    database.check_data().await?;
+    database.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_work_in_a_large_range_goes_by_slices() -> Result<()> {
     let scale = Scale::given();
+    let tenth = Box::pin(costs_on_one_node(scale.tenth()));
     if !full() {
-        // Most of the time passes in waits, so the short form gives each part a cluster of its own.
-        let moved = async { move_and_finish(fill(scale, 3).await?).await };
-        let (small, large, ()) = try_join3(
-            Box::pin(costs_on_one_node(scale.tenth())),
-            Box::pin(costs_on_one_node(scale)),
-            Box::pin(moved),
-        )
-        .await?;
+        // Most of the time passes in waits, so the short form runs both sizes at once.
+        let (small, large) = try_join(tenth, Box::pin(costs_on_one_node(scale))).await?;
         return large.compare(&small, scale);
     }
-    let small = Box::pin(costs_on_one_node(scale.tenth())).await?;
+    let small = tenth.await?;
     let mut database = fill(scale, 3).await?;
     let large = Box::pin(Costs::measure(&mut database, Some(&small))).await?;
-    // The costs are printed, so one long run shows both them and the moves.
-    Box::pin(move_and_finish(database)).await?;
+    database.finish().await?;
     large.compare(&small, scale)
 }
 
@@ -48,13 +51,6 @@ async fn costs_on_one_node(scale: Scale) -> Result<Costs> {
     let costs = Costs::measure(&mut database, None).await?;
     database.finish().await?;
     Ok(costs)
-}
-
-async fn move_and_finish(mut database: Database) -> Result<()> {
-    check_proposals(&database).await?;
-    moves::check(&mut database).await?;
-    database.check_data().await?;
-    database.finish().await
 }
 
 /// Writes three quarters of the data by batches, and imports the rest.
