@@ -73,6 +73,28 @@ async fn a_backup_and_a_restore_continue_in_the_middle_of_a_range() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_becomes_ready_while_a_restore_has_closed_all_keys() -> Result<()> {
+    let source = ProcessCluster::start(smallest()).await?;
+    let url = folder_of(&source);
+    fill(&source.client().await?, 2_048).await?;
+    Administrator::of(&source.endpoints()).run(&format!("backup create {url}")).await?;
+
+    let mut target = ProcessCluster::start(smallest()).await?;
+    let admin = Administrator::of(&target.endpoints());
+    // At this rate the restore outlasts the test.
+    let command = format!("backup restore {url} --keys-only --bandwidth 16KiB --no-wait");
+    let restore = admin.run(&command).await?;
+    let is_writing = |job: &Value| job["state"] == "running" && job["message"] == "writing keys";
+    admin.wait_for_job(&restore, is_writing).await?;
+    target.gateways[0].kill()?;
+    target.gateways[0].start()?;
+    target.gateways[0].wait_until_ready().await?;
+    admin.wait_for_job(&restore, is_writing).await?;
+    target.finish(&[UNDER_FAULTS, JOB_ERRORS].concat()).await?;
+    source.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rewind_continues_in_the_middle_of_a_range() -> Result<()> {
     const KEYS: usize = 1_280;
     let mut cluster = ProcessCluster::start(smallest()).await?;
