@@ -36,6 +36,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// The passes of garbage collection that may still read what the load has written.
 const FIRST_PASSES: u32 = 2;
 const PASSES_MAX: u32 = 6;
+const BOUNDS_ATTEMPTS_MAX: u32 = 4;
 
 #[derive(Debug)]
 pub struct Costs {
@@ -109,10 +110,9 @@ impl Costs {
         if expected.is_some() {
             // Another node leads now, and its first pass reads everything.
             collect_overwrites(database).await?;
-            meter = Meter::begin(database).await?;
         }
         // This is the last measurement, because placement may move the leadership while there are two ranges.
-        let bounds = change_bounds(database, &mut meter).await?;
+        let bounds = change_bounds_between_collections(database).await?;
         administrator.run("indexes drop by-field --yes").await?;
 
         let restore = Box::pin(restore(database, &url, expected.is_some())).await?;
@@ -309,6 +309,19 @@ async fn collect_overwrites(database: &Database) -> Result<f64> {
         }
     }
     bail!("{PASSES_MAX} passes have removed no overwritten version")
+}
+
+/// Garbage collection is measured by itself. Its rounds are half a minute apart, so one may fall into an attempt.
+async fn change_bounds_between_collections(database: &Database) -> Result<BoundsCosts> {
+    for _ in 0..BOUNDS_ATTEMPTS_MAX {
+        let mut meter = Meter::begin(database).await?;
+        let collected = database.counter(meter.leader, GC_RECORDS_READ).await?;
+        let costs = change_bounds(database, &mut meter).await?;
+        if database.counter(meter.leader, GC_RECORDS_READ).await? <= collected {
+            return Ok(costs);
+        }
+    }
+    bail!("garbage was collected during each of {BOUNDS_ATTEMPTS_MAX} changes of bounds")
 }
 
 /// Splits the range and merges it again.
