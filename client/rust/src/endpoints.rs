@@ -88,9 +88,8 @@ impl Endpoints {
             .map(|(index, address)| {
                 let endpoint = grpc::endpoint(&address)
                     .map_err(|grpc::InvalidAddress(text)| Error::InvalidEndpoint(text))?;
-                let endpoint = endpoint
-                    .with_large_frames()
-                    .with_security(credentials.security(), grpc::ProcessKind::Gateway);
+                let endpoint =
+                    endpoint.with_security(credentials.security(), grpc::ProcessKind::Gateway);
                 let (channel, cluster) =
                     (endpoint.connect_lazy(), || Arc::clone(&expected_cluster));
                 let once_known = ClusterHeader::OnceKnown(cluster());

@@ -66,8 +66,6 @@ const PREFACE_BYTES: usize = 24;
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Flow-control window of one connection.
 pub const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-/// The largest HTTP/2 frame that an application accepts. A gateway passes no more of a response to HTTP/2 at a time.
-const APPLICATION_FRAME_BYTES_MAX: u32 = 64 << 10;
 /// Maximum size of a message. A value may have 8 MiB, a Raft entry 16 MiB and a batch 64 MiB.
 pub const MESSAGE_BYTES_MAX: usize = 80 << 20;
 
@@ -100,13 +98,6 @@ impl Endpoint {
         }
         self.security = security.clone();
         self.servers = servers.into();
-        self
-    }
-
-    /// For applications: accepts larger frames than the 16 KiB of HTTP/2, because each takes system calls at both ends.
-    /// Not for connections to a storage node, which counts as silent if its next frame is late.
-    pub fn with_large_frames(mut self) -> Self {
-        self.endpoint = self.endpoint.max_frame_size(APPLICATION_FRAME_BYTES_MAX);
         self
     }
 
@@ -151,24 +142,6 @@ pub fn endpoint(address: &str) -> Result<Endpoint, InvalidAddress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::io::AsyncReadExt as _;
-    use tokio::net::TcpListener;
-
-    #[tokio::test]
-    async fn a_client_announces_that_it_accepts_large_frames() {
-        const SETTINGS_MAX_FRAME_SIZE: [u8; 2] = [0, 5];
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let _channel = endpoint(&address).unwrap().with_large_frames().connect().await.unwrap();
-        let (mut client, _) = listener.accept().await.unwrap();
-        // The preface, and the head of the frame with the settings, which begins with a length of three bytes.
-        let mut opening = [0_u8; PREFACE_BYTES + 9];
-        client.read_exact(&mut opening).await.unwrap();
-        let mut settings = vec![0_u8; usize::from(opening[PREFACE_BYTES + 2])];
-        client.read_exact(&mut settings).await.unwrap();
-        let found = settings.chunks(6).find(|it| it.starts_with(&SETTINGS_MAX_FRAME_SIZE));
-        assert_eq!(found.unwrap()[2..], APPLICATION_FRAME_BYTES_MAX.to_be_bytes());
-    }
 
     #[test]
     fn host_and_port_make_an_endpoint() {
