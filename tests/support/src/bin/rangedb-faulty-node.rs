@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
+rangedb_service::use_jemalloc!();
+
 /// The delay of each sync while the disk is slow.
 const DELAY: Duration = Duration::from_millis(200);
 
