@@ -91,10 +91,7 @@ impl Engine for BTreeEngine {
     }
 
     fn approximate_size(&self, start: &[u8], end: &[u8]) -> u64 {
-        let view = self.view();
-        let families = Family::ALL.into_iter().filter(|family| family.is_range_data());
-        // Damage is recorded, and reported by `damage`.
-        families.filter_map(|family| view.span_bytes(family, start, end).ok()).sum()
+        self.view().span_bytes(start, end)
     }
 
     fn compression_ratio(&self) -> f64 {

@@ -44,18 +44,30 @@ impl BTreeSnapshot {
         errors.find(|error| !error.is_corruption()).map_or(Ok(()), Err)
     }
 
-    /// The size of the keys and values of `[start, end)`; an estimate unless it is small.
-    pub(super) fn span_bytes(&self, family: Family, start: &[u8], end: &[u8]) -> Result<u64> {
+    /// The size of the data of ranges in `[start, end)`; an estimate unless it is small in all families together.
+    /// Damage is recorded, and a family that has it counts as empty.
+    pub(super) fn span_bytes(&self, start: &[u8], end: &[u8]) -> u64 {
         if start >= end {
-            return Ok(0);
+            return 0;
         }
+        let families = Family::ALL.into_iter().filter(|family| family.is_range_data());
+        let estimates: Vec<_> =
+            families.filter_map(|it| Some((it, self.estimate(it, start, end).ok()?))).collect();
+        let total: u64 = estimates.iter().map(|(_, bytes)| bytes).sum();
+        if total > 4 * MEASURED_BYTES_MAX {
+            return total;
+        }
+        let measure = |(family, estimated)| self.measure(family, start, end, estimated).ok();
+        estimates.into_iter().filter_map(measure).sum()
+    }
+
+    fn estimate(&self, family: Family, start: &[u8], end: &[u8]) -> Result<u64> {
         let transaction = self.transaction()?;
-        let estimate =
-            || samples::estimate(&transaction.open_table(SAMPLES)?, family, (start, end));
-        let estimated = self.tree.read(estimate)?;
-        if estimated > 4 * MEASURED_BYTES_MAX {
-            return Ok(estimated);
-        }
+        self.tree
+            .read(|| samples::estimate(&transaction.open_table(SAMPLES)?, family, (start, end)))
+    }
+
+    fn measure(&self, family: Family, start: &[u8], end: &[u8], estimated: u64) -> Result<u64> {
         let (mut iter, mut measured) = (self.iterator(family, start, end)?, 0);
         iter.seek_to_first()?;
         while iter.valid() && measured < MEASURED_BYTES_MAX {

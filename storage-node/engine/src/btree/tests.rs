@@ -245,6 +245,13 @@ fn the_size_of_a_span_is_estimated_from_samples_and_exact_if_it_is_small() {
     let part = engine.approximate_size(&key(5_000), b"l") as f64 / exact(5_000..40_000) as f64;
     assert!((0.75..1.25).contains(&part), "{part}");
     assert!(engine.stats().block_cache_hits < pages_read + 100, "the span is not read");
+
+    let mut batch = WriteBatch::new();
+    (0..100).for_each(|number| batch.put(Family::Lock, &key(number), b"small"));
+    engine.write(&batch, Durability::Buffered).unwrap();
+    let moves = engine.stats().iterator_moves;
+    assert!(engine.approximate_size(&key(0), b"l") > exact(0..20_000));
+    assert_eq!(engine.stats().iterator_moves, moves, "a small family in a large span is not read");
 }
 
 #[test]
