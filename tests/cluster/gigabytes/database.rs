@@ -62,9 +62,9 @@ impl Scale {
     }
 
     /// The engine `memory` gets half of the limit for its data. Each value takes a page of 8 KiB there, which costs
-    /// 10 KiB of memory, and placement moves nothing to so small a node that is five eighths full.
+    /// 10 KiB of memory, and so small a node warns when it is half full.
     fn node_memory_bytes(self) -> u64 {
-        (1 << 30) + if engine() == "memory" { 10 * self.data_bytes } else { 0 }
+        (1 << 30) + if engine() == "memory" { 12 * self.data_bytes } else { 0 }
     }
 
     fn node_settings(self) -> String {
