@@ -30,7 +30,7 @@ use source::{Source, Tally};
 use std::path::PathBuf;
 use tokio::time::Instant;
 use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN};
-use write::{RunLimit, RunWriter};
+use write::RunWriter;
 
 const IN_FLIGHT_MAX: i64 = 4096;
 /// A smaller file has too few windows to gain from a sort on disk.
@@ -185,7 +185,7 @@ async fn write(
             client: database.clone(),
             pipeline: database.pipeline(),
             in_flight,
-            run_limit: RunLimit::new(),
+            concurrent_runs: 1.into(),
             copies_expiry: opened.kind().state_expiry.into(),
         },
         state,

@@ -1,14 +1,13 @@
 //! Sorts the records of a source in windows of bounded size.
 //!
-//! Invariants: a window has consecutive records of the file, and of each key the last one; at most two windows are
-//! in memory, including one that is being read.
+//! Invariants: a window has consecutive records of the file, and of each key the last one; one window is read while
+//! another one is consumed, and no more are in memory.
 
 use super::resume::{Digest, Progress};
 use super::source::Batches;
 use crate::support::exit::Failure;
 use crate::support::user_file::try_blocking;
 use bytes::Bytes;
-use futures::stream::{self, Stream};
 use rangedb_cli_formats::Record;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -77,20 +76,7 @@ impl Windows {
         Ok(())
     }
 
-    /// The windows until the source ends or fails, or one is not accepted. That one stays the next. A window is read only
-    /// when it is asked for, so the caller may hold one other.
-    pub fn while_accepted(
-        &mut self,
-        accepts: impl Fn(&ImportWindow) -> bool,
-    ) -> impl Stream<Item = Result<ImportWindow, Failure>> {
-        stream::try_unfold((self, accepts), |(windows, accepts)| async move {
-            windows.read_ahead().await?;
-            let window = windows.ready.pop_front_if(|window| accepts(window));
-            Ok::<_, Failure>(window.map(|window| (window, (windows, accepts))))
-        })
-    }
-
-    /// True if windows were given back or not accepted.
+    /// True if [`Self::consume`] has left windows.
     pub fn has_more(&self) -> bool {
         !self.ready.is_empty()
     }

@@ -7,7 +7,6 @@ use rangedb_cli_formats::Record;
 use rangedb_client::{Client, Error, Pipeline};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 /// Limits of the records of one call. A single value may be larger. Storage nodes ingest runs of half these bytes or more
@@ -30,7 +29,7 @@ const REFUSED_MAX: Duration = Duration::from_secs(300);
 
 /// Where an import stores its records.
 pub trait RecordStore {
-    /// Writes sorted records with distinct keys. Concurrent calls share the limits, and the earlier one goes first.
+    /// Writes sorted records with distinct keys.
     async fn write(&self, records: Vec<Record>) -> Result<(), Failure>;
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>, Failure>;
@@ -41,7 +40,7 @@ pub struct RunWriter {
     pub client: Client,
     pub pipeline: Pipeline,
     pub in_flight: Option<usize>,
-    pub run_limit: RunLimit,
+    pub concurrent_runs: AtomicUsize,
     /// A record without a time to live gets none from its key space either.
     pub copies_expiry: AtomicBool,
 }
@@ -72,17 +71,22 @@ impl RecordStore for RunWriter {
 
 impl RunWriter {
     async fn write_window(&self, records: &[Record]) -> Result<(), Failure> {
-        if self.in_flight.is_some() || records.len() < RUN_RECORDS_MIN {
-            let _turn = self.run_limit.take_turn().await;
-            return self.write_singly(records, self.in_flight.unwrap_or(IN_FLIGHT)).await;
+        let Self { in_flight, ref concurrent_runs, .. } = *self;
+        if in_flight.is_some() || records.len() < RUN_RECORDS_MIN {
+            return self.write_singly(records, in_flight.unwrap_or(IN_FLIGHT)).await;
         }
         let has_failed = &AtomicBool::new(false);
-        let writes = runs(records, RUN_BYTES_MAX).map(|run| async move {
-            let _place = self.run_limit.admit().await;
+        let mut unsent = runs(records, RUN_BYTES_MAX).map(|run| async move {
             let began = Instant::now();
-            self.write_run(run, has_failed).await.map(|()| self.run_limit.adapt(began.elapsed()))
+            self.write_run(run, has_failed).await.map(|()| began.elapsed())
         });
-        writes.collect::<FuturesUnordered<_>>().try_collect().await
+        let mut sent = FuturesUnordered::new();
+        loop {
+            let limit = concurrent_runs.load(Ordering::Relaxed);
+            sent.extend(unsent.by_ref().take(limit.saturating_sub(sent.len())));
+            let Some(time) = sent.try_next().await? else { return Ok(()) };
+            concurrent_runs.store(concurrency_after(limit, time), Ordering::Relaxed);
+        }
     }
 
     /// Writes a run as a whole, or else in small runs, or else record by record.
@@ -138,45 +142,6 @@ impl RunWriter {
     }
 }
 
-/// Limits the concurrent runs of all windows, and admits them in the order of their arrival.
-pub struct RunLimit {
-    turn: Semaphore,
-    /// One permit for each of [`CONCURRENT_RUNS_MAX`].
-    places: Semaphore,
-    limit: AtomicUsize,
-}
-
-impl RunLimit {
-    pub fn new() -> Self {
-        let (turn, places) = (Semaphore::new(1), Semaphore::new(CONCURRENT_RUNS_MAX));
-        Self { turn, places, limit: AtomicUsize::new(1) }
-    }
-
-    /// No other run is admitted while the permit exists.
-    async fn take_turn(&self) -> SemaphorePermit<'_> {
-        self.turn.acquire().await.expect("it is never closed")
-    }
-
-    /// Waits until fewer runs than the limit have a place, and takes one.
-    async fn admit(&self) -> SemaphorePermit<'_> {
-        let _turn = self.take_turn().await;
-        loop {
-            let limit = self.limit.load(Ordering::Relaxed);
-            let needed = (CONCURRENT_RUNS_MAX + 1 - limit) as u32;
-            let mut free = self.places.acquire_many(needed).await.expect("it is never closed");
-            if self.limit.load(Ordering::Relaxed) >= limit {
-                return free.split(1).expect("at least one place is needed");
-            }
-        }
-    }
-
-    /// Call before the place of a run that has taken `time` is given up.
-    fn adapt(&self, time: Duration) {
-        let limit = concurrency_after(self.limit.load(Ordering::Relaxed), time);
-        self.limit.store(limit, Ordering::Relaxed);
-    }
-}
-
 /// How many runs to send at a time, after one of `concurrent` runs has taken `time`.
 fn concurrency_after(concurrent: usize, time: Duration) -> usize {
     let grown = concurrent + usize::from(time < QUICK_RUN);
@@ -201,23 +166,6 @@ fn runs(mut records: &[Record], bytes_max: usize) -> impl Iterator<Item = &[Reco
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::FutureExt as _;
-
-    #[tokio::test]
-    async fn a_waiting_run_obeys_a_limit_that_has_fallen() {
-        let limit = RunLimit::new();
-        let first = limit.admit().await;
-        assert!(limit.admit().now_or_never().is_none());
-        limit.adapt(Duration::ZERO);
-        let second = limit.admit().await;
-        let mut third = Box::pin(limit.admit());
-        assert!(third.as_mut().now_or_never().is_none());
-        limit.adapt(2 * SLOW_RUN);
-        drop(first);
-        assert!(third.as_mut().now_or_never().is_none());
-        drop(second);
-        assert!(third.now_or_never().is_some());
-    }
 
     #[test]
     fn a_slow_cluster_gets_one_run_at_a_time() {

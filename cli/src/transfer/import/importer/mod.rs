@@ -3,9 +3,8 @@
 //! Windows are written as they come while the keys ascend. From the first one that is out of order, the windows of a file
 //! are sorted on disk, so that no run overlaps an earlier one. The records that are sorted together are a *section*.
 //!
-//! Invariants: a window or section is written completely before one begins that may share a key with it, so the last
-//! record of a key wins; records are skipped only if this cluster has acknowledged them, and the import has not replaced
-//! them by earlier ones.
+//! Invariants: a window or section is written completely before the next one begins, so the last record of a key wins;
+//! records are skipped only if this cluster has acknowledged them, and the import has not replaced them by earlier ones.
 
 #[cfg(test)]
 mod tests;
@@ -18,18 +17,12 @@ use super::write::RecordStore;
 use crate::support::exit::Failure;
 use crate::support::temporary;
 use crate::support::user_file::{shown, try_blocking};
-use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _};
 use indicatif::ProgressBar;
 use rangedb_cli_formats::excerpt;
 use std::path::PathBuf;
-use std::pin::pin;
-use tokio::sync::Semaphore;
 
 /// Bounds the memory of a merge.
 const SECTION_WINDOWS_MAX: usize = 1_024;
-/// The first runs of a window are sent beside the last ones of the previous window, so that the cluster does not idle.
-const CONCURRENT_WINDOWS_MAX: usize = 2;
 const OTHER_FILE: &str = "belongs to another file, or the records that were imported have changed";
 
 /// Where records are sorted, and the limits of a section.
@@ -75,7 +68,7 @@ impl<S: RecordStore> Importer<S> {
     /// Writes all windows. An error of the source is returned after the records before it are written.
     pub async fn write_all(&mut self, mut windows: Windows) -> Result<(), Failure> {
         loop {
-            self.write_until_section(&mut windows).await?;
+            windows.consume(async |window| self.write_unless_sorted_first(window).await).await?;
             let Some(space) = self.sort_space.clone().filter(|_| windows.has_more()) else {
                 return windows.finish();
             };
@@ -85,46 +78,17 @@ impl<S: RecordStore> Importer<S> {
         }
     }
 
-    /// Writes windows as they come, and leaves the one with which a section begins.
-    async fn write_until_section(&mut self, windows: &mut Windows) -> Result<(), Failure> {
-        let may_sort = self.sort_space.is_some();
-        if !may_sort {
-            self.forget_section().await?;
-        }
-        let is_in_section = self.done.section.is_some();
-        let unsorted = windows
-            .while_accepted(move |window| !may_sort || (window.was_in_order && !is_in_section));
-        self.write_windows(unsorted, |_, written| written).await
-    }
-
-    /// Saves the progress after each window, in their order. `advance` makes it from the saved one and the window's.
-    async fn write_windows(
+    /// Returns the window if a section begins with it.
+    async fn write_unless_sorted_first(
         &mut self,
-        windows: impl Stream<Item = Result<ImportWindow, Failure>>,
-        advance: impl Fn(&Progress, Progress) -> Progress,
-    ) -> Result<(), Failure> {
-        let (store, writing) = (&self.store, &Semaphore::new(CONCURRENT_WINDOWS_MAX));
-        let mut largest_key = Bytes::new();
-        let writes = windows.and_then(move |ImportWindow { records, progress, .. }| {
-            let may_share_keys = records[0].key <= largest_key;
-            largest_key = records[records.len() - 1].key.clone();
-            // With all permits, a window is written alone.
-            let permits = if may_share_keys { CONCURRENT_WINDOWS_MAX as u32 } else { 1 };
-            async move {
-                let permit = writing.acquire_many(permits).await.expect("it is never closed");
-                Ok::<_, Failure>(async move {
-                    store.write(records).await?;
-                    drop(permit);
-                    Ok::<_, Failure>(progress)
-                })
-            }
-        });
-        let mut written = pin!(writes.try_buffered(CONCURRENT_WINDOWS_MAX));
-        while let Some(progress) = written.try_next().await? {
-            self.done = advance(&self.done, progress);
-            self.save().await?;
+        window: ImportWindow,
+    ) -> Result<Option<ImportWindow>, Failure> {
+        if self.sort_space.is_some() && (!window.was_in_order || self.done.section.is_some()) {
+            return Ok(Some(window));
         }
-        Ok(())
+        self.forget_section().await?;
+        self.store.write(window.records).await?;
+        self.save(window.progress).await.map(|()| None)
     }
 
     /// Moves windows into a temporary file. Returns it with the progress after them, unless none fits.
@@ -174,15 +138,16 @@ impl<S: RecordStore> Importer<S> {
     async fn write_section(&mut self, file: &SortFile, end: Progress) -> Result<(), Failure> {
         let (source_position, source_bytes) = (self.bar.position(), self.bar.length());
         let mut merged = self.resume_section(file, end.records).await?;
-        let advance = |done: &Progress, written: Progress| {
-            done.with_section(Some(Section { end: end.records, written }))
+        let write = async |ImportWindow { records, progress: written, .. }| {
+            self.store.write(records).await?;
+            let section = Section { end: end.records, written };
+            self.save(self.done.with_section(Some(section))).await.map(|()| None)
         };
-        self.write_windows(merged.while_accepted(|_| true), advance).await?;
+        merged.consume(write).await?;
         merged.finish()?;
         self.bar.set_length(source_bytes.unwrap_or_default());
         self.bar.set_position(source_position);
-        self.done = end;
-        self.save().await
+        self.save(end).await
     }
 
     /// The windows of a section in key order, without the records that an earlier run has written.
@@ -217,8 +182,7 @@ impl<S: RecordStore> Importer<S> {
             return Ok(());
         }
         self.notify("the records that the last run had sorted are written again");
-        self.done = self.done.with_section(None);
-        self.save().await
+        self.save(self.done.with_section(None)).await
     }
 
     /// Refuses the state of another file or cluster. Returns the digest of the skipped records.
@@ -250,9 +214,9 @@ impl<S: RecordStore> Importer<S> {
         Ok(digest)
     }
 
-    async fn save(&self) -> Result<(), Failure> {
+    async fn save(&mut self, progress: Progress) -> Result<(), Failure> {
+        self.done = progress.clone();
         let Some(state) = self.state.clone() else { return Ok(()) };
-        let progress = self.done.clone();
         try_blocking(move || state.save(progress)).await
     }
 

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use rangedb_cli_formats::Record;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 const KEYS: usize = 1_000;
 const ALL: usize = usize::MAX;
@@ -17,18 +16,11 @@ struct Fixture {
     /// The keys that the last import has written, in their order.
     written: RefCell<Vec<Bytes>>,
     writes_max: Cell<usize>,
-    /// The write of a window that begins with this record takes a while.
-    slow_record: Cell<Option<(&'static str, &'static str)>>,
 }
 
 impl RecordStore for &Fixture {
     async fn write(&self, records: Vec<Record>) -> Result<(), Failure> {
         assert!(records.is_sorted_by(|a, b| a.key < b.key));
-        let Record { key, value, .. } = &records[0];
-        if self.slow_record.get().is_some_and(|slow| *key == slow.0 && *value == slow.1) {
-            // tidy: the pause lets the next window overtake if it may; the results are the same if it does not.
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
         for Record { key, value, .. } in records {
             if self.written.borrow().len() == self.writes_max.get() {
                 return Err(Failure::new(Exit::Unavailable, "refused"));
@@ -46,8 +38,8 @@ impl RecordStore for &Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let (stored, written, writes_max, slow_record) = Default::default();
-        Self { folder: tempfile::tempdir().unwrap(), stored, written, writes_max, slow_record }
+        let (stored, written, writes_max) = Default::default();
+        Self { folder: tempfile::tempdir().unwrap(), stored, written, writes_max }
     }
 
     fn space(&self) -> SortSpace {
@@ -109,24 +101,6 @@ async fn a_sorted_import_writes_each_key_once_and_in_order() {
     let it = Fixture::new();
     assert_eq!(it.import(&shuffled_twice(), Some(it.space()), ALL).await, Ok((2_000, 0)));
     assert!(it.has_all_with("last") && it.written.take().is_sorted_by(|a, b| a < b));
-}
-
-#[tokio::test]
-async fn a_window_waits_for_a_slow_one_with_the_same_keys() {
-    let window: String = lines(1, "first").split_inclusive('\n').take(256).collect();
-    let it = Fixture::new();
-    it.slow_record.set(Some(("k000", "first")));
-    assert_eq!(it.import(&(window + &lines(1, "last")), None, ALL).await, Ok((1_256, 0)));
-    assert!(it.has_all_with("last"));
-}
-
-#[tokio::test]
-async fn a_failed_window_is_resumed_although_the_next_one_was_written() {
-    let (it, text) = (Fixture::new(), lines(1, "last"));
-    it.slow_record.set(Some(("k256", "last")));
-    it.import(&text, None, 600).await.unwrap_err();
-    assert_eq!(it.import(&text, None, ALL).await.unwrap().0, 1_000);
-    assert!(it.has_all_with("last"));
 }
 
 #[tokio::test]
