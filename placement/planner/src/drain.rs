@@ -83,8 +83,19 @@ fn replace(plan: &mut PlanBuilder<'_>, index: usize, node_id: NodeId) {
     if has >= plan.replication_factor() {
         return;
     }
+    let range_id = range.descriptor.range_id;
+    // The new replica would replace the one that is away, and the drain would have to copy the range again.
+    let is_up = |node_id| plan.cluster.get(node_id).is_some_and(Node::is_up);
+    let away = stay.iter().map(|replica| replica.node_id).find(|it| !is_up(*it));
+    if let Some(away) = away.filter(|_| is_up(node_id)) {
+        plan.explanation.add_pending(|| {
+            format!(
+                "the drain of node {node_id} waits for node {away}, which also has range {range_id}"
+            )
+        });
+        return;
+    }
     if repair_candidates(&plan.cluster, range).next().is_none() {
-        let range_id = range.descriptor.range_id;
         plan.explanation.add_pending(|| {
             format!("node {node_id} cannot be drained: no other node can receive range {range_id}")
         });

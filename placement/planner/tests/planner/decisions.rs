@@ -303,6 +303,24 @@ fn a_leader_on_a_draining_node_waits_for_a_follower_that_can_lead() {
     assert_eq!(next, Some(swap));
 }
 
+/// A copy that began now would replace the absent voter, and the drain would need a second one.
+#[test]
+fn a_drain_waits_until_another_node_of_the_range_is_back_or_lost() {
+    let adds_learner = |draining: Liveness, other: Liveness| {
+        let mut nodes: Vec<_> = (1..=6).map(node).collect();
+        nodes[1].draining = true;
+        nodes[1].liveness = draining;
+        nodes[2].liveness = other;
+        let voters: Vec<_> = (1..=5).map(|id| (id, Voter)).collect();
+        matches!(step(nodes, range(&voters, &[1, 4, 5]), 5), Some(Step::AddLearner { .. }))
+    };
+    assert!(!adds_learner(Liveness::Up, Liveness::Suspect));
+    assert!(adds_learner(Liveness::Up, Liveness::Up));
+    assert!(adds_learner(Liveness::Up, Liveness::Down));
+    // The replicas of a node that is itself away are rebuilt at once.
+    assert!(adds_learner(Liveness::Suspect, Liveness::Suspect));
+}
+
 /// Four voters with one lost tolerate no further failure; three healthy ones do.
 #[test]
 fn a_learner_takes_the_place_of_a_lost_voter_before_it_adds_a_vote() {
