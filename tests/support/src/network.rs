@@ -10,7 +10,7 @@ use crate::processes::Process;
 use crate::{ports, wait};
 use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ const TABLE_READS_MAX: usize = 3;
 pub type Link = (Process, Process);
 
 /// What a cut holds back.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Blocked {
     /// The bytes in this direction, on the connections of both processes.
     Bytes(Link),
@@ -51,7 +51,8 @@ pub struct Network {
 struct Shared {
     /// Process ids, for the identification of peers.
     running: Mutex<HashMap<Process, u32>>,
-    cut: watch::Sender<HashSet<Blocked>>,
+    /// One element for each cut of a link, so that a link stays cut until its last cut is healed.
+    cut: watch::Sender<Vec<Blocked>>,
     delays: Mutex<HashMap<Link, Duration>>,
     end: CancellationToken,
 }
@@ -67,7 +68,9 @@ impl Drop for Cut {
     fn drop(&mut self) {
         self.network.shared.cut.send_modify(|cut| {
             for link in &self.links {
-                cut.remove(link);
+                if let Some(index) = cut.iter().position(|it| it == link) {
+                    cut.swap_remove(index);
+                }
             }
         });
     }
@@ -85,7 +88,7 @@ impl Default for Network {
     fn default() -> Self {
         let end = CancellationToken::new();
         let guard = Arc::new(end.clone().drop_guard());
-        let cut = watch::Sender::new(HashSet::new());
+        let cut = watch::Sender::new(Vec::new());
         Self {
             shared: Arc::new(Shared {
                 running: Mutex::default(),
@@ -124,7 +127,7 @@ impl Network {
         self.shared.delays.lock().extend(links.into_iter().map(|link| (link, delay)));
     }
 
-    /// Cuts links. None of them may already be cut.
+    /// Cuts links, which may already be cut.
     pub fn cut(&self, links: impl IntoIterator<Item = Link>) -> Cut {
         self.block(links.into_iter().map(Blocked::Bytes).collect())
     }
@@ -184,7 +187,7 @@ impl Proxy {
 }
 
 /// Waits until bytes may take `link`, on a connection that was opened in the direction `call`.
-async fn healed(cut: &mut watch::Receiver<HashSet<Blocked>>, link: Link, call: Link) {
+async fn healed(cut: &mut watch::Receiver<Vec<Blocked>>, link: Link, call: Link) {
     let blocks = [Blocked::Bytes(link), Blocked::Calls(call)];
     // Fails only if the sender was dropped, and every proxy keeps it alive.
     let _closed = cut.wait_for(|cut| !blocks.iter().any(|it| cut.contains(it))).await;
