@@ -14,6 +14,9 @@ use rocksdb::{
 const SMALL_WRITE_BUFFER_BYTES: u64 = 8 << 20;
 const WRITE_BUFFERS_MAX: i32 = 4;
 const BLOCK_BYTES: usize = 16 << 10;
+/// A get that misses the caches decompresses a whole block of write records, which is its largest cost. Still smaller
+/// blocks would slow scans down, and compress worse.
+const WRITE_BLOCK_BYTES: usize = 8 << 10;
 const BLOOM_BITS_A_KEY: f64 = 10.0;
 /// The size of a write buffer's Bloom filter, relative to the buffer.
 const MEMORY_FILTER_RATIO: f64 = 0.05;
@@ -199,7 +202,11 @@ impl Tuning {
     fn table(&self, family: Family) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
-        table.set_block_size(if self.is_cold(family) { COLD_BLOCK_BYTES } else { BLOCK_BYTES });
+        table.set_block_size(match family {
+            _ if self.is_cold(family) => COLD_BLOCK_BYTES,
+            Family::Write => WRITE_BLOCK_BYTES,
+            _ => BLOCK_BYTES,
+        });
         table.set_format_version(TABLE_FORMAT);
         table.set_bloom_filter(BLOOM_BITS_A_KEY, false);
         // Write records are never looked up by their whole key, only by the prefix before the version.
