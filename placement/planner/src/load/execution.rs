@@ -27,13 +27,16 @@ fn ranges_of<'a>(goal: &Goal, view: &'a ClusterView) -> &'a [RangeView] {
     within(&view.ranges, &goal.span, |range| &range.descriptor.span)
 }
 
-/// False once an administrator or a more urgent rule wants something else.
+/// False once an administrator or a more urgent rule wants something else. A node that is slow or away only delays the
+/// steps: busy nodes often are so for seconds, and the copies for a goal may have taken minutes.
 pub(super) fn is_possible(goal: &Goal, Inputs { view, cluster, .. }: Inputs<'_>) -> bool {
+    let stays = |node: &Node<'_>| !node.is_lost() && !node.view.draining;
     let fits = |range: &RangeView| {
         let mut missing =
             goal.nodes.iter().filter(|it| range.descriptor.replica_on(**it).is_none());
         let takes = |node: &Node<'_>| {
-            node.can_receive_replicas()
+            stays(node)
+                && node.view.accepts_replicas
                 && !node.is_low_on_space()
                 && !cluster.is_misplaced(range, node)
                 && !range.avoided_nodes.contains_key(&node.view.node_id)
@@ -46,7 +49,8 @@ pub(super) fn is_possible(goal: &Goal, Inputs { view, cluster, .. }: Inputs<'_>)
             && !moves_elsewhere
             && missing.all(|node_id| cluster.get(*node_id).is_some_and(takes))
     };
-    cluster.get(goal.nodes[0]).is_some_and(Node::may_lead) && ranges_of(goal, view).iter().all(fits)
+    cluster.get(goal.nodes[0]).is_some_and(|leader| stays(leader) && !leader.is_full)
+        && ranges_of(goal, view).iter().all(fits)
 }
 
 pub(super) fn is_reached(goal: &Goal, Inputs { view, cluster, policy, .. }: Inputs<'_>) -> bool {
@@ -108,6 +112,7 @@ fn move_towards(plan: &mut PlanBuilder<'_>, index: usize, goal: &Goal) {
     } else if let Some(to) = goal.nodes.iter().find(|it| descriptor.replica_on(**it).is_none())
         && descriptor.replicas.len() == goal.nodes.len()
         && range.down.is_empty()
+        && plan.cluster.get(*to).is_some_and(Node::can_receive_replicas)
     {
         if plan.budget.allows(range, *to) {
             plan.add_learner(index, *to, why());

@@ -87,7 +87,7 @@ impl World {
         })
     }
 
-    fn take_offline(&mut self, node_id: NodeId) {
+    pub fn take_offline(&mut self, node_id: NodeId) {
         let round = self.round;
         let node = self.nodes.get_mut(&node_id).expect("the caller chose a node there is");
         node.offline_since.get_or_insert(round);
@@ -107,7 +107,7 @@ impl World {
         }
     }
 
-    fn bring_online(&mut self, node_id: NodeId) {
+    pub fn bring_online(&mut self, node_id: NodeId) {
         let round = self.round;
         let node = self.nodes.get_mut(&node_id).expect("the caller chose a node there is");
         node.offline_since = None;

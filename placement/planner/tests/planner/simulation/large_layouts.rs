@@ -67,6 +67,30 @@ fn puts_and_gets_form_three_groups_when_six_nodes_join_under_load() {
     });
 }
 
+#[test]
+fn nodes_that_are_away_for_seconds_only_delay_the_groups() {
+    for_some_seeds(|seed| {
+        for (operation, ranges_of_group) in [(Put, 1), (Get, 3)] {
+            let mut world = one_range(seed, 3, 4 * GIB, operation);
+            traffic(&mut world).following = 1.0;
+            run(&mut world, 120);
+            grow(&mut world, 9);
+            // A copy that ends during an absence would replace the absent node.
+            world.copy_rounds = Some(60);
+            assert!((0..120).any(|_| count_layouts(&mut world, 1) > 0));
+            let mut layouts = 0;
+            for node_id in [1, 4, 7].map(NodeId) {
+                world.take_offline(node_id);
+                layouts += count_layouts(&mut world, 5);
+                world.bring_online(node_id);
+                layouts += count_layouts(&mut world, 2);
+            }
+            assert_eq!(layouts + count_layouts(&mut world, 900), 0, "{operation:?}");
+            check_three_groups(&mut world, ranges_of_group);
+        }
+    });
+}
+
 /// The balancing of bytes has begun when the load is measured, or has ended.
 #[test]
 fn puts_and_gets_form_three_groups_on_nine_nodes_that_were_idle() {
