@@ -87,6 +87,8 @@ async fn pages(database: &Database) -> Result<()> {
     let sorted =
         database.run(request("SELECT id FROM 'order/' ORDER BY id DESC LIMIT 10000")).await?;
     ensure!(sorted.rows.iter().cloned().eq((2000..ORDERS).rev().map(|at| at.to_string())));
+    let groups = database.run(request("SELECT id FROM 'order/' GROUP BY id")).await?;
+    ensure!(groups.rows == all.rows, "{} groups", groups.rows.len());
     let sql = "SELECT id FROM '' WHERE _key IN ('order/09000', 'order/00007', 'order/x', '')";
     let listed = database.run(request(sql)).await?;
     ensure!(listed.rows == ["7", "9000"] && listed.statistics.rows_examined == 2, "{listed:?}");
@@ -171,7 +173,7 @@ async fn refusals(database: &Database) -> Result<()> {
         (with("(".repeat(900)), Code::InvalidArgument, "levels deep"),
         (with("n = 1 OR ".repeat(5000)), Code::InvalidArgument, "1000 tokens"),
         (with("(".repeat(1 << 20)), Code::InvalidArgument, "64 KiB"),
-        ("SELECT id FROM 'order/' GROUP BY id".to_owned(), Code::OutOfRange, "10000 groups"),
+        ("SELECT id FROM 'order/' ORDER BY id".to_owned(), Code::OutOfRange, "10000 rows"),
         ("SELECT s, s, s FROM 'odd/y'".to_owned(), Code::OutOfRange, "20 MiB"),
     ] {
         let status =

@@ -1,8 +1,6 @@
 //! Why a query is refused, or has no result.
 
-use crate::limits::{
-    GROUP_TEXT_BYTES_MAX, GROUPS_MAX, HELD_BYTES_MAX, ROW_BYTES_MAX, SORTED_ROWS_MAX,
-};
+use crate::limits::{GROUP_TEXT_BYTES_MAX, HELD_BYTES_MAX, ROW_BYTES_MAX, SORTED_ROWS_MAX};
 
 /// Why a query is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,8 +28,6 @@ pub enum ResultError {
     /// Stored values do not fit the query.
     #[error("{0}")]
     Data(String),
-    #[error("the query has more than {GROUPS_MAX} groups or distinct rows; narrow it with WHERE")]
-    TooManyGroups,
     #[error(
         "the query sorts more than {SORTED_ROWS_MAX} rows, with those before its OFFSET; it needs a LIMIT within them, and a cursor for the rest"
     )]

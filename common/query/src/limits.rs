@@ -19,11 +19,12 @@ pub const FIELDS_MAX: usize = 64;
 pub const COLUMNS_MAX: usize = 64;
 /// Skipped rows are read and sent to the gateway like others.
 pub const OFFSET_MAX: u64 = 1_000_000;
-/// The text that functions and patterns read in all groups of a query. A gateway evaluates them without a pause.
+/// The text that functions and patterns read in all groups of a query. One step may read all of it.
 pub const GROUP_TEXT_BYTES_MAX: usize = 128 << 20;
-/// The rows of a result that has to be sorted, with those that `OFFSET` skips.
+/// The rows of a result that has to be sorted, with those that `OFFSET` skips. Groups are limited by bytes alone.
 pub const SORTED_ROWS_MAX: u64 = 10_000;
-pub const GROUPS_MAX: usize = 10_000;
+/// The groups that a gateway evaluates without a pause.
+pub const GROUPS_PER_STEP_MAX: usize = 1000;
 /// The groups or sorted rows that a gateway holds for one query.
 pub const HELD_BYTES_MAX: usize = 32 << 20;
 /// One row of a result, with the values by which it is sorted. It fits into a message between processes.

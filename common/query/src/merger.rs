@@ -7,14 +7,15 @@ use crate::encoding::decode_exact;
 use crate::error::ResultError;
 use crate::evaluation::Input;
 use crate::framing::take_part;
-use crate::limits::{GROUP_TEXT_BYTES_MAX, GROUPS_MAX, HELD_BYTES_MAX, SORTED_ROWS_MAX};
+use crate::limits::{GROUP_TEXT_BYTES_MAX, GROUPS_PER_STEP_MAX, HELD_BYTES_MAX, SORTED_ROWS_MAX};
 use crate::mixture::OrderedTypes;
 use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape};
 use crate::stop::Stop;
 use crate::value::Value;
 use rangedb_types::Timestamp;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, btree_map};
+use std::iter::Enumerate;
 use std::sync::Arc;
 
 /// One row of a result: the JSON of each column.
@@ -35,6 +36,18 @@ pub struct Merger {
     sorted: SortedRows,
     groups: Groups,
     ordered_types: OrderedTypes,
+    /// Present between the steps that turn the groups into sorted rows.
+    sorting: Option<GroupSorting>,
+}
+
+#[derive(Debug)]
+struct GroupSorting {
+    /// The groups that were not evaluated yet, each with its position among all.
+    rest: Enumerate<btree_map::IntoIter<Vec<u8>, Vec<State>>>,
+    text_bytes_left: usize,
+    /// The rows so far of a `SELECT DISTINCT`.
+    distinct: BTreeSet<Vec<u8>>,
+    distinct_bytes: usize,
 }
 
 impl Merger {
@@ -49,6 +62,7 @@ impl Merger {
             sorted: SortedRows::default(),
             groups: Groups::default(),
             ordered_types: OrderedTypes::default(),
+            sorting: None,
         }
     }
 
@@ -99,9 +113,6 @@ impl Merger {
         let mut rows = Vec::new();
         while !page.is_empty() && self.rows_left > 0 {
             self.add_element(&mut page, &mut rows).ok_or(ResultError::Malformed)?;
-            if self.groups.states.len() > GROUPS_MAX {
-                return Err(ResultError::TooManyGroups);
-            }
             if self.sorted.rows.len() as u64 > SORTED_ROWS_MAX {
                 return Err(ResultError::TooManySortedRows);
             }
@@ -143,14 +154,24 @@ impl Merger {
         }
     }
 
-    /// Turns the groups into sorted rows, and applies `OFFSET`. Call it once, after the last page.
+    /// Does all of [`Self::finish_step`] at once.
     pub fn finish(&mut self) -> Result<(), ResultError> {
+        while !self.finish_step()? {}
+        Ok(())
+    }
+
+    /// Turns some groups into sorted rows, and at the end applies `OFFSET`. Call it after the last page, until it
+    /// returns true.
+    pub fn finish_step(&mut self) -> Result<bool, ResultError> {
         self.ordered_types.check(&self.query)?;
-        self.sort_groups()?;
+        self.sort_next_groups()?;
+        if self.sorting.is_some() {
+            return Ok(false);
+        }
         while self.rows_to_skip > 0 && self.pass_sorted_row().is_some() {
             self.rows_to_skip -= 1;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Removes the first sorted row, and returns its cells.
@@ -161,22 +182,31 @@ impl Merger {
         Some(cells)
     }
 
-    fn sort_groups(&mut self) -> Result<(), ResultError> {
+    fn begin_sorting(&mut self, has_group_by: bool, aggregates: &[Aggregate]) -> GroupSorting {
+        if !has_group_by {
+            // Aggregates without GROUP BY have a result also if no row matches.
+            self.groups.update(&[], aggregates, |_, _| Some(()));
+        }
+        GroupSorting {
+            rest: std::mem::take(&mut self.groups).states.into_iter().enumerate(),
+            text_bytes_left: GROUP_TEXT_BYTES_MAX,
+            distinct: BTreeSet::new(),
+            distinct_bytes: 0,
+        }
+    }
+
+    fn sort_next_groups(&mut self) -> Result<(), ResultError> {
         let query = Arc::clone(&self.query);
         let Shape::Groups { by, aggregates, having, is_distinct, cells, order } = &query.shape
         else {
             return Ok(());
         };
-        if by.is_empty() {
-            // Aggregates without GROUP BY have a result also if no row matches.
-            self.groups.update(&[], aggregates, |_, _| Some(()));
-        }
-        let groups = std::mem::take(&mut self.groups).states;
-        let (mut sort_key, mut row, mut text_bytes_left) =
-            (Vec::new(), Vec::new(), GROUP_TEXT_BYTES_MAX);
-        let (mut distinct, mut distinct_bytes) = (BTreeSet::new(), 0);
+        let begun = self.sorting.take();
+        let GroupSorting { mut rest, mut text_bytes_left, mut distinct, mut distinct_bytes } =
+            begun.unwrap_or_else(|| self.begin_sorting(!by.is_empty(), aggregates));
+        let (mut sort_key, mut row) = (Vec::new(), Vec::new());
         let failed = |stop: Stop<'_>| stop.into_error(&query, None);
-        for (position, (group, states)) in groups.into_iter().enumerate() {
+        for (position, (group, states)) in rest.by_ref().take(GROUPS_PER_STEP_MAX) {
             let slots = group_slots(&group, by.len(), aggregates, states);
             let slots = slots.as_deref().ok_or(ResultError::Malformed)?;
             let input = Input::of_group(slots, text_bytes_left, query.dialect());
@@ -198,6 +228,9 @@ impl Merger {
             if text_bytes_left == 0 {
                 return Err(ResultError::TooMuchText);
             }
+        }
+        if rest.len() > 0 {
+            self.sorting = Some(GroupSorting { rest, text_bytes_left, distinct, distinct_bytes });
         }
         Ok(())
     }

@@ -174,7 +174,8 @@ impl Query {
             Some(0) => 0,
             limit => limit.unwrap_or(u64::MAX).saturating_add(self.offset),
         };
-        if self.is_in_key_order() { rows } else { rows.min(SORTED_ROWS_MAX + 1) }
+        let sorts_rows = matches!(self.shape, Shape::Rows { .. }) && !self.is_in_key_order();
+        if sorts_rows { rows.min(SORTED_ROWS_MAX + 1) } else { rows }
     }
 }
 

@@ -223,9 +223,14 @@ impl QueryReader {
             self.restart(self.parts.template.at.version);
             return Ok(QueryRows::default());
         }
-        if !std::mem::replace(&mut self.is_merged, true) {
+        if !self.is_merged {
             self.check_rows()?;
-            self.merger.finish().map_err(result_failure)?;
+            if !self.merger.finish_step().map_err(result_failure)? {
+                // Other calls run on this thread, too.
+                tokio::task::yield_now().await;
+                return Ok(QueryRows::default());
+            }
+            self.is_merged = true;
             self.reserve_held().await?;
             self.turn = None;
         }

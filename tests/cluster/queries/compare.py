@@ -22,7 +22,7 @@ SAMPLE_ROWS = 300
 SORTED_ROWS_MAX = 10_000
 # So many queries on generated rows cover every form with an index and over several ranges.
 FULL_RUN_QUERIES = 4000
-# A field with more values is not grouped, so that two fields stay below the limit of groups.
+# A field with more values is not grouped, so that the results of two fields stay small.
 GROUP_VALUES_MAX = 70
 PLAIN_NUMBER = re.compile(r"\s*[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?\s*", re.ASCII)
 

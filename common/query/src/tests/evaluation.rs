@@ -130,10 +130,6 @@ fn results_meet_their_limits() {
     let run = |sql: &str, values: &[String]| {
         paged(&parse(sql, &[]).unwrap(), values, 1 << 20).map(|rows| rows.len())
     };
-    let numbers: Vec<String> = (0..=10_000).map(|number| number.to_string()).collect();
-    let groups = "SELECT count(*) FROM '' GROUP BY _value";
-    assert_eq!(run(groups, &numbers[1..]), Ok(10_000));
-    assert_eq!(run(groups, &numbers), Err(ResultError::TooManyGroups));
     let large = vec!["x".repeat(7 << 20); 5];
     assert_eq!(run("SELECT _value, _value, _value FROM ''", &large), Err(ResultError::RowTooLarge));
     assert_eq!(

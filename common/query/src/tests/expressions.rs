@@ -213,7 +213,7 @@ fn sorted_and_distinct_results_are_whole_or_refused() {
     for rest in ["", "LIMIT 10001", "LIMIT 1 OFFSET 10000"] {
         assert_eq!(run(&format!("{sorted} {rest}"), &numbers), Err(ResultError::TooManySortedRows));
     }
-    assert_eq!(run("SELECT DISTINCT _value FROM ''", &numbers), Err(ResultError::TooManyGroups));
+    assert_eq!(run("SELECT DISTINCT _value FROM ''", &numbers), Ok(10_001));
     let counted = "SELECT count(DISTINCT _value) FROM ''";
     assert_eq!(result(counted, &numbers), "10001");
     let large: Vec<String> = (0..33).map(|more| "x".repeat((1 << 20) + more)).collect();
