@@ -15,7 +15,7 @@ use crate::stop::Stop;
 use crate::value::Value;
 use rangedb_types::Timestamp;
 use std::collections::{BTreeSet, btree_map};
-use std::iter::Enumerate;
+use std::iter::{Enumerate, Peekable};
 use std::sync::Arc;
 
 /// One row of a result: the JSON of each column.
@@ -43,7 +43,7 @@ pub struct Merger {
 #[derive(Debug)]
 struct GroupSorting {
     /// The groups that were not evaluated yet, each with its position among all.
-    rest: Enumerate<btree_map::IntoIter<Vec<u8>, Vec<State>>>,
+    rest: Peekable<Enumerate<btree_map::IntoIter<Vec<u8>, Vec<State>>>>,
     text_bytes_left: usize,
     /// The rows so far of a `SELECT DISTINCT`.
     distinct: BTreeSet<Vec<u8>>,
@@ -188,7 +188,7 @@ impl Merger {
             self.groups.update(&[], aggregates, |_, _| Some(()));
         }
         GroupSorting {
-            rest: std::mem::take(&mut self.groups).states.into_iter().enumerate(),
+            rest: std::mem::take(&mut self.groups).states.into_iter().enumerate().peekable(),
             text_bytes_left: GROUP_TEXT_BYTES_MAX,
             distinct: BTreeSet::new(),
             distinct_bytes: 0,
@@ -229,7 +229,7 @@ impl Merger {
                 return Err(ResultError::TooMuchText);
             }
         }
-        if rest.len() > 0 {
+        if rest.peek().is_some() {
             self.sorting = Some(GroupSorting { rest, text_bytes_left, distinct, distinct_bytes });
         }
         Ok(())
