@@ -38,6 +38,7 @@ mod stop;
 mod sum;
 #[cfg(test)]
 mod tests;
+mod time;
 mod types;
 mod value;
 

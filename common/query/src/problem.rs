@@ -26,6 +26,10 @@ pub enum Problem {
     /// It is text, and `CAST` needs a number.
     NoNumber,
     TooManyDigits,
+    /// `date_trunc` cannot read it.
+    NoTime,
+    /// It is a number, and `split_part` has no such part.
+    NoPosition,
 }
 
 impl Problem {
@@ -75,6 +79,15 @@ impl Problem {
             Self::TooManyDigits => format!(
                 "{name} has more digits than DECIMAL holds; CAST(CAST({operand} AS REAL) AS DECIMAL) rounds it"
             ),
+            Self::NoTime => format!(
+                "{name} is not a valid date or time of ISO 8601, such as 2026-03-09 or 2026-03-09T14:30:00+01:00; mend it, or \
+                 leave out the row by another condition"
+            ),
+            Self::NoPosition => {
+                format!(
+                    "{name} is the position in split_part(), and must be a whole number other than 0"
+                )
+            }
         }
     }
 }

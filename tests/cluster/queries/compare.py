@@ -13,6 +13,7 @@ import sqlite3
 import subprocess
 import sys
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 
 import harness
 from random_expressions import FORMS, ExpressionGenerator
@@ -46,7 +47,7 @@ class Debian:
 
 class Generated:
     prefix = "rows/"
-    paths = "id customer.name customer.level price big paid mixed tags[0] text"
+    paths = "id customer.name customer.level price big paid mixed tags[0] text placed"
     indexes = ["id", "customer.name price", "big", "mixed", "text", "paid customer.level"]
     splits = ["02", "047"]
     words = ["", "a", "A", "a b", "it's", "50%", "a_b", "é", "É", "名前", "😀", '"', "\\", "\n", "1", "null", "z" * 300]
@@ -68,9 +69,15 @@ class Generated:
             "mixed": random.choice([random.randrange(-5, 5), random.randrange(10) / 2, *self.words[:8]]),
             "tags": random.sample(self.words, random.randint(0, 2)),
             "text": random.choice(self.words) + random.choice(self.words),
+            "placed": self.time(random),
         }
         kept = {name: None if random.random() < 0.05 else it for name, it in row.items() if random.random() < 0.9}
         return json.dumps(kept, ensure_ascii=random.random() < 0.5, indent=random.choice([None, None, 1]))
+
+    def time(self, random: random.Random) -> str:
+        time = datetime(2023, 12, 1) + timedelta(seconds=random.randrange(500 * 86_400))
+        zones = ["", "Z", ".25Z", "+05:30", "-0800", "+13"]
+        return random.choice([time.date().isoformat(), *(time.isoformat(random.choice("T ")) + it for it in zones)])
 
     def query_prefix(self, key, random):
         return key[: len(self.prefix) + random.choice([0, 0, 0, 2, 3])]
@@ -80,9 +87,35 @@ def plain_number(text: str | None) -> float | None:
     return float(text) if text and PLAIN_NUMBER.fullmatch(text) else None
 
 
+def split_part(text: str | None, delimiter: str | None, position: int | None) -> str | None:
+    if text is None or delimiter is None or position is None:
+        return None
+    parts = text.split(delimiter) if delimiter else [text]
+    return parts[position - (position > 0)] if abs(position) <= len(parts) else ""
+
+
+def date_trunc(unit: str, text: str | None) -> str | None:
+    if text is None:
+        return None
+    time = datetime.fromisoformat(text)
+    time = time.astimezone(UTC) if time.tzinfo else time
+    day = datetime(time.year, time.month, time.day)
+    starts = {
+        "hour": day.replace(hour=time.hour),
+        "day": day,
+        "week": day - timedelta(days=day.weekday()),
+        "month": day.replace(day=1),
+        "quarter": day.replace(month=(day.month - 1) // 3 * 3 + 1, day=1),
+        "year": day.replace(month=1, day=1),
+    }
+    return starts[unit].isoformat() + "Z"
+
+
 def add_functions(sqlite: sqlite3.Connection) -> None:
     """What feature level 6 does differently from SQLite."""
     sqlite.create_function("plain_number", 1, plain_number)
+    sqlite.create_function("split_part", 3, split_part)
+    sqlite.create_function("date_trunc", 2, date_trunc)
     sqlite.create_function("lower", 1, lambda text: text and text.lower())
     sqlite.create_function("upper", 1, lambda text: text and text.upper())
 

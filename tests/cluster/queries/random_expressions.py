@@ -2,7 +2,7 @@
 
 Each part is a pair of texts, for RangeDB and for SQLite. They differ as in `random_queries`, and where SQLite tells
 whole doubles from integers, in `/` and in text. SQLite has neither `ILIKE` nor arrays, which it gets as `lower` and
-`json_each`. `compare` gives it `TRY_CAST` and the case of Unicode.
+`json_each`. `compare` gives it `TRY_CAST`, the case of Unicode, and PostgreSQL's `split_part` and `date_trunc`.
 """
 
 from random_queries import COMPARISONS, Generator, Query, literal
@@ -11,7 +11,7 @@ from random_queries import COMPARISONS, Generator, Query, literal
 FORMS = [
     *(rf" \{operator} " for operator in "+-*/%"),
     *(rf"\b{name}\(" for name in ["coalesce", "round", "abs", "lower", "upper", "length", "substr", "ANY"]),
-    *[r"\bnullif\(", r"\bifnull\("],
+    *[r"\bnullif\(", r"\bifnull\(", r"\bsplit_part\(", r"\bdate_trunc\("],
     *(f"AS {name}" for name in ["INTEGER", "REAL", "NUMERIC", "TEXT"]),
     *["CASE WHEN", "CASE (?!WHEN)", "ILIKE", "IN tags", r"\) c\d", "SELECT DISTINCT", r"count\(DISTINCT", "HAVING"],
     *["OFFSET", "NULLS FIRST", "NULLS LAST", "ORDER BY (?!.*LIMIT)"],
@@ -34,6 +34,7 @@ class ExpressionGenerator(Generator):
         self.small_prefixes = small_prefixes
         self.texts = [it for it in self.fields if isinstance(it.values[0], str) and not it.is_mixed]
         self.numbers = [it for it in self.fields if it.is_summable]
+        self.times = [it for it in self.fields if it.path == "placed"]
         # SQLite rounds each step of a sum, so summed numbers have only short binary fractions.
         self.is_summed = False
 
@@ -167,7 +168,19 @@ class ExpressionGenerator(Generator):
             lambda: form("substr({}, {}, {})", inner(), position(), position()),
             lambda: form(of_number, self.number(0), theirs=of_number.format(WITHOUT_POINT)),
             lambda: self.alternatives(inner, lambda: self.among("", "None"), depth),
+            # The previous release has neither.
+            *[lambda: self.part(inner()), self.period] * self.tests_types,
         )
+
+    def part(self, text: tuple[str, str]) -> tuple[str, str]:
+        delimiter, position = self.among("/", "a", "zz", "é", " ", ""), self.among(1, 2, 3, -1, -2, 400, None)
+        return form("split_part({}, {}, {})", text, delimiter, position)
+
+    def period(self) -> tuple[str, str]:
+        if not self.times:
+            return self.text(0)
+        unit = self.among("hour", "day", "week", "month", "quarter", "year")
+        return form("date_trunc({}, {})", unit, self.field(self.times))
 
     def alternatives(self, result, constant, depth):
         def branch():

@@ -11,10 +11,11 @@ use crate::like::Pattern;
 use crate::limits::COLUMNS_MAX;
 use crate::scalar::{OPERANDS_MAX, Scalar};
 use crate::sum::Base;
+use crate::time::Unit;
 use crate::value::Value;
 use rangedb_types::text::excerpt;
 
-const FUNCTIONS: &str = "count, sum, avg, min, max, coalesce, ifnull, nullif, round, abs, lower, upper, length, substr, typeof, starts_with and contains";
+const FUNCTIONS: &str = "count, sum, avg, min, max, coalesce, ifnull, nullif, round, abs, lower, upper, length, substr, split_part, date_trunc, typeof, starts_with and contains";
 
 impl Parser<'_> {
     /// After the name of the function.
@@ -32,6 +33,8 @@ impl Parser<'_> {
             "upper" => self.scalar(name, Scalar::Upper, (1, 1)),
             "length" => self.scalar(name, Scalar::Length, (1, 1)),
             "substr" | "substring" => self.scalar(name, Scalar::Substr, (2, OPERANDS_MAX)),
+            "split_part" => self.scalar(name, Scalar::SplitPart, (3, 3)),
+            "date_trunc" => self.date_trunc(name),
             "typeof" => {
                 let operands = self.arguments(name, (1, 1))?;
                 self.fold(name, Expression::Call(Scalar::TypeOf, operands))
@@ -63,6 +66,18 @@ impl Parser<'_> {
     ) -> Parsed<Expression> {
         let operands = self.arguments(name, counts)?;
         self.fold(name, typing::call(scalar, operands))
+    }
+
+    fn date_trunc(&mut self, name: Token<'_>) -> Parsed<Expression> {
+        let token = self.peek();
+        let unit = Unit::parse(&self.string("the unit")?).map_err(|it| self.error(token, it))?;
+        self.require(",")?;
+        let time = self.expression()?;
+        if self.peek().is(",") {
+            let message = "date_trunc() takes no time zone; its periods are those of UTC";
+            return Err(self.error(self.peek(), message));
+        }
+        self.fold(name, typing::call(Scalar::DateTrunc(unit), vec![time]))
     }
 
     fn coalesce(&mut self, name: Token<'_>, count_max: usize) -> Parsed<Expression> {

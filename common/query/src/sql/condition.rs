@@ -9,6 +9,7 @@ use crate::dialect::Dialect;
 use crate::expression::{Comparison, Expression, Source};
 use crate::like::Pattern;
 use crate::scalar::Scalar;
+use crate::time::has_result_form;
 use crate::value::{TYPE_NAMES, Value};
 use std::slice;
 
@@ -207,6 +208,8 @@ fn mistake_in(condition: &Expression, dialect: Dialect) -> Option<&'static str> 
         _ => return None,
     };
     let is_type = |value: &Value<'_>| matches!(value, Value::String(name) if TYPE_NAMES.iter().any(|it| it.0.as_bytes() == &name[..]));
+    let is_other_time =
+        |value: &Value<'_>| matches!(value, Value::String(text) if !has_result_form(text));
     // Strings are the last of sorted values.
     match (operand, values.last()?) {
         // JSON shows versions as strings elsewhere.
@@ -221,6 +224,9 @@ fn mistake_in(condition: &Expression, dialect: Dialect) -> Option<&'static str> 
         (Expression::Call(Scalar::TypeOf, _), _) if !values.iter().all(is_type) => {
             Some("typeof() is 'null', 'boolean', 'number', 'text', 'array' or 'object'")
         }
+        (Expression::Call(Scalar::DateTrunc(_), _), _) if values.iter().any(is_other_time) => Some(
+            "date_trunc() is compared as text; write the other value like '2026-03-01T00:00:00Z', or pass it to date_trunc() too",
+        ),
         _ => None,
     }
 }

@@ -4,6 +4,7 @@ mod evaluation;
 mod expressions;
 mod language;
 mod misfits;
+mod reports;
 mod values;
 
 use crate::{Collector, Dialect, Merger, Progress, Query, ResultError};
