@@ -187,6 +187,41 @@ async fn a_dry_run_counts_what_the_rewind_then_changes() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_lists_every_key_with_its_old_and_new_version() -> Result<()> {
+    let (cli, cluster, client) = Cli::start().await?;
+    // More than is read at a time.
+    let many = || (0..10_050).map(|number| format!("k/many/{number:05}"));
+    client.put_many(many().map(|key| (key.into(), "1".into(), None))).await?;
+    client.put("k/same", "1").await?;
+    let before = client.put("k/changed", "1").await?.to_string();
+    client.delete_range("k/many/", "k/many0").await?;
+    let changed = client.put("k/changed", "2").await?.to_string();
+    let added = client.put("k/added", "3").await?.to_string();
+
+    let list = format!("admin rewind k/ --to {before} --dry-run --list");
+    let printed = cli.prints(&format!("--output json {list}")).await?;
+    let lines = printed.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+    ensure!(lines.len() == 10_052, "{} lines", lines.len());
+    let entry = |value: &str, version: &str| json!({ "value": value, "version": version });
+    let (old, new) = (entry("1", &before), entry("2", &changed));
+    let first = [
+        json!({ "action": "delete", "key": "k/added", "old": null, "new": entry("3", &added) }),
+        json!({ "action": "change", "key": "k/changed", "old": old, "new": new }),
+    ];
+    ensure!(lines[..2] == first, "{:?}", &lines[..2]);
+    for (line, key) in lines[2..].iter().zip(many()) {
+        ensure!(line["action"] == "restore" && line["key"] == key, "{line}");
+        ensure!(line["old"]["value"] == "1" && line["new"].is_null(), "{line}");
+    }
+    let text = cli.run(&format!("admin rewind k/a --to {before} --dry-run --list")).await?;
+    ensure!(text.stdout == format!("delete\tk/added\t-\t{added}\n"), "{text:?}");
+    ensure!(text.stderr.contains("would delete 1 key, restore 0 keys"), "{text:?}");
+    cli.refuses(&format!("admin rewind k/ --to {before} --yes --list"), "--dry-run").await?;
+    ensure!(count(&client, "k/").await? == 3, "nothing is written");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_user_is_asked_before_many_keys_are_deleted() -> Result<()> {
     let (cli, cluster, client) = Cli::start().await?;
     write(&client, &["k/a", "k/z", "other"]).await?;

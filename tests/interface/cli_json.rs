@@ -204,10 +204,12 @@ impl Cli {
     }
 
     async fn plan_rewind(&mut self) -> Result<()> {
+        self.run("put", "--base64 cP4= /w== --ttl 1h").await?;
         let before = self.run("put", "plan 1").await?;
         let to = before["version"].as_str().context("a put prints its version")?;
-        // The keys are `p` with the byte 0xff, and `plan`.
-        self.run_all(&[("put", "--base64 cP8= MQ=="), ("put", "plan 2")]).await?;
+        // The keys are `p` with the byte 0xfe, and `plan`.
+        self.run_all(&[("put", "--base64 cP4= /g== --ttl 1h"), ("put", "plan 2")]).await?;
+        self.run("admin rewind", &format!("p --to {to} --dry-run --list")).await?;
         self.run("admin rewind", &format!("p --to {to} --dry-run")).await.map(drop)
     }
 

@@ -160,6 +160,9 @@ pub struct RewindArguments {
     /// Change nothing; count the keys that would be deleted, restored and changed, and name the first ones
     #[arg(long, conflicts_with_all = ["wait", "no_wait"])]
     pub dry_run: bool,
+    /// With --dry-run: print every such key on a line, with its old and new version; JSON also has both values
+    #[arg(long, requires = "dry_run", conflicts_with_all = ["wait", "no_wait"])]
+    pub list: bool,
     #[command(flatten)]
     pub confirmation: Confirmation,
     #[command(flatten)]

@@ -122,6 +122,9 @@ pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(),
     let mut backups = Backups::new(options)?;
     let prefix = confirm::chosen_prefix(arguments.prefix)?;
     let to = arguments.to.version(&backups.database).await?;
+    if arguments.list {
+        return rewind_plan::list(&backups.database, &prefix, to, options.output).await;
+    }
     if arguments.dry_run {
         let plan = RewindPlan::read(&backups.database, &prefix, to).await?;
         return output::print(options.output, &plan, RewindPlan::text);

@@ -1,10 +1,10 @@
-//! What a rewind would change, for `admin rewind --dry-run` and for its question. Invariant: it only reads, and counts
-//! the keys that the first pass of the gateway's job would write.
+//! What a rewind would change, for `admin rewind --dry-run` and for its question. Invariant: it only reads, and finds
+//! the keys that the first pass of the gateway's job would write. It holds one part of each version, however many keys differ.
 
 use crate::support::confirm::keys;
 use crate::support::exit::Failure;
 use crate::support::moment::time_of;
-use crate::support::output::BytesJson;
+use crate::support::output::{self, BytesJson, EntryJson, Output, OutputFormat};
 use crate::support::progress::Progress;
 use crate::support::{connect, moment};
 use futures::TryStreamExt as _;
@@ -21,6 +21,7 @@ const EXAMPLES_MAX: usize = 20;
 /// A version is read in parts of this size, so that no open stream waits for that of the other version.
 const PART_ENTRIES_MAX: usize = 10_000;
 const PART_BYTES_MAX: usize = 16 << 20;
+const COMPARING: &str = "comparing keys";
 
 #[derive(Debug, Default, Serialize)]
 pub struct RewindPlan {
@@ -39,7 +40,7 @@ pub struct RewindPlan {
     examples: Vec<DifferenceJson>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 struct DifferenceJson {
     /// delete | restore | change
     action: &'static str,
@@ -47,10 +48,74 @@ struct DifferenceJson {
     key: BytesJson,
 }
 
+/// A line of `--list`.
+#[derive(Serialize)]
+struct ListedJson<'a> {
+    #[serde(flatten)]
+    difference: &'a DifferenceJson,
+    /// The entry that the rewind brings back. Null if the key did not exist then.
+    old: Option<EntryJson<'a>>,
+    /// The present entry. Null if the key no longer exists.
+    new: Option<EntryJson<'a>>,
+}
+
+/// A key that a rewind would write.
+struct Difference {
+    named: DifferenceJson,
+    old: Option<Entry>,
+    new: Option<Entry>,
+}
+
+impl Difference {
+    fn write(&self, output: &mut Output, format: OutputFormat) -> Result<(), Failure> {
+        let entries = [self.old.as_ref(), self.new.as_ref()];
+        if format == OutputFormat::Json {
+            let [old, new] = entries.map(|entry| entry.map(entry_json));
+            return output.json(&ListedJson { difference: &self.named, old, new });
+        }
+        let [old, new] =
+            entries.map(|entry| entry.map_or_else(|| "-".to_owned(), |it| it.version.to_string()));
+        let DifferenceJson { action, key } = &self.named;
+        output.line(format!("{action}\t{key}\t{old}\t{new}").as_bytes())
+    }
+}
+
+fn entry_json(entry: &Entry) -> EntryJson<'_> {
+    EntryJson::without_key(&entry.value, entry.version.0).expires_in(entry.expires_in)
+}
+
+/// Prints every difference as it is found, and at the end their numbers on stderr.
+pub async fn list(
+    client: &Client,
+    prefix: &[u8],
+    to: Version,
+    format: OutputFormat,
+) -> Result<(), Failure> {
+    // A terminal shows the lines themselves, and so may the program behind a pipe.
+    let progress = output::is_file().then(|| Progress::spinner(COMPARING));
+    let mut output = Output::default();
+    let write = |difference: &Difference| difference.write(&mut output, format);
+    let plan = RewindPlan::compare(client, prefix, to, progress, write).await?;
+    output.flush()?;
+    for line in plan.conclusion() {
+        eprintln!("rangedb-cli: {line}");
+    }
+    Ok(())
+}
+
 impl RewindPlan {
-    /// Compares the present keys with those of the version `to`.
     pub async fn read(client: &Client, prefix: &[u8], to: Version) -> Result<Self, Failure> {
-        let progress = Progress::spinner("comparing keys");
+        Self::compare(client, prefix, to, Some(Progress::spinner(COMPARING)), |_| Ok(())).await
+    }
+
+    /// Compares the present keys with those of the version `to`, and passes on the differences in key order.
+    async fn compare(
+        client: &Client,
+        prefix: &[u8],
+        to: Version,
+        progress: Option<Progress>,
+        mut on_difference: impl FnMut(&Difference) -> Result<(), Failure>,
+    ) -> Result<Self, Failure> {
         let now = moment::now(client).await?;
         if to > now {
             return Err(Failure::usage("the moment must lie in the past"));
@@ -70,46 +135,39 @@ impl RewindPlan {
                 if present.entries.is_empty() && wanted.entries.is_empty() {
                     break;
                 }
-                while !present.needs_fill() && !wanted.needs_fill() {
-                    if !plan.compare_first(&mut present.entries, &mut wanted.entries) {
-                        break;
+                while let Some([new, old]) = take_first(&mut present, &mut wanted) {
+                    if let Some(difference) = plan.count(old, new) {
+                        on_difference(&difference)?;
                     }
                 }
-                progress.set(&format!("compared {}", keys(plan.differences() + plan.unchanged)));
+                if let Some(progress) = &progress {
+                    progress
+                        .set(&format!("compared {}", keys(plan.differences() + plan.unchanged)));
+                }
             }
         }
         Ok(plan)
     }
 
-    /// Takes the smallest key from both versions, and counts it. False if there is none.
-    fn compare_first(
-        &mut self,
-        present: &mut VecDeque<Entry>,
-        wanted: &mut VecDeque<Entry>,
-    ) -> bool {
-        let order = match (present.front(), wanted.front()) {
-            (Some(present), Some(wanted)) => present.key.cmp(&wanted.key),
-            (Some(_), None) => Ordering::Less,
-            (None, _) => Ordering::Greater,
-        };
-        let present = order.is_le().then(|| present.pop_front()).flatten();
-        let wanted = order.is_ge().then(|| wanted.pop_front()).flatten();
-        let (action, count, entry) = match (present, wanted) {
-            (None, None) => return false,
-            (Some(present), Some(wanted)) if is_same(&present, &wanted) => {
+    /// Counts a key by its two entries. `None` if a rewind leaves it as it is.
+    fn count(&mut self, old: Option<Entry>, new: Option<Entry>) -> Option<Difference> {
+        let (action, count, entry) = match (&new, &old) {
+            (None, None) => return None,
+            (Some(present), Some(wanted)) if is_same(present, wanted) => {
                 self.unchanged += 1;
-                return true;
+                return None;
             }
             (Some(present), Some(_)) => ("change", &mut self.changed, present),
             (Some(present), None) => ("delete", &mut self.deleted, present),
             (None, Some(wanted)) => ("restore", &mut self.restored, wanted),
         };
         *count += 1;
+        // The copy does not keep the whole answer of the gateway in memory.
+        let named = DifferenceJson { action, key: BytesJson("key", entry.key.to_vec().into()) };
         if self.examples.len() < EXAMPLES_MAX {
-            let key = BytesJson("key", entry.key.to_vec().into());
-            self.examples.push(DifferenceJson { action, key });
+            self.examples.push(named.clone());
         }
-        true
+        Some(Difference { named, old, new })
     }
 
     pub const fn differences(&self) -> u64 {
@@ -127,15 +185,38 @@ impl RewindPlan {
         let mut lines: Vec<String> = self.examples.iter().map(line).collect();
         let unnamed = self.differences() - self.examples.len() as u64;
         if unnamed > 0 {
-            lines.push(format!("and {} more", keys(unnamed)));
+            lines.push(format!("and {} more; --list names all", keys(unnamed)));
         }
+        lines.extend(self.conclusion());
+        lines.join("\n")
+    }
+
+    fn conclusion(&self) -> Vec<String> {
         let Self { time, version, .. } = self;
-        lines.push(format!("a rewind to {time} (version {version}) would {}", self.summary()));
+        let mut lines =
+            vec![format!("a rewind to {time} (version {version}) would {}", self.summary())];
         if self.skips_caches {
             lines.push("key spaces that evict would be left as they are".to_owned());
         }
-        lines.join("\n")
+        lines
     }
+}
+
+/// Takes the entries of the smallest key from both versions. `None` if one of them needs its next part, or both have ended.
+fn take_first(present: &mut Reader<'_>, wanted: &mut Reader<'_>) -> Option<[Option<Entry>; 2]> {
+    if present.needs_fill() || wanted.needs_fill() {
+        return None;
+    }
+    let order = match (present.entries.front(), wanted.entries.front()) {
+        (Some(present), Some(wanted)) => present.key.cmp(&wanted.key),
+        (Some(_), None) => Ordering::Less,
+        (None, Some(_)) => Ordering::Greater,
+        (None, None) => return None,
+    };
+    Some([
+        present.entries.pop_front_if(|_| order.is_le()),
+        wanted.entries.pop_front_if(|_| order.is_ge()),
+    ])
 }
 
 /// A key that was written again with a time to live expires at another time.
