@@ -58,6 +58,7 @@ need 'test|package|bench|browser|nginx' npm
 need browser chromium
 need test shellcheck
 need test curl
+need test jq
 need kubernetes openssl
 need 'test|model' spin
 need bench ss iproute2
@@ -86,7 +87,7 @@ need_clang=no
 
 if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     has apt-get ||
-        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl, spin, Node with npm and Python with venv (apt is not available)"
+        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl, jq, spin, Node with npm and Python with venv (apt is not available)"
     [ "$(id -u)" -eq 0 ] || has sudo ||
         die "packages are missing (${missing[*]:-libclang}); run 'make setup' as root once"
     echo "setup: installing missing packages with apt" >&2
