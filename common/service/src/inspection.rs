@@ -21,6 +21,7 @@ use rangedb_types::{Random as _, WallClock as _};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -38,6 +39,7 @@ static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:032x}", SystemRan
 pub struct Inspector {
     instance: String,
     address: String,
+    http_address: String,
     started: Instant,
     settings: Value,
     health: Health,
@@ -50,6 +52,7 @@ impl Inspector {
     /// Also adds release and settings to the recent log, so that they can be read after the process has ended.
     pub fn new(
         address: String,
+        http: SocketAddr,
         settings: &impl Serialize,
         health: Health,
         keys: Option<Arc<FolderKeys>>,
@@ -60,7 +63,8 @@ impl Inspector {
         let line = json!({ "message": "started", "release": release, "settings": settings });
         recent_log::record(tracing::Level::INFO, line);
         let (instance, started) = (format!("{:032x}", SystemRandom.next_id()), Instant::now());
-        Arc::new(Self { instance, address, started, settings, health, keys, turn: Arc::default() })
+        let (http_address, turn) = (advertised_http_address(&address, http), Arc::default());
+        Arc::new(Self { instance, address, http_address, started, settings, health, keys, turn })
     }
 
     /// A [`ProcessReport`] as JSON.
@@ -92,6 +96,7 @@ impl Inspector {
             instance: self.instance.clone(),
             process: PROCESS.clone(),
             address: self.address.clone(),
+            http_address: self.http_address.clone(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: None,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -121,6 +126,14 @@ impl Inspector {
                 }
             }),
         }
+    }
+}
+
+/// The address of an HTTP port for people. One that listens on all interfaces gets the host of the advertised address.
+pub fn advertised_http_address(advertised: &str, http: SocketAddr) -> String {
+    match advertised.rsplit_once(':') {
+        Some((host, _)) if http.ip().is_unspecified() => format!("{host}:{}", http.port()),
+        _ => http.to_string(),
     }
 }
 

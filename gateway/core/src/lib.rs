@@ -7,13 +7,14 @@
 //! * [`dispatch`] executes one operation on one range, with retries;
 //! * [`cluster`] follows placement;
 //! * [`routing`] finds the range and its leader, and [`nodes`] sends requests to storage nodes;
-//! * [`admission`] determines how many requests a storage node may have.
+//! * [`admission`] determines how many requests a storage node may have, and [`costs`] counts them by caller.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 pub mod admission;
 pub mod backoff;
 pub mod cluster;
+pub mod costs;
 pub mod dispatch;
 pub mod errors;
 pub mod forwarding;

@@ -1,9 +1,10 @@
 //! The metrics of the data path. Several gateways in one process share them.
 
-use crate::admission::Priority;
+use crate::admission::{Priority, Requester};
+use crate::costs::{CallCosts, FinishedCall, counting_examined};
 use crate::errors::Failure;
 use prometheus::{Histogram, IntCounter, exponential_buckets};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use strum::IntoEnumIterator as _;
 use tokio::time::Instant;
@@ -131,6 +132,9 @@ pub struct CallTimer<'a> {
     series: &'a CallSeries,
     began: Instant,
     code: Code,
+    /// The log of slow calls, and the number of the caller.
+    log: Option<(Arc<CallCosts>, u64)>,
+    rows_examined: u64,
 }
 
 impl CallSeries {
@@ -159,13 +163,26 @@ impl CallSeries {
     }
 
     pub fn start(&self) -> CallTimer<'_> {
-        CallTimer { series: self, began: Instant::now(), code: Code::Cancelled }
+        let (began, code) = (Instant::now(), Code::Cancelled);
+        CallTimer { series: self, began, code, log: None, rows_examined: 0 }
     }
 }
 
 impl CallTimer<'_> {
     pub fn start(method: Method) -> Self {
         METHODS[method as usize].start()
+    }
+
+    /// Logs the call of the present requester if it is slow. Not for calls that last as long as their clients like.
+    #[must_use]
+    pub fn logged_in(mut self, costs: &Arc<CallCosts>) -> Self {
+        self.log = Some((Arc::clone(costs), Requester::current().caller));
+        self
+    }
+
+    /// Runs a part of the call, and counts the rows that its range reads and queries examine.
+    pub fn counting<F: Future + Unpin>(&mut self, work: F) -> impl Future<Output = F::Output> {
+        counting_examined(&mut self.rows_examined, work)
     }
 
     /// Records the call, and converts a failure into a status.
@@ -181,7 +198,17 @@ impl CallTimer<'_> {
 
 impl Drop for CallTimer<'_> {
     fn drop(&mut self) {
-        self.series.record(self.code, self.began.elapsed());
+        let took = self.began.elapsed();
+        self.series.record(self.code, took);
+        if let Some((costs, caller)) = &self.log {
+            costs.log_if_slow(&FinishedCall {
+                caller: *caller,
+                operation: self.series.method,
+                result: code_name(self.code),
+                took,
+                rows_examined: self.rows_examined,
+            });
+        }
     }
 }
 

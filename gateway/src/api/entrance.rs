@@ -12,6 +12,7 @@ use axum::response::Response;
 use rangedb_gateway_core::admission::{
     CallPlace, CallPlaces, CountedCall, OpenCalls, Priority, Requester,
 };
+use rangedb_gateway_core::costs::CallCosts;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
@@ -46,6 +47,7 @@ pub struct Entrance {
     /// Shared out by address.
     anonymous: CallPlaces,
     open_calls: OpenCalls,
+    costs: Arc<CallCosts>,
 }
 
 /// What differs between gRPC and HTTP.
@@ -72,6 +74,7 @@ impl Entrance {
             identified,
             anonymous: CallPlaces::new(anonymous),
             open_calls: dispatcher.open_calls.clone(),
+            costs: Arc::clone(&dispatcher.costs),
         }
     }
 
@@ -198,6 +201,7 @@ impl Entrance {
             priority: Priority::of_call(request.headers()),
             caller: caller.number(address),
         };
+        self.costs.names.add(requester.caller, || caller.name(address));
         let is_limited = if self.auth.records.is_some() {
             // Calls of administrators have memory of their own.
             !(path.starts_with(ADMINISTRATION) && caller.may_administer().is_ok())

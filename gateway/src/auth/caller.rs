@@ -249,6 +249,16 @@ impl Caller {
         hasher.finish()
     }
 
+    /// The name of the caller with that [number](Self::number).
+    pub fn name(&self, address: Option<IpAddr>) -> String {
+        let identity = self.session.identity();
+        let has_none = *identity == Identity::Anonymous || identity.store_user() == Some("");
+        match address {
+            Some(address) if has_none => format!("address:{}", address.to_canonical()),
+            _ => identity.to_string(),
+        }
+    }
+
     /// Who owns the transactions of this caller, with the generation of its credentials; empty if the gateway requires no identity.
     pub fn owner(&self) -> String {
         if let Some(origin) = &self.origin {

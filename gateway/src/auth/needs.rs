@@ -202,6 +202,7 @@ needs! {
     InspectProcessRequest,
     ListContendedKeysRequest,
     ListNodesRequest,
+    ListCallCostsRequest,
     ListRangesRequest,
     VerifyRangeRequest,
     GetRangeRequest,

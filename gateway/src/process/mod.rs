@@ -182,6 +182,7 @@ async fn start_server(settings: Settings, process: SharedProcess) -> Result<Serv
         open_queries: 0.into(),
         open_calls: Default::default(),
         bulk_spans: Default::default(),
+        costs: Arc::default(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
         levels: levels.clone(),
@@ -192,7 +193,7 @@ async fn start_server(settings: Settings, process: SharedProcess) -> Result<Serv
 
     let health = Health::new();
     let address = settings.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
-    let inspector = Inspector::new(address.clone(), &settings, health.clone(), None);
+    let inspector = Inspector::new(address.clone(), http_address, &settings, health.clone(), None);
     let nodes = Arc::clone(&dispatcher.nodes);
     let processes = KnownProcesses::new(inspector, Arc::clone(&placement), nodes);
     let diagnostics = DiagnosticsServer::new(DiagnosticsService(Arc::clone(&processes)));
@@ -200,7 +201,8 @@ async fn start_server(settings: Settings, process: SharedProcess) -> Result<Serv
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     let cluster = Arc::clone(&dispatcher.cluster);
     cluster.start(&dispatcher.nodes, &dispatcher.routes, &background);
-    cluster.start_checks(address.clone(), Arc::clone(&dispatcher.nodes), &background);
+    let (nodes, costs) = (Arc::clone(&dispatcher.nodes), Arc::clone(&dispatcher.costs));
+    cluster.start_checks(address.clone(), nodes, costs, &background);
     Arc::clone(&dispatcher).start_failover(&background);
     readiness::keep_timestamp_recent(Arc::clone(&dispatcher), &background);
     background.run(resolve_abandoned(Arc::clone(&dispatcher)));

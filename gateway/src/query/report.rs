@@ -1,6 +1,7 @@
 //! What the ranges have done for a query: its statistics, and the result of `EXPLAIN`.
 
 use prost::Message as _;
+use rangedb_gateway_core::costs::count_examined;
 use rangedb_proto::internal::v1::NodeQueryResult;
 use rangedb_query::{Cells, FieldTypes, Value};
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ impl QueryReport {
     pub(super) fn add(&mut self, page: &NodeQueryResult, begins_range: bool) {
         let range = u64::from(begins_range);
         self.rows_examined += page.rows_examined;
+        count_examined(page.rows_examined);
         self.has_worked |= page.rows_examined > 0 || page.resume.is_some();
         self.field_types.add_page(&page.field_types);
         self.ranges += range;

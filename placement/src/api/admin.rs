@@ -120,7 +120,7 @@ impl PlacementAdmin for Services {
         let (operators, mut pending) = convert::operators(&leader);
         pending.extend(seats::pending(&seats::list(self, &leader)));
         let Explanation { under_replicated, misplaced, .. } = *leader.explanation.lock();
-        let nodes = convert::nodes(&leader);
+        let nodes = self.node_statuses(&leader);
         let region = self.consensus.read(State::leader_region).unwrap_or_default();
         let notes = super::leader_region::notes(&region, self.consensus.region(), &nodes);
         let (damage, (waiting, loss)) =
@@ -155,7 +155,15 @@ impl PlacementAdmin for Services {
         _request: Request<wire::ListNodesRequest>,
     ) -> Result<Response<wire::ListNodesResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
-        Ok(Response::new(wire::ListNodesResponse { nodes: convert::nodes(&leader) }))
+        Ok(Response::new(wire::ListNodesResponse { nodes: self.node_statuses(&leader) }))
+    }
+
+    async fn list_call_costs(
+        &self,
+        _request: Request<wire::ListCallCostsRequest>,
+    ) -> Result<Response<wire::ListCallCostsResponse>, Status> {
+        self.leader_state()?;
+        Ok(Response::new(super::caller_reports::call_costs(&self.consensus.callers())))
     }
 
     async fn list_ranges(

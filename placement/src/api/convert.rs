@@ -44,6 +44,11 @@ pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
                     problem: view.problem(node, now, dead_after),
                     sync_interval_ms: stats.sync_interval_ms,
                     rejoining_replicas: stats.rejoining_replicas,
+                    busy_permille: match liveness {
+                        Liveness::Up => stats.load.map(|load| load.used_permille),
+                        _ => None,
+                    },
+                    http_address: String::new(),
                 }
             })
             .collect()

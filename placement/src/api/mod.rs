@@ -8,6 +8,7 @@ mod admin;
 mod auth;
 mod auth_watch;
 mod backups;
+mod caller_reports;
 mod convert;
 mod etcd_stores;
 mod feed;

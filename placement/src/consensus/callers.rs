@@ -26,6 +26,8 @@ const CALLERS_MAX: usize = 20_000;
 /// Longer lists and texts of a report are ignored.
 const UNREACHED_MAX: usize = 1_024;
 const ADDRESS_BYTES_MAX: usize = 512;
+const COSTS_MAX: usize = 32;
+const COST_TEXT_BYTES_MAX: usize = 512;
 const PROBE_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 
 /// The calls that have recently arrived at this member.
@@ -41,6 +43,15 @@ impl Callers {
         report.unreached_node_ids.truncate(UNREACHED_MAX);
         report.unreached_members.retain(|address| address.len() <= ADDRESS_BYTES_MAX);
         report.unreached_members.truncate(super::MEMBERS_MAX);
+        if report.http_address.len() > ADDRESS_BYTES_MAX {
+            report.http_address = String::new();
+        }
+        for costs in report.costs.iter_mut().flat_map(|it| [&mut it.callers, &mut it.prefixes]) {
+            costs.truncate(COSTS_MAX);
+            costs.retain(|it| {
+                it.caller.len() + it.operation.len() + it.prefix.len() <= COST_TEXT_BYTES_MAX
+            });
+        }
         let mut reports = self.reports.lock();
         let has_room = reports.len() < CALLERS_MAX || reports.contains_key(&report.process_id);
         if has_room && report.address.len() <= ADDRESS_BYTES_MAX {

@@ -178,7 +178,8 @@ async fn start_member(
     let (tasks, listening) = (Tasks::default(), CancellationToken::new());
     let health = Health::new();
     let keys = data_dir.keys().cloned();
-    let inspector = Inspector::new(advertise.clone(), &settings, health.clone(), keys.clone());
+    let inspector =
+        Inspector::new(advertise.clone(), http_address, &settings, health.clone(), keys.clone());
     let tuning = settings.tuning();
     let options = Options {
         id,

@@ -29,6 +29,7 @@ use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::removals;
 use rangedb_multiraft::store::Neighbours;
 use rangedb_proto::internal::v1::CallerReport;
+use rangedb_service::inspection::advertised_http_address;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -83,8 +84,9 @@ impl SharedParts {
 
     fn start_placement_checks(&self, context: &Context) {
         let Self { store, background, connections, timestamps, .. } = self;
-        let report =
-            CallerReport { address: context.info.address.clone(), ..CallerReport::default() };
+        let address = context.info.address.clone();
+        let http_address = advertised_http_address(&address, context.http_address);
+        let report = CallerReport { address, http_address, ..CallerReport::default() };
         background.run(Arc::clone(&context.placement).check_members(move || report.clone()));
         let contact = PlacementContact::new(
             store.clone(),

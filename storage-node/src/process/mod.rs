@@ -101,6 +101,7 @@ struct Context {
     health: Health,
     placement: Arc<PlacementClient>,
     info: NodeInfo,
+    http_address: SocketAddr,
     folder_check: Arc<FolderCheck>,
     cluster_settings: watch::Sender<ClusterSettings>,
     /// Cancelled when damage can only be repaired by a restart.
@@ -193,6 +194,7 @@ async fn start_node(
         settings,
         security: security.clone(),
         info,
+        http_address,
         folder_check,
         cluster_settings: watch::Sender::default(),
     };

@@ -266,7 +266,13 @@ impl SharedParts {
             stop.clone(),
         );
         let (address, keys) = (context.info.address.clone(), opened.data_dir.keys().cloned());
-        let inspector = Inspector::new(address, &context.settings, context.health.clone(), keys);
+        let inspector = Inspector::new(
+            address,
+            context.http_address,
+            &context.settings,
+            context.health.clone(),
+            keys,
+        );
         let (states, destination) = (Arc::clone(&self.states), identity.destination());
         let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
         let inspection = InspectionServer::new(InspectionService {

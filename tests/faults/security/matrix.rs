@@ -76,6 +76,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("Diagnostics/ListContendedKeys", Admin),
     ("Admin/ClusterStatus", Admin),
     ("Admin/ListNodes", Admin),
+    ("Admin/ListCallCosts", Admin),
     ("Admin/ListRanges", Admin),
     ("Admin/VerifyRange", Admin),
     ("Admin/GetRange", Admin),

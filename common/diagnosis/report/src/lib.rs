@@ -20,6 +20,8 @@ pub struct ProcessReport {
     pub process: String,
     /// The advertised gRPC address.
     pub address: String,
+    /// Where it serves HTTP. Empty from a process of 0.4.0.
+    pub http_address: String,
     pub software_version: String,
     /// The cluster of a gateway. A reader with several gateways asks for it separately, which all releases answer.
     #[serde(skip_serializing_if = "Option::is_none")]

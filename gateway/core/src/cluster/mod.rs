@@ -25,6 +25,7 @@ pub use feed::{FeedEnd, PlacementFeed, StreamFeed};
 pub use history_start::{HistoryStart, Takeover};
 
 use crate::backoff::Backoff;
+use crate::costs::CallCosts;
 use crate::nodes::Nodes;
 use crate::routing::Routes;
 use parking_lot::RwLock;
@@ -76,14 +77,22 @@ impl Cluster {
         tasks.run(self.follow(ListingFeed(Arc::clone(self))));
     }
 
-    /// Tells the members of placement once a second which nodes this gateway, at `address`, cannot call.
-    pub fn start_checks(&self, address: String, nodes: Arc<Nodes>, tasks: &Tasks) {
+    /// Tells the members of placement once a second which nodes this gateway, at `address`, cannot call, and what its
+    /// callers cost.
+    pub fn start_checks(
+        &self,
+        address: String,
+        nodes: Arc<Nodes>,
+        costs: Arc<CallCosts>,
+        tasks: &Tasks,
+    ) {
         tasks.run(Arc::clone(&self.placement).check_members(move || {
             let unreached = nodes.ids().into_iter().filter(|node_id| !nodes.is_up(*node_id));
             CallerReport {
                 address: address.clone(),
                 is_gateway: true,
                 unreached_node_ids: unreached.map(NodeId::get).collect(),
+                costs: Some(costs.take_report()),
                 ..CallerReport::default()
             }
         }));

@@ -15,6 +15,7 @@ mod operation;
 mod replica_reads;
 mod request;
 mod resolver;
+mod usage;
 
 pub use bulk_spans::{BOUNDS_RENEWAL_INTERVAL, BULK_BYTES_MIN, BulkSpans, renew_bounds};
 pub use execution::{Execution, Retry, RetryReason};
@@ -28,6 +29,7 @@ pub use resolver::Resolvers;
 
 use crate::admission::{CountedCall, OpenCalls, Requester, deadline};
 use crate::cluster::Cluster;
+use crate::costs::CallCosts;
 use crate::errors::Failure;
 use crate::metrics;
 use crate::nodes::{Nodes, RequestOutcome};
@@ -75,6 +77,7 @@ pub struct Dispatcher {
     pub open_queries: AtomicUsize,
     pub open_calls: OpenCalls,
     pub bulk_spans: BulkSpans,
+    pub costs: Arc<CallCosts>,
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
     pub new_intent_resolver: NewIntentResolver,
@@ -387,6 +390,8 @@ impl Dispatcher {
         let outcome = self.send(operation, (route.as_ref(), node), execution, &span, None).await;
         let outcome = outcome.unwrap_or(RequestOutcome::Lost);
         let result = interpret(&self.routes, route, node, operation, outcome);
+        let answer = if let AttemptResult::Done(answer) = &result { Some(answer) } else { None };
+        self.record_cost(operation, execution, answer);
         if let AttemptResult::Retry(retry) = &result {
             span.set_error(<&str>::from(retry.reason));
         }

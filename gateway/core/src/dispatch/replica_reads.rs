@@ -116,7 +116,10 @@ impl Dispatcher {
             return Err(Unanswered::Unavailable);
         };
         match answer {
-            Answer::Get(_) | Answer::Scan(_) | Answer::History(_) | Answer::Query(_) => Ok(answer),
+            Answer::Get(_) | Answer::Scan(_) | Answer::History(_) | Answer::Query(_) => {
+                self.record_cost(operation, execution, Some(&answer));
+                Ok(answer)
+            }
             Answer::Error(NodeError { kind: Some(Kind::AnswerTooLarge(it)), .. }) => {
                 Err(Unanswered::TooLarge(it.bytes))
             }

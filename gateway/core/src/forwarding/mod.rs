@@ -192,6 +192,7 @@ impl<'a> Receiver<'a> {
         let Requester { priority, caller } = Requester::current();
         let call = ForwardedCall {
             requester: caller,
+            requester_name: self.dispatcher.costs.names.get(caller).unwrap_or_default(),
             has_batch_priority: priority == Priority::Batch,
             timeout_ms: u64::try_from(timeout.as_millis()).ok()?,
             key: self.key.clone(),

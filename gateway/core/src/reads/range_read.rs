@@ -9,6 +9,7 @@ use super::range_window::RangeWindow;
 use super::read_ahead::{EARLY_PAGE_BYTES, EarlyRead, ReadAhead, size_bytes};
 use super::slices::{PAGES_BEFORE_SLICES, slices};
 use crate::admission::Requester;
+use crate::costs::count_examined;
 use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
 use crate::nodes::SMALL_ANSWER_BYTES_MAX;
@@ -398,6 +399,7 @@ impl RangeReader {
         self.was_interrupted |= answered.was_interrupted;
         let descriptor = answered.route.descriptor.clone();
         let Answer::Scan(page) = answered.answer else { return Err(Failure::unexpected_answer()) };
+        count_examined(page.count.max(page.entries.len() as u64));
         if self.at.version.is_zero() && !covers(&descriptor, &self.remaining) {
             // The range was split after its route was found. The page's version was chosen by this range alone, so
             // the page is read again at a version from the oracle.

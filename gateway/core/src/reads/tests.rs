@@ -118,6 +118,7 @@ impl PlayedNode {
             open_queries: 0.into(),
             open_calls: Default::default(),
             bulk_spans: Default::default(),
+            costs: Arc::default(),
             attempt_timeout: TIMEOUT,
             new_intent_resolver: |_| Box::new(StillPending),
             levels: FeatureGate::new(supported, levels),

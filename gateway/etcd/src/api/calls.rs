@@ -71,8 +71,12 @@ pub enum Answer {
 impl Port {
     /// A stream is counted when it has begun.
     pub(super) async fn call(&self, exchange: Exchange, requests: Chunks) -> Result<Answer, Error> {
-        let timer = self.series[exchange.method as usize].start();
-        let answer = self.answer(&exchange, requests).await;
+        let mut timer = self.series[exchange.method as usize].start();
+        // These two wait for other clients for any time.
+        if !matches!(exchange.method, Method::Lock | Method::Campaign) {
+            timer = timer.logged_in(&self.parts.dispatcher.costs);
+        }
+        let answer = timer.counting(std::pin::pin!(self.answer(&exchange, requests))).await;
         timer.record(answer.as_ref().map_or_else(Error::code, |_| Code::Ok));
         answer
     }

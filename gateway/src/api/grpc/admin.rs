@@ -122,6 +122,7 @@ impl Admin for AdminService {
     forward! {
         read cluster_status(ClusterStatusRequest) -> ClusterStatusResponse;
         read list_nodes(ListNodesRequest) -> ListNodesResponse;
+        read list_call_costs(ListCallCostsRequest) -> ListCallCostsResponse;
         read get_range(GetRangeRequest) -> GetRangeResponse;
         change split_range(SplitRangeRequest) -> RangePlan;
         change split_at_keys(SplitAtKeysRequest) -> SplitAtKeysResponse;

@@ -154,6 +154,9 @@ impl Forwarding for ForwardingService {
         let mut head = Request::from_parts(MetadataMap::new(), extensions, ());
         head.set_timeout(Duration::from_millis(call.timeout_ms.min(u32::MAX.into())));
         self.dispatcher.timestamps.observe(Timestamp(call.seen_version));
+        if !call.requester_name.is_empty() {
+            self.dispatcher.costs.names.add(call.requester, || call.requester_name.clone());
+        }
         let priority = if call.has_batch_priority { Priority::Batch } else { Priority::Normal };
         let answering = traces::within(TraceContext::decode(&call.trace), self.answer(&call, head));
         let answered = match (Requester { priority, caller: call.requester }).scope(answering).await

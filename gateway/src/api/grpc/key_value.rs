@@ -43,6 +43,7 @@ use rangedb_service::Budget;
 use rangedb_service::calls::ResponseReservation;
 use rangedb_service::traces::{self, TraceContext};
 use rangedb_types::{Span, Timestamp, TransactionId};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -83,7 +84,7 @@ impl KeyValueService {
         request: Request<T>,
         serve: impl FnOnce(Authorized<T>, Budget) -> F,
     ) -> Result<Response<R>, Status> {
-        let call = CallTimer::start(method);
+        let call = CallTimer::start(method).logged_in(&self.dispatcher.costs);
         let served = async {
             let request = Authorized::check(request)?;
             let budget = self.dispatcher.budget(request.metadata(), self.limits.request_timeout)?;
@@ -206,8 +207,9 @@ impl KeyValueService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<(RangeResponse, bool)>, Status> {
-        let call = CallTimer::start(Method::Range);
-        let read = self.open_range(request).await.map(|((page, reservation), reader, _)| {
+        let mut call = CallTimer::start(Method::Range).logged_in(&self.dispatcher.costs);
+        let opened = call.counting(pin!(self.open_range(request))).await;
+        let read = opened.map(|((page, reservation), reader, _)| {
             metrics::RANGE_PAGES.inc();
             let answer = (range_response(page), !reader.is_finished());
             ReadAnswer { answer, version: Timestamp::ZERO, reservation }
@@ -432,17 +434,18 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStream>, Status> {
-        let call = CallTimer::start(Method::Range);
-        let (first, reader, open) = match self.open_range(request).await {
+        let mut call = CallTimer::start(Method::Range).logged_in(&self.dispatcher.costs);
+        let opened = call.counting(pin!(self.open_range(request))).await;
+        let (first, reader, open) = match opened {
             Ok(opened) => opened,
             Err(failure) => return call.finish(Err(failure)),
         };
         // The reader advances only when the client asks for a further page.
         let trace = TraceContext::current();
         let rest =
-            try_unfold((reader, open, call), move |(mut reader, mut open, call)| async move {
+            try_unfold((reader, open, call), move |(mut reader, mut open, mut call)| async move {
                 let page = match open.check().await {
-                    Ok(()) => traces::within(trace, reader.next_page()).await,
+                    Ok(()) => traces::within(trace, call.counting(reader.next_page())).await,
                     Err(failure) => Err(failure),
                 };
                 match page.map_err(|failure| reader.explain_failure(failure)) {

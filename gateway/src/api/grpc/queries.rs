@@ -26,6 +26,7 @@ use rangedb_proto::v1::{
 use rangedb_query::{Dialect, Query, QueryError, Sample};
 use rangedb_service::calls::ResponseReservation;
 use rangedb_service::traces::{self, TraceContext};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -58,21 +59,22 @@ impl KeyValueService {
         request: Request<QueryRequest>,
         cursor: Option<String>,
     ) -> Result<Response<Responses>, Status> {
-        let call = CallTimer::start(Method::Query);
-        let opened = async {
+        let mut call = CallTimer::start(Method::Query).logged_in(&self.dispatcher.costs);
+        let opened = pin!(async {
             let mut query = self.open_query(Authorized::check(request)?, cursor).await?;
             let first = query.next_response().await?;
             Ok::<_, Failure>((query, first))
-        };
-        let (query, first) = match opened.await {
+        });
+        let opened = call.counting(opened).await;
+        let (query, first) = match opened {
             Ok(opened) => opened,
             Err(failure) => return call.finish(Err(failure)),
         };
         let (reservation, trace) = (query.reservation.clone(), TraceContext::current());
         let rest =
             stream::unfold(unless_ended((query, call), Ok(&first)), move |open| async move {
-                let (mut query, call) = open?;
-                let next = traces::within(trace, query.next_response()).await;
+                let (mut query, mut call) = open?;
+                let next = traces::within(trace, call.counting(query.next_response())).await;
                 let open = unless_ended((query, call), next.as_ref());
                 Some((next.map_err(Status::from), open))
             });

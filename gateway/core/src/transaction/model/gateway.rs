@@ -109,6 +109,7 @@ impl Gateway {
             open_queries: 0.into(),
             open_calls: Default::default(),
             bulk_spans: Default::default(),
+            costs: Arc::default(),
             attempt_timeout: ATTEMPT_TIMEOUT,
             new_intent_resolver: intent_resolver,
             levels: FeatureGate::new(supported, levels),

@@ -9,6 +9,7 @@ use crate::api::values::get_response;
 use crate::auth::{Caller, Protected as _};
 use bytes::Bytes;
 use rangedb_gateway_core::admission::CountedCall;
+use rangedb_gateway_core::costs::FinishedCall;
 use rangedb_gateway_core::dispatch::{AttemptResult, Execution, Operation, ReadOptions};
 use rangedb_gateway_core::metrics::{Method, record_request};
 use rangedb_gateway_core::routing::Route;
@@ -113,6 +114,13 @@ impl GetGroup {
         let mut found: Vec<_> = values.into_iter().zip(&mut gets).map(answer).collect();
         if let Some(last) = found.last_mut() {
             last.memory = self.memory;
+            dispatcher.costs.log_if_slow(&FinishedCall {
+                caller: executor.requester.caller,
+                operation: Method::Get.into(),
+                result: "ok",
+                took: now - began,
+                rows_examined: 0,
+            });
         }
         let rest = gets.map(|(mut get, _)| {
             (get.deadline, get.was_grouped) = (Some(executor.deadline(&get, began)), true);

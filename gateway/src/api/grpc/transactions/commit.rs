@@ -43,7 +43,7 @@ impl KeyValueService {
         &self,
         request: Request<CommitRequest>,
     ) -> Result<Response<CommitResponse>, Status> {
-        let call = CallTimer::start(Method::Commit);
+        let call = CallTimer::start(Method::Commit).logged_in(&self.dispatcher.costs);
         call.finish(self.handle_commit(request.map(|message| stream::iter([Ok(message)]))).await)
     }
 

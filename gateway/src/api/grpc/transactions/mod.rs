@@ -45,7 +45,7 @@ impl KeyValueService {
         request: Request<T>,
         serve: impl FnOnce(Caller, T, Instant) -> F,
     ) -> Result<Response<R>, Status> {
-        let call = CallTimer::start(method);
+        let call = CallTimer::start(method).logged_in(&self.dispatcher.costs);
         let served = async {
             let request = Authorized::check(request)?;
             let deadline = deadline::for_call(request.metadata(), self.limits.request_timeout)?;
@@ -187,7 +187,7 @@ impl Transactions for KeyValueService {
         &self,
         request: Request<Streaming<CommitRequest>>,
     ) -> Result<Response<CommitResponse>, Status> {
-        let call = CallTimer::start(Method::Commit);
+        let call = CallTimer::start(Method::Commit).logged_in(&self.dispatcher.costs);
         call.finish(self.handle_commit(request).await)
     }
 
