@@ -98,6 +98,7 @@ const AGAINST_FULL_ANSWERS: &[(&str, &str)] = &[
     ("admin nodes drain", "1"),
     ("admin nodes list", ""),
     ("admin nodes remove", "1"),
+    ("admin top", ""),
     ("admin nodes undrain", "1"),
     ("admin placement add", "2 127.0.0.1:1"),
     ("admin placement grow", "3"),

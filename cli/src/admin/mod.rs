@@ -23,6 +23,7 @@ mod replication;
 mod servers;
 mod shared;
 pub mod tools;
+mod top;
 mod upgrade;
 
 pub use diagnosis::{Collector, Scope, require_gateway};
@@ -44,6 +45,8 @@ pub enum Subject {
     Cluster(cluster::Command),
     /// Say what is wrong with the cluster and what to do; the exit code is 1 if something needs attention
     Doctor,
+    /// Show the callers and prefixes that have cost most in the last minute
+    Top,
     /// Material for bug reports
     #[command(subcommand)]
     Debug(diagnosis::bundle::Command),
@@ -124,6 +127,7 @@ pub async fn run(subject: Subject, options: &Options) -> Result<(), Failure> {
         Subject::Upgrade(upgrade::Command::Check(check)) => upgrade::check(&check, options).await,
         Subject::Recover(command) => recover::run(command, options).await,
         Subject::Cluster(command) => cluster::run(command, admin()?).await,
+        Subject::Top => top::run(admin()?).await,
         Subject::Nodes(command) => nodes::run(command, admin()?).await,
         Subject::Ranges(command) => ranges::run(command, admin()?).await,
         Subject::Config(command) => config::run(command, admin()?).await,

@@ -57,6 +57,9 @@ pub struct NodeJson {
     /// rocksdb | btree | memory; empty until the node has reported it.
     engine: String,
     encrypted: bool,
+    /// The use of the fullest of its CPU quota, processors, threads and disk. Null unless the node has just reported it.
+    busy_percent: Option<u32>,
+    http_address: Option<String>,
 }
 
 impl NodeJson {
@@ -80,6 +83,8 @@ impl NodeJson {
             tier: if node.tier.is_empty() { "hot".to_owned() } else { node.tier.clone() },
             engine: node.engine.clone(),
             encrypted: node.encrypted,
+            busy_percent: node.busy_permille.map(|permille| permille / 10),
+            http_address: Some(node.http_address.clone()).filter(|it| !it.is_empty()),
         }
     }
 }
@@ -117,7 +122,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 pub fn text(nodes: &[NodeJson]) -> String {
     let head = [
         "NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADERS", "USED", "CAPACITY", "DISK",
-        "TIER", "ENGINE",
+        "TIER", "ENGINE", "BUSY", "HTTP",
     ];
     let row = |node: &NodeJson| {
         let if_reported = |text: String| if node.capacity_bytes > 0 { text } else { "-".into() };
@@ -137,6 +142,8 @@ pub fn text(nodes: &[NodeJson]) -> String {
                 (engine, true) => format!("{engine}, encrypted"),
                 (engine, false) => engine.to_owned(),
             },
+            node.busy_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %")),
+            node.http_address.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     };
     let mut text = output::table(&head, nodes.iter().map(row));

@@ -18,6 +18,10 @@ struct ServerJson {
     problem: String,
     /// Null unless its gateway responds.
     client_address: Option<String>,
+    /// This field and the next are null unless the server has reported them.
+    http_address: Option<String>,
+    /// The use of the fullest of its CPU quota, processors, threads and disk.
+    busy_percent: Option<u32>,
     /// Only `dev` has several.
     node_ids: Vec<u64>,
     is_member: bool,
@@ -45,12 +49,17 @@ impl ServerJson {
         let report = server.parts.iter().find_map(|part| part.report.as_ref().ok());
         let reported_version = report.map(|report| report.software_version.clone());
         let gateway = server.gateway().and_then(|gateway| gateway.report.as_ref().ok());
+        let reports = server.parts.iter().filter_map(|part| part.report.as_ref().ok());
+        let busy_permille = reports.filter_map(|it| Some(it.load.as_ref()?.used_permille)).max();
+        let http_address = gateway.or(report).map(|report| report.http_address.clone());
         let (state, problem) = state_of(server, survey, nodes.first().copied());
         Self {
             address: server.address().to_owned(),
             state,
             problem,
             client_address: gateway.map(|report| report.address.clone()),
+            http_address: http_address.filter(|address| !address.is_empty()),
+            busy_percent: busy_permille.map(|permille| permille / 10),
             is_member: server.member().is_some(),
             member_id: member.map(|member| member.id),
             member_role: member.map(|member| member.role.clone()),
@@ -74,6 +83,8 @@ impl ServerJson {
             Some(self.address.clone()),
             Some(self.state.clone()),
             self.client_address.clone(),
+            self.http_address.clone(),
+            self.busy_percent.map(|percent| format!("{percent} %")),
             placement,
             Some(node_ids.join(",")),
             self.zone.clone(),
@@ -126,6 +137,8 @@ pub async fn run(options: &Options) -> Result<(), Failure> {
         "SERVER",
         "STATE",
         "CLIENTS",
+        "HTTP",
+        "BUSY",
         "PLACEMENT",
         "NODE",
         "ZONE",
