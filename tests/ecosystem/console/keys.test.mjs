@@ -303,6 +303,7 @@ test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
     "/console/api/overview",
     "/console/api/ranges",
     "/console/api/conflicts",
+    "/console/api/costs",
     "/console/api/backups",
     "/console/api/replication",
     "/console/api/events",

@@ -74,6 +74,7 @@ const CONSOLE_ROWS: &[Row] = &[
     Row("", Admin, "GET /console/api/overview", ""),
     Row("", Admin, "GET /console/api/ranges", ""),
     Row("", Admin, "GET /console/api/conflicts", ""),
+    Row("", Admin, "GET /console/api/costs", ""),
     Row("", Admin, "GET /console/api/backups", ""),
     Row("", Admin, "GET /console/api/replication", ""),
     Row("", Admin, "GET /console/api/events", ""),

@@ -73,6 +73,8 @@ interface Figures {
   /** Servers with the same one share memory, processor time and counters. */
   process: string;
   release: string;
+  /** Empty if its release is older. */
+  http_address: string;
   is_ready: boolean;
   is_encrypted: boolean;
   uptime_ms: number;
@@ -213,6 +215,25 @@ interface Conflicts {
 interface ContendedKey {
   key_base64: string;
   conflicts: number;
+}
+
+/** costs.rs */
+interface Costs {
+  callers: CallCost[];
+  prefixes: CallCost[];
+  total_cost: number;
+  gateways: number;
+  missing_gateways: string[];
+}
+
+interface CallCost {
+  caller: string;
+  operation: string;
+  prefix_base64: string;
+  requests: number;
+  rows_examined: number;
+  size_bytes: number;
+  cost: number;
 }
 
 /** events.rs */

@@ -29,6 +29,7 @@ const FILES: &[(&str, &str)] = embed![
     "chart.js",
     "conflicts.js",
     "console.css",
+    "costs.js",
     "dom.js",
     "editor.js",
     "events.js",

@@ -4,6 +4,7 @@
 
 mod backups;
 mod conflicts;
+mod costs;
 mod events;
 mod files;
 mod indexes;
@@ -14,6 +15,7 @@ mod surveyor;
 
 pub use backups::backups_json;
 pub use conflicts::conflicts_json;
+pub use costs::costs_json;
 pub use files::{file_routes, url};
 pub use indexes::{NewIndex, index_json};
 pub use overview::overview_json;

@@ -108,6 +108,7 @@ fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
     json!({
         "process": report.process,
         "release": report.software_version,
+        "http_address": report.http_address,
         "is_ready": report.not_ready.is_none(),
         "is_encrypted": report.encryption.is_some(),
         "uptime_ms": report.uptime_ms,

@@ -7,7 +7,7 @@ use super::json::invalid_member;
 use super::problem::Problem;
 use super::{Rest, answer, body};
 use crate::api::console::{
-    NewIndex, backups_json, conflicts_json, index_json, overview_json, range_map_json,
+    NewIndex, backups_json, conflicts_json, costs_json, index_json, overview_json, range_map_json,
     replication_json,
 };
 use crate::auth::Authorized;
@@ -23,7 +23,7 @@ use rangedb_proto::internal::gateway::backups_server::Backups as _;
 use rangedb_proto::internal::gateway::replication_server::Replication as _;
 use rangedb_proto::v1::{
     ClusterStatusRequest, GetBackupStatusRequest, GetReplicationStatusRequest,
-    ListContendedKeysRequest, ListIndexesRequest,
+    ListCallCostsRequest, ListContendedKeysRequest, ListIndexesRequest,
 };
 use std::sync::Arc;
 use tonic::Status;
@@ -37,6 +37,7 @@ pub fn routes() -> Router<Arc<Rest>> {
         .route("/console/api/overview", get(overview))
         .route("/console/api/ranges", get(ranges))
         .route("/console/api/conflicts", get(conflicts))
+        .route("/console/api/costs", get(costs))
         .route("/console/api/backups", get(backups))
         .route("/console/api/replication", get(replication))
         .route("/console/api/events", get(events))
@@ -63,6 +64,11 @@ async fn conflicts(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response
     Authorized::check(call.request(ListContendedKeysRequest {}))?;
     let listed = rest.surveyor.contended_keys().await.ok_or_else(stopping)?;
     answer::document(&conflicts_json(&listed), DOCUMENT_BYTES, &rest.memory).await
+}
+
+async fn costs(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
+    let listed = rest.admin.list_call_costs(call.request(ListCallCostsRequest {})).await?;
+    answer::document(&costs_json(listed.get_ref()), DOCUMENT_BYTES, &rest.memory).await
 }
 
 async fn backups(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {

@@ -5,6 +5,7 @@ import { explain, getJson, hasToken, logIn, logOut, Problem, session } from "./a
 import { showBackups } from "./backups.js";
 import { HISTORY_MS } from "./canvas.js";
 import { showConflicts } from "./conflicts.js";
+import { showCosts } from "./costs.js";
 import { fill, find, notify } from "./dom.js";
 import { showEvents } from "./events.js";
 import { showHealth, showUnknownHealth } from "./health.js";
@@ -22,6 +23,7 @@ import { showReplication } from "./replication.js";
 const OVERVIEW_PAUSE_MS = 1200;
 const BACKUPS_PAUSE_MS = 3000;
 const CONFLICTS_PAUSE_MS = 3000;
+const COSTS_PAUSE_MS = 3000;
 const REPLICATION_PAUSE_MS = 2000;
 const EVENTS_PAUSE_MS = 2000;
 /** A survey waits for placement and then for the processes. */
@@ -106,6 +108,7 @@ function startPanels() {
   });
   return [
     startRanges(),
+    poll({ sections: ["costs"], pauseMs: COSTS_PAUSE_MS, show: showCosts }),
     poll({ sections: ["conflicts"], pauseMs: CONFLICTS_PAUSE_MS, show: showConflicts }),
     poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, show: showBackups }),
     poll({ sections: ["replication"], pauseMs: REPLICATION_PAUSE_MS, show: showReplication }),

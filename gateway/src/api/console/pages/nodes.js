@@ -95,7 +95,8 @@ function processRow({ overview, servers }, { main: process, parts }) {
   const name = parts.length > 0 ? `Server ${address}` : partName(process);
   const roles = parts.map((it) => `${partName(it).trim()} ${roleOf(overview, it) ?? ""}`.trim().toLowerCase());
   const where = parts.length > 0 ? roles : [address];
-  const place = [...where, node?.locality.filter(Boolean).join("/"), ...storage(process, node)].filter(Boolean);
+  const http = figures?.http_address && `HTTP ${figures.http_address}`;
+  const place = [...where, node?.locality.filter(Boolean).join("/"), ...storage(process, node), http].filter(Boolean);
   const numbers = [
     count(node?.replicas),
     count(node?.leaders),
