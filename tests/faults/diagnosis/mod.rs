@@ -10,3 +10,4 @@ mod documented;
 mod markdown;
 mod previous_release;
 mod rolling;
+mod top;
