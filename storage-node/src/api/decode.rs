@@ -49,6 +49,8 @@ pub(super) struct DecodedRequest {
     pub obeys_job_guards: bool,
     /// The page of this scan or query is to name the slices of the rest of its span.
     pub wants_slices: bool,
+    /// The prefixes of the quotas that the commit of this step does not grow.
+    pub balanced_quotas: Vec<Bytes>,
 }
 
 #[derive(Debug)]
@@ -117,11 +119,13 @@ impl DataOperation {
         &mut self,
         keyspaces: &KeyspaceTable,
         range: LedRange,
+        balanced_quotas: &[Bytes],
     ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
         if let Self::Write { operation: WriteOperation::Put { ttl_ms, .. }, identity, .. } = self {
             identity.policy.has_own_ttl = *ttl_ms > 0;
         }
-        keyspaces.admit(range, self.write_identity().is_some(), |data| match self {
+        let has_request_id = self.write_identity().is_some();
+        keyspaces.admit(range, has_request_id, balanced_quotas, |data| match self {
             Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
                 match value {
                     Some(value) => data.put(key, value, ttl_ms),
@@ -214,6 +218,7 @@ pub(super) fn decode(
         Operation::Query(query) => query.wants_slices,
         _ => false,
     };
+    let balanced_quotas = super::steps::balanced_quotas(&operation);
     let operation = decode_operation(operation)?;
     let replica = request.replica.map(|replica| replica.index);
     if replica.is_some() && operation.read_version().is_zero() {
@@ -229,6 +234,7 @@ pub(super) fn decode(
         replica,
         obeys_job_guards: request.obeys_job_guards,
         wants_slices,
+        balanced_quotas,
         answer_bytes_max: match request.answer_bytes_max {
             0 => usize::MAX,
             bytes => usize::try_from(bytes).unwrap_or(usize::MAX),
@@ -513,7 +519,7 @@ mod tests {
         let ttl_of = |key, ttl_ms, retry| -> Result<u64, RequestError> {
             let mut put = write(key, ttl_ms, retry);
             let range = LedRange { range_id: RangeId(1), version: 1, term: 1 };
-            if let Some(admission) = put.apply_keyspaces(&table, range)? {
+            if let Some(admission) = put.apply_keyspaces(&table, range, &[])? {
                 admission.confirm(0)?;
             }
             let DataOperation::Write { operation: WriteOperation::Put { ttl_ms, .. }, .. } = put
@@ -525,7 +531,10 @@ mod tests {
         assert_eq!([ttl_of("c/1", 0, false), ttl_of("c/1", 7, false)], [Ok(500), Ok(7)]);
         assert_eq!(ttl_of("d", 0, false), Ok(0), "it is in no key space");
         for retry in [false, true] {
-            assert_eq!(ttl_of("c/1", 0, retry), Err(RequestError::KeyspaceFull));
+            assert_eq!(
+                ttl_of("c/1", 0, retry),
+                Err(RequestError::KeyspaceFull { quota: Bytes::new() })
+            );
         }
     }
 

@@ -330,10 +330,12 @@ impl RequestDispatcher {
         if target.state().waiters.refuses(|it| operation.is_excluded_by(it), || operation.span()) {
             return Err(RequestError::Reserved);
         }
+        let (keyspaces, balanced) = (&self.states.keyspaces, &request.balanced_quotas);
+        keyspaces.record_balanced(balanced);
         if operation.adds_data() {
             operation.check_disk_space(&target)?;
             target.keyspaces =
-                operation.apply_keyspaces(&self.states.keyspaces, target.led_range())?;
+                operation.apply_keyspaces(keyspaces, target.led_range(), balanced)?;
         }
         match request.operation {
             DataOperation::Get { .. }

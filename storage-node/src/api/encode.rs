@@ -245,7 +245,9 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
             oldest_version: oldest.0,
             request_id_reused: false,
         }),
-        RequestError::KeyspaceFull => Kind::KeyspaceFull(node_error::KeyspaceFull {}),
+        RequestError::KeyspaceFull { quota } => {
+            Kind::KeyspaceFull(node_error::KeyspaceFull { quota })
+        }
         RequestError::ReadOnly(_) => Kind::ReadOnly(node_error::ReadOnly { temporary: false }),
         RequestError::Closed { .. } => Kind::ReadOnly(node_error::ReadOnly { temporary: true }),
         RequestError::Fenced => Kind::Fenced(node_error::Fenced {}),

@@ -17,6 +17,19 @@ use rangedb_types::{Span, Timestamp, TransactionId};
 use wire::transaction_state::{self, State};
 use wire::transaction_step::{self, Kind, write};
 
+/// The prefixes of the quotas that the commit of a step does not grow. Empty for other operations.
+pub(super) fn balanced_quotas(operation: &wire::data_request::Operation) -> Vec<Bytes> {
+    let wire::data_request::Operation::TransactionStep(step) = operation else { return Vec::new() };
+    let transaction = match &step.kind {
+        Some(Kind::Prewrite(step)) => step.transaction.as_ref(),
+        Some(Kind::OnePhaseCommit(step)) => step.transaction.as_ref(),
+        Some(Kind::PrewriteSpan(step) | Kind::CommitSpan(step)) => step.transaction.as_ref(),
+        Some(Kind::DeleteSpan(step)) => step.transaction.as_ref(),
+        _ => None,
+    };
+    transaction.map(|it| it.balanced_quotas.clone()).unwrap_or_default()
+}
+
 // tidy: long because it is one list: an arm for every kind.
 pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, RequestError> {
     let kind = step.kind.ok_or_else(|| invalid("the transaction step has no kind"))?;

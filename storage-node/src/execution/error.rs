@@ -43,11 +43,12 @@ pub enum RequestError {
         "the disks are full, or the memory of the engine `memory`, and accept no new data; delete data and run `rangedb-cli admin reclaim`, or add space or nodes"
     )]
     StorageFull,
-    /// Nothing was done: the key space is at its byte limit.
+    /// Nothing was done: the key space is at its byte limit. `quota` is its prefix if it would admit a commit that does not
+    /// grow it, and empty otherwise.
     #[error(
         "the key space of this key has reached its byte limit and evicts nothing; delete keys, or raise the limit with `rangedb-cli admin keyspaces set`"
     )]
-    KeyspaceFull,
+    KeyspaceFull { quota: Bytes },
     /// Nothing was done: a write guard refused the write.
     #[error("{0}")]
     ReadOnly(String),

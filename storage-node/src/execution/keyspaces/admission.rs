@@ -2,6 +2,7 @@
 
 use super::{Keyspace, KeyspaceReservation, KeyspaceTable, LedRange};
 use crate::execution::RequestError;
+use bytes::Bytes;
 use rangedb_types::limits::TTL_MS_NEVER;
 use std::sync::Arc;
 
@@ -62,14 +63,15 @@ impl KeyspaceAdmission {
     /// here. `renewed_bytes` is the size of a value that is stored again.
     pub fn confirm(&self, renewed_bytes: u64) -> Result<(), RequestError> {
         if !self.has_room() {
-            return Err(RequestError::KeyspaceFull);
+            return Err(RequestError::KeyspaceFull { quota: Bytes::new() });
         }
         self.renewed.as_ref().map_or(Ok(()), |keyspace| keyspace.admit_renewal(renewed_bytes))
     }
 }
 
 impl KeyspaceTable {
-    /// Reserves room in key spaces for the puts that `collect` adds.
+    /// Reserves room in key spaces for the puts that `collect` adds, except in the quotas with the prefixes
+    /// `balanced_quotas`, where their commit frees as many bytes.
     ///
     /// Returns `None` if no byte limit applies to those puts. A full key space refuses a write with an id later, in
     /// [`KeyspaceAdmission::confirm`], because an earlier attempt may have been applied.
@@ -77,18 +79,20 @@ impl KeyspaceTable {
         &self,
         range: LedRange,
         has_request_id: bool,
+        balanced_quotas: &[Bytes],
         collect: impl FnOnce(&mut NewData<'_>),
     ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
         let mut data = NewData { table: self, added: Vec::new(), renewed: None };
         collect(&mut data);
-        let NewData { added, renewed, .. } = data;
+        let NewData { mut added, renewed, .. } = data;
+        added.retain(|(keyspace, _)| !balanced_quotas.iter().any(|it| keyspace.is_quota_of(it)));
         if added.is_empty() && renewed.is_none() {
             return Ok(None);
         }
         let reserved: Result<Vec<_>, _> =
             added.iter().map(|(keyspace, bytes)| self.reserve(keyspace, range, *bytes)).collect();
         let reservations = match reserved {
-            Err(RequestError::KeyspaceFull) if has_request_id => None,
+            Err(RequestError::KeyspaceFull { .. }) if has_request_id => None,
             reserved => Some(reserved?),
         };
         Ok(Some(Arc::new(KeyspaceAdmission { reservations, renewed })))

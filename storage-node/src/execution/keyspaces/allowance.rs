@@ -39,6 +39,9 @@ pub(super) struct Allowance {
     /// Bytes that were added through this node, less those that were removed.
     pub(super) growth: i64,
     pub(super) growth_max: i64,
+    /// If true, admitted writes count as growth in full, and freed bytes not at all. A commit may have used those bytes
+    /// on another node, so only placement can tell whether they are free.
+    pub(super) ignores_sizes: bool,
     /// The sum of `in_flight` and `ended` of all ranges.
     pending: u64,
     ranges: HashMap<LedRange, RangeAccount>,
@@ -100,6 +103,7 @@ impl Allowance {
                 size => size.copied().flatten(),
             };
             let (added, removed) = match (account.measured, size) {
+                (Some(_), Some(_)) if self.ignores_sizes => (account.included, 0),
                 (Some(before), Some(after)) => (after, before),
                 // This is the range's first measurement. Writes in flight count as growth now: the size may already
                 // include them, and no later difference between sizes would then show them.

@@ -6,6 +6,7 @@ use super::allowance::{Allowance, LedRange, RangeSizes};
 use super::recency::Recency;
 use super::write_pacer::WritePacer;
 use crate::execution::RequestError;
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rangedb_proto::internal::v1::{KeyspaceAllowance, KeyspaceUse};
 use rangedb_types::Span;
@@ -22,6 +23,10 @@ const WANTED_FOR: Duration = Duration::from_secs(1);
 /// How long a cache postpones evictions while placement has not granted this node any bytes of its limit. After this
 /// time, the node evicts as many bytes as it adds.
 const FIRST_ALLOWANCE_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a quota's freed bytes do not return to this node's allowance after a step of a balanced commit. The commit's
+/// intents are resolved within this time.
+const BALANCED_FOR: Duration = Duration::from_secs(60);
 
 const NO_DISK_SPACE: RequestError =
     RequestError::NotReady("old versions of the cache are being removed");
@@ -80,6 +85,8 @@ struct LimitState {
     /// True if the key space is a cache that exceeds this node's share of its byte limit, and has no keys that may be
     /// evicted.
     cannot_evict: bool,
+    /// When this node last received a step of a commit that frees as many bytes of the key space as it adds.
+    balanced_at: Option<Instant>,
     pacer: WritePacer,
 }
 
@@ -147,6 +154,11 @@ impl Keyspace {
         self.rule.bytes_max > 0 && self.rule.eviction != Eviction::None
     }
 
+    /// True if the key space has this prefix, and evicts nothing.
+    pub(super) fn is_quota_of(&self, prefix: &[u8]) -> bool {
+        !self.is_cache() && self.rule.prefix == prefix
+    }
+
     /// Notes which writes the next measurement of the key space's size will include, so call this before it takes its
     /// snapshot. Returns true if a range without a measured size was written.
     pub fn begin_measurement(&self) -> bool {
@@ -155,6 +167,8 @@ impl Keyspace {
 
     pub fn end_measurement(&self, usage: KeyspaceUsage, sizes: &RangeSizes) {
         let mut state = self.state.lock();
+        state.allowance.ignores_sizes =
+            state.balanced_at.is_some_and(|at| at.elapsed() < BALANCED_FOR);
         state.allowance.end_measurement(sizes);
         state.usage = Some(usage);
     }
@@ -284,6 +298,15 @@ impl KeyspaceTable {
         }
     }
 
+    /// Records a step of a commit that frees as many bytes as it adds in the quotas with these prefixes.
+    pub fn record_balanced(&self, quotas: &[Bytes]) {
+        for prefix in quotas {
+            if let Some(quota) = self.find(prefix).filter(|it| it.is_quota_of(prefix)) {
+                quota.state.lock().balanced_at = Some(Instant::now());
+            }
+        }
+    }
+
     /// Admits `bytes` of new data to a range of a key space with a byte limit.
     /// The error is `NotReady` if evictions, compactions or a larger allowance may soon make space.
     pub fn reserve(
@@ -315,7 +338,10 @@ impl KeyspaceTable {
         }
         match granted {
             Some(_) if evicts => Err(RequestError::NotReady("keys of the cache are being evicted")),
-            Some(granted) if bytes > granted.free_bytes => Err(RequestError::KeyspaceFull),
+            Some(granted) if bytes > granted.free_bytes => {
+                let quota = if keyspace.is_cache() { &[][..] } else { &keyspace.rule.prefix[..] };
+                Err(RequestError::KeyspaceFull { quota: Bytes::copy_from_slice(quota) })
+            }
             _ => {
                 // Placement is told the size of the largest waiting write. Forget a size that exceeds the key space's
                 // free bytes, or it would hide smaller writes that can still be granted.
@@ -394,7 +420,7 @@ mod tests {
         let range = LedRange { range_id: rangedb_types::RangeId(1), version: 1, term: 1 };
         match table.reserve(&table.find(b"a/1").unwrap(), range, bytes) {
             Ok(_) => "admitted",
-            Err(RequestError::KeyspaceFull) => "full",
+            Err(RequestError::KeyspaceFull { .. }) => "full",
             Err(_) => "waits",
         }
     }
@@ -413,6 +439,25 @@ mod tests {
         assert_eq!(write(&table, 1), "admitted");
         table.update(4, vec![(KeyspaceRule { bytes_max: 10, ..quota }, None)]);
         assert_eq!(write(&table, 1), "waits", "the allowance was for other rules");
+    }
+
+    #[test]
+    fn bytes_that_a_balanced_commit_frees_are_not_admitted_again() {
+        for (balanced, expected) in [("b/", "admitted"), ("a/", "full")] {
+            let table = KeyspaceTable::default();
+            let rule = KeyspaceRule { eviction: Eviction::None, ..rule("a/") };
+            table.update(1, vec![(rule, GRANTED)]);
+            let range = LedRange { range_id: rangedb_types::RangeId(1), version: 1, term: 1 };
+            let measure = |bytes| {
+                let quota = table.find(b"a/1").unwrap();
+                quota.begin_measurement();
+                quota.end_measurement(KeyspaceUsage::default(), &[(range, Some(bytes))].into());
+            };
+            measure(90);
+            table.record_balanced(&[Bytes::from(balanced)]);
+            measure(10);
+            assert_eq!(write(&table, 60), expected);
+        }
     }
 
     #[test]

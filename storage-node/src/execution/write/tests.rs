@@ -49,8 +49,8 @@ impl TestNode {
     ) -> WriteRequest {
         let mut target = self.target();
         if let WriteOperation::Put { key, value: None, .. } = &operation {
-            let (keyspaces, range) = (&self.states.keyspaces, target.led_range());
-            target.keyspaces = keyspaces.admit(range, false, |it| it.renew(key, &mut 0)).unwrap();
+            let (table, range) = (&self.states.keyspaces, target.led_range());
+            target.keyspaces = table.admit(range, false, &[], |it| it.renew(key, &mut 0)).unwrap();
         }
         let deadline = Instant::now() + timeout;
         WriteRequest::Write(Write { target, operation, identity, deadline })

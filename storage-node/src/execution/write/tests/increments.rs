@@ -225,8 +225,9 @@ async fn a_full_key_space_refuses_new_increments_but_not_the_answer_to_a_retry()
         let mut retry = counter.retry(&request);
         let range = retry.target.led_range();
         retry.target.keyspaces =
-            keyspaces.admit(range, true, |data| data.put(b"k", b"1", &mut 0)).unwrap();
+            keyspaces.admit(range, true, &[], |data| data.put(b"k", b"1", &mut 0)).unwrap();
         retry
     });
-    assert_eq!(values(counter.round(&retries).await), [Ok(1), Err(RequestError::KeyspaceFull)]);
+    let full = RequestError::KeyspaceFull { quota: "".into() };
+    assert_eq!(values(counter.round(&retries).await), [Ok(1), Err(full)]);
 }
