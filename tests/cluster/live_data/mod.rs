@@ -8,6 +8,7 @@ mod calls;
 mod counts;
 mod delete_range;
 mod elections;
+mod full_quota;
 mod limits;
 mod overfill;
 mod queue;

@@ -183,7 +183,7 @@ fn interpret_error(
                 "a storage node runs a release without this form of SQL; upgrade all processes";
             Failure::NotAvailable { feature: "query", message: format!("{advice} ({message})") }
         }
-        Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
+        Some(Kind::KeyspaceFull(full)) => Failure::KeyspaceFull { message, quota: full.quota },
         Some(Kind::ReadOnly(guard)) if guard.temporary => Failure::PrefixClosed { message },
         Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
         Some(Kind::IncrementRefused(refused)) => {

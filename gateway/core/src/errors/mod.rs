@@ -112,9 +112,10 @@ pub enum Failure {
         "the watch ended because its client reads more slowly than keys change; begin another one after the version of the last response"
     )]
     WatchTooSlow,
-    /// The key space has reached its byte limit. Nothing was written.
+    /// The key space has reached its byte limit. Nothing was written. `quota` is its prefix if it would admit a commit
+    /// that does not grow it, and empty otherwise.
     #[error("{message}")]
-    KeyspaceFull { message: String },
+    KeyspaceFull { message: String, quota: Bytes },
     /// Replication between clusters restricts writes of the keys. Nothing was written.
     #[error("{message}")]
     ReadOnly { message: String },

@@ -2,7 +2,7 @@
 
 use super::commit::{CommitPlan, commit};
 use super::reservation::{MayWrite, ReservationGuard, ReservationPlan, begin_attempt};
-use super::restarts::restart_after_conflicts;
+use super::restarts::{Setback, restart_after_conflicts};
 use super::write::Write;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
@@ -101,6 +101,10 @@ pub fn write_all<'a>(
             match commit(dispatcher, CommitPlan::blind(id, Arc::clone(writes)), budget).await {
                 // A safe point has passed the prefetched id. Nothing depends on it, so a new one can replace it.
                 Err(setback) if is_from_stock && setback.failure == Failure::TransactionTooOld => {
+                    Err(Failure::Aborted.into())
+                }
+                // The batch was measured at the prefetched id, which may precede the keys that it deletes.
+                Err(Setback { failure: Failure::KeyspaceFull { .. }, .. }) if is_from_stock => {
                     Err(Failure::Aborted.into())
                 }
                 done => done,

@@ -169,6 +169,7 @@ pub(super) fn wire(token: &Token, now: Timestamp) -> transaction_step::Transacti
         acquired_digest: state.acquired_digest,
         aligned: false,
         link: None,
+        balanced_quotas: Vec::new(),
     }
 }
 

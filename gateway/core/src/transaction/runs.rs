@@ -119,6 +119,7 @@ async fn commit_run<'a>(
         aligned: options.is_aligned,
         link: options.job_id.map(|id| transaction_step::Link { id, ..Default::default() }),
         acquired_digest: 0,
+        balanced_quotas: Vec::new(),
     };
     let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
         transaction: Some(transaction),

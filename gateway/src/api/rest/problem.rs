@@ -297,7 +297,12 @@ mod tests {
                 "outcome_unknown",
             ),
             (Failure::StorageFull { message: String::new() }, 507, "storage_full", "never"),
-            (Failure::KeyspaceFull { message: String::new() }, 507, "keyspace_full", "never"),
+            (
+                Failure::KeyspaceFull { message: String::new(), quota: "".into() },
+                507,
+                "keyspace_full",
+                "never",
+            ),
             (Failure::ReadOnly { message: String::new() }, 409, "read_only", "never"),
             (Failure::VersionTooOld { oldest: Timestamp(9) }, 410, "version_too_old", "never"),
             (Failure::WatchTooSlow, 503, "watch_too_slow", "safe"),

@@ -14,7 +14,8 @@
 //! A pessimistic transaction already holds its intents. It takes one phase or two, and its prewrites fill them.
 //!
 //! The client is answered at the commit point, and `resolution` turns the remaining intents into versions afterwards.
-//! After a failure, `settlement` first makes sure that the transaction has not committed.
+//! After a failure, `settlement` first makes sure that the transaction has not committed. Before that, `quota`
+//! repeats a commit that a full key space has refused although the commit does not grow it.
 //!
 //! Invariants: if the step that would commit the transaction has an unknown outcome, so has the call, unless the
 //! primary decides it; the primary of a committed transaction gets its version no later than any other key.
@@ -24,6 +25,7 @@
 //! A two-phase commit is still pending at this point. After the same crash, it is rolled back once its intents expire.
 
 mod plan;
+mod quota;
 mod resolution;
 mod settlement;
 
@@ -71,7 +73,7 @@ pub fn commit(
         let committer = Committer { dispatcher: Arc::clone(dispatcher), plan, budget };
         let mut state = CommitState::NothingPrewritten;
         let result = match committer.run(&mut state).await {
-            Err(failure) => Box::pin(committer.settle(failure, &mut state)).await,
+            Err(failure) => Box::pin(committer.recover(failure, &mut state)).await,
             committed => committed,
         };
         committer.resolve_in_background(state, result.as_ref().err());
@@ -162,6 +164,7 @@ impl Committer {
             lifetime_ms: u64::try_from(plan.lifetime.as_millis()).unwrap_or(u64::MAX),
             sequence: 1,
             aligned: plan.is_aligned && decides_version,
+            balanced_quotas: plan.balanced_quotas(),
             ..transaction_step::Transaction::default()
         };
         let mut content: StepContent =
@@ -176,8 +179,11 @@ impl Committer {
     fn locked_span(&self, locks: &HeldLocks, start: &Bytes, end: &Bytes) -> LockedSpan {
         let span = Span { start: start.clone(), end: end.clone() };
         let inside = self.plan.writes.iter().filter(|write| span.contains(&write.key));
-        let (writes, transaction) =
-            (inside.map(Write::to_wire).collect(), Some(locks.transaction.clone()));
+        let writes = inside.map(Write::to_wire).collect();
+        let transaction = Some(transaction_step::Transaction {
+            balanced_quotas: self.plan.balanced_quotas(),
+            ..locks.transaction.clone()
+        });
         LockedSpan { transaction, start: span.start, end: span.end, writes, ..Default::default() }
     }
 
@@ -219,7 +225,7 @@ impl Committer {
         let others = self.plan.writes[1..].iter().map(|write| write.key.clone());
         let others = transaction_step::Keys { keys: others.collect() };
         let mut window = CommitWindow::default();
-        let prewritten = self.prewrite(self.all_writes(), Some(&others), &mut window).await;
+        let prewritten = self.prewrite_shrinking_first(&others, &mut window).await;
         *state = match &prewritten {
             Ok(()) => CommitState::AllPrewritten(window.start),
             // `Overwritten` rolls back without asking the primary, which is safe only if the conflicting key has no
@@ -303,6 +309,9 @@ impl Committer {
         let (first, rest) = ((0..first).collect(), (first..plan.writes.len()).collect());
         self.prewrite(first, None, &mut window).await.map_err(undecided)?;
         self.prewrite(rest, None, &mut window).await.map_err(undecided)?;
+        if let Some(balance) = &plan.balance {
+            Box::pin(self.check_shrinking(balance)).await.map_err(undecided)?;
+        }
         self.prewrite_deletion().await.map_err(undecided)?;
         self.commit_prewritten(&window).await
     }

@@ -1,6 +1,7 @@
 //! What a commit writes and checks. Every kind of transaction is described by a plan, and committed by the same code.
 
 use super::INTENT_LIFETIME;
+use super::quota::Balance;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use crate::transaction::attempt::CommitInput;
@@ -46,6 +47,8 @@ pub struct CommitPlan {
     /// A commit with hooks is urgent: it is not paced, and does not yield to younger transactions.
     pub(super) hooks: Option<Arc<dyn StepHooks>>,
     pub(super) copies: Copies,
+    /// Present once a full quota has refused the commit, although the commit does not grow it.
+    pub(super) balance: Option<Arc<Balance>>,
     /// The transaction has exceeded its timeout, so only an earlier Commit can have succeeded.
     pub(super) is_expired: bool,
     /// Two phases are used even for few keys.
@@ -92,6 +95,7 @@ impl CommitPlan {
             is_aligned: false,
             hooks: None,
             copies: Copies::None,
+            balance: None,
             is_expired: false,
             needs_two_phases: false,
         }
