@@ -126,15 +126,22 @@ impl Committer {
         let changes = |at: &usize| {
             writes[*at].key.starts_with(quota) && writes[*at].write_op != WriteOp::Check
         };
-        let (increments, others): (Vec<usize>, Vec<usize>) =
+        let (mut increments, others): (Vec<usize>, Vec<usize>) =
             (0..writes.len()).filter(changes).partition(|at| writes[*at].is_increment());
         let bytes = increments.iter().chain(&others).map(|at| new_bytes(&writes[*at], None)).sum();
         let mut growth = Growth { bytes, ..Growth::default() };
         self.measure_writes(&others, snapshot, &mut growth).await?;
         self.measure_deleted_spans(quota, snapshot, &mut growth).await?;
-        // Increments come last, because one that is measured conflicts with other increments of its key.
+        // Increments come last, because one that is measured conflicts with other increments of its key. One in a
+        // deleted span does not add to the stored value.
+        let deleted = self.spans_to_delete();
+        increments.retain(|at| !deleted.iter().any(|span| span.contains(&writes[*at].key)));
         self.measure_writes(&increments, snapshot, &mut growth).await?;
         Ok(growth)
+    }
+
+    fn spans_to_delete(&self) -> &[Span<Bytes>] {
+        self.plan.deletion.as_ref().map(|deletion| deletion.spans.as_slice()).unwrap_or_default()
     }
 
     async fn measure_writes(
@@ -171,8 +178,7 @@ impl Committer {
         growth: &mut Growth,
     ) -> Result<(), Failure> {
         let Self { dispatcher, plan, budget } = self;
-        let Some(deletion) = &plan.deletion else { return Ok(()) };
-        for Span { start, end } in &deletion.spans {
+        for Span { start, end } in self.spans_to_delete() {
             let deleted = Span { start: start.to_vec(), end: end.to_vec() };
             let Some(span) = deleted.intersect(&Span::of_prefix(quota)) else { continue };
             let (start, mut last) = (Bytes::from(span.start.clone()), None);
@@ -184,8 +190,9 @@ impl Committer {
                 let Some((page, _memory)) = reader.next_page().await? else { break };
                 for entry in page.entries {
                     // A written key is counted with its write.
-                    let is_written = plan.writes.binary_search_by(|it| it.key.cmp(&entry.key));
-                    if growth.bytes > 0 && is_written.is_err() {
+                    let at = plan.writes.binary_search_by(|it| it.key.cmp(&entry.key));
+                    let is_written = at.is_ok_and(|at| plan.writes[at].write_op != WriteOp::Check);
+                    if growth.bytes > 0 && !is_written {
                         growth.bytes -= (entry.key.len() + entry.value.len()) as i64;
                         last = Some(entry.key);
                     }
