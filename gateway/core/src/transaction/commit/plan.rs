@@ -1,7 +1,6 @@
 //! What a commit writes and checks. Every kind of transaction is described by a plan, and committed by the same code.
 
 use super::INTENT_LIFETIME;
-use super::quota::Balance;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use crate::transaction::attempt::CommitInput;
@@ -48,7 +47,7 @@ pub struct CommitPlan {
     pub(super) hooks: Option<Arc<dyn StepHooks>>,
     pub(super) copies: Copies,
     /// Present once a full quota has refused the commit, although the commit does not grow it.
-    pub(super) balance: Option<Arc<Balance>>,
+    pub(super) balance: Option<Arc<super::quota::Balance>>,
     /// The transaction has exceeded its timeout, so only an earlier Commit can have succeeded.
     pub(super) is_expired: bool,
     /// Two phases are used even for few keys.

@@ -126,16 +126,13 @@ impl Committer {
         let changes = |at: &usize| {
             writes[*at].key.starts_with(quota) && writes[*at].write_op != WriteOp::Check
         };
-        let (mut increments, others): (Vec<usize>, Vec<usize>) =
+        let (increments, others): (Vec<usize>, Vec<usize>) =
             (0..writes.len()).filter(changes).partition(|at| writes[*at].is_increment());
         let bytes = increments.iter().chain(&others).map(|at| new_bytes(&writes[*at], None)).sum();
         let mut growth = Growth { bytes, ..Growth::default() };
         self.measure_writes(&others, snapshot, &mut growth).await?;
         self.measure_deleted_spans(quota, snapshot, &mut growth).await?;
-        // Increments come last, because one that is measured conflicts with other increments of its key. One in a
-        // deleted span does not add to the stored value.
-        let deleted = self.spans_to_delete();
-        increments.retain(|at| !deleted.iter().any(|span| span.contains(&writes[*at].key)));
+        // Increments come last, because one that is measured conflicts with other increments of its key.
         self.measure_writes(&increments, snapshot, &mut growth).await?;
         Ok(growth)
     }
