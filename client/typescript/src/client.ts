@@ -263,6 +263,19 @@ export class Client implements AsyncDisposable {
     return transact(this.#gateways, workOf(run), options);
   }
 
+  /**
+   * As `transact`, and also returns the version of the commit, which its writes have in reads and watches. A transaction
+   * without writes has the version at which it began.
+   */
+  async transactVersioned<Result>(
+    run: (transaction: TransactionScope) => Result | Promise<Result>,
+    options: TransactOptions = {},
+  ): Promise<{ result: Result; version: bigint }> {
+    checkOptions(options, ["isolation", ...CALL_OPTIONS]);
+    const versioned = (result: Result, version: bigint) => ({ result, version });
+    return transact(this.#gateways, { ...workOf<Result>(run), result: versioned }, options);
+  }
+
   /** Waits for a lock. It is renewed in the background until it is released. Its keys begin with `NAME/.lock/`. */
   async lock(name: Data, options: LockOptions = {}): Promise<Lock> {
     return waitForLock(this.#gateways, lockKeysOf(name), options);

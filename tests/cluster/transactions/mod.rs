@@ -20,3 +20,4 @@ mod reclaim;
 mod refusals;
 mod spread;
 mod starvation;
+mod versions;

@@ -388,8 +388,23 @@ class AsyncClient:
         After a conflict the function runs again, until `timeout` seconds have passed. Any other exception, and a
         cancellation before the function has returned, roll the transaction back.
         """
+        result, _ = await self.transact_versioned(
+            run, isolation=isolation, timeout=timeout, for_update=for_update, pessimistic=pessimistic
+        )
+        return result
+
+    async def transact_versioned(
+        self,
+        run: Callable[[AsyncTransaction], Awaitable[Result]],
+        *,
+        isolation: Isolation = "serializable",
+        timeout: Duration | None = None,
+        for_update: Iterable[Data] = (),
+        pessimistic: bool = False,
+    ) -> tuple[Result, int]:
+        """As `transact`, but returns the result and the version of the commit. See `Client.transact_versioned`."""
         keys = to_keys(for_update)
-        return (await self._writer.transact(run, isolation, timeout, keys if keys or pessimistic else None))[0]
+        return await self._writer.transact(run, isolation, timeout, keys if keys or pessimistic else None)
 
     async def begin(
         self, *, isolation: Isolation = "serializable", timeout: Duration | None = None

@@ -121,6 +121,25 @@ class Client:
         )
         return block_on(work)
 
+    def transact_versioned(
+        self,
+        run: Callable[[Transaction], Result],
+        *,
+        isolation: Isolation = "serializable",
+        timeout: Optional[Duration] = None,
+        for_update: Iterable[Data] = (),
+        pessimistic: bool = False,
+    ) -> tuple[Result, int]:
+        """As `transact`, but returns the result and the version of the commit.
+
+        The writes have that version in reads and watches. A transaction without writes or locks has the version at
+        which it began.
+        """
+        work = self._inner.transact_versioned(
+            _from_plain(run), isolation=isolation, timeout=timeout, for_update=for_update, pessimistic=pessimistic
+        )
+        return block_on(work)
+
     def commit(self, transaction: Transaction, *, timeout: Optional[Duration] = None) -> int:
         """Ends a transaction from `begin`, and returns its version. After `Conflict`, begin another one."""
         return block_on(self._inner.commit(transaction._inner, timeout=timeout))

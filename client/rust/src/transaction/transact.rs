@@ -135,6 +135,24 @@ impl Client {
         R: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
+        self.transact_versioned(options, run).await.map(|(value, _)| value)
+    }
+
+    /// As [`Self::transact`], and also returns the version of the commit, which its writes have in reads and watches.
+    /// A transaction without writes has the version at which it began.
+    ///
+    /// # Errors
+    /// Those of [`Self::transact`].
+    pub async fn transact_versioned<T, E, F, R>(
+        &self,
+        options: TransactionOptions,
+        run: F,
+    ) -> Result<(T, Version), E>
+    where
+        F: Fn(TransactionScope) -> R,
+        R: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
         let mut schedule = RetrySchedule::new(if options.timeout.is_zero() {
             self.options().timeout.clamp(TIMEOUT, TIMEOUT_MAX)
         } else {
@@ -154,10 +172,13 @@ impl Client {
             let closure = ClosureRun::new(txn.share());
             let done = closure.observe(run(txn.share())).await;
             let (interference, lease) = (closure.finish(), txn.lease_read());
+            if let Interference::Failed(error) = interference {
+                attempts.release(self).await;
+                return Err(error.into());
+            }
             let (is_lost, result) = match done {
-                done if matches!(interference, Interference::Failed(_)) => (true, done),
                 Ok(value) => match txn.commit_within(limit).await {
-                    Ok(_) => (false, Ok(value)),
+                    Ok(version) => (false, Ok((value, version))),
                     Err(error) => (self.has_lost(&error, key_before), Err(error.into())),
                 },
                 Err(error) => {
@@ -165,9 +186,7 @@ impl Client {
                 }
             };
             attempts.release(self).await;
-            if let (true, Interference::Failed(error) | Interference::Unrepeatable(error)) =
-                (is_lost, interference)
-            {
+            if let (true, Interference::Unrepeatable(error)) = (is_lost, interference) {
                 return Err(error.into());
             }
             if let Some(key) = lease.filter(|_| is_lost && !has_warned) {
