@@ -25,7 +25,9 @@ def test_the_readme(database: Database) -> None:
 
 
 def test_the_example(database: Database) -> None:
-    [example] = (MANUAL / "client/python/examples").glob("*.py")
+    # `tests/ecosystem/python/test_ledger.py` runs the ledger.
+    example, *others = sorted((MANUAL / "client/python/examples").glob("*.py"))
+    assert {it.name for it in others} <= {"ledger.py"}
     assert database.run(sys.executable, example, database.grpc).startswith("400 of 400")
 
 
