@@ -10,6 +10,8 @@ enum Operation {
     /// Key, value, and time to live.
     Put(Bytes, Bytes, Option<Duration>),
     Delete(Bytes),
+    DeleteRange(Bytes, Bytes),
+    DeletePrefix(Bytes),
     Increment(Bytes, i64, IncrementOptions),
     Get(Bytes),
 }
@@ -50,6 +52,20 @@ impl Operations {
     #[must_use]
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         self.operations.push(Operation::Delete(key.into()));
+        self
+    }
+
+    /// Deletes a span, as [`crate::TransactionScope::delete_range`] does. Later operations may write into it.
+    #[must_use]
+    pub fn delete_range(mut self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
+        self.operations.push(Operation::DeleteRange(start.into(), end.into()));
+        self
+    }
+
+    /// Like [`Self::delete_range`], for all keys with this prefix.
+    #[must_use]
+    pub fn delete_prefix(mut self, prefix: impl Into<Bytes>) -> Self {
+        self.operations.push(Operation::DeletePrefix(prefix.into()));
         self
     }
 
@@ -183,6 +199,8 @@ impl Conditional {
             match operation {
                 Operation::Put(key, value, ttl) => txn.write(key.clone(), value.clone(), *ttl),
                 Operation::Delete(key) => txn.delete(key.clone()),
+                Operation::DeleteRange(start, end) => txn.delete_range(start.clone(), end.clone()),
+                Operation::DeletePrefix(prefix) => txn.delete_prefix(prefix.clone()),
                 Operation::Increment(key, delta, options) => {
                     txn.increment_with(key.clone(), *delta, *options)?
                 }
@@ -200,7 +218,11 @@ impl Operation {
     fn read_key(&self) -> Option<Bytes> {
         match self {
             Self::Get(key) => Some(key.clone()),
-            Self::Put(..) | Self::Delete(_) | Self::Increment(..) => None,
+            Self::Put(..)
+            | Self::Delete(_)
+            | Self::DeleteRange(..)
+            | Self::DeletePrefix(_)
+            | Self::Increment(..) => None,
         }
     }
 }

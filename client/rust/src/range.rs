@@ -124,6 +124,11 @@ impl RangeQuery {
         (self.start.clone(), self.end.clone())
     }
 
+    /// The same read of other keys.
+    pub(crate) fn with_bounds(&self, Span { start, end }: Span) -> Self {
+        Self { start: start.into(), end: end.into(), ..self.clone() }
+    }
+
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && is_before_end(key, &self.end)
     }

@@ -3,6 +3,7 @@
 mod abandoned;
 mod bank;
 mod booking;
+mod buffered_spans;
 mod cli;
 mod conditional;
 mod contract;

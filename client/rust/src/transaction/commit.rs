@@ -13,6 +13,7 @@ use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;
 use rangedb_proto::v1::transaction_write::WriteOp;
 use rangedb_proto::v1::{CommitRequest, CommitStatusRequest, ReadSpan, TransactionWrite};
+use rangedb_types::Span;
 use rangedb_types::bandwidth::SMALL_MESSAGE_BYTES_MAX;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::Status;
@@ -75,9 +76,15 @@ impl CommitMessages {
     }
 
     /// The keys that the commit changes.
-    pub fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub fn written_spans(&self) -> impl Iterator<Item = Span<Bytes>> {
         let writes = self.messages.iter().flat_map(|message| &message.writes);
-        writes.filter(|it| !matches!(it.write_op, Some(WriteOp::Check(_)))).map(|it| &it.key)
+        writes.filter_map(|write| match &write.write_op {
+            Some(WriteOp::Check(_)) => None,
+            Some(WriteOp::DeleteRange(it)) => {
+                Some(Span { start: write.key.clone(), end: it.end.clone() })
+            }
+            _ => Some(Span::of_key(&write.key).into()),
+        })
     }
 
     pub fn into_messages(self) -> Vec<CommitRequest> {
@@ -95,7 +102,11 @@ impl CommitMessages {
 }
 
 pub fn write_size(key: &Bytes, write_op: &WriteOp) -> usize {
-    key.len() + if let WriteOp::Put(value) = write_op { value.len() } else { 0 }
+    match write_op {
+        WriteOp::Put(value) => key.len() + value.len(),
+        WriteOp::DeleteRange(span) => key.len() + span.end.len(),
+        WriteOp::Delete(_) | WriteOp::Check(_) | WriteOp::Increment(_) => key.len(),
+    }
 }
 
 /// The error of a commit that failed with `cause` and was then rolled back. The transaction may run again, as after a
@@ -129,7 +140,7 @@ impl Client {
         classify: impl Fn(Status) -> AttemptError + Copy,
         (id, key): (Version, Bytes),
     ) -> Result<Version, Error> {
-        self.check_outside_keys(commit.written_keys())?;
+        self.check_outside_writes(commit.written_spans())?;
         let is_first = AtomicBool::new(commit.is_first);
         // KeyLocked, as from a gateway of 0.4.0, leaves a first attempt pending, so a proxy's copy could still commit it.
         let is_pending = &AtomicBool::new(false);

@@ -20,7 +20,7 @@ pub(super) fn combine(key: &[u8], earlier: Option<&WriteOp>, delta: i64) -> Resu
             WriteOp::Increment(Increment { delta: add(key, it.delta, delta)?, ..*it })
         }
         Some(WriteOp::Put(value)) => WriteOp::Put(sum(key, Some(value), delta)?),
-        Some(WriteOp::Delete(_)) => WriteOp::Put(sum(key, None, delta)?),
+        Some(WriteOp::Delete(_) | WriteOp::DeleteRange(_)) => WriteOp::Put(sum(key, None, delta)?),
     })
 }
 

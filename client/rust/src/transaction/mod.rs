@@ -2,6 +2,7 @@
 
 mod begin;
 mod commit;
+mod deleted_spans;
 mod increments;
 mod lock_wait;
 mod locked_keys;

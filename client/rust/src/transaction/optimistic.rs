@@ -95,7 +95,7 @@ impl Transaction {
         let ended = self.scope.close()?;
         let begun = ended.start.begin(&ended.client).await?;
         let id = Version(begun.id);
-        let Some(primary_key) = ended.primary_key() else { return Ok(id) };
+        let Some(primary_key) = ended.primary_key()? else { return Ok(id) };
         let messages = ended.messages(begun.token.clone())?;
         let client = ended.client.within(limit);
         let classify = |status: Status| {

@@ -38,7 +38,7 @@ impl Client {
             limits::entry(&key, &value)?;
             commit.write(&key, &WriteOp::Put(value), ttl.map_or(0, ttl_ms));
         }
-        self.check_outside_keys(commit.written_keys())?;
+        self.check_outside_writes(commit.written_spans())?;
         let messages = commit.into_messages();
         let begin = || BeginRequest { isolation: Isolation::Snapshot.into(), ..Default::default() };
         let attempts = self.attempts().with_time_share(TimeShare::Long);

@@ -4,6 +4,7 @@ use super::begin::Isolation;
 use crate::Version;
 use bytes::Bytes;
 use prost::Message as _;
+use rangedb_proto::v1::transaction_write::WriteOp;
 use rangedb_proto::v1::{CommitRequest, TransactionWrite};
 use std::time::Duration;
 
@@ -11,11 +12,13 @@ use std::time::Duration;
 /// break programs that construct a [`SavedTransaction`], and those that store its fields would lose these writes.
 /// Gateways refuse such a token, so an older client cannot commit without them.
 const WITH_INCREMENTS: &[u8] = b"token with increments:";
+/// The same for a token that also carries deleted spans. A client of 0.4.0 would unpack the other form without them.
+const WITH_SPANS: &[u8] = b"token with deleted spans:";
 
 /// The state of a saved transaction, with which it can be continued in another process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedTransaction {
-    /// Opaque. It also holds the increments of the transaction, or its unsent writes of locked keys.
+    /// Opaque. It also holds the increments and deleted spans of the transaction, or its unsent writes of locked keys.
     pub token: Bytes,
     pub id: Version,
     pub isolation: Isolation,
@@ -44,17 +47,20 @@ pub struct SavedLocks {
     pub wait: Duration,
 }
 
-pub(super) fn pack_token(token: Bytes, increments: Vec<TransactionWrite>) -> Bytes {
-    if increments.is_empty() {
+pub(super) fn pack_token(token: Bytes, writes: Vec<TransactionWrite>) -> Bytes {
+    if writes.is_empty() {
         return token;
     }
-    let packed = CommitRequest { token, writes: increments, ..CommitRequest::default() };
-    [WITH_INCREMENTS, &packed.encode_length_delimited_to_vec()].concat().into()
+    let has_spans = writes.iter().any(|it| matches!(it.write_op, Some(WriteOp::DeleteRange(_))));
+    let form = if has_spans { WITH_SPANS } else { WITH_INCREMENTS };
+    let packed = CommitRequest { token, writes, ..CommitRequest::default() };
+    [form, &packed.encode_length_delimited_to_vec()].concat().into()
 }
 
 /// A damaged token stays as it is, for the gateway to refuse.
 pub(super) fn unpack_token(token: Bytes) -> (Bytes, Vec<TransactionWrite>) {
-    match token.strip_prefix(WITH_INCREMENTS).map(CommitRequest::decode_length_delimited) {
+    let packed = token.strip_prefix(WITH_INCREMENTS).or_else(|| token.strip_prefix(WITH_SPANS));
+    match packed.map(CommitRequest::decode_length_delimited) {
         Some(Ok(packed)) => (packed.token, packed.writes),
         _ => (token, Vec::new()),
     }

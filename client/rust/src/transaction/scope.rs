@@ -4,6 +4,7 @@
 
 use super::begin::Isolation;
 use super::commit::{CommitMessages, write_size};
+use super::deleted_spans::DeletedSpans;
 use super::increments::{self, OwnIncrements, with_increment};
 use super::overlay::{OwnWrites, Read, overlay, read_span, widen_limit};
 use super::saved::{SavedTransaction, pack_token, unpack_token};
@@ -46,7 +47,9 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The writes of single keys.
     writes: BTreeMap<Bytes, WriteOp>,
+    deleted: DeletedSpans,
     /// The times to live of keys in `writes`. Only puts and increments have one.
     ttls: BTreeMap<Bytes, Duration>,
     keys_read: BTreeSet<Bytes>,
@@ -60,6 +63,15 @@ struct State {
 }
 
 impl State {
+    /// The last write of a key, which may be the deletion of a span.
+    fn write_of(&self, key: &Bytes) -> Option<&WriteOp> {
+        static DELETE: WriteOp = WriteOp::Delete(transaction_write::Delete {});
+        match self.writes.get(key) {
+            None | Some(WriteOp::Check(_)) if self.deleted.contains(key) => Some(&DELETE),
+            own => own,
+        }
+    }
+
     /// A commit at `snapshot` has no reads, so its increments have to say which of their keys were read.
     fn check_read_increments(&mut self) {
         for key in &self.keys_read {
@@ -79,7 +91,7 @@ impl TransactionScope {
 
     /// Continues a saved transaction.
     pub(crate) fn resume(client: Client, saved: SavedTransaction) -> Self {
-        let (token, increments) = unpack_token(saved.token);
+        let (token, packed) = unpack_token(saved.token);
         let start = Start::completed(BeginResponse { token, id: saved.id.0, reserved: false });
         let scope = Self::new(client, Arc::new(start), saved.isolation);
         let mut ttls: BTreeMap<_, _> = saved.ttls.into_iter().collect();
@@ -92,7 +104,11 @@ impl TransactionScope {
         }
         saved.checks.into_iter().for_each(|key| scope.check(key));
         let mut state = scope.shared.state.lock();
-        for TransactionWrite { key, write_op, .. } in increments {
+        for TransactionWrite { key, write_op, .. } in packed {
+            if let Some(WriteOp::DeleteRange(span)) = &write_op {
+                state.deleted.add(Span { start: key.to_vec(), end: span.end.to_vec() });
+                continue;
+            }
             state.ttls.extend(ttls.remove_entry(&key));
             state.writes.extend(write_op.map(|write_op| (key, write_op)));
         }
@@ -122,7 +138,8 @@ impl TransactionScope {
         let (state, from) = (self.shared.state.lock(), span.start.clone()..);
         let is_written = (state.writes.range(from.clone()))
             .take_while(|(key, _)| span.contains(key))
-            .any(|(_, write_op)| !matches!(write_op, WriteOp::Increment(it) if !it.check));
+            .any(|(_, write_op)| !matches!(write_op, WriteOp::Increment(it) if !it.check))
+            || state.deleted.overlaps(span);
         let is_read = state.keys_read.range(from).next().is_some_and(|key| span.contains(key))
             || state.spans_read.iter().any(|(start, end)| {
                 span.overlaps(&Span { start: start.clone(), end: end.clone() })
@@ -175,10 +192,10 @@ impl TransactionScope {
     }
 
     pub(super) async fn read_key(&self, key: Bytes, kind: Read) -> Result<Option<Bytes>, Error> {
-        let own = self.shared.state.lock().writes.get(&key).cloned();
+        let own = self.shared.state.lock().write_of(&key).cloned();
         match own {
             Some(WriteOp::Put(value)) => return Ok(Some(value)),
-            Some(WriteOp::Delete(_)) => return Ok(None),
+            Some(WriteOp::Delete(_) | WriteOp::DeleteRange(_)) => return Ok(None),
             Some(WriteOp::Check(_) | WriteOp::Increment(_)) | None => {}
         }
         let found = self.shared.start.get(self.client(), key.clone()).await;
@@ -203,18 +220,26 @@ impl TransactionScope {
         keys: Vec<Bytes>,
         kind: Read,
     ) -> Result<Vec<Option<Bytes>>, Error> {
-        let found = self.shared.start.batch_get(self.client(), keys.clone()).await;
-        let found = self.record_conflict(found)?;
+        let is_asked: Vec<bool> = {
+            let state = self.shared.state.lock();
+            keys.iter().map(|key| !state.deleted.contains(key)).collect()
+        };
+        let asked = keys.iter().zip(&is_asked).filter(|(_, is_asked)| **is_asked);
+        let asked: Vec<Bytes> = asked.map(|(key, _)| key.clone()).collect();
+        let found = self.shared.start.batch_get(self.client(), asked).await;
+        let mut found = self.record_conflict(found)?.into_iter();
         let mut state = self.shared.state.lock();
-        let State { writes, keys_read, .. } = &mut *state;
-        let values = keys.into_iter().zip(found).map(|(key, found)| match writes.get(&key) {
-            Some(WriteOp::Put(value)) => Ok(Some(value.clone())),
-            Some(WriteOp::Delete(_)) => Ok(None),
-            Some(WriteOp::Check(_) | WriteOp::Increment(_)) | None => {
-                if kind.is_checked() {
-                    keys_read.insert(key.clone());
+        let values = keys.into_iter().zip(is_asked).map(|(key, is_asked)| {
+            let stored = if is_asked { found.next().flatten() } else { None };
+            match state.write_of(&key) {
+                Some(WriteOp::Put(value)) => Ok(Some(value.clone())),
+                Some(WriteOp::Delete(_) | WriteOp::DeleteRange(_)) => Ok(None),
+                Some(WriteOp::Check(_) | WriteOp::Increment(_)) | None => {
+                    if kind.is_checked() {
+                        state.keys_read.insert(key.clone());
+                    }
+                    with_increment(&key, stored.map(|value| value.value), state.writes.get(&key))
                 }
-                with_increment(&key, found.map(|value| value.value), writes.get(&key))
             }
         });
         values.collect()
@@ -245,16 +270,14 @@ impl TransactionScope {
             let inside = state.writes.iter().filter(|(key, _)| all.contains(key));
             let written = inside.filter_map(|(key, write_op)| match write_op {
                 WriteOp::Put(value) => Some((key.clone(), Some(value.clone()))),
-                WriteOp::Delete(_) => Some((key.clone(), None)),
+                WriteOp::Delete(_) | WriteOp::DeleteRange(_) => Some((key.clone(), None)),
                 WriteOp::Check(_) | WriteOp::Increment(_) => None,
             });
             written.collect()
         };
         let increments = OwnIncrements::new(&self.shared.state.lock().writes, &query);
-        let query = widen_limit(query, limit, &own);
-        let read =
-            async { self.shared.start.range(self.client(), query).await?.try_collect().await };
-        let found = self.record_conflict(read.await)?;
+        let parts = self.shared.state.lock().deleted.remaining_parts(query, reverse);
+        let found = self.record_conflict(self.read_parts(parts, limit, &own).await)?;
         let entries = overlay(increments.with_absent(found), own, limit, reverse);
         let span = read_span(&all, &entries, limit, reverse);
         if kind.is_checked() {
@@ -265,6 +288,34 @@ impl TransactionScope {
             }
         }
         increments.add_to(entries)
+    }
+
+    /// Reads the stored entries of the parts at one version, until there are enough for `limit`.
+    async fn read_parts(
+        &self,
+        parts: Vec<RangeQuery>,
+        limit: usize,
+        own: &OwnWrites,
+    ) -> Result<Vec<Entry>, Error> {
+        let (mut found, mut first_version) = (Vec::new(), None);
+        for part in parts {
+            let part = widen_limit(part, limit, own);
+            let mut entries = match first_version {
+                // Such a transaction has no snapshot.
+                Some(version) if self.shared.isolation == Isolation::ReadCommitted => {
+                    Box::pin(self.client().range_in(part.at(version), None)).await?
+                }
+                _ => self.shared.start.range(self.client(), part).await?,
+            };
+            first_version = first_version.or(Some(entries.version()));
+            while let Some(entry) = entries.try_next().await? {
+                found.push(entry);
+            }
+            if found.len() >= limit.saturating_add(own.len()) {
+                break;
+            }
+        }
+        Ok(found)
     }
 
     /// Writes a key at commit.
@@ -307,7 +358,7 @@ impl TransactionScope {
         options: IncrementOptions,
     ) -> Result<(), Error> {
         let (key, mut state) = (key.into(), self.shared.state.lock());
-        let combined = increments::combine(&key, state.writes.get(&key), delta)?;
+        let combined = increments::combine(&key, state.write_of(&key), delta)?;
         let earlier = state.writes.insert(key.clone(), combined);
         if !matches!(earlier, Some(WriteOp::Put(_) | WriteOp::Increment(_))) {
             state.ttls.extend(options.ttl.map(|ttl| (key, ttl)));
@@ -333,6 +384,19 @@ impl TransactionScope {
         state.writes.insert(key, delete);
     }
 
+    /// Drops the earlier writes of the span, because the commit would apply them after the deletion.
+    pub(super) fn delete_span(&self, span: Span) {
+        let mut state = self.shared.state.lock();
+        let later = state.writes.range(Bytes::copy_from_slice(&span.start)..);
+        let inside = later.map(|(key, _)| key.clone()).take_while(|key| span.contains(key));
+        let inside: Vec<Bytes> = inside.collect();
+        for key in &inside {
+            state.writes.remove(key);
+            state.ttls.remove(key);
+        }
+        state.deleted.add(span);
+    }
+
     /// Adds a key to the conflict detection although it is only read: if another transaction writes it, this one fails.
     /// Serializable transactions do this for all their reads.
     pub fn check(&self, key: impl Into<Bytes>) {
@@ -350,20 +414,20 @@ impl TransactionScope {
             spans_read: state.spans_read.clone(),
             ..SavedTransaction::default()
         };
-        let mut increments = Vec::new();
+        let mut packed: Vec<_> = state.deleted.writes().collect();
         for (key, write_op) in &state.writes {
             match write_op {
                 WriteOp::Put(value) => saved.writes.push((key.clone(), Some(value.clone()))),
                 WriteOp::Delete(_) => saved.writes.push((key.clone(), None)),
                 WriteOp::Check(_) => saved.checks.push(key.clone()),
-                WriteOp::Increment(_) => increments.push(TransactionWrite {
+                WriteOp::Increment(_) | WriteOp::DeleteRange(_) => packed.push(TransactionWrite {
                     key: key.clone(),
                     write_op: Some(write_op.clone()),
                     ttl_ms: 0,
                 }),
             }
         }
-        SavedTransaction { token: pack_token(self.begun().token.clone(), increments), ..saved }
+        SavedTransaction { token: pack_token(self.begun().token.clone(), packed), ..saved }
     }
 
     /// Closes the transaction before its commit.
@@ -397,8 +461,13 @@ pub(crate) struct ClosedScope {
 impl ClosedScope {
     /// The first key that the transaction writes or checks, which becomes its primary key. `None` if there is nothing
     /// to commit.
-    pub(crate) fn primary_key(&self) -> Option<Bytes> {
-        self.state.writes.keys().next().cloned()
+    ///
+    /// # Errors
+    /// `Invalid` if a deleted span has wrong bounds.
+    pub(crate) fn primary_key(&self) -> Result<Option<Bytes>, Error> {
+        let State { writes, deleted, .. } = &self.state;
+        deleted.check()?;
+        Ok(writes.keys().next().cloned().into_iter().chain(deleted.first_key()).min())
     }
 
     /// The messages for the Commit call.
@@ -419,6 +488,9 @@ impl ClosedScope {
             return Err(invalid("writes", message));
         }
         let mut commit = CommitMessages::new(token, !self.state.resumed);
+        for TransactionWrite { key, write_op, .. } in self.state.deleted.writes() {
+            write_op.iter().for_each(|write_op| commit.write(&key, write_op, 0));
+        }
         for (key, write_op) in writes {
             commit.write(key, write_op, ttls.get(key).copied().map_or(0, ttl_ms));
         }
