@@ -4,9 +4,10 @@ A batch is a transaction, because the call `Conditional` cannot be repeated safe
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, cast
+from typing import NamedTuple, TypedDict, cast
 
-from rangedb._data import Data, Duration, Entry, to_count, to_key, to_keys, to_ttl_ms, to_value
+from rangedb._data import Data, Duration, Entry, Span, to_count, to_key, to_keys, to_ttl_ms, to_value
+from rangedb._deleted_spans import span_to_delete
 from rangedb._increments import Increment
 from rangedb._writer import Function
 from rangedb.errors import ConditionFailed, InvalidArgument
@@ -36,6 +37,14 @@ class Condition:
         return entry is not None and (entry.version == self._version or entry.value == self._value)
 
 
+class Bounds(TypedDict, total=False):
+    """The arguments of `delete_range`: `prefix`, or `start` and `end`."""
+
+    prefix: Data
+    start: Data
+    end: Data
+
+
 class _Outcome(NamedTuple):
     # Whether all conditions held.
     succeeded: bool
@@ -57,7 +66,11 @@ class Branch:
     """Reads and writes. They are validated at once, so that a mistake in a rarely taken branch shows."""
 
     def __init__(
-        self, writes: Mapping[Data, Data | Increment | None], ttl: Duration | None, reads: Iterable[Data] = ()
+        self,
+        writes: Mapping[Data, Data | Increment | None],
+        ttl: Duration | None,
+        reads: Iterable[Data] = (),
+        delete_ranges: Sequence[Bounds] = (),
     ) -> None:
         if not hasattr(writes, "items"):
             raise InvalidArgument("the writes must be a dictionary of keys and values", "writes")
@@ -67,8 +80,11 @@ class Branch:
         }
         self._ttl_ms = to_ttl_ms(ttl) if any(value is not None for value in self._writes.values()) else 0
         self._reads = to_keys(reads)
+        self._deleted = _to_spans(delete_ranges)
 
     async def apply(self, transaction: AsyncTransaction) -> list[Entry | None]:
+        for span in self._deleted:
+            transaction._delete_span(span)
         for key, value in self._writes.items():
             if isinstance(value, Increment):
                 transaction._increment(key, value.by, self._ttl_ms)
@@ -91,13 +107,16 @@ def write_either(
 
 
 def write_all(
-    writes: Mapping[Data, Data | Increment | None], ttl: Duration | None, conditions: Sequence[Condition]
+    writes: Mapping[Data, Data | Increment | None],
+    ttl: Duration | None,
+    conditions: Sequence[Condition],
+    delete_ranges: Sequence[Bounds] = (),
 ) -> Function[None]:
     """Returns the function of a transaction that applies a batch. With conditions it must be serializable."""
-    if not writes:
+    if not writes and not delete_ranges:
         raise InvalidArgument("the batch is empty", "writes")
     _check_types(conditions)
-    branch = Branch(writes, ttl)
+    branch = Branch(writes, ttl, (), delete_ranges)
 
     async def run(transaction: AsyncTransaction) -> None:
         if failure := await _first_failure(transaction, conditions):
@@ -105,6 +124,15 @@ def write_all(
         await branch.apply(transaction)
 
     return run
+
+
+def _to_spans(ranges: Sequence[Bounds]) -> list[Span]:
+    names = {"prefix", "start", "end"}
+    if not isinstance(ranges, Sequence) or not all(isinstance(it, Mapping) and names.issuperset(it) for it in ranges):
+        raise InvalidArgument(
+            'delete_ranges must be a list of {"prefix": …} or {"start": …, "end": …}', "delete_ranges"
+        )
+    return [span_to_delete(**bounds) for bounds in ranges]
 
 
 def _check_types(conditions: Sequence[Condition]) -> None:

@@ -1,8 +1,8 @@
 """The state with which another process continues a transaction.
 
 It has a CRC-32 of the rest, the id in eight bytes, and the messages of the Commit. Without the checksum, a shortened
-state could commit a part of the writes. With increments the CRC has another initial value, so that version 0.2.0
-refuses the state: it would take them for deletes.
+state could commit a part of the writes. The initial value of the CRC is 1 with increments, and 2 with deleted spans, so
+that older versions refuse the state: they would take these writes for deletes of one key.
 """
 
 import zlib
@@ -17,7 +17,7 @@ from rangedb.v1 import transactions_pb2 as wire
 
 def save(transaction: AsyncTransaction) -> bytes:
     content = transaction._id.to_bytes(8, "big") + b"".join(it.SerializeToString() for it in transaction._messages())
-    return _checksum(content, bool(transaction._increments)) + content
+    return _checksum(content, 2 if transaction._deleted.spans else int(bool(transaction._increments))) + content
 
 
 def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction:
@@ -31,6 +31,9 @@ def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction
     for write in commit.writes:
         if write.HasField("check"):
             transaction.check(write.key)
+        elif write.HasField("delete_range"):
+            # The spans precede all other writes.
+            transaction._delete_span(Span(write.key, write.delete_range.end))
         elif write.HasField("increment"):
             transaction._increment(write.key, write.increment.delta, write.ttl_ms)
             if write.increment.check:
@@ -44,8 +47,8 @@ def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction
 
 
 def _is_intact(saved: bytes) -> bool:
-    return any(saved[:4] == _checksum(saved[4:], has_increments) for has_increments in (False, True))
+    return any(saved[:4] == _checksum(saved[4:], initial) for initial in (0, 1, 2))
 
 
-def _checksum(content: bytes, has_increments: bool) -> bytes:
-    return zlib.crc32(content, int(has_increments)).to_bytes(4, "big")
+def _checksum(content: bytes, initial: int) -> bytes:
+    return zlib.crc32(content, initial).to_bytes(4, "big")

@@ -110,8 +110,9 @@ class SelfConflicts:
         spans: list[Span] = []
         if self._isolation != "read_committed":
             used += [transaction._writes, transaction._checks]
+            spans += transaction._deleted.spans
         if transaction._serializable:
-            used, spans = [*used, transaction._keys_read], transaction._spans_read
+            used, spans = [*used, transaction._keys_read], [*spans, *transaction._spans_read]
         if isinstance(write, Span):
             return any(key in write for keys in used for key in list(keys)) or any(map(write.overlaps, spans))
         return any(write in keys for keys in (*used, *spans))

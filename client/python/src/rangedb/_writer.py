@@ -262,7 +262,7 @@ class Writer:
             result = await run(transaction)
             if transaction._beginning:
                 await beginning.begin(transaction._limit.step())
-            if transaction._is_reserved and not transaction._keys_to_commit():
+            if transaction._is_reserved and not transaction._primary():
                 await self._release(transaction)
             return result, await self._commit(transaction)
         except Exception:
@@ -290,11 +290,13 @@ class Writer:
         return begun
 
     async def _commit(self, transaction: AsyncTransaction) -> int:
-        if not (keys := transaction._keys_to_commit()):
+        if not (primary := transaction._primary()):
             # All reads used one version, so a transaction without writes needs no commit.
             return transaction._id
-        check_outside_writes(self.gateways, chain(transaction._writes, transaction._increments))
-        return await self._send_commit(transaction, transaction._messages(), min(keys))
+        check_outside_writes(
+            self.gateways, chain(transaction._writes, transaction._increments, transaction._deleted.spans)
+        )
+        return await self._send_commit(transaction, transaction._messages(), primary)
 
     async def _send_commit(
         self, transaction: AsyncTransaction, messages: list[transactions.CommitRequest], primary: bytes

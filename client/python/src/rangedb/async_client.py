@@ -9,7 +9,7 @@ from grpc import aio
 
 from rangedb import _saved
 from rangedb._asyncio import AsyncioRuntime
-from rangedb._batch import Branch, Condition, ConditionalResult, write_all, write_either
+from rangedb._batch import Bounds, Branch, Condition, ConditionalResult, write_all, write_either
 from rangedb._credentials import Credentials, Folder
 from rangedb._data import (
     TTL_SECONDS_MAX,
@@ -22,10 +22,10 @@ from rangedb._data import (
     to_key,
     to_keys,
     to_seconds,
-    to_span,
     to_ttl_ms,
     to_value,
 )
+from rangedb._deleted_spans import span_to_delete
 from rangedb._gateways import Gateway, Gateways
 from rangedb._hold import Hold
 from rangedb._increments import Increment, to_delta
@@ -322,9 +322,7 @@ class AsyncClient:
 
         No bound may be empty, so that a variable without a value does not delete everything.
         """
-        span = to_span(start, end, prefix)
-        if not (prefix or (start and end)):
-            raise InvalidArgument("give a prefix, or a start and an end; none of them may be empty", "prefix")
+        span = span_to_delete(start, end, prefix)
         request = wire.DeleteRangeRequest(start=span.start, end=span.end)
         return await self._writer.write(request, lambda it: it.key_value.DeleteRange, Limit.of(self._seconds(timeout)))
 
@@ -344,14 +342,18 @@ class AsyncClient:
         writes: Mapping[Data, Data | Increment | None],
         *,
         conditions: Sequence[Condition] = (),
+        delete_ranges: Sequence[Bounds] = (),
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> int:
         """Writes several keys atomically at one version, and returns the version. `None` deletes a key, and an
         `Increment` adds to it. `ttl` applies to all keys that are put or created. Unless all `conditions` hold, the
-        call raises `ConditionFailed` and writes nothing."""
+        call raises `ConditionFailed` and writes nothing.
+
+        `delete_ranges`, such as `[{"prefix": "a/"}, {"start": "b", "end": "c"}]`, are deleted before the writes.
+        """
         isolation: Isolation = "serializable" if conditions else "read_committed"
-        return (await self._writer.transact(write_all(writes, ttl, conditions), isolation, timeout))[1]
+        return (await self._writer.transact(write_all(writes, ttl, conditions, delete_ranges), isolation, timeout))[1]
 
     async def conditional(
         self,
@@ -361,14 +363,18 @@ class AsyncClient:
         otherwise: Mapping[Data, Data | Increment | None] | None = None,
         reads: Iterable[Data] = (),
         otherwise_reads: Iterable[Data] = (),
+        delete_ranges: Sequence[Bounds] = (),
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> ConditionalResult:
         """Applies the batch `then` if all conditions hold, or else the batch `otherwise`. Both may be empty.
 
         The `entries` of the result are those of the keys `reads`, or else `otherwise_reads`, before the writes.
+        `delete_ranges` belong to the batch `then`.
         """
-        run = write_either(conditions, Branch(then, ttl, reads), Branch(otherwise or {}, ttl, otherwise_reads))
+        run = write_either(
+            conditions, Branch(then, ttl, reads, delete_ranges), Branch(otherwise or {}, ttl, otherwise_reads)
+        )
         (succeeded, entries), version = await self._writer.transact(run, "serializable", timeout)
         result = ConditionalResult(succeeded, version)
         result.entries = entries

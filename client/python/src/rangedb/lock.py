@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from typing import Any, Self
 
-from rangedb._batch import Condition, write_all
+from rangedb._batch import Bounds, Condition, write_all
 from rangedb._blocking import block_on, blocking
 from rangedb._data import Data, Duration, in_seconds, to_key, to_value
 from rangedb._lease import Lease
@@ -97,11 +97,12 @@ class AsyncLock(_State):
         writes: Mapping[Data, Data | None],
         *,
         conditions: Sequence[Condition] = (),
+        delete_ranges: Sequence[Bounds] = (),
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> int:
         """A guarded `Client.batch`."""
-        return (await self._guarded(write_all(writes, ttl, conditions), timeout))[1]
+        return (await self._guarded(write_all(writes, ttl, conditions, delete_ranges), timeout))[1]
 
     async def transact(
         self, run: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: Duration | None = None

@@ -7,6 +7,7 @@ Invariant: Commit sends every key and span whose content the function could obse
 import inspect
 from collections import ChainMap
 from collections.abc import Awaitable, Iterable
+from functools import partial
 from typing import Callable, Literal, Optional
 
 from rangedb._beginning import Beginning
@@ -25,6 +26,7 @@ from rangedb._data import (
     to_ttl_ms,
     to_value,
 )
+from rangedb._deleted_spans import DeletedSpans, span_to_delete
 from rangedb._gateways import Gateways
 from rangedb._increments import OwnIncrement, add, add_to_value, to_delta, with_increment
 from rangedb._limit import Limit
@@ -70,6 +72,7 @@ class AsyncTransaction:
         self._ttls: dict[bytes, int] = {}
         # No key is also in `_writes`.
         self._increments: dict[bytes, OwnIncrement] = {}
+        self._deleted = DeletedSpans()
         self._checks: set[bytes] = set()
         self._keys_read: set[bytes] = set()
         self._spans_read: list[Span] = []
@@ -86,6 +89,8 @@ class AsyncTransaction:
         name = to_key(key)
         if name in self._writes:
             return self._writes[name]
+        if name in self._deleted:
+            return None
         if self._locks and name in self._locks.values:
             return self._locks.values[name]
         increment = self._increments.get(name)
@@ -107,7 +112,8 @@ class AsyncTransaction:
         known = ChainMap(self._writes, self._locks.values) if self._locks else self._writes
         values = {name: known[name] for name in names if name in known}
         increments = [self._increments.get(name) for name in names]
-        stored = await self._read_many([name for name in names if name not in values], conflict)
+        asked = [name for name in names if name not in values and name not in self._deleted]
+        stored = await self._read_many(asked, conflict)
         values.update((entry.key, entry.value) for entry in stored if entry)
         return [with_increment(name, values.get(name), own) for name, own in zip(names, increments)]
 
@@ -136,18 +142,37 @@ class AsyncTransaction:
         increments = {key: it for key, it in self._increments.items() if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
-        beginning, context = self._beginning, await self._context()
-        found = read_range(self._gateways, self._limit.step(), span, asked, reverse, keys_only, context, None, beginning)
+        found = await self._read_parts(self._deleted.remaining_parts(span, reverse), asked, reverse, keys_only)
         zeros = {key: it.zero(key) for key, it in increments.items()}
-        entries = _overlay(zeros | {entry.key: entry for entry in await found}, own)
+        entries = _overlay(zeros | {entry.key: entry for entry in found}, own)
         result = EntryList(sorted(entries.values(), reverse=reverse)[:limit])
-        result.version = found._version
+        result.version = found.version
         if conflict is not False and limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
             self._has_read_lease |= any(entry.key.endswith(b"/.lock/lease") for entry in result)
         if increments:
             result[:] = [increments[it.key].added_to(it, keys_only) if it.key in increments else it for it in result]
         return result
+
+    async def _read_parts(self, parts: list[Span], limit: Optional[int], reverse: bool, keys_only: bool) -> EntryList:
+        """Reads the stored entries of the parts at one version, until it has `limit` of them."""
+        found = EntryList()
+        for part in parts:
+            beginning, context = self._beginning, await self._context()
+            read = partial(read_range, self._gateways, self._limit.step(), part, limit, reverse, keys_only)
+            entries = await read(context, None, beginning)._list()
+            if found.version not in (0, entries.version):
+                # A transaction at read committed has no snapshot.
+                entries = await read(RequestContext(at_version=found.version))._list()
+            found.extend(entries)
+            found.version = entries.version
+            if limit is not None and len(found) >= limit:
+                break
+        if not parts:
+            if self._beginning:
+                await self._beginning.begin(self._limit.step())
+            found.version = self._id
+        return found
 
     def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
         """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
@@ -158,6 +183,15 @@ class AsyncTransaction:
         """Deletes a key when the transaction commits."""
         self._check_open()
         self._write(to_key(key), None, 0)
+
+    def delete_range(self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None) -> None:
+        """Deletes all keys from `start` to `end` (exclusive), or with `prefix`, when the transaction commits.
+
+        That includes the transaction's earlier writes, but not its later ones. For conflicts, it is a write of every key
+        in the span. No bound may be empty. Not for pessimistic transactions.
+        """
+        self._check_open()
+        self._delete_span(span_to_delete(start, end, prefix))
 
     def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> None:
         """Adds to the number that a key has at the commit, by the rules of `Client.increment`.
@@ -182,10 +216,20 @@ class AsyncTransaction:
         self._writes[key], self._ttls[key] = value, 0 if value is None else ttl_ms
         self._increments.pop(key, None)
 
+    def _delete_span(self, span: Span) -> None:
+        if self._locks:
+            raise InvalidArgument("a pessimistic transaction cannot delete a range; use an optimistic one", "pessimistic")
+        if span.start not in span:
+            raise InvalidArgument("the start of the range must be smaller than its end", "start")
+        for own in (self._writes, self._ttls, self._increments):
+            for key in [key for key in own if key in span]:
+                del own[key]
+        self._deleted.add(span)
+
     def _increment(self, key: bytes, delta: int, ttl_ms: int) -> None:
         """Combines an increment with the earlier write of its key, because a Commit has only one."""
-        if key in self._writes:
-            value = self._writes[key]
+        if key in self._writes or key in self._deleted:
+            value = self._writes.get(key)
             self._write(key, add_to_value(key, value, delta), ttl_ms if value is None else self._ttls[key])
             return
         earlier = self._increments.get(key, OwnIncrement(0, ttl_ms))
@@ -203,6 +247,10 @@ class AsyncTransaction:
 
     def _keys_to_commit(self) -> set[bytes]:
         return self._checks | self._writes.keys() | self._increments.keys()
+
+    def _primary(self) -> Optional[bytes]:
+        """The smallest key of the Commit, which decides its outcome. `None` if there is nothing to commit."""
+        return min((*self._keys_to_commit(), *(span.start for span in self._deleted.spans[:1])), default=None)
 
     async def _read_many(self, keys: list[bytes], conflict: bool = True) -> list[Optional[Entry]]:
         beginning, context = self._beginning, await self._context()
@@ -248,6 +296,8 @@ class AsyncTransaction:
             size += part_size
             return messages[-1]
 
+        for start, end in self._deleted.spans:
+            message_for(len(start) + len(end)).writes.add(key=start, delete_range=wire.TransactionWrite.DeleteRange(end=end))
         for key in sorted(self._keys_to_commit()):
             value = self._writes.get(key)
             write = message_for(len(key) + len(value or b"")).writes.add(key=key, put=value, ttl_ms=self._ttls.get(key))
@@ -286,6 +336,7 @@ class Transaction:
     range = adapted(AsyncTransaction.range, lambda entries: block_on(entries._list()))
     put = delegated(AsyncTransaction.put)
     delete = delegated(AsyncTransaction.delete)
+    delete_range = delegated(AsyncTransaction.delete_range)
     increment = delegated(AsyncTransaction.increment)
     check = delegated(AsyncTransaction.check)
 
