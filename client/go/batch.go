@@ -7,7 +7,7 @@ import (
 	"context"
 )
 
-// Write is a part of a batch. [Put], [Delete] and [Increment] make one.
+// Write is a part of a batch. [Put], [Delete], [DeleteRange] and [Increment] make one.
 type Write struct{ apply func(*Tx) error }
 
 // Put is [Tx.Put] in a batch.
@@ -18,6 +18,9 @@ func Put(key string, value []byte, options ...Option) Write {
 
 // Delete is [Tx.Delete] in a batch.
 func Delete(key string) Write { return Write{func(tx *Tx) error { return tx.Delete(key) }} }
+
+// DeleteRange is [Tx.DeleteRange] in a batch.
+func DeleteRange(span Span) Write { return Write{func(tx *Tx) error { return tx.DeleteRange(span) }} }
 
 // Increment is [Tx.Increment] in a batch.
 func Increment(key string, delta int64, options ...Option) Write {

@@ -54,7 +54,7 @@ func (o options) rest(span Span) Span {
 	return span.after(o.text, o.has(withReverse))
 }
 
-// scan is one pass over a span.
+// scan is one pass over a span. A further `run` reads another span at the same version.
 type scan struct {
 	client  *Client
 	options options
@@ -66,7 +66,10 @@ type scan struct {
 }
 
 func (s *scan) run(ctx context.Context, whole Span, yield func(Entry) bool) *Error {
-	defer func() { s.pages.close() }()
+	defer func() {
+		s.pages.close()
+		s.pages = nil
+	}()
 	o := s.options
 	span, left, isLimited := o.rest(whole), o.limit, o.has(withLimit)
 	// A read without entries still has a version.

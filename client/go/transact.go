@@ -176,9 +176,16 @@ func (c *Client) cleanUp(ctx context.Context, method string, request, response p
 	_ = c.call(ctx, c.budget(ctx), method, request, response)
 }
 
-// writes returns the writes and checks of a finished transaction, in the order of their keys.
+// writes returns the writes and checks of a finished transaction, in the order of their keys. A span counts by its start.
 func (tx *Tx) writes(ctx context.Context) ([]*wire.TransactionWrite, *Error) {
 	writes := make([]*wire.TransactionWrite, 0, len(tx.keys))
+	for _, span := range tx.deleted {
+		if failed := tx.client.checkOutsideWrite(ctx, span); failed != nil {
+			return nil, failed
+		}
+		deleted := &wire.TransactionWrite_DeleteRange{End: []byte(span.End)}
+		writes = append(writes, &wire.TransactionWrite{Key: []byte(span.Start), WriteOp: &wire.TransactionWrite_DeleteRange_{DeleteRange: deleted}})
+	}
 	for key, use := range tx.keys {
 		if use.write == noWrite && !use.isChecked {
 			continue
@@ -234,7 +241,7 @@ func (m *commitMessages) withRoom(bytes int) *wire.CommitRequest {
 func (tx *Tx) messages(writes []*wire.TransactionWrite) (commitMessages, *Error) {
 	m, written := commitMessages{listsReads: tx.isolation == Serializable}, 0
 	for _, write := range writes {
-		size := len(write.Key) + len(write.GetPut())
+		size := len(write.Key) + len(write.GetPut()) + len(write.GetDeleteRange().GetEnd())
 		message := m.withRoom(size)
 		message.Writes, written = append(message.Writes, write), written+size
 	}
@@ -345,6 +352,9 @@ func (tx *Tx) conflictsWith(written Span) bool {
 		return (tx.isolation != ReadCommitted && (use.hidesStored() || use.isChecked)) || (tx.isolation == Serializable && use.isRead)
 	}
 	if tx.isolation == Serializable && tx.hasReadSpan(written) {
+		return true
+	}
+	if tx.isolation != ReadCommitted && slices.ContainsFunc(tx.deleted, written.overlaps) {
 		return true
 	}
 	if written == Key(written.Start) {

@@ -33,6 +33,7 @@ type Tx struct {
 	begun     *wire.BeginResponse
 	beginning chan struct{}
 	keys      map[string]keyUse
+	deleted   deletedSpans
 	spansRead []Span
 	// What the function has written through the client.
 	outsideWrites []Span
@@ -184,6 +185,8 @@ type merge struct {
 	yield   func(Entry, error) bool
 	// In the order of the read.
 	own []ownWrite
+	// The parts of the span that the transaction has not deleted, in the same order.
+	parts []Span
 	// The position of this read in `spansRead`, or -1.
 	read, count int
 	isStopped   bool
@@ -209,6 +212,9 @@ func (m *merge) collect() {
 		}
 	}
 	slices.SortFunc(m.own, func(a, b ownWrite) int { return m.order(a.key, b.key) })
+	if m.parts = m.tx.deleted.remainingParts(m.span); m.options.has(withReverse) {
+		slices.Reverse(m.parts)
+	}
 }
 
 func (m *merge) run(ctx context.Context, whole Span) *Error {
@@ -220,14 +226,22 @@ func (m *merge) run(ctx context.Context, whole Span) *Error {
 		// Each own write can hide one stored entry.
 		s.options.limit = max(s.options.limit, s.options.limit+len(m.own))
 	}
+	if m.span.isEmpty() {
+		// The scan tells wrong bounds from a read that is past its end.
+		m.parts = []Span{whole}
+	}
 	goesOn := true
-	failed := s.run(ctx, whole, func(stored Entry) bool {
+	take := func(stored Entry) bool {
 		for goesOn && len(m.own) > 0 && m.order(m.own[0].key, stored.Key) < 0 {
 			goesOn = m.emit(Entry{Key: m.own[0].key})
 		}
 		goesOn = goesOn && m.emit(stored)
 		return goesOn
-	})
+	}
+	var failed *Error
+	for i := 0; i < len(m.parts) && failed == nil && goesOn; i++ {
+		failed = s.run(ctx, m.parts[i], take)
+	}
 	for failed == nil && goesOn && len(m.own) > 0 {
 		goesOn = m.emit(Entry{Key: m.own[0].key})
 	}
@@ -320,7 +334,7 @@ func (tx *Tx) change(key string, failed *Error, change func(keyUse) (keyUse, *Er
 	}
 	if failed == nil {
 		var use keyUse
-		if use, failed = change(tx.keys[key]); failed == nil {
+		if use, failed = change(tx.useOf(key)); failed == nil {
 			tx.keys[key] = use
 			return nil
 		}
@@ -353,7 +367,7 @@ func (tx *Tx) endRead(failed *Error) error {
 
 // markRead needs the mutex.
 func (tx *Tx) markRead(key string) keyUse {
-	use := tx.keys[key]
+	use := tx.useOf(key)
 	if !use.hidesStored() {
 		use.isRead = true
 		tx.keys[key] = use
