@@ -12,6 +12,7 @@ import {
   toVersion,
   type Version,
 } from "./data.js";
+import { type BoundsToDelete, toSpanToDelete } from "./deleted.js";
 import type { Entry } from "./entry.js";
 import { ConditionFailedError, InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
@@ -44,6 +45,8 @@ export interface BatchOptions extends CallOptions {
   ttlMs?: number | undefined;
   /** All of them must hold at the commit. Otherwise the batch throws `ConditionFailedError`. `undefined` is refused. */
   conditions?: readonly Condition[] | undefined;
+  /** Ranges that are deleted before the writes. In `conditional`, only if all conditions hold. */
+  deleteRanges?: readonly BoundsToDelete[] | undefined;
 }
 
 export interface ConditionalOptions extends Omit<BatchOptions, "conditions"> {
@@ -111,6 +114,15 @@ function pairsOf(writes: BatchWrites, lengthMin: number): Pair[] {
   throw new InvalidArgumentError("a batch needs writes: { key: value }, a Map, or [key, value] pairs", "writes");
 }
 
+function rangesOf({ deleteRanges = [] }: BatchOptions): BoundsToDelete[] {
+  if (!Array.isArray(deleteRanges)) throw new InvalidArgumentError("deleteRanges must be an array", "deleteRanges");
+  return deleteRanges.map((bounds) => {
+    const { start, end } = toSpanToDelete(bounds);
+    // Only a prefix can lack an end.
+    return end.length > 0 ? { start, end } : { prefix: start };
+  });
+}
+
 async function firstFailure(transaction: TransactionScope, checks: Check[]): Promise<ConditionFailedError | undefined> {
   const entries = await transaction.getEntries(checks.map(({ key }) => key));
   const failed = checks.findIndex(({ holds }, index) => !holds(entries[index]));
@@ -127,12 +139,15 @@ function writeAll(transaction: TransactionScope, pairs: Pair[], ttlMs: number | 
 
 /** The transaction of a batch, which returns its version. With conditions it must be serializable. */
 export function batchWork(writes: BatchWrites, options: BatchOptions): Work<void, bigint> {
-  checkOptions(options, ["ttlMs", "conditions", ...CALL_OPTIONS]);
+  checkOptions(options, ["ttlMs", "conditions", "deleteRanges", ...CALL_OPTIONS]);
   refuseUnset(options, "conditions", "for a batch without conditions, omit it or pass []");
-  const [pairs, checks, ttlMs] = [pairsOf(writes, 1), checksOf(options.conditions ?? []), toTtlMs(options.ttlMs)];
+  const ranges = rangesOf(options);
+  const pairs = pairsOf(writes, ranges.length > 0 ? 0 : 1);
+  const [checks, ttlMs] = [checksOf(options.conditions ?? []), toTtlMs(options.ttlMs)];
   const run = async (transaction: TransactionScope): Promise<void> => {
     const failure = await firstFailure(transaction, checks);
     if (failure) throw failure;
+    for (const bounds of ranges) transaction.deleteRange(bounds);
     writeAll(transaction, pairs, ttlMs);
   };
   return { run, result: (_, version) => version };
@@ -144,15 +159,16 @@ export function conditionalWork(
   writes: BatchWrites,
   options: ConditionalOptions,
 ): Work<Omit<ConditionalResult, "version">, ConditionalResult> {
-  checkOptions(options, ["ttlMs", "otherwise", "reads", "otherwiseReads", ...CALL_OPTIONS]);
+  checkOptions(options, ["ttlMs", "otherwise", "reads", "otherwiseReads", "deleteRanges", ...CALL_OPTIONS]);
   const { otherwise = [], reads = [], otherwiseReads = [] } = options;
   const [checks, ttlMs] = [checksOf(conditions), toTtlMs(options.ttlMs)];
-  const first = { pairs: pairsOf(writes, 0), keys: toKeys(reads) };
-  const second = { pairs: pairsOf(otherwise, 0), keys: toKeys(otherwiseReads) };
+  const first = { pairs: pairsOf(writes, 0), keys: toKeys(reads), ranges: rangesOf(options) };
+  const second = { pairs: pairsOf(otherwise, 0), keys: toKeys(otherwiseReads), ranges: [] };
   const run = async (transaction: TransactionScope): Promise<Omit<ConditionalResult, "version">> => {
     const succeeded = !(await firstFailure(transaction, checks));
-    const { pairs, keys } = succeeded ? first : second;
+    const { pairs, keys, ranges } = succeeded ? first : second;
     const entries = await transaction.getEntries(keys);
+    for (const bounds of ranges) transaction.deleteRange(bounds);
     writeAll(transaction, pairs, ttlMs);
     return { succeeded, entries };
   };

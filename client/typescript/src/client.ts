@@ -20,13 +20,12 @@ import {
   type Data,
   pathOf,
   toMs,
-  toSpan,
   toSpanToRead,
   toTtlMs,
 } from "./data.js";
+import { type BoundsToDelete, toSpanToDelete } from "./deleted.js";
 import { type Election, electionOf } from "./election.js";
 import { type Entry, entryWith, type Stored, valueTextOf } from "./entry.js";
-import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, Gateways } from "./gateways.js";
 import { toDelta } from "./increments.js";
 import { lockKeysOf } from "./lease.js";
@@ -204,13 +203,9 @@ export class Client implements AsyncDisposable {
   }
 
   /** Deletes all keys with `prefix`, or from `start` to `end`, at one version, and returns it. No bound may be empty. */
-  async deleteRange(options: ({ prefix: Data } | { start: Data; end: Data }) & CallOptions): Promise<bigint> {
-    checkOptions(options, [...BOUNDS, ...CALL_OPTIONS]);
-    const span = toSpan(options);
+  async deleteRange(options: BoundsToDelete & CallOptions): Promise<bigint> {
+    const span = toSpanToDelete(options, CALL_OPTIONS);
     const bounds = (options as Bounds).prefix === undefined ? { ...span } : { prefix: span.start };
-    if (Object.values(bounds).some((bound) => bound.length === 0)) {
-      throw new InvalidArgumentError("give a prefix, or a start and an end; none of them may be empty", "prefix");
-    }
     return this.#writer.write(span, { method: "DELETE", path: pathOf("/keys", undefined, bounds) }, options);
   }
 

@@ -15,6 +15,7 @@ export type {
 } from "./batch.js";
 export { Client, type IncrementOptions, type PutOptions } from "./client.js";
 export type { Bounds, Data, Version } from "./data.js";
+export type { BoundsToDelete } from "./deleted.js";
 export type { Election, Leader } from "./election.js";
 export type { Change, DeleteChange, DeleteRangeChange, Entry, PutChange } from "./entry.js";
 export * from "./errors.js";

@@ -3,8 +3,8 @@
 
 import { type BeginJson, Beginning } from "./beginning.js";
 import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
-import { admitWrites, Run } from "./conflicts.js";
-import { toMs } from "./data.js";
+import { admitWrites, Run, type Written } from "./conflicts.js";
+import { compare, fromBase64, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { conflictAdvice } from "./failure.js";
 import { type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
@@ -105,7 +105,7 @@ export function resumeTransaction(
   try {
     const state = JSON.parse(saved);
     // Version 0.4.0 nests the state of a transaction with increments.
-    return openFrom(gateways, state.withIncrements ?? state, options);
+    return openFrom(gateways, state.withDeletedSpans ?? state.withIncrements ?? state, options);
   } catch {
     throw new InvalidArgumentError("resume needs the unchanged text that save has returned", "saved");
   }
@@ -117,7 +117,9 @@ function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenT
   transaction.restore(saved);
   const save = (): string => {
     transaction.close();
-    return JSON.stringify({ token, id, isolation, ...transaction.content(isolation !== "read_committed") });
+    const state = { token, id, isolation, ...transaction.content(isolation !== "read_committed") };
+    // Version 0.4.0 refuses the nested state. It would resume the plain one without the deletions.
+    return JSON.stringify(state.writes[0]?.op === "delete_range" ? { withDeletedSpans: state } : state);
   };
   const end = async (argument?: unknown): Promise<bigint> => {
     const { timeoutMs = options.timeoutMs, signal = options.signal } = optionsUnlessForeign(argument);
@@ -176,6 +178,16 @@ export async function transact<Returned, Result>(
   }
 }
 
+function writtenBy({ key_base64, end_base64 }: Content["writes"][number]): Written {
+  return end_base64 === undefined ? key_base64 : { start: fromBase64(key_base64), end: fromBase64(end_base64) };
+}
+
+/** In base64. A span counts by its start. */
+function smallestKey(writes: Content["writes"]): string | undefined {
+  const firsts = [writes[0], writes.find(({ op }) => op !== "delete_range")].flatMap((it) => it?.key_base64 ?? []);
+  return firsts.sort((a, b) => compare(fromBase64(a), fromBase64(b)))[0];
+}
+
 /** All attempts have the same token and writes, so the commit is applied once. */
 async function commit<Result>(
   gateways: Gateways,
@@ -184,7 +196,7 @@ async function commit<Result>(
   result: (version: bigint) => Result,
   options: StepOptions,
 ): Promise<Result> {
-  const written = (): string[] => writes.filter(({ op }) => op !== "check").map((write) => write.key_base64);
+  const written = (): Written[] => writes.filter(({ op }) => op !== "check").map(writtenBy);
   const admitted = admitWrites(gateways, written, gateways.limit(options));
   if (admitted) await admitted;
   // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
@@ -198,7 +210,7 @@ async function commit<Result>(
 
   /** Makes sure that the transaction never commits, unless it has. The smallest key is its primary. */
   const rollBack = (steps: StepOptions): Promise<"rolled_back" | "committed" | "unknown"> =>
-    gateways.post("/transactions/rollback", { token, key_base64: writes[0]?.key_base64 }, steps).then(
+    gateways.post("/transactions/rollback", { token, key_base64: smallestKey(writes) }, steps).then(
       () => "rolled_back",
       (error) => (error instanceof RangeDBError && error.code === "transaction_committed" ? "committed" : "unknown"),
     );

@@ -20,6 +20,7 @@ import {
   toTtlMs,
   toValue,
 } from "./data.js";
+import { type BoundsToDelete, DeletedSpans, toSpanToDelete } from "./deleted.js";
 import { type Entry, entryWith, record } from "./entry.js";
 import { ConflictError, InvalidArgumentError, VersionTooOldError } from "./errors.js";
 import type { Gateways } from "./gateways.js";
@@ -70,6 +71,11 @@ export interface TransactionScope extends Transaction {
    * no conflict, unless the transaction also reads or checks it. A refused increment fails the whole commit.
    */
   increment(key: Data, by?: number | bigint, options?: { ttlMs?: number | undefined }): void;
+  /**
+   * Deletes all keys of a range at the commit, without reading them. That includes the transaction's earlier writes, but
+   * not its later ones. For conflicts, it is a write of every key in the range.
+   */
+  deleteRange(bounds: BoundsToDelete): void;
 }
 
 /** Without a value, a delete or a check. */
@@ -84,6 +90,8 @@ export interface Content {
   writes: {
     op: string;
     key_base64: string;
+    /** Only for `delete_range`, which begins at the key. */
+    end_base64?: string;
     value_base64?: string;
     by?: string;
     check?: boolean;
@@ -103,6 +111,7 @@ export class TransactionRun implements TransactionScope {
   readonly #writes = new Map<string, OwnWrite>();
   /** No key is also in `#writes`. */
   readonly #increments = new Map<string, OwnIncrement>();
+  readonly #deleted = new DeletedSpans();
   readonly #checks = new Map<string, OwnWrite>();
   readonly #keysRead = new Set<string>();
   readonly #spansRead: Span[] = [];
@@ -155,7 +164,7 @@ export class TransactionRun implements TransactionScope {
     const all = toKeys(keys);
     return this.#read(async () => {
       const names = all.map((key) => toBase64(bytesOf(key)));
-      const own = names.map((name) => this.#writes.get(name));
+      const own = all.map((key, at) => this.#writeOf(names[at] as string, bytesOf(key)));
       const increments = names.map((name) => this.#increments.get(name));
       if (conflicts) for (const [at, name] of names.entries()) if (!own[at]) this.#keysRead.add(name);
       const found = (await this.#storedValues(all.filter((_, at) => !own[at]))).reverse();
@@ -191,13 +200,17 @@ export class TransactionRun implements TransactionScope {
     this.#write({ key: toKey(key) });
   }
 
+  deleteRange(bounds: BoundsToDelete): void {
+    this.#deleteSpan(toSpanToDelete(bounds));
+  }
+
   increment(key: Data, by: number | bigint = 1, options: { ttlMs?: number | undefined } = {}): void {
     this.#checkOpen();
     checkOptions(options, ["ttlMs"]);
     const [bytes, delta, ttlMs] = [toKey(key), toDelta(by), toTtlMs(options.ttlMs)];
     const name = toBase64(bytes);
     // A commit has one write for each key.
-    const own = this.#writes.get(name);
+    const own = this.#writeOf(name, bytes);
     if (own) {
       this.#write({ key: bytes, value: addToValue(bytes, own.value, delta), ttlMs: own.value ? own.ttlMs : ttlMs });
     } else {
@@ -217,7 +230,7 @@ export class TransactionRun implements TransactionScope {
     this.#isOpen = false;
   }
 
-  /** The writes are in the order of their keys. */
+  /** The deletions of spans come first. Both they and the other writes are in the order of their keys. */
   content(withReads = this.#isSerializable): Content {
     if (this.#pendingReads > 0) {
       // As in `keys.forEach(async …)`: the writes that depend on these reads would be missing.
@@ -237,15 +250,21 @@ export class TransactionRun implements TransactionScope {
       start_base64: toBase64(start),
       end_base64: toBase64(end),
     }));
-    return { writes, reads: withReads ? [...keys, ...spans] : [] };
+    const deletions = this.#deleted.spans.map(({ start, end }) => ({
+      op: "delete_range",
+      key_base64: toBase64(start),
+      end_base64: toBase64(end),
+    }));
+    return { writes: [...deletions, ...writes], reads: withReads ? [...keys, ...spans] : [] };
   }
 
   /** Continues after the `content` of another run. */
   restore({ writes, reads }: Content): void {
-    for (const { op, key_base64, value_base64, by, check, ttl_ms } of writes) {
+    for (const { op, key_base64, end_base64, value_base64, by, check, ttl_ms } of writes) {
       const key = fromBase64(key_base64);
       if (value_base64 !== undefined) this.put(key, fromBase64(value_base64), { ttlMs: ttl_ms });
       else if (op === "delete") this.delete(key);
+      else if (end_base64 !== undefined) this.#deleteSpan({ start: key, end: fromBase64(end_base64) });
       else if (by !== undefined) this.increment(key, BigInt(by), { ttlMs: ttl_ms });
       if (op === "check" || check) this.check(key);
     }
@@ -259,8 +278,10 @@ export class TransactionRun implements TransactionScope {
   conflictsWith(write: string | Span): boolean {
     const withReads = this.#isSerializable;
     if (typeof write === "string") {
-      return this.#writes.has(write) || this.#checks.has(write) || (withReads && this.#hasRead(fromBase64(write)));
+      const key = fromBase64(write);
+      return this.#writeOf(write, key) !== undefined || this.#checks.has(write) || (withReads && this.#hasRead(key));
     }
+    if (this.#deleted.spans.some((span) => overlaps(span, write))) return true;
     const keys = [this.#writes, this.#increments, this.#checks, withReads ? this.#keysRead : new Set<string>()];
     if (keys.some((them) => [...them.keys()].some((key) => contains(write, fromBase64(key))))) return true;
     return withReads && this.#spansRead.some((span) => overlaps(span, write));
@@ -282,6 +303,22 @@ export class TransactionRun implements TransactionScope {
     const name = toBase64(write.key);
     this.#writes.set(name, write);
     this.#increments.delete(name);
+  }
+
+  #deleteSpan(span: Span): void {
+    this.#checkOpen();
+    if (!contains(span, span.start)) {
+      throw new InvalidArgumentError("the start of the range must be smaller than its end", "start");
+    }
+    for (const own of [this.#writes, this.#increments]) {
+      for (const [name, { key }] of own) if (contains(span, key)) own.delete(name);
+    }
+    this.#deleted.add(span);
+  }
+
+  /** The last put or delete of a key, which may be the deletion of a span. */
+  #writeOf(name: string, key: Uint8Array): OwnWrite | undefined {
+    return this.#writes.get(name) ?? (this.#deleted.contains(key) ? { key } : undefined);
   }
 
   #hasRead(key: Uint8Array): boolean {
@@ -312,10 +349,22 @@ export class TransactionRun implements TransactionScope {
   }
 
   async #storedEntries(span: Span, query: RangeQuery, limit: number): Promise<Entry[]> {
-    const first = await this.#beginning.carry(pageRead(span, query, limit));
-    const options = { ...query, ...this.#beginning.options, limit };
-    const pages = await Array.fromAsync(readPages(this.#gateways, span, options, first));
-    return pages.flatMap(({ entries }) => entries);
+    const parts = this.#deleted.remainingParts(span);
+    if (query.reverse) parts.reverse();
+    const found: Entry[] = [];
+    // All parts show one version, also at `read_committed`.
+    let moment: { at?: bigint } = {};
+    for (const part of parts) {
+      const left = limit - found.length;
+      if (left === 0) break;
+      const first = await this.#beginning.carry(pageRead(part, query, left));
+      const options = { ...query, ...this.#beginning.options, ...moment, limit: left };
+      for await (const { version, entries } of readPages(this.#gateways, part, options, first)) {
+        moment = { at: version };
+        found.push(...entries);
+      }
+    }
+    return found;
   }
 
   async #readRange(span: Span | undefined, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {

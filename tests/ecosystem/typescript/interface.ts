@@ -120,6 +120,7 @@ export async function increments(db: rangedb.Client): Promise<bigint> {
   await db.transact((scope) => (scope.withoutConflict() satisfies types.TransactionReads).get("a"));
   const txn: types.TransactionScope = await db.begin();
   txn.increment("a", 1n, { ttlMs: 1 });
+  txn.deleteRange({ prefix: "a" } satisfies types.BoundsToDelete);
   return db.batch({ a: { increment: 1 } satisfies types.Increment } satisfies types.BatchWrites);
 }
 
