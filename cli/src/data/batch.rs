@@ -46,7 +46,7 @@ pub enum BatchCommand {
     },
 }
 
-/// A write of one key.
+/// A write of one key, or the deletion of a span.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     pub key: Bytes,
@@ -54,6 +54,8 @@ pub struct Write {
     pub value: Option<Bytes>,
     /// Only for a put.
     pub ttl: Option<Duration>,
+    /// Makes a delete one of all keys from `key` to this exclusive end.
+    pub end: Option<Bytes>,
 }
 
 impl Write {
@@ -85,8 +87,10 @@ impl Writes {
         Ok(())
     }
 
-    pub fn finish(self) -> Result<Vec<Write>, Failure> {
+    /// The deletions of spans come first, as in a batch of REST.
+    pub fn finish(mut self) -> Result<Vec<Write>, Failure> {
         check_duplicates(&self.writes, "write")?;
+        self.writes.sort_by_key(|write| write.end.is_none());
         Ok(self.writes)
     }
 }
@@ -104,7 +108,9 @@ impl BatchCommand {
             Self::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
             Self::Delete { keys, encoding } => keys
                 .into_iter()
-                .map(|key| Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None }))
+                .map(|key| {
+                    Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None, end: None })
+                })
                 .collect::<Result<_, Failure>>()?,
             Self::Apply { file } => {
                 return user_file::try_blocking(move || parse(user_file::open(&file)?)).await;
@@ -127,15 +133,16 @@ pub async fn apply(writes: Vec<Write>, options: &Options) -> Result<(), Failure>
 }
 
 async fn commit(client: &Client, writes: Vec<Write>) -> Result<Version, Error> {
-    if writes.iter().all(|write| write.ttl.is_none()) {
+    if writes.iter().all(|write| write.ttl.is_none() && write.end.is_none()) {
         return client.batch(writes.into_iter().map(|write| (write.key, write.value))).await;
     }
-    // `Client::batch` sets no times to live.
+    // `Client::batch` sets no times to live, and deletes no spans.
     let operations = writes.into_iter().fold(Operations::new(), |operations, write| {
-        match (write.value, write.ttl) {
-            (Some(value), Some(ttl)) => operations.put_with_ttl(write.key, value, ttl),
-            (Some(value), None) => operations.put(write.key, value),
-            (None, _) => operations.delete(write.key),
+        match (write.value, write.ttl, write.end) {
+            (Some(value), Some(ttl), _) => operations.put_with_ttl(write.key, value, ttl),
+            (Some(value), None, _) => operations.put(write.key, value),
+            (None, _, Some(end)) => operations.delete_range(write.key, end),
+            (None, _, None) => operations.delete(write.key),
         }
     });
     Ok(client.conditional(Conditional::new().then(operations)).await?.version)
@@ -155,7 +162,7 @@ fn puts(
     let mut writes = Vec::new();
     while let Some((key, value)) = words.next().zip(words.next()) {
         let (key, value) = (encoding.bytes(key)?, Some(encoding.bytes(value)?));
-        writes.push(Write { key, value, ttl });
+        writes.push(Write { key, value, ttl, end: None });
     }
     Ok(writes)
 }
@@ -163,7 +170,7 @@ fn puts(
 /// Finds keys that are written twice. The server refuses them, too, but its error does not contain their positions.
 fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
     let mut first = HashMap::new();
-    for (at, Write { key, .. }) in writes.iter().enumerate() {
+    for (at, Write { key, .. }) in writes.iter().enumerate().filter(|(_, it)| it.end.is_none()) {
         if let Some(before) = first.insert(key, at) {
             let (key, before, at) = (excerpt(key), before + 1, at + 1);
             let words = format!("the key `{key}` is written twice, in {what} {before} and {at}");
@@ -194,9 +201,18 @@ fn write_of(object: &Object) -> Result<Write, String> {
         object.to_write().map_err(|why| why.to_string())?;
     let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms));
     match write_op {
-        Some(WriteOp::Put(value)) => Ok(Write { key, value: Some(value), ttl }),
-        Some(WriteOp::Delete(_)) => Ok(Write { key, value: None, ttl }),
-        _ => Err("`op` is `put` or `delete`; only REST has `check` and `increment`".to_owned()),
+        Some(WriteOp::Put(value)) => Ok(Write { key, value: Some(value), ttl, end: None }),
+        Some(WriteOp::Delete(_)) => Ok(Write { key, value: None, ttl, end: None }),
+        Some(WriteOp::DeleteRange(span)) if !key.is_empty() && key < span.end => {
+            Ok(Write { key, value: None, ttl, end: Some(span.end) })
+        }
+        Some(WriteOp::DeleteRange(_)) => {
+            Err("a span needs a start before its end; neither may be empty".to_owned())
+        }
+        _ => {
+            Err("`op` is `put`, `delete` or `delete_range`; only REST has `check` and `increment`"
+                .to_owned())
+        }
     }
 }
 
@@ -210,7 +226,7 @@ mod tests {
 
     fn write(key: &'static [u8], value: Option<&'static str>, ttl_ms: Option<u64>) -> Write {
         let (key, value) = (Bytes::from_static(key), value.map(Bytes::from));
-        Write { key, value, ttl: ttl_ms.map(Duration::from_millis) }
+        Write { key, value, ttl: ttl_ms.map(Duration::from_millis), end: None }
     }
 
     #[test]

@@ -36,9 +36,9 @@ pub fn writes(
         count += 1;
         let bytes = encoding.bytes(word.argument())?;
         match key.take() {
-            Some(key) => writes.add(Write { key, value: Some(bytes), ttl })?,
+            Some(key) => writes.add(Write { key, value: Some(bytes), ttl, end: None })?,
             None if is_put => key = Some(bytes),
-            None => writes.add(Write { key: bytes, value: None, ttl: None })?,
+            None => writes.add(Write { key: bytes, value: None, ttl: None, end: None })?,
         }
     }
     if key.is_some() || (operation > 1 && count != size(is_put)) {

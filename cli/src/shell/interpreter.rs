@@ -179,10 +179,13 @@ impl Interpreter {
             return Ok(Outcome::Done);
         }
         for (taken, write) in writes.into_iter().enumerate() {
-            let (bytes, Write { key, value, ttl }) = (write.bytes(), write);
-            let written = self.transactions.current()?.write(key, value, ttl).await;
-            let counted =
-                written.map_err(Failure::from).and_then(|()| self.transactions.count_write(bytes));
+            let (bytes, Write { key, value, ttl, end }) = (write.bytes(), write);
+            let transaction = self.transactions.current()?;
+            let written = match end {
+                Some(end) => transaction.delete_span(key, end),
+                None => transaction.write(key, value, ttl).await.map_err(Failure::from),
+            };
+            let counted = written.and_then(|()| self.transactions.count_write(bytes));
             let Err(mut failure) = counted else { continue };
             if taken > 0 {
                 failure.message += "; the transaction has the earlier writes of the batch, and ROLLBACK discards them";

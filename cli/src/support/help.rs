@@ -10,7 +10,8 @@ use std::ffi::OsString;
 
 const HINT: &str =
     "nothing was done; put `--` before keys and values that begin with `-`, and options before it";
-const PREFIX_TIP: &str = "this command takes no --prefix; `get`, `range`, `watch`, `import` and `export` do, and `delete` outside transactions";
+const PREFIX_TIP: &str =
+    "this command takes no --prefix; `get`, `delete`, `range`, `watch`, `import` and `export` do";
 const SHEET_TIP: &str = "`query` and `export` take --format csv and --format tsv";
 
 /// Matches a command line, whose first word is the program.

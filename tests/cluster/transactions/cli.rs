@@ -149,6 +149,29 @@ async fn the_current_transaction_belongs_to_one_cluster_and_shell() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn transactions_and_batches_delete_spans_at_the_terminal() -> Result<()> {
+    let (cluster, _) = InProcessCluster::start_split_at(1, &["m"]).await?;
+    let home = tempfile::tempdir()?;
+    let terminal = Terminal { endpoints: cluster.endpoints().join(","), home: home.path() };
+    terminal.prints(&["batch", "put", "a/1", "v", "b", "v", "n", "v", "x", "v"]).await?;
+    terminal.prints(&["txn", "begin"]).await?;
+    terminal.fails(&["txn", "delete", "--prefix", ""], 2, "may be empty").await?;
+    terminal.prints(&["txn", "delete", "--prefix", "a/"]).await?;
+    terminal.prints(&["txn", "delete", "--range", "c", "o"]).await?;
+    ensure!(terminal.prints(&["txn", "range", "a", "z", "--keys-only"]).await? == "b\nx");
+    terminal.prints(&["txn", "commit"]).await?;
+    ensure!(terminal.prints(&["range", "a", "z", "--keys-only"]).await? == "b\nx");
+    let file = home.path().join("writes");
+    let lines = r#"{"op":"put","key":"b","value":"2"}
+{"op":"delete_range","key":"b","end":"z"}
+"#;
+    std::fs::write(&file, lines)?;
+    terminal.prints(&["batch", "apply", file.to_str().context("the path is UTF-8")?]).await?;
+    ensure!(terminal.prints(&["range", "a", "z"]).await? == "b\t2");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn ranges_are_selected_by_a_key_or_prefix() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &["m"]).await?;
     let home = tempfile::tempdir()?;

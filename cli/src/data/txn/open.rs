@@ -1,5 +1,6 @@
 //! An open transaction, optimistic or pessimistic.
 
+use crate::support::exit::Failure;
 use crate::support::progress::Progress;
 use bytes::Bytes;
 use rangedb_client::{
@@ -112,6 +113,20 @@ impl OpenTransaction {
             }
             (Self::Pessimistic(it), Some(value), None) => it.put(key, value).await?,
             (Self::Pessimistic(it), None, _) => it.delete(key).await?,
+        }
+        Ok(())
+    }
+
+    /// Deletes the keys from `start` to `end` (exclusive; unbounded if empty) at the commit.
+    pub fn delete_span(&self, start: Bytes, end: Bytes) -> Result<(), Failure> {
+        match self {
+            Self::Optimistic(it) if end.is_empty() => it.delete_from(start),
+            Self::Optimistic(it) => it.delete_range(start, end),
+            Self::Pessimistic(_) => {
+                return Err(Failure::usage(
+                    "a pessimistic transaction cannot delete a range; begin one without --pessimistic",
+                ));
+            }
         }
         Ok(())
     }

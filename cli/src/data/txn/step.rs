@@ -7,6 +7,7 @@ use crate::support::options::{Options, ttl};
 use crate::support::output::{self, CountJson, EntryJson, Output, OutputFormat};
 use bytes::Bytes;
 use rangedb_client::Entry;
+use rangedb_types::key::prefix_end;
 use std::ffi::OsString;
 use std::time::Duration;
 
@@ -32,11 +33,22 @@ pub enum Step {
         #[command(flatten)]
         args: TransactionArgs,
     },
-    /// Delete a key at commit
+    /// Delete a key at commit, or all keys of a range or with a prefix
     #[command(visible_alias = "del")]
     Delete {
-        #[arg(value_name = "KEY", allow_negative_numbers = true)]
-        key: OsString,
+        #[arg(
+            value_name = "KEY",
+            allow_negative_numbers = true,
+            required_unless_present_any = ["range", "prefix"],
+            conflicts_with_all = ["range", "prefix"]
+        )]
+        key: Option<OsString>,
+        /// Delete all keys from START (inclusive) to END (exclusive), neither of which may be empty
+        #[arg(long, num_args = 2, value_names = ["START", "END"], conflicts_with = "prefix")]
+        range: Vec<OsString>,
+        /// Delete all keys with this prefix
+        #[arg(long, value_name = "PREFIX", allow_negative_numbers = true)]
+        prefix: Option<OsString>,
         #[command(flatten)]
         args: TransactionArgs,
     },
@@ -94,7 +106,9 @@ impl Step {
     pub fn written_bytes(&self) -> Option<usize> {
         match self {
             Self::Put { key, value, .. } => Some(key.len() + value.len()),
-            Self::Delete { key, .. } => Some(key.len()),
+            Self::Delete { key, range, prefix, .. } => {
+                Some(key.iter().chain(range).chain(prefix).map(|it| it.len()).sum())
+            }
             Self::Get { .. } | Self::Range { .. } => None,
         }
     }
@@ -107,7 +121,12 @@ impl Step {
                 transaction.write(key, Some(value), ttl).await?;
                 StepResult::Written
             }
-            Self::Delete { key, args } => {
+            Self::Delete { key: None, range, prefix, args } => {
+                let (start, end) = deleted_bounds(range, prefix, args.encoding)?;
+                transaction.delete_span(start, end)?;
+                StepResult::Written
+            }
+            Self::Delete { key: Some(key), args, .. } => {
                 transaction.write(args.encoding.bytes(key)?, None, None).await?;
                 StepResult::Written
             }
@@ -132,6 +151,23 @@ impl Step {
                 }
             }
         })
+    }
+}
+
+/// Refuses an empty prefix or bound, which in a script is usually a variable that is not set.
+fn deleted_bounds(
+    range: Vec<OsString>,
+    prefix: Option<OsString>,
+    encoding: Encoding,
+) -> Result<(Bytes, Bytes), Failure> {
+    let words = prefix.into_iter().chain(range);
+    let bounds = words.map(|word| encoding.bytes(word)).collect::<Result<Vec<_>, _>>()?;
+    match &bounds[..] {
+        [prefix] if !prefix.is_empty() => Ok((prefix.clone(), prefix_end(prefix).into())),
+        [start, end] if !start.is_empty() && start < end => Ok((start.clone(), end.clone())),
+        _ => Err(Failure::usage(
+            "give a prefix, or one --range whose START is before its END; none of them may be empty",
+        )),
     }
 }
 

@@ -131,7 +131,7 @@ fn a_line_with_a_mistake_is_refused_with_its_cause() {
         ("SELECT a FROM 'b' --noindex", false, "`--noindex`"),
         ("BENCHMARK 0", false, "'0'"),
         ("PUT k v --if-absent", true, "PUT --if-absent does not run in a transaction"),
-        ("DELETE --range a b", true, "DELETE --range does not run in a transaction"),
+        ("DELETE --all", true, "DELETE --all does not run in a transaction"),
         ("import f", true, "IMPORT does not run in a transaction"),
     ] {
         let failure = parsed(&grammar, line, in_transaction).unwrap_err();
@@ -145,9 +145,15 @@ fn a_line_with_a_mistake_is_refused_with_its_cause() {
 #[test]
 fn reads_and_writes_are_steps_inside_a_transaction() {
     let grammar = Grammar::new();
-    for line in
-        ["PUT k a b --ttl 5s", "GET k", "DELETE k", "RANGE a b --limit 2", "RANGE a b --count"]
-    {
+    for line in [
+        "PUT k a b --ttl 5s",
+        "GET k",
+        "DELETE k",
+        "DELETE --range a b",
+        "DELETE a/ --prefix",
+        "RANGE a b --limit 2",
+        "RANGE a b --count",
+    ] {
         assert!(matches!(parsed(&grammar, line, true).unwrap().action, Action::Step(_)), "{line}");
     }
 }
