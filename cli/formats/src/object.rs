@@ -117,10 +117,11 @@ impl Object {
 
     /// The object as a write of a batch, which is what REST accepts but for the letter case and the form of numbers.
     pub fn to_write(&self) -> Result<rangedb_json::TransactionWrite, BadRecord> {
-        self.check_fields(&["op"])?;
+        self.check_fields(&["op", "end", "end_base64"])?;
         let mut members = Vec::new();
         members.extend(self.raw("op")?.map(|op| ("op", op.to_ascii_lowercase())));
-        for name in Self::RECORD_FIELDS.into_iter().filter(|name| !TTL_NAMES.contains(name)) {
+        let names = Self::RECORD_FIELDS.into_iter().chain(["end", "end_base64"]);
+        for name in names.filter(|name| !TTL_NAMES.contains(name)) {
             members.extend(self.raw(name)?.map(|json| (name, json.to_owned())));
         }
         members.extend(self.ttl()?.map(|ttl| (TTL_NAMES[0], ttl.as_millis().to_string())));

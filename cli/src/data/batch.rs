@@ -37,9 +37,9 @@ pub enum BatchCommand {
         #[command(flatten)]
         encoding: Encoding,
     },
-    /// Apply the writes of a file: one JSON object a line, {"op":"put","key":"k","value":"v"} or
-    /// {"op":"delete","key":"k"}; use key_base64 and value_base64 for binary data, and ttl_ms or
-    /// expires_in_ms for keys that expire
+    /// Apply the writes of a file: one JSON object a line, {"op":"put","key":"k","value":"v"},
+    /// {"op":"delete","key":"k"} or {"op":"delete_range","key":"a","end":"b"}, which precedes all other writes; use
+    /// key_base64, value_base64 and end_base64 for binary data, and ttl_ms or expires_in_ms for keys that expire
     Apply {
         /// File to read; - means stdin
         file: PathBuf,
@@ -261,6 +261,8 @@ mod tests {
             (r#"{"op":"delete","key":"k","value":"v"}"#, "line 2: only a put has a value"),
             (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "line 2: only a put or an increment"),
             (r#"{"op":"put","key":"k","value":"v","ttl_ms":0}"#, "line 2: `ttl_ms` must be"),
+            (r#"{"op":"delete_range","key":"","end":"k"}"#, "line 2: a span needs a start"),
+            (r#"{"op":"delete_range","key":"k","end":""}"#, "line 2: a span needs a start"),
             (r#"{"op":"move","key":"k"}"#, "line 2: unknown variant"),
             (r#"{"op":"delete"}"#, "line 2: either `key`"),
             (r#"{"op":"delete","key":"k","key_base64":"aw=="}"#, "line 2: use either `key`"),

@@ -72,8 +72,8 @@ export interface TransactionScope extends Transaction {
    */
   increment(key: Data, by?: number | bigint, options?: { ttlMs?: number | undefined }): void;
   /**
-   * Deletes all keys of a range at the commit, without reading them. That includes the transaction's earlier writes, but
-   * not its later ones. For conflicts, it is a write of every key in the range.
+   * Deletes all keys of a range at the commit, without reading them. That includes the transaction's earlier writes,
+   * but not its later ones. For conflicts, it is a write of every key in the range.
    */
   deleteRange(bounds: BoundsToDelete): void;
 }
