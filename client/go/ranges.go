@@ -61,6 +61,8 @@ type scan struct {
 	// Nil outside a transaction, and once the scan has left it.
 	tx   *Tx
 	read *wire.RequestContext
+	// Zero unless the scan is a list.
+	directory directory
 	// Nil unless a stream has further pages.
 	pages *responses
 }
@@ -82,7 +84,11 @@ func (s *scan) run(ctx context.Context, whole Span, yield func(Entry) bool) *Err
 		page, more, failed := s.nextPage(ctx, &wire.RangeRequest{
 			Start: []byte(span.Start), End: []byte(span.End), Limit: int64(left), Context: s.read,
 			Reverse: o.has(withReverse), KeysOnly: o.has(withKeysOnly) || wantsNone,
+			Prefix: []byte(s.directory.prefix), Delimiter: []byte(s.directory.delimiter),
 		})
+		if failed == nil && s.directory.delimiter != "" && !page.Delimited {
+			failed = refusal(ErrNotSupported, "the gateway ignores the delimiter; it runs an older release")
+		}
 		if failed != nil {
 			return failed
 		}
