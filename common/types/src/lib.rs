@@ -4,6 +4,7 @@
 pub mod backoff;
 pub mod bandwidth;
 pub mod clock;
+pub mod delimiter;
 pub mod disk;
 pub mod distance;
 pub mod epoch;

@@ -16,6 +16,8 @@ pub const LOCKED_WRITES_MAX: usize = 256;
 pub const LOCKED_WRITES_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of one page of a range read. A page always has at least one entry, even if that is larger.
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of the delimiter of a range read.
+pub const DELIMITER_BYTES_MAX: usize = 16;
 /// Maximum size of a Raft entry.
 pub const RAFT_ENTRY_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of a gRPC message.

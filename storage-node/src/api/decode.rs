@@ -20,6 +20,7 @@ use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::transaction_step;
 use rangedb_proto::internal::v1::write_condition::Predicate;
 use rangedb_service::budget::{Budget, time_to_answer};
+use rangedb_types::delimiter::Delimiter;
 use rangedb_types::key::is_system_key;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Epoch, RangeId, RequestId, Span, Timestamp};
@@ -278,7 +279,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
         },
         Operation::Scan(scan) => DataOperation::Scan {
             span: span(&scan.start, &scan.end)?,
-            options: scan_options(&scan),
+            options: scan_options(&scan)?,
             checksum_only: scan.checksum_only,
             at: ReadAt {
                 background: scan.background,
@@ -445,16 +446,21 @@ fn conditional_identity(
     Ok(WriteIdentity { policy, ..identity(of)? })
 }
 
-fn scan_options(scan: &wire::NodeScan) -> ScanOptions {
+fn scan_options(scan: &wire::NodeScan) -> Result<ScanOptions, RequestError> {
     let bytes_max = usize::try_from(scan.bytes_max).unwrap_or(usize::MAX);
-    ScanOptions {
+    let delimiter = Delimiter::new(&scan.delimiter, scan.prefix_bytes as usize);
+    if !scan.delimiter.is_empty() && (delimiter.is_none() || scan.count_only) {
+        return Err(invalid("the delimiter or its prefix is too long, or the scan counts"));
+    }
+    Ok(ScanOptions {
         limit: usize::try_from(scan.limit).unwrap_or(usize::MAX),
         bytes_max: if bytes_max == 0 { PAGE_BYTES_MAX } else { bytes_max.min(PAGE_BYTES_MAX) },
         reverse: scan.reverse,
         keys_only: scan.keys_only,
         count_only: scan.count_only,
         skips_lock_keys: scan.skips_lock_keys,
-    }
+        delimiter,
+    })
 }
 
 #[cfg(test)]

@@ -344,7 +344,8 @@ impl PageBuilder<'_> {
         Ok(died.map(|died| Deaths { dead_from: died.max(newest), newest, by_expiry }))
     }
 
-    /// Adds the value of the current key to the page, unless scans pass over it or the page is full.
+    /// Adds the value of the current key to the page, unless scans pass over it or the page is full. A key with a common
+    /// prefix is added without its value, and ends the page.
     fn add(
         &mut self,
         encoded: &[u8],
@@ -355,7 +356,9 @@ impl PageBuilder<'_> {
             return Ok(PageState::Open);
         }
         let (mut short, mut long): (&[u8], Option<Bytes>) = (&[], None);
-        if !self.options.keys_only && !self.options.count_only {
+        let is_grouped =
+            self.options.delimiter.is_some_and(|it| it.common_prefix(&self.key).is_some());
+        if !self.options.keys_only && !self.options.count_only && !is_grouped {
             record.check_readable()?;
             match record.short_value {
                 Some(value) => short = value,
@@ -378,6 +381,10 @@ impl PageBuilder<'_> {
         let key = copy_to(&mut self.block, &self.last);
         let value = long.unwrap_or_else(|| copy_to(&mut self.block, short));
         self.page.entries.push(Entry { key, value, version, expiry: record.expiry });
+        if is_grouped {
+            self.resume_after_last();
+            return Ok(PageState::Full);
+        }
         Ok(PageState::Open)
     }
 

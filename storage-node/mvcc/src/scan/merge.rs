@@ -13,7 +13,7 @@ use rangedb_types::key::{is_lock_key, next_key};
 const LISTED_KEYS_MAX: usize = 16_384;
 
 /// In the order of the scan.
-type Intents = Vec<(Vec<u8>, LockRecord)>;
+pub(super) type Intents = Vec<(Vec<u8>, LockRecord)>;
 
 /// Reads one page of a span in which the read sees these intents, and none blocks it.
 pub(super) fn scan(

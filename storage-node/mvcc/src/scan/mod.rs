@@ -5,6 +5,7 @@
 //! [`merge`] adds the intents that the read sees. Scans pass over system keys and their intents.
 
 mod committed;
+mod delimited;
 mod intents;
 mod merge;
 
@@ -15,6 +16,7 @@ use crate::{MvccError, PageWork, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
 use intents::ScanWindow;
 use rangedb_engine::Snapshot;
+use rangedb_types::delimiter::Delimiter;
 use rangedb_types::{Span, Timestamp};
 use std::borrow::Cow;
 
@@ -36,6 +38,9 @@ pub struct ScanOptions {
     pub count_only: bool,
     /// Passes over the keys of the clients' locks.
     pub skips_lock_keys: bool,
+    /// The keys with a common prefix become one entry, which has version zero. If the page ends inside that directory,
+    /// the caller has to skip its rest. Not with `count_only`.
+    pub delimiter: Option<Delimiter>,
 }
 
 impl Default for ScanOptions {
@@ -47,6 +52,7 @@ impl Default for ScanOptions {
             keys_only: false,
             count_only: false,
             skips_lock_keys: false,
+            delimiter: None,
         }
     }
 }
@@ -87,13 +93,14 @@ pub fn scan(
     let (mut page, mut rest, mut left) = (Page::default(), Cow::Borrowed(span), *options);
     let reverse = options.reverse;
     let count_max = if options.count_only { 0 } else { options.limit };
+    let scan_window = if options.delimiter.is_some() { delimited::scan } else { merge::scan };
     let mut work = PageWork::default();
     while !work.is_spent() {
         let window =
             ScanWindow::read(snapshot, tombstones, &rest, &context, reverse, WINDOW_INTENTS_MAX)?;
         let found = match window.part_of(&rest, reverse) {
             Some(part) => {
-                merge::scan(snapshot, tombstones, &part, window.visible, context, &left, &mut work)?
+                scan_window(snapshot, tombstones, &part, window.visible, context, &left, &mut work)?
             }
             None => Page::default(),
         };
@@ -112,7 +119,9 @@ pub fn scan(
         }
         let bound = if reverse { next.end } else { next.start };
         page.resume = Some(Bytes::copy_from_slice(&bound));
-        if is_blocked || (count_max > 0 && page.count >= count_max) {
+        // The next window may begin inside the last directory of this one.
+        let is_listed = options.delimiter.is_some() && page.count > 0;
+        if is_blocked || is_listed || (count_max > 0 && page.count >= count_max) {
             break;
         }
         *(if reverse { &mut rest.to_mut().end } else { &mut rest.to_mut().start }) = bound;

@@ -17,6 +17,7 @@
 //! | `get K [ts=] [reader=]` · `multi_get K… [ts=]` | without `ts=`: the latest versions; `reader=` reads its own writes |
 //! | `scan START END [ts=] [reader=] [limit=] [bytes=] [reverse] [keys_only] [pages]` | `pages` follows the resume key |
 //! | `scan … count_only` | prints the number of entries |
+//! | `scan … delimiter` | groups the keys by their first `/` |
 //! | `find K id= [above=]` · `find_range START END id= [above=]` | the search for the first attempt of a retry |
 //! | `fence id= ts=` · `unfence id=` · `fences [now=]` | |
 //! | `split K` · `split_fences` | what a split writes: tombstones cut at K, fences copied |
@@ -50,6 +51,7 @@ use rangedb_mvcc::{
     expire, fence, find_delete_range, find_request, get, multi_get, put, scan,
     tombstones_for_split,
 };
+use rangedb_types::delimiter::Delimiter;
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, RequestId, Span, Timestamp};
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -73,11 +75,12 @@ struct Words<'a> {
     named: HashMap<&'a str, &'a str>,
 }
 
-const FLAGS: [&str; 9] = [
+const FLAGS: [&str; 10] = [
     "if_absent",
     "reverse",
     "keys_only",
     "count_only",
+    "delimiter",
     "pages",
     "pessimistic",
     "async",
@@ -357,6 +360,7 @@ impl History {
             keys_only: words.has("keys_only"),
             count_only: words.has("count_only"),
             skips_lock_keys: false,
+            delimiter: Delimiter::new(b"/", 0).filter(|_| words.has("delimiter")),
         };
         let line = |entry: &Entry| {
             let value = text(&entry.value);

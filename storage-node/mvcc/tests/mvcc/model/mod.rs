@@ -2,6 +2,7 @@
 //! read.
 
 mod dead_runs;
+mod directories;
 mod moves;
 mod replica;
 
