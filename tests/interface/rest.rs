@@ -73,6 +73,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("GET /keys", ""),
     ("GET /keys?limit=1", ""),
     ("GET /keys?count", ""),
+    ("GET /keys?delimiter=a", ""),
     ("POST /query", QUERY),
     ("POST /share", r#"{"operations":[{"begin":{},"get":{"key":"a"}}]}"#),
     ("POST /share", r#"{"operations":[{"range":{"limit":1}}]}"#),

@@ -91,12 +91,21 @@ pub struct EntryJson<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     expires_in_ms: Option<u64>,
+    /// Only with `delimiter`: the key is the common prefix of one or more keys. It has no value, and version 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    is_prefix: Option<bool>,
 }
 
 impl<'a> EntryJson<'a> {
     /// `value` is `None` for reads of keys only.
     pub fn new(key: &'a [u8], value: Option<&'a [u8]>, version: u64) -> Self {
         Self::of_parts(Some(key), value, version)
+    }
+
+    /// A directory in a read with a delimiter.
+    pub fn common_prefix(key: &'a [u8]) -> Self {
+        Self { is_prefix: Some(true), ..Self::new(key, None, 0) }
     }
 
     /// The entry of a key that its reader knows.
@@ -112,7 +121,7 @@ impl<'a> EntryJson<'a> {
     fn of_parts(key: Option<&'a [u8]>, value: Option<&'a [u8]>, version: u64) -> Self {
         let ((key, key_base64), (value, value_base64)) = (pair(key), pair(value));
         let version = Some(VersionNumber(version));
-        Self { key, key_base64, value, value_base64, version, expires_in_ms: None }
+        Self { key, key_base64, value, value_base64, version, expires_in_ms: None, is_prefix: None }
     }
 
     /// Adds the time that is left until the key expires.

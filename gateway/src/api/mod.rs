@@ -7,6 +7,7 @@ mod call_kind;
 pub mod conditional;
 pub mod console;
 mod cursors;
+mod delimiter;
 mod entrance;
 pub mod etcd_access;
 mod expected_cluster;

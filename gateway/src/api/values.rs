@@ -5,6 +5,7 @@ use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::{NodeEntry, NodeScanResult, NodeValue};
 use rangedb_proto::v1::{GetResponse, KeyValueEntry, RangeResponse};
 use rangedb_types::Timestamp;
+use rangedb_types::delimiter::Delimiter;
 
 /// The time to live that remains for a value that was just read.
 pub fn remaining_ttl_ms(expiry_version: u64, timestamps: &TimestampClient) -> u64 {
@@ -20,13 +21,15 @@ pub fn get_responses(values: Vec<NodeValue>, timestamps: &TimestampClient) -> Ve
     values.into_iter().map(|value| get_response(value, timestamps)).collect()
 }
 
-pub fn range_response(page: NodeScanResult) -> RangeResponse {
+pub fn range_response(page: NodeScanResult, delimiter: Option<Delimiter>) -> RangeResponse {
     let NodeScanResult { entries, read_version: version, count, .. } = page;
     let entry = |entry: NodeEntry| KeyValueEntry {
         ttl_ms: ttl_ms(entry.expiry_version, || Timestamp(version)),
+        is_prefix: delimiter.is_some_and(|it| it.common_prefix(&entry.key).is_some()),
         key: entry.key,
         value: entry.value,
         version: entry.version,
     };
-    RangeResponse { entries: entries.into_iter().map(entry).collect(), version, count }
+    let entries = entries.into_iter().map(entry).collect();
+    RangeResponse { entries, version, count, delimited: delimiter.is_some() }
 }

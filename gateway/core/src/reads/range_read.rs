@@ -21,6 +21,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
 use rangedb_service::budget::halfway;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
+use rangedb_types::delimiter::{Delimiter, after_prefix};
 use rangedb_types::{FeatureLevel, RangeDescriptor, Span, Timestamp, reaches};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +67,14 @@ impl RangeQuery {
         let (reverse, keys_only, count_only) = (false, false, false);
         Self { start, end, limit: None, reverse, keys_only, count_only, page_bytes }
     }
+
+    fn span(&self) -> Span {
+        Span { start: self.start.to_vec(), end: self.end.to_vec() }
+    }
+
+    fn set_span(&mut self, Span { start, end }: Span) {
+        (self.start, self.end) = (start.into(), end.into());
+    }
 }
 
 /// The time limit of pages.
@@ -104,6 +113,7 @@ pub struct RangeReader {
     counted: u64,
     /// The count leaves out the keys of the clients' locks.
     skips_lock_keys: bool,
+    delimiter: Option<Delimiter>,
     /// The next page is to name the slices of the rest.
     wants_slices: bool,
     /// When a node last answered.
@@ -140,6 +150,7 @@ impl RangeReader {
             sent_any: false,
             counted: 0,
             skips_lock_keys: false,
+            delimiter: None,
             wants_slices: false,
             answered_at: None,
             was_interrupted: false,
@@ -167,6 +178,23 @@ impl RangeReader {
         self.skips_lock_keys =
             self.remaining.count_only && self.dispatcher.levels.is_active(FeatureLevel::SIXTH);
         self
+    }
+
+    /// Lists each common prefix once, unless it is below the start. Nothing is read ahead, because the next ranges may
+    /// lie inside a directory that is skipped.
+    pub fn with_delimiter(mut self, delimiter: Option<Delimiter>) -> Self {
+        self.delimiter = delimiter;
+        match delimiter.map(|it| it.listed_part(self.remaining.span())) {
+            Some(Some(span)) => self.remaining.set_span(span),
+            // One page is read for its version.
+            Some(None) => self.remaining.limit = Some(0),
+            None => {}
+        }
+        self
+    }
+
+    pub const fn delimiter(&self) -> Option<Delimiter> {
+        self.delimiter
     }
 
     /// Makes the first page larger, for a caller that needs all entries before it answers.
@@ -262,6 +290,9 @@ impl RangeReader {
             while !self.finished {
                 let (mut page, range, reservation) =
                     self.read(self.page_deadline.deadline()).await?;
+                if self.delimiter.is_some() && self.remaining.limit == Some(0) {
+                    page.entries.clear();
+                }
                 self.advance(&mut page, &range);
                 if !page.entries.is_empty() || (self.finished && !self.sent_any) {
                     self.sent_any = true;
@@ -386,6 +417,8 @@ impl RangeReader {
             bytes_max,
             skips_lock_keys,
             wants_slices,
+            delimiter: self.delimiter.map(|it| it.as_bytes().to_vec().into()).unwrap_or_default(),
+            prefix_bytes: self.delimiter.map_or(0, |it| it.prefix_bytes().into()),
             ..NodeScan::default()
         };
         let scan =
@@ -427,7 +460,7 @@ impl RangeReader {
             self.next_page_bytes = bytes;
         }
         let is_wide = !self.at.version.is_zero() && !covers(&route.descriptor, &self.remaining);
-        if is_wide && self.remaining.limit.is_none() {
+        if is_wide && self.remaining.limit.is_none() && self.delimiter.is_none() {
             let ahead = ReadAhead::new(Arc::clone(&self.dispatcher), self.requester);
             self.ahead = Some(Box::new(ahead.widest()));
         }
@@ -493,7 +526,16 @@ impl RangeReader {
             }
         }
         self.finished |= !remaining.end.is_empty() && remaining.start >= remaining.end;
-        self.adjust_window(page, is_whole_range);
+        let Some(delimiter) = self.delimiter else {
+            return self.adjust_window(page, is_whole_range);
+        };
+        // The last directory may go on after the page, also in other ranges.
+        if let Some(prefix) = page.entries.last().and_then(|it| delimiter.common_prefix(&it.key)) {
+            match after_prefix(&self.remaining.span(), prefix, self.remaining.reverse) {
+                Some(rest) => self.remaining.set_span(rest),
+                None => self.finished = true,
+            }
+        }
     }
 
     /// Widens the read-ahead after a small range, and stops it after a large one. A large range needs several pages

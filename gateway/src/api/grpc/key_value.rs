@@ -13,7 +13,7 @@ use crate::api::forwarding::NativeCall;
 use crate::api::read_options::{outside_copies, scan_outside_copies};
 use crate::api::transaction_buffers::sorted_writes;
 use crate::api::values::{get_response, get_responses, range_response};
-use crate::api::{conditional, validation};
+use crate::api::{conditional, delimiter, validation};
 use crate::auth::{Authorized, OpenCall, Protected};
 use crate::metrics;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
@@ -211,7 +211,7 @@ impl KeyValueService {
         let opened = call.counting(pin!(self.open_range(request))).await;
         let read = opened.map(|((page, reservation), reader, _)| {
             metrics::RANGE_PAGES.inc();
-            let answer = (range_response(page), !reader.is_finished());
+            let answer = (range_response(page, reader.delimiter()), !reader.is_finished());
             ReadAnswer { answer, version: Timestamp::ZERO, reservation }
         });
         call.finish(read).map(ReadAnswer::response)
@@ -232,6 +232,7 @@ impl KeyValueService {
         if request.count_only && limit > 0 {
             return Err(Failure::invalid("limit", "a read that counts has no limit"));
         }
+        let delimiter = delimiter::of_request(&request, &self.dispatcher.levels)?;
         let query = RangeQuery {
             start: request.start,
             end: request.end,
@@ -245,7 +246,7 @@ impl KeyValueService {
         let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
         let at = scan_outside_copies(&self.dispatcher, &caller, at, keys, deadline).await?;
         let reader = RangeReader::new(Arc::clone(&self.dispatcher), query, at, page_deadline);
-        let mut reader = reader.counting_no_locks();
+        let mut reader = reader.counting_no_locks().with_delimiter(delimiter);
         // The deadline of a shared page is that of one attempt, so its client must be able to repeat the read.
         let is_one_attempt = is_listed && limit > 0;
         let first = reader.first_page().await;
@@ -440,6 +441,7 @@ impl KeyValue for KeyValueService {
             Ok(opened) => opened,
             Err(failure) => return call.finish(Err(failure)),
         };
+        let delimiter = reader.delimiter();
         // The reader advances only when the client asks for a further page.
         let trace = TraceContext::current();
         let rest =
@@ -458,7 +460,7 @@ impl KeyValue for KeyValueService {
         let pages = stream::iter([Ok(first)]).chain(rest).map_ok(move |(page, reservation)| {
             reserved.add(reservation);
             metrics::RANGE_PAGES.inc();
-            range_response(page)
+            range_response(page, delimiter)
         });
         let mut response = Response::new(pages.boxed());
         response.extensions_mut().insert(of_response);

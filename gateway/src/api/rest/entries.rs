@@ -208,6 +208,7 @@ mod tests {
             value: Bytes::from_static(b"\xff"),
             version: u64::MAX,
             ttl_ms: u64::MAX,
+            is_prefix: false,
         };
         let mut line = Vec::new();
         answer::write_line(&mut line, &LineJson::Entry(entry_json(&entry, false)));

@@ -21,6 +21,9 @@ fn ttl(ttl_ms: u64) -> Option<Duration> {
 }
 
 pub fn entry_json(entry: &v1::KeyValueEntry, keys_only: bool) -> EntryJson<'_> {
+    if entry.is_prefix {
+        return EntryJson::common_prefix(&entry.key);
+    }
     let value = (!keys_only).then_some(&entry.value[..]);
     EntryJson::new(&entry.key, value, entry.version).expires_in(ttl(entry.ttl_ms))
 }

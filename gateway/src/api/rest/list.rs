@@ -5,8 +5,8 @@
 use super::call::Call;
 use super::entries::{Cursor, LINES_TYPE, LineJson, ListJson, Pages};
 use super::parameters::{
-    After, At, Count, Encoding, End, IdempotencyKey, KeysOnly, Limit, MaxAgeMs, PageCursor, Prefix,
-    Reverse, SeenVersion, Start,
+    After, At, Count, Delimiter, Encoding, End, IdempotencyKey, KeysOnly, Limit, MaxAgeMs,
+    PageCursor, Prefix, Reverse, SeenVersion, Start,
 };
 use super::problem::Problem;
 use super::query::Query;
@@ -28,11 +28,12 @@ use rangedb_types::{Span, is_before_end};
 use std::sync::Arc;
 
 pub const BOUNDS: [&str; 3] = ["prefix", "start", "end"];
-pub const LIST: [&str; 11] = [
+pub const LIST: [&str; 12] = [
     "prefix",
     "start",
     "end",
     "after",
+    "delimiter",
     "limit",
     "reverse",
     "keys_only",
@@ -47,7 +48,7 @@ const ENTRIES_MAX: usize = 10_000;
 
 /// Lists keys, as a page with a cursor or a stream of lines, or only counts them.
 #[utoipa::path(get, path = "/keys",
-    params(Prefix, Start, End, After, Limit, Reverse, KeysOnly, Count, PageCursor, At, MaxAgeMs, Encoding),
+    params(Prefix, Start, End, After, Delimiter, Limit, Reverse, KeysOnly, Count, PageCursor, At, MaxAgeMs, Encoding),
     responses((status = 200, description = "A page or a count; with `Accept: application/x-ndjson` a stream of lines",
         content((ListJson = "application/json"), (LineJson = "application/x-ndjson")))))]
 pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
@@ -98,15 +99,12 @@ pub fn accepts_lines(headers: &HeaderMap) -> bool {
 
 /// The read of the first page.
 pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
-    let (start, end) = bounds(query)?;
     let range = RangeRequest {
-        start,
-        end,
         reverse: query.flag("reverse")?,
         keys_only: query.flag("keys_only")?,
         count_only: query.flag("count")?,
         context: super::keys::read_context(query)?,
-        ..RangeRequest::default()
+        ..keys_to_read(query)?
     };
     let cursor: Option<String> = query.parse_value("cursor")?;
     let limit: Option<u64> = query.parse_value("limit")?;
@@ -117,11 +115,28 @@ pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
     Ok(range)
 }
 
-/// The bounds and the direction. A page without its `prefix` or `reverse` would otherwise continue with other keys.
+/// The bounds and the delimiter. With a delimiter, `prefix` names a directory, and `start` and `end` may narrow it.
+fn keys_to_read(query: &Query) -> Result<RangeRequest, Failure> {
+    let Some(delimiter) = query.key("delimiter")?.filter(|it| !it.is_empty()) else {
+        let (start, end) = bounds(query)?;
+        return Ok(RangeRequest { start, end, ..RangeRequest::default() });
+    };
+    let prefix = query.key("prefix")?.unwrap_or_default();
+    let start = query.key("start")?.unwrap_or_else(|| prefix.clone());
+    let end = query.key("end")?.unwrap_or_else(|| prefix_end(&prefix).into());
+    Ok(RangeRequest { start, end, prefix, delimiter, ..RangeRequest::default() })
+}
+
+/// The bounds, the direction and the delimiter. A page without one of them would otherwise continue with other keys.
 fn cursor_scope(range: &RangeRequest) -> Vec<u8> {
-    let RangeRequest { start, end, reverse, .. } = range;
-    [&[u8::from(*reverse)][..], &(start.len() as u64).to_be_bytes()[..], &start[..], &end[..]]
-        .concat()
+    let RangeRequest { start, end, reverse, prefix, delimiter, .. } = range;
+    let mut scope = vec![u8::from(*reverse)];
+    for part in [start, prefix, delimiter] {
+        scope.extend((part.len() as u64).to_be_bytes());
+        scope.extend_from_slice(part);
+    }
+    scope.extend_from_slice(end);
+    scope
 }
 
 /// Narrows a read to what follows the cursor.
@@ -201,6 +216,16 @@ mod tests {
         assert_eq!(span("prefix=%ff"), (b"\xff".to_vec(), vec![]));
         assert_eq!(span("start=a&end=b"), (b"a".to_vec(), b"b".to_vec()));
         assert!(bounds(&query("prefix=a&end=b")).is_err());
+    }
+
+    #[test]
+    fn bounds_narrow_a_directory_and_its_cursor_fits_no_other_list() {
+        assert_eq!(span("prefix=a%2F&delimiter=%2F"), (b"a/".to_vec(), b"a0".to_vec()));
+        assert_eq!(span("prefix=a&delimiter=%2F&start=ab"), (b"ab".to_vec(), b"b".to_vec()));
+        let scope = |text| cursor_scope(&range_request(&query(text)).unwrap());
+        for other in ["prefix=a", "prefix=a&delimiter=-", "start=a&end=b&delimiter=."] {
+            assert_ne!(scope("prefix=a&delimiter=."), scope(other));
+        }
     }
 
     #[test]

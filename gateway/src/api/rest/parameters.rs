@@ -2,7 +2,7 @@
 
 use rangedb_auth::NAME_BYTES_MAX;
 use rangedb_json::schema::BOUND_BYTES_MAX;
-use rangedb_types::limits::KEY_BYTES_MAX;
+use rangedb_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX};
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ObjectBuilder, Required, Type};
@@ -62,11 +62,13 @@ parameters! {
     SeenVersion: Header "Seen-Version", matching("^[1-9][0-9]{0,18}$"),
         "With `Idempotency-Key`: a recent version from before the first attempt. A late repetition is then 504, never a new write";
 
-    Prefix: Query "prefix", bound(), "All keys with this prefix. Not with `start` or `end`";
+    Prefix: Query "prefix", bound(), "All keys with this prefix. Not with `start` or `end`, except in a list with `delimiter`";
     Start: Query "start", bound(), "The first key";
     End: Query "end", bound(), "The first key that is not included; it is larger than `start`";
     After: Query "after", bound(),
         "Only the keys within the bounds that follow this one in the order of the read. Unlike a cursor, it never expires";
+    Delimiter: Query "delimiter", text().max_length(Some(DELIMITER_BYTES_MAX.div_ceil(3) * 4)),
+        "Keys that are equal up to this text after the `prefix` become one entry with `is_prefix`. At most 16 bytes, encoded like a key. Not with `count`";
     Limit: Query "limit", positive(),
         "Maximum number of entries: of a page 1,000 by default and at most 10,000, of a stream unlimited by default";
     Reverse: Query "reverse", flag(), "From the end to the start";

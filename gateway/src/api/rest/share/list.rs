@@ -294,7 +294,7 @@ impl RangeJson {
             reverse: self.reverse.unwrap_or_default(),
             keys_only: self.keys_only.unwrap_or_default(),
             context: read_context(self.at, self.max_age_ms)?,
-            count_only: false,
+            ..RangeRequest::default()
         }))
     }
 }
