@@ -186,7 +186,7 @@ test("the tree skips the keys of a branch, and follows changes", async (t) => {
   page.on("request", (sent) => sent.url().includes("/keys?") && reads.push(sent));
   await page.click("#key-path >> text=tree/");
   await lists(page, ["tree/", "a/", "a0", "b/"]);
-  assert.equal(reads.length, 2);
+  assert.equal(reads.length, 1);
   await page.keyboard.press("ArrowRight");
   await lists(page, ["tree/b/", "c/"]);
   await page.goBack();

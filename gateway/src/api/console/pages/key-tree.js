@@ -1,12 +1,10 @@
 // One level of the tree of keys. Its rows are keys and branches; a branch is a longer prefix that ends in the separator.
-// Invariant: the cost of a page does not grow with the number of keys in its branches.
+// The servers group the keys of a branch, and do not read them.
 
 import { getJson } from "./api.js";
 import { base64url, keyOf, prefixEnd } from "./bytes.js";
 
 export const PAGE_ROWS_MAX = 100;
-/** Each large branch costs one read. A page ends early after this many. */
-const PAGE_READS_MAX = 25;
 
 export class TreeLevel {
   /** @param {string} prefix @param {string} separator One character, or empty for a flat list. */
@@ -38,40 +36,29 @@ export class TreeLevel {
   }
 
   /**
-   * Reads the rows from `start` on, with their versions, from one snapshot. They may be more than a page has.
+   * Reads the rows of the page that begins at `start`, with their versions.
    * @param {string} start
    * @param {AbortSignal} signal
    */
   async read(start, signal) {
-    /** @type {{rows: Map<string, string>, next: string | null, version: string}} */
-    const page = { rows: new Map(), next: start, version: "" };
-    for (let reads = 0; page.next !== null && reads < PAGE_READS_MAX && page.rows.size <= PAGE_ROWS_MAX; reads++) {
-      const options = `limit=${PAGE_ROWS_MAX + 1}${page.version && `&at=${page.version}`}`;
-      const { entries, version, cursor } = await readKeys(page.next, this.prefix, options, signal);
-      for (const entry of entries) {
-        const row = this.rowOf(keyOf(entry.key, entry.key_base64));
-        page.rows.set(row, entry.version);
-        page.next = this.endOf(row);
-      }
-      if (!cursor) page.next = null;
-      page.version = version;
-    }
-    return page;
+    const keys = { start, end: prefixEnd(this.prefix), prefix: this.separator && this.prefix };
+    const page = await readKeys({ ...keys, delimiter: this.separator }, PAGE_ROWS_MAX, signal);
+    const rows = new Map(page.entries.map((entry) => [keyOf(entry.key, entry.key_base64), entry.version]));
+    const next = page.cursor ? this.endOf([...rows.keys()][rows.size - 1]) : null;
+    return { rows, next, version: page.version };
   }
 }
 
-/** @param {string} branch @param {AbortSignal} signal */
-export const hasKeys = async (branch, signal) => (await readKeys(branch, branch, "limit=1", signal)).entries.length > 0;
+/** @param {string} prefix @param {AbortSignal} signal */
+export const hasKeys = async (prefix, signal) => (await readKeys({ prefix }, 1, signal)).entries.length > 0;
 
 /**
- * @param {string} start
- * @param {string} prefix
- * @param {string} options
+ * @param {Record<string, string>} keys The parameters that are encoded as keys; empty ones are left out.
+ * @param {number} limit
  * @param {AbortSignal} signal
  * @returns {Promise<KeyPage>}
  */
-function readKeys(start, prefix, options, signal) {
-  const bounds = Object.entries({ start, end: prefixEnd(prefix) });
-  const query = bounds.map(([name, key]) => (key ? `&${name}=${base64url(key)}` : "")).join("");
-  return getJson(`keys?keys_only&encoding=base64url&${options}${query}`, { signal });
+function readKeys(keys, limit, signal) {
+  const query = Object.entries(keys).map(([name, key]) => (key ? `&${name}=${base64url(key)}` : ""));
+  return getJson(`keys?keys_only&encoding=base64url&limit=${limit}${query.join("")}`, { signal });
 }
