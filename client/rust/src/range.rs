@@ -38,6 +38,9 @@ pub struct RangeQuery {
     end: Bytes,
     /// Counts only after [`Self::narrowed`].
     after: Bytes,
+    /// Both are empty, unless the query lists a directory.
+    prefix: Bytes,
+    delimiter: Bytes,
     limit: u32,
     reverse: bool,
     pub(crate) keys_only: bool,
@@ -64,6 +67,20 @@ impl RangeQuery {
         let start = prefix.into();
         let end = rangedb_types::key::prefix_end(&start).into();
         Self { start, end, ..Self::default() }
+    }
+
+    /// One level of the keys with this prefix, as in S3. All keys that are equal up to the first delimiter after the prefix
+    /// become one entry: their common prefix, which ends with the delimiter and has [`Version::ZERO`] and no value. The
+    /// delimiter has at most 16 bytes; an empty one groups nothing.
+    ///
+    /// A transaction refuses the query if it has written one of those keys, and its commit checks all of them.
+    #[must_use]
+    pub fn directory(prefix: impl Into<Bytes>, delimiter: impl Into<Bytes>) -> Self {
+        let (all, delimiter): (Self, Bytes) = (Self::prefix(prefix), delimiter.into());
+        if delimiter.is_empty() {
+            return all;
+        }
+        Self { prefix: all.start.clone(), delimiter, ..all }
     }
 
     /// Only the keys that follow this one in the order of the read: pass the last key of a page to get the next page.
@@ -116,7 +133,21 @@ impl RangeQuery {
         }
         let all = Span { start: self.start.to_vec(), end: self.end.to_vec() };
         let Span { start, end } = all.after(&self.after, self.reverse)?;
-        Some(Self { start: start.into(), end: end.into(), after: Bytes::new(), ..*self })
+        Some(Self { start: start.into(), end: end.into(), after: Bytes::new(), ..self.clone() })
+    }
+
+    pub(crate) fn is_delimited(&self) -> bool {
+        !self.delimiter.is_empty()
+    }
+
+    /// Refuses a delimiter if a transaction has written a key of the query. Only its other keys could tell whether a
+    /// deletion empties a directory, and they are not read.
+    pub(crate) fn check_own_writes(&self, has_written: bool) -> Result<(), Error> {
+        if self.is_delimited() && has_written {
+            let message = "a read with a delimiter cannot show the transaction's own writes; list before writing under its prefix";
+            return Err(invalid_delimiter(message));
+        }
+        Ok(())
     }
 
     /// Start and exclusive end; an empty end is unbounded.
@@ -151,8 +182,14 @@ impl RangeQuery {
             keys_only: self.keys_only,
             context,
             count_only: false,
+            prefix: self.prefix,
+            delimiter: self.delimiter,
         }
     }
+}
+
+fn invalid_delimiter(message: &str) -> Error {
+    Error::Invalid { field: "delimiter".to_owned(), message: message.to_owned() }
 }
 
 /// One entry of a range read.
@@ -161,6 +198,7 @@ pub struct Entry {
     pub key: Bytes,
     /// Empty for keys-only reads.
     pub value: Bytes,
+    /// Zero for a common prefix of [`RangeQuery::directory`], and otherwise for the own write of a transaction.
     pub version: Version,
     /// The time that was left at the version of the read. `None`: the key does not expire, or the transaction that
     /// reads has written it.
@@ -263,7 +301,7 @@ impl Client {
         let (client, version) = (self.clone(), self.record_outcome(first.version));
         let mut pages =
             Pages { client, request, version, stream, has_more, last_key: None, count: 0 };
-        let first = pages.accept(first);
+        let first = pages.accept(first)?;
         let rest = stream::try_unfold(pages, |mut pages| async move {
             Ok(pages.next().await?.map(|page| (page, pages)))
         });
@@ -345,6 +383,9 @@ impl Client {
     }
 
     async fn count_request(&self, query: RangeQuery) -> Result<RangeRequest, Error> {
+        if query.is_delimited() {
+            return Err(invalid_delimiter("a read that counts has no delimiter"));
+        }
         limits::bounds(&query.start, &query.end)?;
         let consistency = self.complete_session(query.consistency).await;
         Ok(RangeRequest { count_only: true, ..query.consistency(consistency).into_request(self) })
@@ -458,13 +499,17 @@ impl Pages {
                 None => return Err(error),
             },
         };
-        Ok(page.map(|page| self.accept(page)))
+        page.map(|page| self.accept(page)).transpose()
     }
 
-    fn accept(&mut self, page: RangeResponse) -> Vec<KeyValueEntry> {
+    fn accept(&mut self, page: RangeResponse) -> Result<Vec<KeyValueEntry>, Error> {
+        if !self.request.delimiter.is_empty() && !page.delimited {
+            let message = "the gateway ignores the delimiter; it runs an older release".to_owned();
+            return Err(Error::NotImplemented { message });
+        }
         self.count += page.entries.len() as i64;
         self.last_key = page.entries.last().map(|it| it.key.clone()).or(self.last_key.take());
-        page.entries
+        Ok(page.entries)
     }
 
     /// The first page of a stream for the rest of the read; `None` if no rest is left.

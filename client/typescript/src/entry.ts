@@ -22,6 +22,8 @@ export interface Entry extends WithKey, WithValue {
   readonly version: bigint;
   /** The time until the key expires; missing if it does not. */
   readonly ttlMs?: number;
+  /** Only for a directory in a range with a `delimiter`. It has an empty value and version 0. */
+  readonly isPrefix?: true;
 }
 
 interface ChangeOfKey extends WithKey {
@@ -55,7 +57,11 @@ export type Change = PutChange | DeleteChange | DeleteRangeChange;
 
 type Part = "key" | "value" | "end";
 
-export type EntryJson = { [Name in Part | `${Part}_base64`]?: string } & { version: string; expires_in_ms?: number };
+export type EntryJson = { [Name in Part | `${Part}_base64`]?: string } & {
+  version: string;
+  expires_in_ms?: number;
+  is_prefix?: true;
+};
 export type ChangeJson = EntryJson & { kind: Change["kind"]; ttl_ms?: number; previous?: EntryJson };
 
 /** What is known of a key that exists. */
@@ -143,7 +149,8 @@ export function entryWith(key: Data | undefined, { value, version, ttlMs }: Stor
 }
 
 export function entryOf(json: EntryJson): Entry {
-  return entryWith(dataOf(json.key, json.key_base64), storedOf(json));
+  const key = dataOf(json.key, json.key_base64);
+  return json.is_prefix ? record({ key, value: "" }, { version: 0n, isPrefix: true }) : entryWith(key, storedOf(json));
 }
 
 export function changeOf(json: ChangeJson): Change {

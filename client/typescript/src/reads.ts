@@ -13,6 +13,7 @@ import {
   type Span,
   spanAfter,
   toBase64,
+  toBytes,
   toMs,
   toVersion,
   type Version,
@@ -36,6 +37,8 @@ export interface ReadOptions extends CallOptions {
 export interface RangeQuery extends Bounds {
   /** Only the keys within the bounds that follow this one in the order of the read, such as the last key of a page. */
   after?: Data | undefined;
+  /** All keys that are equal up to the first delimiter after the `prefix` become one entry with `isPrefix`. */
+  delimiter?: Data | undefined;
   limit?: number | undefined;
   reverse?: boolean | undefined;
   /** The values are empty. */
@@ -77,7 +80,7 @@ export interface Read<Result> {
 export type Found = (Stored | undefined)[];
 
 export const READ_OPTIONS = ["at", "maxAgeMs", ...CALL_OPTIONS];
-export const RANGE_QUERY = [...BOUNDS, "after", "limit", "reverse", "keysOnly"];
+export const RANGE_QUERY = [...BOUNDS, "after", "delimiter", "limit", "reverse", "keysOnly"];
 const PAGE_ENTRIES_MAX = 1000;
 const KEYS_MAX = 10_000;
 /** Half of a client's requests, so that its other calls need not wait. */
@@ -196,9 +199,24 @@ export function toLimit(limit: number | undefined): number {
   throw new InvalidArgumentError("the limit must be a whole number, at least 0", "limit");
 }
 
-/** The first page of at most `left` entries; `undefined` for bounds without keys, which only the route of ranges accepts. */
-export function pageRead(span: Span, { reverse, keysOnly }: RangeQuery, left: number): Read<PageJson> | undefined {
-  if (left === 0 || !contains(span, span.start)) return undefined;
+/** The parameters of a read with a delimiter. Gateways of 0.4.0 refuse them. */
+export function directoryOf(query: RangeQuery): { prefix: Uint8Array; delimiter: Uint8Array } | undefined {
+  if (!query.delimiter) return undefined;
+  const delimiter = toBytes(query.delimiter, "delimiter");
+  if (delimiter.length === 0) return undefined;
+  if (query.start !== undefined || query.end !== undefined) {
+    throw new InvalidArgumentError("use delimiter with prefix, not with start and end", "delimiter");
+  }
+  return { prefix: toBytes(query.prefix ?? "", "prefix"), delimiter };
+}
+
+/**
+ * The first page of at most `left` entries; `undefined` for bounds without keys and for a delimiter, which only the route
+ * of ranges accepts.
+ */
+export function pageRead(span: Span, query: RangeQuery, left: number): Read<PageJson> | undefined {
+  if (left === 0 || !contains(span, span.start) || directoryOf(query)) return undefined;
+  const { reverse, keysOnly } = query;
   const limit = Math.min(left, PAGE_ENTRIES_MAX);
   const flags = `"reverse":${Boolean(reverse)},"keys_only":${Boolean(keysOnly)}`;
   return {
@@ -216,6 +234,7 @@ export async function* readPages(
   firstPage?: PageJson,
 ): AsyncGenerator<{ version: bigint; entries: Entry[] }> {
   const { reverse, keysOnly } = options;
+  const directory = directoryOf(options);
   let rest = spanAfter(span, options.after, reverse);
   let left = rest ? toLimit(options.limit) : 0;
   let position: Record<string, string | bigint | number | undefined> = momentOf(options);
@@ -224,7 +243,7 @@ export async function* readPages(
     // Gateways refuse empty bounds, and a limit of 0.
     const [bounds, limit] = [rest ?? span, Math.max(Math.min(left, PAGE_ENTRIES_MAX), 1)];
     const path = (): string =>
-      pathOf("/keys", undefined, { ...bounds, reverse, keys_only: keysOnly, ...position, limit });
+      pathOf("/keys", undefined, { ...bounds, ...directory, reverse, keys_only: keysOnly, ...position, limit });
     const operation = read && operationOf(read, options);
     read = undefined;
     return gateways.call({ method: "GET", path, operation }, gateways.limit(options));

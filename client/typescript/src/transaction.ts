@@ -26,6 +26,7 @@ import { ConflictError, InvalidArgumentError, VersionTooOldError } from "./error
 import type { Gateways } from "./gateways.js";
 import { add, addToValue, entryAfter, type OwnIncrement, toDelta } from "./increments.js";
 import {
+  directoryOf,
   type Entries,
   type Found,
   keysRead,
@@ -48,7 +49,10 @@ export interface TransactionReads {
   /** Returns the values of several keys as text, in the order of the keys. */
   getMany(keys: readonly Data[]): Promise<(string | undefined)[]>;
   getEntries(keys: readonly Data[]): Promise<(Entry | undefined)[]>;
-  /** The entries of a range. All of them are read at once, so give large ranges a `limit`. */
+  /**
+   * The entries of a range. All of them are read at once, so give large ranges a `limit`. A `delimiter` is refused after an
+   * own write in the range, and with it the commit checks the range beyond the `limit` too.
+   */
   range(query?: RangeQuery): Entries;
 }
 
@@ -367,9 +371,22 @@ export class TransactionRun implements TransactionScope {
     return found;
   }
 
+  async #readDirectory(span: Span, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {
+    if ([...this.#writes.values(), ...this.#increments.values()].some(({ key }) => contains(span, key))) {
+      throw new InvalidArgumentError(
+        "a read with a delimiter cannot show the transaction's own writes; list before writing under its prefix",
+        "delimiter",
+      );
+    }
+    const entries = await this.#storedEntries(span, query, toLimit(query.limit));
+    if (conflicts) this.#spansRead.push(span);
+    return entries;
+  }
+
   async #readRange(span: Span | undefined, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {
     const limit = toLimit(query.limit);
     if (!span || limit === 0) return [];
+    if (directoryOf(query)) return this.#readDirectory(span, query, conflicts);
     const own = new Map([...this.#writes].filter(([, write]) => contains(span, write.key)));
     const increments = new Map([...this.#increments].filter(([, { key }]) => contains(span, key)));
     // Increments are added last: one may throw, which also tells something about the span.

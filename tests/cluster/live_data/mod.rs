@@ -7,6 +7,7 @@ mod caches;
 mod calls;
 mod counts;
 mod delete_range;
+mod directories;
 mod elections;
 mod full_quota;
 mod limits;

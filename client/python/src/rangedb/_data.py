@@ -29,6 +29,36 @@ class Entry(NamedTuple):
     # The seconds until the key expires, counted from the read; `None` if it does not expire.
     ttl: Optional[float] = None
 
+    @property
+    def is_prefix(self) -> bool:
+        """True for a directory in a range with a `delimiter`. It has an empty value and version 0."""
+        return False
+
+
+class CommonPrefix(Entry):
+    """Stands for all keys that begin with its key. A fifth field of `Entry` would break programs that unpack it."""
+
+    __slots__ = ()
+
+    @property
+    def is_prefix(self) -> bool:
+        return True
+
+
+class Directory(NamedTuple):
+    """One level of the keys with a prefix."""
+
+    prefix: bytes
+    delimiter: bytes
+
+
+def to_directory(start: Data, end: Data, span: Span, delimiter: Optional[Data]) -> Optional[Directory]:
+    """`span` is that of the whole read."""
+    separator = b"" if delimiter is None else to_bytes(delimiter, "delimiter")
+    if separator and (start or end):
+        raise InvalidArgument("use delimiter with prefix, not with start and end", "delimiter")
+    return Directory(span.start, separator) if separator else None
+
 
 class Span(NamedTuple):
     """The keys from `start` (inclusive) to `end` (exclusive; unbounded if empty)."""

@@ -13,13 +13,13 @@ import grpc
 
 from rangedb._beginning import Beginning
 from rangedb._blocking import block_on
-from rangedb._data import Data, Entry, Span, key_after, to_count
+from rangedb._data import CommonPrefix, Data, Directory, Entry, Span, key_after, to_count
 from rangedb._gateways import Attempt, Gateway, Gateways
 from rangedb._limit import Limit
 from rangedb._misuse import OnePass, OneReader
 from rangedb._runtime import Stream, Work
 from rangedb._share import Operation
-from rangedb.errors import InvalidArgument, RangeDBError, classify
+from rangedb.errors import InvalidArgument, NotSupported, RangeDBError, classify
 from rangedb.v1.key_value_pb2 import (
     BatchGetRequest,
     BatchGetResponse,
@@ -202,6 +202,10 @@ class _StoredEntries(AsyncEntries):
                 page = await self._receive()
             found = () if page is None else page.entries
             entries = [_new(Entry, (it.key, it.value, it.version, it.ttl_ms / 1000 or None)) for it in found]
+            if page is not None and self._request.delimiter:
+                if not page.delimited:
+                    raise NotSupported("the gateway ignores the delimiter; it runs an older release")
+                entries = [CommonPrefix(*entry) if it.is_prefix else entry for entry, it in zip(entries, found)]
         except BaseException:
             # After an interruption the page may be lost. The next stream repeats it.
             if self._stream is not None:
@@ -263,6 +267,7 @@ def read_range(
     context: Optional[RequestContext] = None,
     after: Optional[Data] = None,
     beginning: Optional[Beginning] = None,
+    directory: Optional[Directory] = None,
 ) -> AsyncEntries:
     """Reads the entries of a span. Pages are fetched on demand, each within `timeout` seconds."""
     if isinstance(limit, int) and limit < 0:
@@ -279,6 +284,8 @@ def read_range(
         keys_only=keys_only or limit == 0,
         context=context,
     )
+    if directory:
+        request.prefix, request.delimiter = directory
     return _StoredEntries(gateways, timeout, request, limit != 0, beginning)
 
 

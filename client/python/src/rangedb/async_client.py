@@ -19,6 +19,7 @@ from rangedb._data import (
     in_seconds,
     key_after,
     to_count,
+    to_directory,
     to_key,
     to_keys,
     to_seconds,
@@ -164,6 +165,7 @@ class AsyncClient:
         end: Data = b"",
         *,
         prefix: Data | None = OMITTED,
+        delimiter: Data | None = None,
         after: Data | None = None,
         limit: int | None = None,
         reverse: bool = False,
@@ -177,13 +179,15 @@ class AsyncClient:
 
         The iterator fetches them page by page, each within `timeout`, and has the `version` of the read. With `after`,
         such as the last key of a page, only those of the keys are read that follow it in the order of the read. A
-        `start` without an `end` must be named.
+        `start` without an `end` must be named. With `delimiter`, all keys that are equal up to the first one after the
+        `prefix` become one entry, whose `is_prefix` is true.
 
         With asyncio, the result is for `await` or `async for`.
         """
         context = self._read_context(at, max_age, follower)
         span = span_to_read(start, end, prefix)
-        return read_range(self._gateways, self._seconds(timeout), span, limit, reverse, keys_only, context, after)
+        directory, seconds = to_directory(start, end, span, delimiter), self._seconds(timeout)
+        return read_range(self._gateways, seconds, span, limit, reverse, keys_only, context, after, directory=directory)
 
     @refuses_lone_start
     async def count(

@@ -15,11 +15,13 @@ from rangedb._blocking import EscapedStop, adapted, block_on, blocking, delegate
 from rangedb._data import (
     TRANSACTION_BYTES_MAX,
     Data,
+    Directory,
     Duration,
     Entry,
     Span,
     key_after,
     to_count,
+    to_directory,
     to_key,
     to_keys,
     to_seconds,
@@ -121,15 +123,36 @@ class AsyncTransaction:
     def range(
         self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = OMITTED, after: Optional[Data] = None,
         limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False, conflict: bool = True,
+        delimiter: Optional[Data] = None,
     ) -> AsyncEntries:
         """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`.
 
-        The transaction's own writes have version 0.
+        The transaction's own writes have version 0. A `delimiter` is refused if there are any in the span, and with it
+        the commit checks the span beyond the `limit` too.
 
         With asyncio, the result is for `await` or `async for`. All entries are read at once.
         """
         span = span_to_read(start, end, prefix)
+        if directory := to_directory(start, end, span, delimiter):
+            return _OnePage(lambda: self._read_directory(directory, span, after, limit, reverse, keys_only, conflict))
         return _OnePage(lambda: self._read_range(span, after, limit, reverse, keys_only, conflict))
+
+    async def _read_directory(
+        self, directory: Directory, span: Span, after: Optional[Data], limit: Optional[int], reverse: bool, keys_only: bool,
+        conflict: bool,
+    ) -> EntryList:
+        self._check_open()
+        rest = span.after(after, reverse)
+        if rest and any(key in rest for key in (*self._writes, *self._increments)):
+            message = "a read with a delimiter cannot show the transaction's own writes; list before writing under its prefix"
+            raise InvalidArgument(message, "delimiter")
+        beginning, context = self._beginning, await self._context()
+        seconds = self._limit.step()
+        found = read_range(self._gateways, seconds, span, limit, reverse, keys_only, context, after, beginning, directory)
+        result = await found._list()
+        if conflict is not False and rest and limit != 0:
+            self._spans_read.append(rest)
+        return result
 
     async def _read_range(
         self, span: Span, after: Optional[Data], limit: Optional[int], reverse: bool, keys_only: bool, conflict: bool

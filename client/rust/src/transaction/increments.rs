@@ -64,6 +64,10 @@ impl OwnIncrements {
         Self { deltas: deltas.collect(), keys_only: query.keys_only }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.deltas.is_empty()
+    }
+
     /// Adds a 0 for each incremented key that was not found. If a limit was the reason, the same limit cuts it off.
     pub(super) fn with_absent(&self, mut found: Vec<Entry>) -> Vec<Entry> {
         let mut absent = self.deltas.clone();

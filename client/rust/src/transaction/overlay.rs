@@ -51,7 +51,8 @@ pub(crate) fn overlay(
     if reverse { entries.rev().take(limit).collect() } else { entries.take(limit).collect() }
 }
 
-/// The span that a range read depends on. If the read reached its limit, the span ends at the last entry.
+/// The span that a range read depends on. If a read without a delimiter reached its limit, the span ends at the last
+/// entry.
 pub(crate) fn read_span(
     all: &RangeQuery,
     entries: &[Entry],
@@ -59,7 +60,7 @@ pub(crate) fn read_span(
     reverse: bool,
 ) -> (Bytes, Bytes) {
     let (start, end) = all.bounds();
-    match entries.last().filter(|_| entries.len() >= limit) {
+    match entries.last().filter(|_| entries.len() >= limit && !all.is_delimited()) {
         Some(last) if reverse => (last.key.clone(), end),
         Some(last) => (start, [&last.key[..], &[0]].concat().into()),
         None => (start, end),

@@ -424,6 +424,7 @@ impl PessimisticTransaction {
             let own: OwnWrites = inside.map(|(k, v)| (k.clone(), v.clone())).collect();
             (state.token.clone(), own)
         };
+        query.check_own_writes(!own.is_empty())?;
         let context = RequestContext { transaction: token, ..RequestContext::default() };
         let found = self.client.range_in(widen_limit(query, limit, &own), Some(context)).await?;
         let entries = overlay(found.try_collect().await?, own, limit, reverse);

@@ -276,6 +276,7 @@ impl TransactionScope {
             written.collect()
         };
         let increments = OwnIncrements::new(&self.shared.state.lock().writes, &query);
+        query.check_own_writes(!own.is_empty() || !increments.is_empty())?;
         let parts = self.shared.state.lock().deleted.remaining_parts(query, reverse);
         let found = self.record_conflict(self.read_parts(parts, limit, &own).await)?;
         let entries = overlay(increments.with_absent(found), own, limit, reverse);
