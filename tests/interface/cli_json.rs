@@ -23,6 +23,7 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("range", "--base64 AA== //8="),
     ("incr", "a"),
     ("range", "a b --count"),
+    ("range", "--delimiter a"),
     ("query", "--file @/query.sql"),
     ("batch put", "b 1 c 2"),
     ("batch delete", "b c"),

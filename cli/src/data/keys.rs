@@ -154,9 +154,16 @@ pub struct Span {
     /// Read only the keys that follow this one in the order of the read, such as the last key of the previous page
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     after: Option<OsString>,
+    /// List one directory: keys that are equal up to this text after the prefix become one line
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, conflicts_with_all = ["start", "first", "count"])]
+    delimiter: Option<OsString>,
 }
 
 impl Span {
+    pub(crate) fn is_delimited(&self) -> bool {
+        self.delimiter.as_ref().is_some_and(|it| !it.is_empty())
+    }
+
     /// Refuses START alone, which is easily taken for a prefix.
     pub(crate) fn query(self, encoding: Encoding) -> Result<RangeQuery, Failure> {
         if let (Some(start), None) = (&self.start, &self.end) {
@@ -166,9 +173,11 @@ impl Span {
             )));
         }
         let bytes = |text: Option<OsString>| encoding.bytes(text.unwrap_or_default());
-        let query = match self.prefix {
-            Some(prefix) => RangeQuery::prefix(encoding.bytes(prefix)?),
-            None => RangeQuery::between(bytes(self.start.or(self.first))?, bytes(self.end)?),
+        let query = match (self.prefix, self.delimiter) {
+            (None, None) => {
+                RangeQuery::between(bytes(self.start.or(self.first))?, bytes(self.end)?)
+            }
+            (prefix, delimiter) => RangeQuery::directory(bytes(prefix)?, bytes(delimiter)?),
         };
         Ok(query.after(bytes(self.after)?))
     }
@@ -372,6 +381,7 @@ async fn delete_many(arguments: DeleteArguments, options: &Options) -> Result<()
 }
 
 pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), Failure> {
+    let is_delimited = arguments.span.is_delimited();
     let query = arguments.span.query(arguments.encoding)?;
     let mut query = query.consistency(arguments.freshness.consistency());
     if let Some(limit) = arguments.limit {
@@ -409,7 +419,7 @@ pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), F
             progress.set(&format!("read {}", confirm::keys(count)));
         }
         for entry in chunk {
-            write_entry(&mut output, options.output, &entry?, arguments.keys_only)?;
+            write_entry(&mut output, options.output, &entry?, arguments.keys_only, is_delimited)?;
         }
         output.flush()?;
     }
@@ -422,9 +432,12 @@ pub(crate) fn write_entry(
     format: OutputFormat,
     entry: &Entry,
     keys_only: bool,
+    is_delimited: bool,
 ) -> Result<(), Failure> {
-    let value = (!keys_only).then_some(&entry.value[..]);
+    let is_prefix = is_delimited && entry.version == Version::ZERO;
+    let value = (!keys_only && !is_prefix).then_some(&entry.value[..]);
     match (format, value) {
+        (OutputFormat::Json, _) if is_prefix => output.json(&EntryJson::common_prefix(&entry.key)),
         (OutputFormat::Json, value) => {
             let json = EntryJson::new(&entry.key, value, entry.version.0);
             output.json(&json.expires_in(entry.expires_in))

@@ -87,7 +87,7 @@ pub struct TransactionArgs {
 pub enum StepResult {
     Written,
     Value { key: Bytes, value: Bytes },
-    Entries { entries: Vec<Entry>, keys_only: bool },
+    Entries { entries: Vec<Entry>, keys_only: bool, is_delimited: bool },
     Count(u64),
 }
 
@@ -136,6 +136,7 @@ impl Step {
                 StepResult::Value { key, value }
             }
             Self::Range { span, limit, reverse, keys_only, count, args } => {
+                let is_delimited = span.is_delimited();
                 let mut query = span.query(args.encoding)?.limit(limit.unwrap_or(0));
                 if reverse {
                     query = query.reverse();
@@ -147,7 +148,7 @@ impl Step {
                 if count {
                     StepResult::Count(entries.len() as u64)
                 } else {
-                    StepResult::Entries { entries, keys_only }
+                    StepResult::Entries { entries, keys_only, is_delimited }
                 }
             }
         })
@@ -180,9 +181,9 @@ impl StepResult {
                 output.json(&EntryJson::new(&key, Some(&value), 0))?;
             }
             (Self::Value { value, .. }, OutputFormat::Table) => output.value(&value)?,
-            (Self::Entries { entries, keys_only }, format) => {
+            (Self::Entries { entries, keys_only, is_delimited }, format) => {
                 for entry in &entries {
-                    write_entry(&mut output, format, entry, keys_only)?;
+                    write_entry(&mut output, format, entry, keys_only, is_delimited)?;
                 }
             }
             (Self::Count(count), format) => {
