@@ -5,11 +5,12 @@ use crate::forms::Member::{Is, May, Set};
 use crate::forms::{Forms, KEY};
 use rangedb_proto::v1::TransactionWrite;
 use rangedb_proto::v1::conditional_operation::Operation;
-use rangedb_proto::v1::transaction_write::{Check, Delete, Increment, WriteOp};
+use rangedb_proto::v1::transaction_write::{Check, Delete, DeleteRange, Increment, WriteOp};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-/// `check`: no other transaction may change the key. `get`: only in `then` and `otherwise`.
+/// `check`: no other transaction may change the key. `get`: only in `then` and `otherwise`. `delete_range`: deletes the
+/// keys from `key` to `end`, before all other writes.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Op {
@@ -18,6 +19,7 @@ enum Op {
     Check,
     Get,
     Increment,
+    DeleteRange,
 }
 
 /// A write, or a read as part of a conditional batch.
@@ -29,6 +31,9 @@ pub struct OperationJson {
     op: Op,
     key: Option<String>,
     key_base64: Option<String>,
+    /// The first key behind those that a `delete_range` deletes. Empty: up to the last key.
+    end: Option<String>,
+    end_base64: Option<String>,
     /// The value of a put.
     value: Option<String>,
     value_base64: Option<String>,
@@ -44,7 +49,7 @@ pub struct OperationJson {
     expires_in_ms: Option<u64>,
 }
 
-/// A put, a delete, a check or an increment.
+/// A put, a delete, a check, an increment, or the deletion of a span.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = Write)]
 pub struct WriteJson(OperationJson);
@@ -61,6 +66,8 @@ macro_rules! forms {
                 &[Is("op", &["put"]), Set("value_base64"), Set("expires_in_ms")],
                 &[Is("op", &["increment"]), May("by"), May("check"), May("ttl_ms")],
                 &[Is("op", &["increment"]), May("by"), May("check"), Set("expires_in_ms")],
+                &[Is("op", &["delete_range"]), Set("end")],
+                &[Is("op", &["delete_range"]), Set("end_base64")],
                 &[Is("op", &[$($without_value),*])],
             ],
         ]
@@ -78,6 +85,12 @@ impl OperationJson {
             return Err(InvalidMember::new("op", "only an increment has `by` and `check`"));
         }
         let key = required_key(self.key, self.key_base64)?;
+        let end = one_of("end", self.end, self.end_base64)?;
+        if end.is_some() != (self.op == Op::DeleteRange) {
+            let message =
+                "a `delete_range` needs `end` or `end_base64`, and no other operation has them";
+            return Err(InvalidMember::new("end", message));
+        }
         let op = match (self.op, one_of("value", self.value, self.value_base64)?) {
             (Op::Put, Some(value)) => WriteOp::Put(value),
             (Op::Put, None) => {
@@ -85,6 +98,9 @@ impl OperationJson {
             }
             (_, Some(_)) => return Err(InvalidMember::new("value", "only a put has a value")),
             (Op::Delete, None) => WriteOp::Delete(Delete {}),
+            (Op::DeleteRange, None) => {
+                WriteOp::DeleteRange(DeleteRange { end: end.unwrap_or_default() })
+            }
             (Op::Check, None) => WriteOp::Check(Check {}),
             (Op::Increment, None) => {
                 let (delta, check) = (self.by.unwrap_or(1), self.check == Some(true));
@@ -138,7 +154,10 @@ mod tests {
     fn a_write_has_the_members_of_its_operation() {
         let put = || WriteOp::Put(vec![0xff].into());
         let increment = |delta| WriteOp::Increment(Increment { delta, check: false });
+        let span_to = |end: &'static str| WriteOp::DeleteRange(DeleteRange { end: end.into() });
         for (text, op, ttl_ms) in [
+            (r#"{"op":"delete_range","key":"k","end":"l"}"#, span_to("l"), 0),
+            (r#"{"op":"delete_range","key":"k","end_base64":""}"#, span_to(""), 0),
             (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":null}"#, put(), 0),
             (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":30000}"#, put(), 30_000),
             (
@@ -155,6 +174,8 @@ mod tests {
             assert_eq!(write(text), Ok(expected));
         }
         for (text, words) in [
+            (r#"{"op":"delete_range","key":"k"}"#, "needs `end`"),
+            (r#"{"op":"delete","key":"k","end":"l"}"#, "no other operation"),
             (r#"{"op":"put","key":"k"}"#, "a put needs `value`"),
             (r#"{"op":"delete","key":"k","value":"v"}"#, "only a put has a value"),
             (

@@ -32,10 +32,14 @@ pub fn refine(schemas: &mut Value) {
     }
     let mut write = schemas["Operation"].clone();
     write["description"] = schemas["Write"]["description"].take();
-    write["properties"]["op"]["enum"] = json!(["put", "delete", "check", "increment"]);
+    write["properties"]["op"]["enum"] =
+        json!(["put", "delete", "check", "increment", "delete_range"]);
     schemas["Write"] = write;
     restrict(&mut schemas["Write"], WRITE_FORMS);
     restrict(&mut schemas["Operation"], OPERATION_FORMS);
+    for name in ["Write", "Operation"] {
+        allow_empty_start(&mut schemas[name]);
+    }
     restrict(&mut schemas["Condition"], CONDITION_FORMS);
 
     let mut any = schemas["AnyBatch"].take();
@@ -44,6 +48,19 @@ pub fn refine(schemas: &mut Value) {
     schemas["ConditionalBatch"] = part(&any, "conditions", &["then", "otherwise"]);
     let parts = ["Batch", "ConditionalBatch"].map(reference);
     schemas["AnyBatch"] = json!({ "description": any["description"], "oneOf": parts });
+}
+
+/// The `key` of a `delete_range` is a bound, which may be empty. So only the other forms keep the minimum length.
+fn allow_empty_start(operation: &mut Value) {
+    for name in ["key", "key_base64"] {
+        operation["properties"][name]["minLength"] = json!(0);
+        for form in operation["oneOf"].as_array_mut().into_iter().flatten() {
+            let members = &mut form["properties"];
+            if members["op"]["enum"][0] != "delete_range" && members[name]["type"] == "string" {
+                members[name]["minLength"] = json!(1);
+            }
+        }
+    }
 }
 
 /// A reference to a schema of an OpenAPI document.
@@ -161,7 +178,7 @@ mod tests {
     #[test]
     fn the_forms_are_exactly_the_combinations_of_members_that_are_accepted() {
         let schemas = schemas();
-        let ops = ["put", "delete", "check", "get", "increment"];
+        let ops = ["put", "delete", "check", "get", "increment", "delete_range"];
         for (name, list, ops) in [
             ("Write", "writes", &ops[..]),
             ("Operation", "then", &ops[..]),
