@@ -15,6 +15,7 @@ use bytes::Bytes;
 use rangedb_engine::{Family, Iter, Snapshot, VERSION_BYTES};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp};
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -76,6 +77,10 @@ pub struct Change {
 }
 
 impl Change {
+    fn is_before(&self, version: Timestamp, key: &[u8]) -> bool {
+        (self.version, &self.key[..]) < (version, key)
+    }
+
     /// The size of its keys and values.
     pub fn size_bytes(&self) -> usize {
         let value = match &self.kind {
@@ -96,7 +101,7 @@ pub struct HistoryQuery<'a> {
     /// The last version of the history. The range accepts no further writes at or below it.
     pub until: Timestamp,
     pub previous_values: bool,
-    /// The maximum size of keys and values. The first change is returned whatever its size.
+    /// The maximum size of keys and values. The changes of the first key are returned whatever their size.
     pub bytes_max: usize,
     /// A scan ends behind the key with which it has visited so many records.
     pub records_max: usize,
@@ -107,7 +112,7 @@ pub struct HistoryQuery<'a> {
 /// One page of the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryPage {
-    /// Ordered by version, then by key. Each key has at most one change of a version.
+    /// Ordered by version, then by key. The deletion of a span precedes a change of its first key, in the same page.
     pub changes: Vec<Change>,
     /// Where the next page begins; `None` if the history is complete.
     pub resume: Option<Position>,
@@ -115,13 +120,35 @@ pub struct HistoryPage {
     pub searched_end: Option<Vec<u8>>,
 }
 
+impl HistoryPage {
+    /// Ends the page before all changes of a version and key, because a position cannot lie between them.
+    fn ending_before(mut self, Candidate { version, key, .. }: &Candidate) -> Self {
+        let earlier = self.changes.partition_point(|it| it.is_before(*version, key));
+        self.changes.truncate(earlier);
+        Self { resume: Some(Position { after: *version, from_key: Some(key.clone()) }), ..self }
+    }
+}
+
 /// A change whose value is not read yet. Ordered like the changes of a page.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Candidate {
     version: Timestamp,
     key: Vec<u8>,
     /// Of a deletion of a span.
     end: Option<Vec<u8>>,
+}
+
+impl Ord for Candidate {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let [own, other] = [self, other].map(|it| (it.version, &it.key, it.end.is_none(), &it.end));
+        own.cmp(&other)
+    }
+}
+
+impl PartialOrd for Candidate {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl HistoryQuery<'_> {
@@ -292,21 +319,22 @@ fn page(
     query: &HistoryQuery<'_>,
     oldest: OldestChanges,
 ) -> Result<HistoryPage> {
-    let resume_at =
-        |next: &Candidate| Position { after: next.version, from_key: Some(next.key.clone()) };
     let mut page = HistoryPage::default();
     let (mut bytes, is_late) = (0, query.begin_step());
     for candidate in &oldest.kept {
         let Some(change) = load(snapshot, tombstones, query, candidate)? else { continue };
         bytes += change.size_bytes();
-        if !page.changes.is_empty() && (bytes > query.bytes_max || is_late()) {
-            page.resume = Some(resume_at(candidate));
-            return Ok(page);
+        let may_end =
+            page.changes.first().is_some_and(|it| it.is_before(change.version, &change.key));
+        if may_end && (bytes > query.bytes_max || is_late()) {
+            return Ok(page.ending_before(candidate));
         }
         page.changes.push(change);
     }
-    page.resume = oldest.left_out.as_ref().map(resume_at);
-    Ok(page)
+    Ok(match &oldest.left_out {
+        Some(next) => page.ending_before(next),
+        None => page,
+    })
 }
 
 /// Reads a change; `None` if the record is no version or does not exist.

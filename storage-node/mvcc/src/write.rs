@@ -103,7 +103,7 @@ fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: Reques
 /// Deletes every key of `span`, which must lie inside the range: reads at or above `commit_ts` do not see versions
 /// with a commit timestamp below it.
 pub fn delete_range(span: &Span, commit_ts: Timestamp, request_id: RequestId) -> Vec<Mutation> {
-    let record = TombstoneRecord { request_id, intent: None, end: &span.end };
+    let record = TombstoneRecord { request_id, intent: None, has_writes: false, end: &span.end };
     let key = versioned_key(&span.start, commit_ts);
     vec![Mutation::put(Family::RangeTombstone, key, record.encode())]
 }

@@ -32,14 +32,13 @@ pub(super) fn value(value: Option<Value>) -> wire::NodeValue {
     })
 }
 
-/// Only a page of one change can exceed `bytes_max`. The gateway then learns its position and its size.
+/// Only a page of one version and key can exceed `bytes_max`. The gateway then learns its position and its size.
 pub(super) fn history((mut page, log_index): (HistoryPage, u64), bytes_max: usize) -> Answer {
     let mut next_bytes = 0;
-    if let [only] = &page.changes[..]
-        && only.size_bytes() > bytes_max
-    {
-        next_bytes = only.size_bytes() as u64;
-        page.resume = Some(Position { after: only.version, from_key: Some(only.key.to_vec()) });
+    let bytes: usize = page.changes.iter().map(Change::size_bytes).sum();
+    if let Some(first) = page.changes.first().filter(|_| bytes > bytes_max) {
+        next_bytes = bytes as u64;
+        page.resume = Some(Position { after: first.version, from_key: Some(first.key.to_vec()) });
         page.changes.clear();
     }
     let resume = page.resume.map(|position| wire::HistoryPosition {

@@ -92,6 +92,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             identity: super::decode::identity(delete.identity)?,
             transaction: transaction(delete.transaction)?,
             span: span(&delete.start, &delete.end)?,
+            has_writes: delete.has_writes,
         },
         Kind::MarkResolved(mark) => TransactionStep::MarkResolved {
             primary: key(mark.primary)?,

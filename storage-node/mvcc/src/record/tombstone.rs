@@ -9,7 +9,8 @@ use rangedb_types::RequestId;
 const FORMAT: u8 = 1;
 const HAS_REQUEST_ID: u8 = 1;
 const HAS_INTENT: u8 = 1 << 1;
-const KNOWN_FLAGS: u8 = HAS_REQUEST_ID | HAS_INTENT;
+const HAS_WRITES: u8 = 1 << 2;
+const KNOWN_FLAGS: u8 = HAS_REQUEST_ID | HAS_INTENT | HAS_WRITES;
 
 /// A deletion of a span. The key of the record holds the start of the span and the timestamp: the commit timestamp, or
 /// for an intent the start timestamp of its transaction.
@@ -20,6 +21,8 @@ pub struct TombstoneRecord<'a> {
     /// The deletion belongs to a transaction that may still be pending. This is its encoded
     /// [`LockRecord`](super::LockRecord).
     pub intent: Option<&'a [u8]>,
+    /// Its transaction may also write keys of the span. Those have the version of the tombstone, which does not hide them.
+    pub has_writes: bool,
     /// The first key behind the span; empty if the span is unbounded.
     pub end: &'a [u8],
 }
@@ -30,7 +33,8 @@ impl<'a> TombstoneRecord<'a> {
         let mut record = Vec::with_capacity(2 + 16 + 4 + intent_len + self.end.len());
         let has_request_id = if self.request_id.is_none() { 0 } else { HAS_REQUEST_ID };
         let has_intent = if self.intent.is_none() { 0 } else { HAS_INTENT };
-        record.extend_from_slice(&[FORMAT, has_request_id | has_intent]);
+        let has_writes = if self.has_writes { HAS_WRITES } else { 0 };
+        record.extend_from_slice(&[FORMAT, has_request_id | has_intent | has_writes]);
         if !self.request_id.is_none() {
             record.extend_from_slice(&self.request_id.to_bytes());
         }
@@ -50,7 +54,7 @@ impl<'a> TombstoneRecord<'a> {
         let has = |flag: u8| flags & flag != 0;
         let request_id = RequestId(if has(HAS_REQUEST_ID) { reader.u128()? } else { 0 });
         let intent = if has(HAS_INTENT) { Some(reader.bytes()?) } else { None };
-        Ok(Self { request_id, intent, end: reader.rest() })
+        Ok(Self { request_id, intent, has_writes: has(HAS_WRITES), end: reader.rest() })
     }
 }
 
@@ -61,14 +65,14 @@ mod tests {
     #[test]
     fn records_round_trip() {
         for request_id in [RequestId(0), RequestId(7)] {
-            for end in [&b""[..], b"m", b"m\0"] {
+            for (end, has_writes) in [(&b""[..], false), (b"m", false), (b"m\0", true)] {
                 for intent in [None, Some(&b"lock"[..])] {
-                    let record = TombstoneRecord { request_id, intent, end };
+                    let record = TombstoneRecord { request_id, intent, has_writes, end };
                     assert_eq!(TombstoneRecord::decode(&record.encode()), Ok(record));
                 }
             }
         }
-        for broken in [&b""[..], &[1], &[1, 4], &[1, 1, 0], &[1, 2, 0, 0, 0, 9, 1], &[0, 0]] {
+        for broken in [&b""[..], &[1], &[1, 8], &[1, 1, 0], &[1, 2, 0, 0, 0, 9, 1], &[0, 0]] {
             assert!(matches!(
                 TombstoneRecord::decode(broken).expect_err("broken"),
                 MvccError::Damaged { .. }

@@ -116,9 +116,10 @@ impl TombstoneSet {
             match change {
                 BatchOp::Put { family: Family::Write, key, value } => runs.add_write(key, value),
                 BatchOp::Put { family: Family::RangeTombstone, key, value } => {
-                    // Keys may have been put under a tombstone that is written again.
+                    // Keys may have been put under a tombstone that is written again, or by its own transaction.
                     if let Ok(tombstone) = Tombstone::decode(key, value)
                         && tombstone.record.intent.is_none()
+                        && !tombstone.record.has_writes
                         && !self.contains(&tombstone)
                     {
                         runs.add_tombstone(&tombstone.span(), tombstone.timestamp);

@@ -8,6 +8,7 @@ use crate::lock_family::find_intent;
 use crate::read::expiry_at;
 use crate::record::{LockRecord, WriteRecord};
 use crate::{PageWork, TombstoneSet};
+use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, TransactionId, planted};
@@ -93,6 +94,33 @@ pub fn check_reads(
     Ok(checked)
 }
 
+/// Checks that only the transaction has changed a span since `snapshot_ts`, without reading the span. `written` are keys of
+/// the write family that include all versions above `snapshot_ts`, as the Raft log names them. Intents are ignored.
+pub fn check_unwritten(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    (id, snapshot_ts): (TransactionId, Timestamp),
+    span: &Span,
+    written: &[Bytes],
+) -> Result<()> {
+    let bounds = bounds(span);
+    let inside =
+        written.iter().filter(|it| (&bounds.lower[..]..&bounds.upper[..]).contains(&&it[..]));
+    for write_key in inside {
+        let (encoded, version) = split_version(Family::Write, write_key)?;
+        if version > snapshot_ts
+            && let Some(stored) = snapshot.get(Family::Write, write_key)?
+        {
+            let (record, key) =
+                (WriteRecord::decode(&stored)?, decode_key(Family::Write, encoded)?);
+            if record.kind.is_version() && !record.id().matches(id) && !is_system_key(&key) {
+                return Err(ActionError::WriteConflict { key, version });
+            }
+        }
+    }
+    check_tombstones(tombstones, snapshot_ts, span)
+}
+
 fn check_lock(id: TransactionId, commit_ts: Timestamp, key: &[u8], lock: LockRecord) -> Result<()> {
     let blocks = lock.blocks_read_at(commit_ts) && !planted!("read-check-ignores-intents");
     if !lock.id().matches(id) && blocks {
@@ -119,6 +147,10 @@ fn check_locks(
     for lock in tombstones.intents_over(span) {
         check_lock(id, commit_ts, &span.start, lock.clone())?;
     }
+    check_tombstones(tombstones, snapshot_ts, span)
+}
+
+fn check_tombstones(tombstones: &TombstoneSet, snapshot_ts: Timestamp, span: &Span) -> Result<()> {
     if let Some(version) = tombstones.newest_over(span).filter(|newest| *newest > snapshot_ts) {
         return Err(ActionError::WriteConflict { key: span.start.clone(), version });
     }

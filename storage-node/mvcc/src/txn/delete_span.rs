@@ -2,11 +2,13 @@
 //! (`crate::tombstone`).
 //!
 //! The primary is the intent on a single key, like that of any transaction. Each range has one part of the deletion.
+//!
+//! Invariant: a transaction has prewritten all of its keys before it deletes a span. A later prewrite would take the
+//! intent of the span for that of its key.
 
 use super::key_status::{KeyStatus, key_status};
 use super::resolve::{rollback_record, scan_intents};
 use super::{ActionError, Result, Transaction, WriteOp};
-use crate::condition::find_delete_range;
 use crate::key::versioned_key;
 use crate::record::{LockRecord, TombstoneRecord};
 use crate::{Mutation, MvccError, TombstoneSet};
@@ -18,8 +20,9 @@ use rangedb_types::{RequestId, Span, Timestamp};
 pub struct SpanDeletion {
     span: Span,
     request_id: RequestId,
-    /// The intent that an earlier call has placed.
-    own: Option<LockRecord>,
+    /// The greatest minimum commit timestamp of the intents with which earlier calls have covered the span.
+    placed: Option<Timestamp>,
+    has_writes: bool,
 }
 
 /// Checks whether a transaction may delete a span, which lies in the range. `above` precedes the first attempt of the
@@ -35,36 +38,44 @@ pub fn prepare_deletion(
     (request_id, above): (RequestId, Timestamp),
 ) -> Result<SpanDeletion> {
     let id = transaction.id;
-    let applied = find_delete_range(tombstones, &span, request_id, above);
+    let applied = tombstones.of_request(request_id, above).find(|it| it.span.overlaps(&span));
     // Deletions of several ranges are atomic, so any part proves the whole.
     if let Some(applied) = applied {
-        return Err(ActionError::Committed { version: applied.version });
+        return Err(ActionError::Committed { version: applied.timestamp });
     }
     if let KeyStatus::RolledBack = key_status(snapshot, &span.start, id)? {
         return Err(ActionError::Aborted { key: span.start });
     }
-    let mut own = None;
+    let is_own = |lock: &LockRecord| lock.id().matches(id) && lock.primary == transaction.primary;
+    let (mut covered, mut min_commit_ts) = (Vec::new(), Timestamp::ZERO);
     for intent in tombstones.intents_over(&span) {
-        if !intent.id().matches(id) {
+        if !is_own(intent) {
             let (key, lock) = (span.start.clone(), Box::new(intent.clone()));
             return Err(ActionError::KeyLocked { key, lock });
         }
-        // After a merge, an earlier call may have covered only a part.
-        if intent.span.as_ref().is_some_and(|covered| covered.covers(&span)) {
-            own = Some(intent.clone());
-        }
+        covered.extend(intent.span.clone());
+        min_commit_ts = min_commit_ts.max(intent.min_commit_ts);
     }
-    let foreign = scan_intents(snapshot, &span, 1, |lock| !lock.id().matches(id))?;
+    // After a merge, earlier calls may each have covered a part. If they have covered all, the transaction may be
+    // committed, and a new intent would let reads above its version pass.
+    let placed = span.clone().without(&covered).is_empty().then_some(min_commit_ts);
+    let foreign = scan_intents(snapshot, &span, 1, |lock| !is_own(lock))?;
     if let Some((key, lock)) = foreign.intents.into_iter().next() {
         return Err(ActionError::KeyLocked { key, lock: Box::new(lock) });
     }
-    Ok(SpanDeletion { span, request_id, own })
+    Ok(SpanDeletion { span, request_id, placed, has_writes: false })
 }
 
 impl SpanDeletion {
+    /// Says whether the transaction may also write keys of the span.
+    #[must_use]
+    pub fn with_writes(self, has_writes: bool) -> Self {
+        Self { has_writes, ..self }
+    }
+
     /// True if no earlier call has placed the intent.
     pub const fn is_new(&self) -> bool {
-        self.own.is_none()
+        self.placed.is_none()
     }
 
     /// The mutations that place the intent, and its minimum commit timestamp. None if it is placed already.
@@ -73,13 +84,14 @@ impl SpanDeletion {
         transaction: &Transaction,
         min_commit_ts: Timestamp,
     ) -> (Vec<Mutation>, Timestamp) {
-        if let Some(own) = self.own {
-            return (Vec::new(), own.min_commit_ts);
+        if let Some(placed) = self.placed {
+            return (Vec::new(), placed);
         }
         let intent = transaction.lock(&WriteOp::Delete, min_commit_ts, false, None).encode();
         let record = TombstoneRecord {
             request_id: self.request_id,
             intent: Some(&intent),
+            has_writes: self.has_writes,
             end: &self.span.end,
         };
         let key = versioned_key(&self.span.start, transaction.id.start_ts);

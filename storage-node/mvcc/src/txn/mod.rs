@@ -21,7 +21,7 @@ mod status;
 mod two_way;
 
 pub use acquire::{AcquiredLock, acquire, unlock};
-pub use check_reads::{CheckedReads, check_reads};
+pub use check_reads::{CheckedReads, check_reads, check_unwritten};
 pub use commit_locks::{PreparedLocks, prepare_locks};
 pub use delete_span::{SpanDeletion, prepare_deletion};
 pub use increment::Increment;

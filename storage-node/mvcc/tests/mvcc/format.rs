@@ -131,7 +131,8 @@ fn all_fields(out: &mut String, at: Timestamp) {
         short_value: None,
     };
     line(out, "write record: rollback", &record.encode());
-    let record = TombstoneRecord { request_id: RequestId(0), intent: None, end: b"" };
+    let record =
+        TombstoneRecord { request_id: RequestId(0), intent: None, has_writes: false, end: b"" };
     line(out, "range tombstone: no request id, no end", &record.encode());
     locks(out, at);
 }
@@ -157,7 +158,12 @@ fn locks(out: &mut String, at: Timestamp) {
     let record = LockRecord { short_value: None, secondaries: None, ttl_ms: 1_000, ..record };
     let intent = record.encode();
     line(out, "lock: a time to live of one second", &intent);
-    let record = TombstoneRecord { request_id: REQUEST, intent: Some(&intent), end: b"m" };
+    let record = TombstoneRecord {
+        request_id: REQUEST,
+        intent: Some(&intent),
+        has_writes: false,
+        end: b"m",
+    };
     line(out, "range tombstone: an intent", &record.encode());
     let origin = Some(rangedb_mvcc::record::Origin { version: Timestamp(3), expiry: Some(at) });
     let record = LockRecord { ttl_ms: 0, origin, ..LockRecord::decode(&intent).expect("a lock") };

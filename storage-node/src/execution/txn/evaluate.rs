@@ -31,7 +31,7 @@ const NEW_LOCK_LIFETIME_MS_MIN: u64 = 2_000;
 const CHECKED_TOGETHER_MIN: usize = 32;
 
 /// Keys that one page of `CheckReads` scans.
-const CHECK_PAGE: usize = 50_000;
+pub(super) const CHECK_PAGE: usize = 50_000;
 
 /// Maximum number of keys that a one-phase commit scans to check its reads. The limit is low because the commit holds
 /// their latches meanwhile.
@@ -162,7 +162,7 @@ impl TransactionStep {
                 let reads = check_reads_unchanged(view, transaction, reads)?;
                 Ok(Evaluation::Writes { writes, reads, resume: None })
             }
-            Self::DeleteSpan { transaction, span, identity } => {
+            Self::DeleteSpan { transaction, span, identity, has_writes } => {
                 if view.metadata.fences.get(identity.request_id).is_some() {
                     return Err(RequestError::Fenced);
                 }
@@ -177,7 +177,7 @@ impl TransactionStep {
                 if deletion.is_new() && is_too_old {
                     return Err(RequestError::TransactionTooOld);
                 }
-                Ok(Evaluation::Deletion(deletion))
+                Ok(Evaluation::Deletion(deletion.with_writes(*has_writes)))
             }
             Self::RemoveValues { values } => removable(view, values).map(Evaluation::Removals),
             Self::Resolutions(_) => unreachable!("each of them is evaluated by itself"),

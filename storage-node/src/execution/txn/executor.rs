@@ -437,7 +437,9 @@ impl TransactionExecutor {
         step: TransactionStep,
         deadline: Instant,
     ) -> Result<Evaluation, RequestError> {
-        let evaluate = move |view: &RangeSnapshot| Ok(step.evaluate(view));
+        let leader = target.clone();
+        let evaluate =
+            move |view: &RangeSnapshot| Ok(step.evaluate_with_log(view, leader.replica()));
         let evaluation = self.reader.read_leased(target, deadline, evaluate).await?;
         let proposes =
             matches!(&evaluation, Ok(Evaluation::Ready { mutations, .. }) if !mutations.is_empty());

@@ -10,6 +10,7 @@ mod from_memory;
 mod guards;
 mod precedence;
 mod resolutions;
+mod span_conflicts;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;
 mod status_checks;

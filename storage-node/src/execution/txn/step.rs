@@ -134,6 +134,8 @@ pub enum TransactionStep {
         transaction: Transaction,
         span: Span,
         identity: WriteIdentity,
+        /// The transaction may also write keys of the span.
+        has_writes: bool,
     },
     /// Removes values whose time to live is over, or that are evicted: each key whose newest version is still the given
     /// one. Only the storage node itself makes this step.

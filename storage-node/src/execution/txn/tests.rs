@@ -533,7 +533,7 @@ async fn a_transaction_older_than_the_safe_point_places_no_intents() {
     // The transaction of a deletion is new, but its request is as old.
     let identity = crate::execution::write::WriteIdentity::first(rangedb_types::RequestId(1), id);
     let (transaction, span) = (transaction(node.oracle.now(), "c"), Span::of_key(b"c"));
-    let deletion = TransactionStep::DeleteSpan { transaction, span, identity };
+    let deletion = TransactionStep::DeleteSpan { transaction, span, identity, has_writes: false };
     assert_eq!(node.execute(deletion).await, Err(RequestError::TransactionTooOld));
     // A newer version is no proof of a conflict: it may have replaced that of an earlier attempt.
     node.execute(one_phase_commit(node.oracle.now(), &["c"], ReadSet::default())).await.unwrap();

@@ -30,7 +30,12 @@ fn seeds() -> Vec<Vec<u8>> {
         _ => record,
     };
     // `check_index` takes the second half of a tombstone as its start, which here is a system key.
-    let tombstone = TombstoneRecord { request_id: RequestId(0), intent: None, end: b"zz_/ab" };
+    let tombstone = TombstoneRecord {
+        request_id: RequestId(0),
+        intent: None,
+        has_writes: false,
+        end: b"zz_/ab",
+    };
     lines.filter_map(bytes).map(without_checksum).chain([tombstone.encode()]).collect()
 }
 

@@ -40,7 +40,13 @@ impl TestNode {
         let identity =
             crate::execution::write::WriteIdentity::first(rangedb_types::RequestId(1), id);
         let transaction = Transaction { link, ..transaction(id, "c") };
-        self.execute(TransactionStep::DeleteSpan { transaction, span: guarded(), identity }).await
+        self.execute(TransactionStep::DeleteSpan {
+            transaction,
+            span: guarded(),
+            identity,
+            has_writes: false,
+        })
+        .await
     }
 }
 
