@@ -404,11 +404,15 @@ fn execution() -> Execution {
     Execution::new(now, now + TIMEOUT, true)
 }
 
-/// Sorts changes by version and key, and joins the parts of a deletion of several ranges.
+/// Sorts changes by version and key, with the deletion of a span before a change of its first key. Joins the parts of a
+/// deletion of several ranges, unless other changes lie between them.
 pub(super) fn order_changes(changes: &mut Vec<NodeChange>) {
-    changes.sort_by(|a, b| (a.version, &a.key).cmp(&(b.version, &b.key)));
+    let is_deletion = |change: &NodeChange| change.kind() == Kind::DeleteRange;
+    changes.sort_by(|a, b| {
+        let by_key = (a.version, &a.key).cmp(&(b.version, &b.key));
+        by_key.then_with(|| is_deletion(b).cmp(&is_deletion(a)))
+    });
     changes.dedup_by(|next, before| {
-        let is_deletion = |change: &NodeChange| change.kind() == Kind::DeleteRange;
         let continues = next.version == before.version
             && is_deletion(next)
             && is_deletion(before)

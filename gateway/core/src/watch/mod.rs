@@ -9,6 +9,7 @@
 //! Invariants: changes are delivered in the order of versions; every change above the first version is delivered once, in
 //! whatever way feeds begin and end; clients that do not read hold a limited amount of memory, and end no other watch.
 
+mod delivered;
 mod feed;
 mod history;
 mod hub;

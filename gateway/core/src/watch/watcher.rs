@@ -4,6 +4,7 @@
 //! version, the watch first catches up by reading the history in between. The same happens when a feed ends and the
 //! watch subscribes to another one.
 
+use super::delivered::Delivered;
 use super::feed::FeedHandle;
 use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
@@ -66,8 +67,8 @@ pub struct Watcher {
     options: WatchOptions,
     /// All changes up to this version were sent to the client, or are in `responses`.
     version: Timestamp,
-    /// The last version and key that were taken of a version that was incomplete. They may be read again.
-    taken: (u64, Vec<u8>),
+    /// What was taken of a version that was incomplete. It may be read again.
+    taken: Delivered,
     responses: VecDeque<WatchResponse>,
     /// The last response so far of an incomplete version, with its memory. It waits for further changes or for its version.
     unfinished: (Vec<Change>, CallReservation),
@@ -121,7 +122,7 @@ impl Watcher {
                 hub: Arc::clone(hub),
                 options,
                 version,
-                taken: Default::default(),
+                taken: Delivered::default(),
                 responses: VecDeque::new(),
                 unfinished: Default::default(),
                 is_continued: false,
@@ -357,11 +358,9 @@ impl Watcher {
     /// is empty, and `memory` is that of the changes.
     fn deliver(&mut self, mut changes: Vec<NodeChange>, reached: Timestamp) {
         // Skip the changes that were already delivered, or that precede the start of the watch.
-        let taken @ (continued, _) = (self.taken.0, &self.taken.1[..]);
-        changes.retain(|it| it.version > self.version.0 && (it.version, &it.key[..]) > taken);
-        if let Some(last) = changes.last().filter(|last| last.version > reached.0) {
-            self.taken = (last.version, last.key.to_vec());
-        }
+        let continued = self.taken.version;
+        changes.retain(|it| it.version > self.version.0);
+        self.taken.keep_new(&mut changes, reached);
         let ends_version = self.is_continued && reached > self.version;
         self.version = self.version.max(reached);
         let (mut all, earlier_memory) = take(&mut self.unfinished);

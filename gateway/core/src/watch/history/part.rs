@@ -107,7 +107,8 @@ impl Part {
         self.held_bytes = self.changes.iter().map(change_bytes).sum();
     }
 
-    /// Keeps the held changes that fit into `bytes`, but at least one.
+    /// Keeps the held changes that fit into `bytes`, but at least one. The deletion of a span stays with a change of its
+    /// first key, because a position cannot lie between them.
     pub(super) fn keep(&mut self, bytes: u64) {
         let mut sum = 0;
         let fitting = self.changes.iter().take_while(|change| {
@@ -115,7 +116,9 @@ impl Part {
             sum <= bytes
         });
         let count = fitting.count();
-        self.rewind_to(count.max(1));
+        let Some(last) = self.changes.get(count.saturating_sub(1)) else { return };
+        let is_kept = |it: &NodeChange| (it.version, &it.key) <= (last.version, &last.key);
+        self.rewind_to(self.changes.partition_point(is_kept));
     }
 
     /// Moves the held changes below a version and key to `taken`.

@@ -30,6 +30,17 @@ fn the_parts_of_a_deletion_are_joined() {
     assert_eq!(changes, expected);
 }
 
+#[test]
+fn a_deletion_precedes_the_put_of_its_first_key_and_stays_with_it() {
+    let mut changes = vec![put(7, "d"), put(7, "c"), deletion(7, "c", "m")];
+    order_changes(&mut changes);
+    assert_eq!(changes, [deletion(7, "c", "m"), put(7, "c"), put(7, "d")]);
+    let mut holding = part();
+    holding.changes = changes.into();
+    holding.keep(0);
+    assert_eq!((holding.changes.len(), holding.unread_from()), (2, (7, &b"d"[..])));
+}
+
 fn part() -> Part {
     Part::new(span("c", "x"), Timestamp(5))
 }
