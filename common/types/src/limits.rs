@@ -11,6 +11,8 @@ pub const VALUE_BYTES_MAX: usize = 8 << 20;
 pub const BATCH_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of writes in a batch or transaction.
 pub const BATCH_WRITES_MAX: usize = 1_000_000;
+/// Maximum number of spans that a batch or transaction deletes.
+pub const DELETED_SPANS_MAX: usize = 1_000;
 /// Maximum number and size of the writes in the Commit of a pessimistic transaction, which must fit into one step.
 pub const LOCKED_WRITES_MAX: usize = 256;
 pub const LOCKED_WRITES_BYTES_MAX: usize = 1 << 20;

@@ -68,7 +68,8 @@ fn branch(field: &'static str, operations: Vec<ConditionalOperation>) -> Result<
             }
         }
     }
-    Ok(Branch { gets, writes: writes.sorted()? })
+    let (writes, deleted) = writes.sorted()?;
+    Ok(Branch { gets, writes, deleted })
 }
 
 /// The response, and the memory reserved for it.

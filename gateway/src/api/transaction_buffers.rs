@@ -3,12 +3,14 @@
 use super::validation;
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::transaction::{Keyed as _, ReadSet, Write, WriteOp, digest};
+use rangedb_gateway_core::transaction::{
+    DeletedSpans, Keyed as _, ReadSet, Write, WriteOp, digest,
+};
 use rangedb_host::blocking;
 use rangedb_proto::v1;
 use rangedb_proto::v1::transaction_write::WriteOp as WireWriteOp;
 use rangedb_types::Span;
-use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
+use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, DELETED_SPANS_MAX};
 
 /// Up to these limits, writes are sorted and hashed on the async runtime; more are moved to a blocking thread.
 const SORT_INLINE_MAX: usize = 2_048;
@@ -17,10 +19,14 @@ const DIGEST_INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of writes, and of reads, in one transaction: even the smallest ones use memory.
 const ITEMS_MAX: usize = BATCH_WRITES_MAX;
 
+/// Writes in the order of their keys, and the spans that are deleted before them.
+pub type SortedWrites = (Vec<Write>, DeletedSpans);
+
 /// Collects writes.
 #[derive(Default)]
 pub struct WriteBuffer {
     writes: Vec<Write>,
+    deleted: Vec<Span<Bytes>>,
     bytes: usize,
 }
 
@@ -59,15 +65,12 @@ impl ReadBuffer {
 impl WriteBuffer {
     /// Adds a write.
     pub fn add(&mut self, write: v1::TransactionWrite) -> Result<(), Failure> {
-        let write = checked_write(write)?;
-        self.bytes += write.byte_size();
-        if self.bytes > BATCH_BYTES_MAX {
-            let message = format!(
-                "a transaction may write at most {} MiB of keys and values; split it into several",
-                BATCH_BYTES_MAX >> 20
-            );
-            return Err(Failure::TooLarge { message });
+        if let Some(WireWriteOp::DeleteRange(deletion)) = &write.write_op {
+            checked_ttl_ms(&WriteOp::Delete, write.ttl_ms)?;
+            return self.add_span(Span { start: write.key, end: deletion.end.clone() });
         }
+        let write = checked_write(write)?;
+        self.add_bytes(write.byte_size())?;
         if self.writes.len() >= ITEMS_MAX {
             let message =
                 format!("a transaction may write at most {ITEMS_MAX} keys; split it into several");
@@ -77,53 +80,84 @@ impl WriteBuffer {
         Ok(())
     }
 
+    fn add_span(&mut self, span: Span<Bytes>) -> Result<(), Failure> {
+        validation::span(&span.start, &span.end)?;
+        // The start may become the primary, by which the client asks for the outcome.
+        validation::key("writes.key", &DeletedSpans::key_of(&span))?;
+        self.add_bytes(span.start.len() + span.end.len())?;
+        if self.deleted.len() >= DELETED_SPANS_MAX {
+            let message = format!(
+                "a transaction may delete at most {DELETED_SPANS_MAX} spans; split it into several"
+            );
+            return Err(Failure::TooLarge { message });
+        }
+        self.deleted.push(span);
+        Ok(())
+    }
+
+    fn add_bytes(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.bytes += bytes;
+        if self.bytes > BATCH_BYTES_MAX {
+            let message = format!(
+                "a transaction may write at most {} MiB of keys and values; split it into several",
+                BATCH_BYTES_MAX >> 20
+            );
+            return Err(Failure::TooLarge { message });
+        }
+        Ok(())
+    }
+
     /// Returns the writes as [`Self::sorted`] does, but sorts many of them on a blocking thread.
-    pub async fn sorted_off_thread(self) -> Result<Vec<Write>, Failure> {
+    pub async fn sorted_off_thread(self) -> Result<SortedWrites, Failure> {
         off_thread_unless(self.writes.len() <= SORT_INLINE_MAX, move || self.sorted()).await
     }
 
     /// The smallest key; empty if there is no write.
     pub fn first_key(&self) -> Bytes {
-        Bytes::copy_from_slice(
-            self.writes.iter().map(|write| &write.key[..]).min().unwrap_or_default(),
-        )
+        let start = self.deleted.iter().map(DeletedSpans::key_of).min();
+        let first = self.writes.iter().map(|write| &write.key).chain(&start).min();
+        first.map(|key| Bytes::copy_from_slice(key)).unwrap_or_default()
     }
 
     /// Returns the sorted writes and reads, with a digest that distinguishes this Commit from others of the same
-    /// transaction.
+    /// transaction. The committer adds the spans to it.
     pub async fn sorted_with_digest(
         self,
         reads: Option<ReadSet>,
-    ) -> Result<(Vec<Write>, Option<ReadSet>, u64), Failure> {
+    ) -> Result<(SortedWrites, Option<ReadSet>, u64), Failure> {
         let items = reads.as_ref().map_or(0, |reads| reads.keys.len() + reads.spans.len());
         let is_small =
             self.bytes <= DIGEST_INLINE_BYTES_MAX && self.writes.len() + items <= SORT_INLINE_MAX;
         let digested = |writes: Self| {
-            let writes = writes.sorted()?;
+            let (writes, deleted) = writes.sorted()?;
             let reads = reads.map(ReadSet::sorted);
             // A repeated Commit may reach a gateway of an older release, whose digest covers the spans as they were sent.
             let digest = digest(&writes, reads.as_ref());
-            Ok((writes, reads.map(ReadSet::with_merged_spans), digest))
+            Ok(((writes, deleted), reads.map(ReadSet::with_merged_spans), digest))
         };
         off_thread_unless(is_small, move || digested(self)).await
     }
 
     /// Returns the writes in the order of their keys.
     /// Refuses a key that is written twice.
-    pub fn sorted(mut self) -> Result<Vec<Write>, Failure> {
+    pub fn sorted(mut self) -> Result<SortedWrites, Failure> {
         self.writes.sort_by(|a, b| a.key.cmp(&b.key));
         match self.writes.windows(2).find(|pair| pair[0].key == pair[1].key) {
             Some(pair) => {
                 let key = rangedb_types::text::excerpt(&pair[0].key);
                 Err(Failure::invalid("writes.key", format!("the key `{key}` is written twice")))
             }
-            None => Ok(self.writes),
+            None => {
+                let deleted = DeletedSpans::new(self.deleted);
+                deleted.restart_increments(&mut self.writes);
+                Ok((self.writes, deleted))
+            }
         }
     }
 }
 
 /// Checks the writes of one message, and sorts them by key.
-pub async fn sorted_writes(writes: Vec<v1::TransactionWrite>) -> Result<Vec<Write>, Failure> {
+pub async fn sorted_writes(writes: Vec<v1::TransactionWrite>) -> Result<SortedWrites, Failure> {
     let mut buffer = WriteBuffer::default();
     writes.into_iter().try_for_each(|write| buffer.add(write))?;
     buffer.sorted_off_thread().await
@@ -153,12 +187,17 @@ fn checked_write(write: v1::TransactionWrite) -> Result<Write, Failure> {
         Some(WireWriteOp::Increment(it)) => {
             WriteOp::Increment { delta: it.delta, is_checked: it.check }
         }
-        None => {
-            let message = "the write is no put, delete, check or increment";
+        Some(WireWriteOp::DeleteRange(_)) | None => {
+            let message = "the write is no put, delete, check, increment or delete_range";
             return Err(Failure::invalid("writes.write_op", message));
         }
     };
-    let ttl_ms = match (&write_op, write.ttl_ms) {
+    let ttl_ms = checked_ttl_ms(&write_op, write.ttl_ms)?;
+    Ok(Write { key: write.key, write_op, ttl_ms })
+}
+
+fn checked_ttl_ms(write_op: &WriteOp, ttl_ms: u64) -> Result<u64, Failure> {
+    let ttl_ms = match (write_op, ttl_ms) {
         (WriteOp::Put(_), never @ rangedb_types::limits::TTL_MS_NEVER) => never,
         (_, ttl_ms) => validation::ttl_ms("writes.ttl_ms", ttl_ms)?,
     };
@@ -168,7 +207,7 @@ fn checked_write(write: v1::TransactionWrite) -> Result<Write, Failure> {
             "only a put or an increment has a time to live",
         ));
     }
-    Ok(Write { key: write.key, write_op, ttl_ms })
+    Ok(ttl_ms)
 }
 
 #[cfg(test)]
@@ -207,6 +246,29 @@ mod tests {
             WriteBuffer::default().sorted_with_digest(Some(sent)).await.unwrap();
         assert_eq!(checked, Some(reads(&[("a", "f"), ("g", "")])));
         assert_eq!(found, digest(&[], Some(&sorted)));
+    }
+
+    #[test]
+    fn deleted_spans_are_checked_joined_and_limited() {
+        let delete = |start: &'static str, end: &'static str, ttl_ms| v1::TransactionWrite {
+            key: start.into(),
+            write_op: Some(WireWriteOp::DeleteRange(v1::transaction_write::DeleteRange {
+                end: end.into(),
+            })),
+            ttl_ms,
+        };
+        let mut writes = WriteBuffer::default();
+        for wrong in
+            [delete("b", "a", 0), delete("a", "a", 0), delete("_/a", "", 0), delete("a", "b", 1)]
+        {
+            assert!(writes.add(wrong).is_err());
+        }
+        writes.add(delete("", "c", 0)).unwrap();
+        (1..DELETED_SPANS_MAX).for_each(|_| writes.add(delete("b", "d", 0)).unwrap());
+        assert!(refused(writes.add(delete("x", "", 0)), "1000 spans"));
+        assert_eq!(writes.first_key(), "\0");
+        let (_, deleted) = writes.sorted().unwrap();
+        assert_eq!(deleted.as_slice(), [Span { start: Bytes::new(), end: "d".into() }]);
     }
 
     #[test]

@@ -30,6 +30,7 @@ fn units_of_write(bytes: usize) -> u32 {
 fn units_of_writes(writes: &[TransactionWrite]) -> u32 {
     let bytes = |write: &TransactionWrite| match &write.write_op {
         Some(transaction_write::WriteOp::Put(value)) => write.key.len() + value.len(),
+        Some(transaction_write::WriteOp::DeleteRange(span)) => write.key.len() + span.end.len(),
         _ => write.key.len(),
     };
     request_units(writes.len(), writes.iter().map(bytes).sum(), true)
@@ -46,7 +47,16 @@ fn check_bounds(caller: &Caller, action: Action, start: &[u8], end: &[u8]) -> Re
 }
 
 fn check_writes(caller: &Caller, writes: &[TransactionWrite]) -> Result<(), Failure> {
-    writes.iter().try_for_each(|write| caller.may(Action::Write, &write.key))
+    writes.iter().try_for_each(|write| check_write(caller, write))
+}
+
+fn check_write(caller: &Caller, write: &TransactionWrite) -> Result<(), Failure> {
+    match &write.write_op {
+        Some(transaction_write::WriteOp::DeleteRange(span)) => {
+            check_bounds(caller, Action::Write, &write.key, &span.end)
+        }
+        _ => caller.may(Action::Write, &write.key),
+    }
 }
 
 /// Gives requests their check and their units.
@@ -118,7 +128,7 @@ impl Protected for ConditionalRequest {
         self.conditions.iter().try_for_each(|it| caller.may(Action::Read, &it.key))?;
         // Also of the branch that is not executed: otherwise the refusal would tell which one it is.
         self.then.iter().chain(&self.otherwise).try_for_each(|it| match &it.operation {
-            Some(Operation::Write(write)) => caller.may(Action::Write, &write.key),
+            Some(Operation::Write(write)) => check_write(caller, write),
             Some(Operation::Get(key)) => caller.may(Action::Read, key),
             None => Ok(()),
         })

@@ -1,6 +1,7 @@
 //! The Commit of a client's transaction: commits it, or prepares its next attempt.
 
 use super::commit::{CommitPlan, commit};
+use super::deleted_spans::DeletedSpans;
 use super::read_set::ReadSet;
 use super::reservation::MayWrite;
 use super::restarts::Setback;
@@ -17,8 +18,9 @@ use tokio::time::Instant;
 
 /// The arguments of a Commit.
 pub struct CommitInput {
-    /// The writes, sorted by key, without duplicates. Only a pessimistic transaction may have none.
+    /// The writes, sorted by key, without duplicates. An optimistic transaction has some, or deletes spans.
     pub writes: Vec<Write>,
+    pub deleted: DeletedSpans,
     /// Digest of the writes: see [`rangedb_types::TransactionId`].
     pub digest: u64,
     /// The reads of a serializable transaction.

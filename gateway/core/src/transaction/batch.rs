@@ -1,6 +1,7 @@
 //! Batches: blind writes, which depend on no read, committed atomically at one version.
 
 use super::commit::{CommitPlan, commit};
+use super::deleted_spans::DeletedSpans;
 use super::reservation::{MayWrite, ReservationGuard, ReservationPlan, begin_attempt};
 use super::restarts::{Setback, restart_after_conflicts};
 use super::write::Write;
@@ -74,18 +75,19 @@ impl Batches {
     }
 }
 
-/// Writes all keys at one version, regardless of their current values. `writes` must be sorted by key, without
-/// duplicates, and not empty.
+/// Deletes the spans and writes the keys at one version, regardless of their current values. `writes` must be sorted by
+/// key, without duplicates, and not empty unless there are spans.
 /// After `Unknown` the writes may have been committed; after any other failure they were not.
 pub fn write_all<'a>(
     dispatcher: &'a Arc<Dispatcher>,
     batches: &'a Arc<Batches>,
-    writes: Vec<Write>,
+    (writes, deleted): (Vec<Write>, DeletedSpans),
     may_write: MayWrite<'a>,
     budget: Budget,
 ) -> BoxFuture<'a, Result<Timestamp, Failure>> {
     Box::pin(async move {
-        let (writes, deadline) = (&Arc::new(writes), budget.deadline);
+        let (writes, deleted) = (&Arc::new(deleted.with_primary(writes)), &deleted);
+        let deadline = budget.deadline;
         let attempt = |losses| async move {
             // A traced call fetches its own id, or its trace would show the fetches of ids for other calls.
             let is_from_stock = losses == 0 && TraceContext::current().is_none();
@@ -93,12 +95,19 @@ pub fn write_all<'a>(
                 let id = batches.take(|| dispatcher.timestamp(deadline)).await?;
                 (id, ReservationGuard::default())
             } else {
-                let spans = || writes.iter().map(Write::span).collect();
+                let spans = || {
+                    writes
+                        .iter()
+                        .map(Write::span)
+                        .chain(deleted.as_slice().iter().cloned())
+                        .collect()
+                };
                 let plan = ReservationPlan::after(losses, spans, may_write);
                 let begun = begin_attempt(dispatcher, plan, deadline).await;
                 begun.inspect(|(id, _)| batches.drop_older_than(*id))?
             };
-            match commit(dispatcher, CommitPlan::blind(id, Arc::clone(writes)), budget).await {
+            let plan = CommitPlan::blind(id, Arc::clone(writes)).deleting(deleted.clone());
+            match commit(dispatcher, plan, budget).await {
                 // A safe point has passed the prefetched id. Nothing depends on it, so a new one can replace it.
                 Err(setback) if is_from_stock && setback.failure == Failure::TransactionTooOld => {
                     Err(Failure::Aborted.into())

@@ -43,6 +43,12 @@ impl CondensedSpans {
         Self::new(runs.map(|run| covering(run[0].key(), run[run.len() - 1].key())).collect())
     }
 
+    /// Adds the spans that a transaction deletes.
+    pub(super) fn with_deleted(mut self, deleted: &[Span<Bytes>]) -> Self {
+        deleted.iter().for_each(|Span { start, end }| self.add_span(start, end));
+        self
+    }
+
     /// Adds all keys of a span.
     pub(super) fn add_span(&mut self, start: &[u8], end: &[u8]) {
         let span = covering(start, end);

@@ -6,7 +6,7 @@
 
 use super::reservation::{MayWrite, ReservationPlan, begin_attempt};
 use super::restarts::{Setback, restart_after_conflicts};
-use super::{CommitPlan, Write, WriteOp, commit};
+use super::{CommitPlan, DeletedSpans, Write, WriteOp, commit};
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::reads::batch_get;
@@ -52,6 +52,7 @@ pub struct Branch {
     pub gets: Vec<Bytes>,
     /// Sorted by key, without duplicates.
     pub writes: Vec<Write>,
+    pub deleted: DeletedSpans,
 }
 
 /// A compare-and-swap over several keys: executes `then` if all conditions hold, and `otherwise` if not.
@@ -108,15 +109,12 @@ impl Conditional {
         let answered = self.conditions.iter().map(|(key, _)| key).chain(&branch.gets);
         let bytes = answered.map(|key| found[key].value.len()).sum();
         reserve_answer(dispatcher, &mut reservation, bytes, deadline).await?;
-        let version = if branch.writes.is_empty() {
+        let version = if branch.writes.is_empty() && branch.deleted.is_empty() {
             id
         } else {
-            commit(
-                dispatcher,
-                CommitPlan::at_snapshot(dispatcher, id, self.with_checks(branch)),
-                budget,
-            )
-            .await?
+            let writes = branch.deleted.with_primary(self.with_checks(branch));
+            let plan = CommitPlan::at_snapshot(dispatcher, id, writes);
+            commit(dispatcher, plan.deleting(branch.deleted.clone()), budget).await?
         };
         let of = |key: &Bytes| found[key].clone();
         Ok(ConditionalResult {
@@ -128,10 +126,11 @@ impl Conditional {
         })
     }
 
-    /// One single-key span for each key that the call may read or write, whether its conditions hold or not.
+    /// The keys that the call may read, write or delete, whether its conditions hold or not.
     fn spans(&self) -> Vec<Span<Bytes>> {
-        let all = [&self.then, &self.otherwise].into_iter().flat_map(|it| self.with_checks(it));
-        all.map(|write| write.span()).collect()
+        let branches = || [&self.then, &self.otherwise].into_iter();
+        let keys = branches().flat_map(|it| self.with_checks(it)).map(|write| write.span());
+        keys.chain(branches().flat_map(|it| it.deleted.as_slice()).cloned()).collect()
     }
 
     /// Reads all keys of the call at one version, which the oracle has handed out.
@@ -217,7 +216,7 @@ mod tests {
         let writes = vec![add("a", false), add("b", false), add("c", false)];
         let conditional = Conditional {
             conditions: vec![("a".into(), Predicate::Present)],
-            then: Branch { gets: vec!["b".into()], writes },
+            then: Branch { gets: vec!["b".into()], writes, ..Branch::default() },
             otherwise: Branch::default(),
         };
         let all = conditional.with_checks(&conditional.then);
@@ -233,6 +232,7 @@ mod tests {
             then: Branch {
                 gets: vec!["a".into()],
                 writes: vec![write("b", WriteOp::Put("1".into())), write("c", WriteOp::Delete)],
+                ..Branch::default()
             },
             otherwise: Branch { gets: vec!["z".into()], ..Branch::default() },
         };

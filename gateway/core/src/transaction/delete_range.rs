@@ -5,9 +5,9 @@
 //! range, so a repeated call finds what an earlier one has done.
 
 use super::commit::{CommitPlan, commit};
+use super::deleted_spans::DeletedSpans;
 use super::reservation::{ReservationPlan, begin_attempt};
 use super::restarts::restart_after_conflicts;
-use super::write::{Write, WriteOp};
 use crate::dispatch::{Dispatcher, Execution, Operation, StepError};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
@@ -80,10 +80,9 @@ async fn delete_in_several(
     budget: Budget,
 ) -> Result<Timestamp, Failure> {
     let (id, _reserved) = begin_attempt(dispatcher, plan, budget.deadline).await?;
-    // The start of the span is the primary. An empty start is not a valid key, so the smallest valid key replaces it.
-    let key = if span.start.is_empty() { Bytes::from_static(&[0]) } else { span.start.clone() };
-    let primary = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
-    let plan = CommitPlan::blind(id, primary).deleting(vec![span.clone()], identity);
+    let deleted = DeletedSpans::new(vec![span.clone()]);
+    let primary = Arc::new(deleted.with_primary(Vec::new()));
+    let plan = CommitPlan::blind(id, primary).deleting_as(deleted, identity);
     Ok(commit(dispatcher, plan, budget).await?)
 }
 

@@ -1,10 +1,10 @@
 //! The changes that a link commits together, and the writes of their transaction.
 
 use bytes::Bytes;
-use rangedb_gateway_core::transaction::{StepContent, StepHooks, Write, WriteOp};
+use rangedb_gateway_core::transaction::{DeletedSpans, StepContent, StepHooks, Write, WriteOp};
 use rangedb_proto::internal::v1::transaction_step;
 use rangedb_types::key::is_system_key;
-use rangedb_types::{Span, Timestamp, Touching, merge_spans};
+use rangedb_types::{Span, Timestamp};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Changes of another cluster, and the position of their link before and after them.
@@ -21,13 +21,13 @@ pub struct Chunk {
 }
 
 /// What a chunk changes besides the position.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ChunkContent {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChunkContent {
     /// Puts and deletes, in any order. Of several writes of one key, the one with the greatest origin is applied, and
     /// among equal origins the last one.
-    Writes(Vec<LinkWrite>),
-    /// The parts of one `DeleteRange`.
-    DeleteSpans(Vec<Span>),
+    pub writes: Vec<LinkWrite>,
+    /// The spans that one version has deleted. The writes are then of the same version, and survive the deletion.
+    pub deleted: Vec<Span>,
 }
 
 /// A put or delete of another cluster.
@@ -58,36 +58,22 @@ pub(super) fn position_key(link_id: u64) -> Bytes {
 }
 
 impl Chunk {
-    /// Sorts the content by key, with one write for each key, and joins spans that touch.
+    /// Sorts the writes by key, with one for each key.
     pub(super) fn normalize(&mut self) {
-        match &mut self.content {
-            ChunkContent::Writes(writes) => {
-                // A source never sends its own system keys, and must not replace a position here.
-                writes.retain(|write| !is_system_key(&write.key));
-                writes.reverse();
-                writes.sort_by(|a, b| a.key.cmp(&b.key).then(b.origin.cmp(&a.origin)));
-                writes.dedup_by(|later, first| later.key == first.key);
-            }
-            ChunkContent::DeleteSpans(spans) => {
-                *spans = merge_spans(std::mem::take(spans), Touching::Join);
-            }
-        }
-    }
-
-    fn writes(&self) -> &[LinkWrite] {
-        match &self.content {
-            ChunkContent::Writes(writes) => writes,
-            ChunkContent::DeleteSpans(_) => &[],
-        }
+        let writes = &mut self.content.writes;
+        // A source never sends its own system keys, and must not replace a position here.
+        writes.retain(|write| !is_system_key(&write.key));
+        writes.reverse();
+        writes.sort_by(|a, b| a.key.cmp(&b.key).then(b.origin.cmp(&a.origin)));
+        writes.dedup_by(|later, first| later.key == first.key);
     }
 
     pub(super) fn greatest_origin(&self) -> Timestamp {
-        self.writes().iter().map(|write| write.origin).max().unwrap_or_default()
+        self.content.writes.iter().map(|write| write.origin).max().unwrap_or_default()
     }
 
-    pub(super) fn deleted_spans(&self) -> Vec<Span<Bytes>> {
-        let ChunkContent::DeleteSpans(spans) = &self.content else { return Vec::new() };
-        spans.iter().map(|span| span.clone().into()).collect()
+    pub(super) fn deleted_spans(&self) -> DeletedSpans {
+        DeletedSpans::new(self.content.deleted.iter().map(|span| span.clone().into()).collect())
     }
 
     /// The sorted writes of the chunk's transaction, including the write of the link's position. A value that has
@@ -99,7 +85,7 @@ impl Chunk {
             ttl_ms: 0,
         };
         let (mut writes, mut origins) = (Vec::new(), Vec::new());
-        for LinkWrite { key, value, origin, expiry } in self.writes() {
+        for LinkWrite { key, value, origin, expiry } in &self.content.writes {
             let is_alive = expiry.is_none_or(|expiry| expiry > now);
             writes.push(write(key.clone(), value.clone().filter(|_| is_alive)));
             origins.push((*origin, expiry.unwrap_or_default()));
@@ -160,12 +146,13 @@ mod tests {
             origin: Timestamp(origin),
             expiry: expiry.map(Timestamp),
         };
-        let chunk = normalized(ChunkContent::Writes(vec![
+        let writes = vec![
             put("b", "new", 5, Some(101)),
             put("b", "old", 4, None),
             put("_/replication/7", "foreign", 9, None),
             put("A", "expired", 6, Some(100)),
-        ]));
+        ];
+        let chunk = normalized(ChunkContent { writes, deleted: Vec::new() });
         assert_eq!(chunk.greatest_origin(), Timestamp(6));
         let (writes, _) = chunk.writes_at(Timestamp(100));
         let writes: Vec<_> = writes.into_iter().map(|it| (it.key, it.write_op)).collect();
@@ -182,7 +169,8 @@ mod tests {
         let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
         let parts =
             vec![span("x", ""), span("c", "e"), span("", "c"), span("d", "d1"), span("y", "z")];
-        let joined = ChunkContent::DeleteSpans(vec![span("", "e"), span("x", "")]);
-        assert_eq!(normalized(ChunkContent::DeleteSpans(parts)).content, joined);
+        let chunk = normalized(ChunkContent { writes: Vec::new(), deleted: parts });
+        let joined = [span("", "e"), span("x", "")].map(Span::<Bytes>::from);
+        assert_eq!(chunk.deleted_spans().as_slice(), joined);
     }
 }

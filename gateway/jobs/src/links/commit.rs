@@ -5,7 +5,7 @@
 
 use super::chunk::{Chunk, position_key};
 use bytes::Bytes;
-use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, first_attempt};
+use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::batch_get;
 use rangedb_gateway_core::transaction::{CommitPlan, Write, commit, restart_after_conflicts};
@@ -85,12 +85,8 @@ async fn try_commit(
     }
     let (writes, link) = chunk.writes_at(id);
     assert_position(chunk.link_id, &writes);
-    // The link's position already keeps a deletion from being applied twice, so the request id only has to be unique.
-    let request_id = (u128::from(chunk.link_id) << 64) | u128::from(id.0);
-    let identity = first_attempt(Bytes::copy_from_slice(&request_id.to_be_bytes()), id);
     let link = Arc::new(link);
-    let plan =
-        CommitPlan::at_snapshot(dispatcher, id, writes).deleting(chunk.deleted_spans(), identity);
+    let plan = CommitPlan::at_snapshot(dispatcher, id, writes).deleting(chunk.deleted_spans());
     commit(dispatcher, plan.urgent(link.clone()), deadline.into()).await?;
     Ok(link.lost.load(Ordering::Relaxed))
 }

@@ -47,7 +47,7 @@ impl Cursor {
 
     /// Stores a position without other writes.
     pub(super) async fn replace(&mut self, position: Position) -> Result<(), LinkError> {
-        self.commit(position, ChunkContent::Writes(Vec::new()), None).await
+        self.commit(position, ChunkContent::default(), None).await
     }
 
     /// Stores writes with the position behind them. Fails if the position has changed since this cursor saw it.
@@ -87,8 +87,7 @@ fn decode(link_id: u64, json: &[u8]) -> Result<Position, Failure> {
     })
 }
 
-fn time_for(content: &ChunkContent) -> Duration {
-    let ChunkContent::Writes(writes) = content else { return Duration::ZERO };
+fn time_for(ChunkContent { writes, .. }: &ChunkContent) -> Duration {
     let sizes = writes.iter().map(|it| it.key.len() + it.value.as_ref().map_or(0, Bytes::len));
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     transfer_time(sizes.sum()) + KEY_TIME * count(writes.len())

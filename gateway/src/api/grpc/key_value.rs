@@ -186,6 +186,8 @@ impl KeyValueService {
             return Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation });
         }
         let conditional = conditional::from_wire(request)?;
+        conditional.then.deleted.check_level(&self.dispatcher)?;
+        conditional.otherwise.deleted.check_level(&self.dispatcher)?;
         let dispatcher = Arc::clone(&self.dispatcher);
         let done = async move {
             let _until_done = memory;
@@ -415,15 +417,16 @@ impl KeyValue for KeyValueService {
             let mut memory = RequestMemory::new(&request, &self.dispatcher);
             let (caller, request) = request.into_parts();
             memory.reserve_elements(request.writes.len(), deadline).await?;
-            let writes = sorted_writes(request.writes).await?;
-            if writes.is_empty() {
+            let (writes, deleted) = sorted_writes(request.writes).await?;
+            deleted.check_level(&self.dispatcher)?;
+            if writes.is_empty() && deleted.is_empty() {
                 return Err(Failure::invalid("writes", "the batch contains no writes"));
             }
             let (dispatcher, batches) = (Arc::clone(&self.dispatcher), Arc::clone(&self.batches));
             let writing = async move {
                 let _until_written = memory;
                 let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
-                write_all(&dispatcher, &batches, writes, &may_write, budget).await
+                write_all(&dispatcher, &batches, (writes, deleted), &may_write, budget).await
             };
             let version = self.dispatcher.run_to_completion(writing).await?;
             Ok(BatchResponse { version: version.0 })

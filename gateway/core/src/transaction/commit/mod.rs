@@ -12,6 +12,7 @@
 //!    at it. The transaction is committed when the primary has its version.
 //!
 //! A pessimistic transaction already holds its intents. It takes one phase or two, and its prewrites fill them.
+//! A transaction that deletes spans always takes two.
 //!
 //! The client is answered at the commit point, and `resolution` turns the remaining intents into versions afterwards.
 //! After a failure, `settlement` first makes sure that the transaction has not committed. Before that, `quota`
@@ -24,6 +25,7 @@
 //! now committed at 15. If the gateway crashes, a reader that meets either intent finds both, and computes 15 too.
 //! A two-phase commit is still pending at this point. After the same crash, it is rolled back once its intents expire.
 
+mod deletion;
 mod plan;
 mod quota;
 mod resolution;
@@ -104,6 +106,7 @@ impl Committer {
         if plan.is_expired {
             return Err(Failure::Expired);
         }
+        self.check_deletion_level()?;
         if self.may_fit_one_request().await? {
             match self.one_phase().await {
                 Err(StepError::SeveralRanges) => {}
@@ -300,6 +303,7 @@ impl Committer {
             for_each_range(dispatcher, locks.state.spans.as_slice(), *budget, &step)
                 .await
                 .map_err(undecided)?;
+            self.prewrite_deletion().await.map_err(undecided)?;
             return self.commit_prewritten(&window).await;
         }
         // Dropping the handle stops the renewal of the primary's intent.
@@ -345,21 +349,6 @@ impl Committer {
                 done => return Ok(done?),
             }
         }
-    }
-
-    /// If the transaction deletes spans, prewrites that deletion: each span gets one intent in every range that it
-    /// overlaps.
-    async fn prewrite_deletion(&self) -> Result<(), Failure> {
-        let Some(deletion) = &self.plan.deletion else { return Ok(()) };
-        let step = |start: &Bytes, end: &Bytes| {
-            Kind::DeleteSpan(transaction_step::DeleteSpan {
-                transaction: Some(self.step_content(&[], false).0),
-                start: start.clone(),
-                end: end.clone(),
-                identity: Some(deletion.identity.clone()),
-            })
-        };
-        for_each_range(&self.dispatcher, &deletion.spans, self.budget, &step).await
     }
 
     /// Renews the primary's intent for as long as the commit takes.

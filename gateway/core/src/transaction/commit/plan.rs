@@ -1,10 +1,12 @@
 //! What a commit writes and checks. Every kind of transaction is described by a plan, and committed by the same code.
 
 use super::INTENT_LIFETIME;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Dispatcher, first_attempt};
 use crate::errors::Failure;
 use crate::transaction::attempt::CommitInput;
 use crate::transaction::condensed_spans::CondensedSpans;
+use crate::transaction::deleted_spans::{DeletedSpans, writes_inside};
+use crate::transaction::digest::combine;
 use crate::transaction::pessimistic;
 use crate::transaction::read_set::ReadSet;
 use crate::transaction::token::{PessimisticState, Token};
@@ -40,6 +42,8 @@ pub struct CommitPlan {
     /// The reads of a serializable transaction, which must be unchanged at the commit timestamp.
     pub(super) reads: Option<Arc<ReadSet>>,
     pub(super) deletion: Option<Arc<SpanDeletion>>,
+    /// `snapshot` also applies to the keys of the deleted spans.
+    pub(super) checks_deletion: bool,
     /// Present if the transaction already holds all of its intents. The writes then replace their content.
     pub(super) locks: Option<Arc<HeldLocks>>,
     pub(super) is_aligned: bool,
@@ -56,13 +60,13 @@ pub struct CommitPlan {
 
 /// The deletion of spans as a part of a transaction.
 pub(super) struct SpanDeletion {
-    /// The spans are disjoint.
-    pub(super) spans: Vec<Span<Bytes>>,
+    pub(super) spans: DeletedSpans,
     pub(super) identity: WriteIdentity,
 }
 
 /// The intents of a pessimistic transaction.
 pub(super) struct HeldLocks {
+    /// For a rollback. Its spans include the deleted ones.
     pub(super) token: Token,
     pub(super) state: PessimisticState,
     /// The transaction, as its Acquires have described it to the nodes.
@@ -90,6 +94,7 @@ impl CommitPlan {
             writes,
             reads: None,
             deletion: None,
+            checks_deletion: false,
             locks: None,
             is_aligned: false,
             hooks: None,
@@ -122,46 +127,84 @@ impl CommitPlan {
     }
 
     /// The Commit of a client. `now` is the estimated time of the oracle. `None` for a pessimistic transaction without
-    /// locks, which commits at any time.
+    /// locks and spans, which commits at any time.
     pub(in crate::transaction) fn of_transaction(
         token: &Token,
         now: Timestamp,
-        CommitInput { mut writes, digest, mut reads, is_first }: CommitInput,
+        CommitInput { mut writes, deleted, mut digest, mut reads, is_first }: CommitInput,
     ) -> Result<Option<Self>, Failure> {
+        if !deleted.is_empty() {
+            let bounds = deleted.as_slice().iter().flat_map(|it| [&it.start[..], &it.end[..]]);
+            digest = combine(&[digest], bounds);
+        }
         let (id, mut locks) = (token.commit_id(digest), None);
         if let Some(state) = &token.pessimistic {
             pessimistic::check_commit_writes(state, &writes)?;
-            if state.primary.is_empty() {
+            if state.primary.is_empty() && deleted.is_empty() {
                 return Ok(None);
             }
+        }
+        // A pessimistic transaction without locks deletes its spans as an optimistic one does.
+        if let Some(state) = token.pessimistic.as_ref().filter(|it| !it.primary.is_empty()) {
             let transaction = transaction_step::Transaction {
                 id: Some(id.into()),
                 ..pessimistic::wire(token, now)
             };
+            let spans = state.spans.clone().with_deleted(deleted.as_slice());
+            let pessimistic = Some(PessimisticState { spans, ..state.clone() });
             locks = Some(Arc::new(HeldLocks {
-                token: token.clone(),
+                token: Token { pessimistic, ..token.clone() },
                 state: state.clone(),
                 transaction,
             }));
         } else {
+            writes = deleted.with_primary(writes);
             reads = reads.map(|reads| reads.without_written(&mut writes));
         }
-        Ok(Some(Self {
+        let plan = Self {
             id,
             snapshot: token.read_version(),
+            checks_deletion: !token.read_version().is_zero(),
             lifetime: now.since(token.id) + INTENT_LIFETIME,
             reads: reads.and_then(reads_to_check),
             locks,
             copies: if is_first { Copies::OfProxy } else { Copies::OfClient },
             is_expired: token.is_expired(now),
             ..Self::blind(token.id, Arc::new(writes))
-        }))
+        };
+        Ok(Some(plan.deleting(deleted)))
     }
 
-    /// Also deletes the disjoint `spans`, as the request `identity`.
-    pub fn deleting(self, spans: Vec<Span<Bytes>>, identity: WriteIdentity) -> Self {
-        let deletion = (!spans.is_empty()).then(|| Arc::new(SpanDeletion { spans, identity }));
-        Self { needs_two_phases: deletion.is_some(), deletion, ..self }
+    /// Also deletes spans. Their request id is the transaction's id, so that a repeated step finds its range tombstones.
+    pub fn deleting(self, spans: DeletedSpans) -> Self {
+        if spans.is_empty() {
+            return self;
+        }
+        let TransactionId { start_ts, writes_digest } = self.id;
+        let request_id = [start_ts.0, writes_digest].map(u64::to_be_bytes).concat();
+        self.deleting_as(spans, first_attempt(request_id.into(), start_ts))
+    }
+
+    /// As [`Self::deleting`], for a request that may take several transactions.
+    pub(in crate::transaction) fn deleting_as(
+        self,
+        spans: DeletedSpans,
+        identity: WriteIdentity,
+    ) -> Self {
+        let deletion = Some(Arc::new(SpanDeletion { spans, identity }));
+        Self { needs_two_phases: true, deletion, ..self }
+    }
+
+    fn deleted_spans(&self) -> &[Span<Bytes>] {
+        self.deletion.as_ref().map(|deletion| deletion.spans.as_slice()).unwrap_or_default()
+    }
+
+    /// True if the transaction may write a key of a span that it deletes.
+    pub(super) fn may_write_in(&self, span: &Span<Bytes>) -> bool {
+        match &self.locks {
+            Some(locks) => locks.state.spans.as_slice().iter().any(|it| it.overlaps(span)),
+            None => writes_inside(&self.writes, span),
+        }
     }
 
     /// For a caller that has to keep up with a stream of changes from elsewhere, as a replication link does.
@@ -175,19 +218,17 @@ impl CommitPlan {
 
     /// Spans that contain all intents.
     pub(super) fn intent_spans(&self) -> CondensedSpans {
-        if let Some(locks) = &self.locks {
-            return locks.state.spans.clone();
-        }
-        let mut spans = CondensedSpans::of_sorted(&self.writes);
-        for Span { start, end } in self.deletion.iter().flat_map(|deletion| &deletion.spans) {
-            spans.add_span(start, end);
-        }
-        spans
+        let of_keys = match &self.locks {
+            Some(locks) => locks.state.spans.clone(),
+            None => CondensedSpans::of_sorted(&self.writes),
+        };
+        of_keys.with_deleted(self.deleted_spans())
     }
 
     /// What an optimistic transaction writes and checks.
     pub(in crate::transaction) fn spans(&self) -> Vec<Span<Bytes>> {
         let mut spans: Vec<_> = self.writes.iter().map(Write::span).collect();
+        spans.extend_from_slice(self.deleted_spans());
         if let Some(reads) = &self.reads {
             spans.extend(reads.keys.iter().map(|key| Span::of_key(key).into()));
             spans.extend_from_slice(&reads.spans);

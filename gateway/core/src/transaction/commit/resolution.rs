@@ -125,10 +125,11 @@ impl Committer {
     ) -> Result<(), Failure> {
         debug_assert!(from > 0, "the primary is decided before the other keys are resolved");
         let Self { dispatcher, plan, budget } = self;
-        if let Some(locks) = &plan.locks {
+        if plan.locks.is_some() {
             let decided = Decided { id: plan.id, primary: plan.primary(), version };
-            let spans = locks.state.spans.as_slice();
-            return Box::pin(resolve_spans(dispatcher, decided, spans, budget.deadline)).await;
+            let spans = plan.intent_spans();
+            return Box::pin(resolve_spans(dispatcher, decided, spans.as_slice(), budget.deadline))
+                .await;
         }
         self.resolve_writes(plan.writes[from..].iter().map(ResolvedWrite).collect(), version).await
     }
@@ -161,8 +162,13 @@ impl Committer {
         let (_, done) =
             for_each_batch(dispatcher, &others, left, is_paced, self.budget, &step).await;
         if let Some(deletion) = &self.plan.deletion {
-            Box::pin(resolve_spans(dispatcher, decided, &deletion.spans, self.budget.deadline))
-                .await?;
+            Box::pin(resolve_spans(
+                dispatcher,
+                decided,
+                deletion.spans.as_slice(),
+                self.budget.deadline,
+            ))
+            .await?;
         }
         done
     }

@@ -6,8 +6,8 @@ use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::reads::batch_get;
 use crate::transaction::{
-    CommitInput, CommitPlan, Isolation, LostAttempts, ReadSet, Token, Write, WriteOp, commit,
-    decide_outcome, digest, outcome, write_all,
+    CommitInput, CommitPlan, DeletedSpans, Isolation, LostAttempts, ReadSet, Token, Write, WriteOp,
+    commit, decide_outcome, digest, outcome, write_all,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -241,7 +241,7 @@ impl Client {
                 let done = write_all(
                     &self.dispatcher,
                     &Arc::default(),
-                    puts(names, &own),
+                    (puts(names, &own), DeletedSpans::default()),
                     &|_, _| true,
                     deadline.into(),
                 )
@@ -413,7 +413,8 @@ impl Client {
         let reads = (how == CommitMode::Serializable)
             .then(|| ReadSet { keys: keys(reads), spans: Vec::new() });
         let digest = digest(&writes, reads.as_ref());
-        let input = CommitInput { writes, digest, reads, is_first };
+        let input =
+            CommitInput { writes, deleted: DeletedSpans::default(), digest, reads, is_first };
         let mut plan = CommitPlan::of_transaction(&token, now, input)?.expect("it has writes");
         // The model has too few keys to reach that protocol by size.
         plan.needs_two_phases = how == CommitMode::TwoPhase;

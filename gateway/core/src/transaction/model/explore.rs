@@ -312,7 +312,8 @@ fn check_intent_spans(world: &World) -> Result<(), String> {
 /// Writes all keys, which encounters every remaining intent.
 async fn overwrite(dispatcher: Arc<Dispatcher>, names: Keys) {
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    write_all(&dispatcher, &Arc::default(), puts(names, "last"), &|_, _| true, deadline.into())
+    let batch = (puts(names, "last"), crate::transaction::DeletedSpans::default());
+    write_all(&dispatcher, &Arc::default(), batch, &|_, _| true, deadline.into())
         .await
         .expect("a last write");
 }

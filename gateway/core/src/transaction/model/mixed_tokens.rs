@@ -7,7 +7,9 @@ use super::client::{Client, CommitMode, Event, Keys, keys, puts};
 use super::pessimistic::checks;
 use super::pessimistic::commit_pessimistic;
 use super::store::Version;
-use crate::transaction::{CommitInput, Token, acquire, digest, roll_back_pessimistic};
+use crate::transaction::{
+    CommitInput, DeletedSpans, Token, acquire, digest, roll_back_pessimistic,
+};
 use bytes::Bytes;
 use futures::future::join_all;
 use rangedb_mvcc::record::WriteKind;
@@ -69,8 +71,13 @@ impl Client {
                 self.record(Event::Offered(all.clone()));
             }
             let writes = puts(names, &value);
-            let input =
-                CommitInput { digest: digest(&writes, None), writes, reads: None, is_first: true };
+            let input = CommitInput {
+                digest: digest(&writes, None),
+                writes,
+                deleted: DeletedSpans::default(),
+                reads: None,
+                is_first: true,
+            };
             let dispatcher = [&self.other_dispatcher, &self.dispatcher][number];
             if let Ok(version) =
                 commit_pessimistic(dispatcher, &branch.token, now, input, deadline).await

@@ -6,8 +6,8 @@ use super::client::{Client, CommitMode, Ending, Event, Keys, OTHER_VALUE, keys, 
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::transaction::{
-    CommitInput, CommitPlan, LostAttempts, PessimisticState, ReadSet, Token, Write, WriteOp,
-    acquire, commit, digest, renew, roll_back_pessimistic,
+    CommitInput, CommitPlan, DeletedSpans, LostAttempts, PessimisticState, ReadSet, Token, Write,
+    WriteOp, acquire, commit, digest, renew, roll_back_pessimistic,
 };
 use rangedb_types::Timestamp;
 use std::sync::Arc;
@@ -137,7 +137,13 @@ impl Client {
         let Ok(now) = self.estimated_now(deadline).await else { return };
         let input = |writes: Vec<Write>, is_first| {
             let digest = digest(&writes, reads.as_ref());
-            CommitInput { writes, digest, reads: reads.clone(), is_first }
+            CommitInput {
+                writes,
+                deleted: DeletedSpans::default(),
+                digest,
+                reads: reads.clone(),
+                is_first,
+            }
         };
         let commit = async |dispatcher: &Arc<Dispatcher>, is_first| {
             commit_pessimistic(dispatcher, token, now, input(writes.clone(), is_first), deadline)

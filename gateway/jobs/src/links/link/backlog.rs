@@ -125,21 +125,12 @@ impl Backlog {
                 self.changes.drain(..count).partition(is_deletion);
             self.bytes -= size;
             spans.extend(deletions.iter().map(deleted_span));
-            if has_deletion {
-                // Another transaction has the same version. It follows in the next chunk.
-                self.bytes += others.iter().map(size_bytes).sum::<usize>();
-                others.into_iter().rev().for_each(|change| self.changes.push_front(change));
-            } else {
-                bytes += size;
-                writes.extend(others.into_iter().map(to_write));
-            }
+            bytes += size;
+            writes.extend(others.into_iter().map(to_write));
         }
         let before_next = self.changes.front().map(|next| Timestamp(next.version).prev());
         let version = before_next.map_or(self.complete, |before| before.min(self.complete));
-        match spans.is_empty() {
-            true => (ChunkContent::Writes(writes), version),
-            false => (ChunkContent::DeleteSpans(spans), version),
-        }
+        (ChunkContent { writes, deleted: spans }, version)
     }
 }
 
@@ -165,10 +156,9 @@ mod tests {
     /// The numbers of writes and of deleted spans in each chunk, and its version.
     fn chunks(backlog: &mut Backlog) -> Vec<(usize, usize, u64)> {
         let next = || {
-            Some(match backlog.has_changes().then(|| backlog.take_chunk(Timestamp::MAX))? {
-                (ChunkContent::Writes(writes), version) => (writes.len(), 0, version.0),
-                (ChunkContent::DeleteSpans(spans), version) => (0, spans.len(), version.0),
-            })
+            let (content, version) =
+                backlog.has_changes().then(|| backlog.take_chunk(Timestamp::MAX))?;
+            Some((content.writes.len(), content.deleted.len(), version.0))
         };
         std::iter::from_fn(next).collect()
     }
@@ -200,11 +190,11 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_of_spans_is_a_chunk_of_its_own() {
+    fn a_version_that_deletes_spans_is_a_chunk_of_its_own() {
         let mut changes = vec![put(3, "x", 1), deletion(5, "a/", "a/c"), deletion(5, "a/m", "a0")];
         changes.extend([deletion(7, "a/", "a/c"), put(7, "x", 1), put(8, "b", 1)]);
         let mut backlog = backlog(changes, 9).unwrap();
-        assert_eq!(chunks(&mut backlog), [(1, 0, 4), (0, 2, 6), (0, 1, 6), (2, 0, 9)]);
+        assert_eq!(chunks(&mut backlog), [(1, 0, 4), (0, 2, 6), (1, 1, 7), (1, 0, 9)]);
         assert_eq!(backlog.bytes, 0);
     }
 

@@ -162,7 +162,7 @@ impl Writer<'_> {
         dispatcher.note_bulk_write(self.writes.iter().map(key_and_size));
         let bulk = BulkWrite::new(&dispatcher.routes, self.writes.iter().map(key_and_size));
         bulk.pace(&dispatcher.nodes, BACKLOG_WAIT_MAX).await;
-        let writes = ChunkContent::Writes(std::mem::take(&mut self.writes));
+        let writes = ChunkContent { writes: std::mem::take(&mut self.writes), deleted: Vec::new() };
         self.cursor.commit(Position { phase, ..self.start.clone() }, writes, None).await?;
         self.run.advance(&self.cursor);
         self.size = (0, 0);

@@ -2,7 +2,7 @@
 
 use super::backlog::Backlog;
 use super::run::Run;
-use crate::links::chunk::{ChunkContent, TwoWay};
+use crate::links::chunk::TwoWay;
 use crate::links::commit::await_oracle;
 use crate::links::error::LinkError;
 use crate::links::position::Cursor;
@@ -63,7 +63,7 @@ pub(super) async fn follow(
         if !has_changes && (version <= reached || Instant::now() < idle_commit_at) {
             continue;
         }
-        if sent_after.is_some() && matches!(content, ChunkContent::DeleteSpans(_)) {
+        if sent_after.is_some() && !content.deleted.is_empty() {
             let why =
                 "the other cluster has deleted a span of keys, which a two-way link cannot apply";
             return Err(LinkError::Gap(why.to_owned()));

@@ -95,7 +95,12 @@ impl KeyValueService {
             return Err(Failure::invalid("token", message));
         }
         self.estimated_now_unless_expired(&token, deadline).await?;
-        let writes = received.writes.sorted_off_thread().await?;
+        let (writes, deleted) = received.writes.sorted_off_thread().await?;
+        if !deleted.is_empty() {
+            let message =
+                "a Commit that is not atomic cannot delete a span; call DeleteRange first";
+            return Err(Failure::invalid("writes.delete_range", message));
+        }
         if writes.iter().any(Write::is_increment) {
             let message =
                 "a Commit that is not atomic cannot increment, because it could not be repeated";
@@ -120,16 +125,18 @@ impl KeyValueService {
         let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
         let reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
         let reads = reads_to_check(&token, received.reads)?;
-        let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
+        let ((writes, deleted), reads, digest) = received.writes.sorted_with_digest(reads).await?;
+        deleted.check_level(&self.dispatcher)?;
         if let Some(state) = &token.pessimistic {
             let spans = state.spans.as_slice();
             spans.iter().try_for_each(|span| caller.check_open(&span.start, &span.end))?;
-        } else if writes.is_empty() {
+        } else if writes.is_empty() && deleted.is_empty() {
             // Without writes, a transaction is serializable at its snapshot.
             return Ok(CommitResponse { version: token.id.0 });
         }
-        let mut input = CommitInput { writes, digest, reads, is_first: received.is_first };
-        if let Some(copy) = received.copy {
+        let mut input = CommitInput { writes, deleted, digest, reads, is_first: received.is_first };
+        // The leaders of deleted spans may be anywhere, so no other gateway is known to be nearer.
+        if let Some(copy) = received.copy.filter(|_| input.deleted.is_empty()) {
             // Once the oracle's time is known, nothing can fail between a lost answer and the decision of the primary.
             self.dispatcher.estimated_now(deadline).await?;
             let call = NativeCall { forwarder: &self.forwarder, caller, deadline };

@@ -123,7 +123,11 @@ impl KeyValueService {
             return Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation });
         }
         let asked: Vec<Bytes> = request.writes.iter().map(|write| write.key.clone()).collect();
-        let writes = sorted_writes(request.writes).await?;
+        let (writes, deleted) = sorted_writes(request.writes).await?;
+        if !deleted.is_empty() {
+            let message = "a span cannot be locked; send its deletion with Commit";
+            return Err(Failure::invalid("writes.delete_range", message));
+        }
         if writes.is_empty() {
             return Err(Failure::invalid("writes", "there is no key to acquire"));
         }
