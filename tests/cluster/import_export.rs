@@ -259,7 +259,8 @@ async fn an_import_keeps_to_the_rules_of_a_key_space() -> Result<()> {
     let cluster = InProcessCluster::start(1, 1, 1).await?;
     let (client, shell) = (cluster.client().await?, Shell::new(&cluster.endpoints())?);
     let (prefix, eviction, bytes_max) = ("k/".into(), Eviction::None.into(), BYTES_MAX as u64);
-    let keyspace = Some(Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000 });
+    let keyspace =
+        Some(Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000, history_ms: 0 });
     client.admin().set_keyspace(SetKeyspaceRequest { keyspace, replace: false }).await?;
     shell.write("a.tsv", shuffled_lines(1_000, &"v".repeat(4 << 10)))?;
     let output = shell.run("cli import a.tsv").await?;

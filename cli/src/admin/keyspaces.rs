@@ -44,6 +44,10 @@ pub struct SetArguments {
     /// Time to live of keys that are written without one, or `none`, as in a new key space
     #[arg(long, value_name = "TIME", value_parser = millis_or_none)]
     ttl_default: Option<u64>,
+    /// How long replaced and deleted versions are kept for watches, reads and rewinds, at most 30d; or `none`, as in a new
+    /// key space, for gc_retention
+    #[arg(long, value_name = "DURATION", value_parser = millis_or_none)]
+    history: Option<u64>,
     /// Keep the keys on hot or on cold nodes, or with `auto` let `cold_after` decide
     #[arg(long, value_name = "TIER", value_parser = ["hot", "cold", "auto"])]
     tier: Option<String>,
@@ -88,10 +92,13 @@ struct KeyspaceJson {
     bytes_max: u64,
     /// Only key spaces with a limit are measured.
     live_bytes: Option<u64>,
+    /// With all versions. Only key spaces with a limit or a history are measured.
     disk_bytes: Option<u64>,
     eviction: &'static str,
     /// 0 if keys do not expire by default.
     ttl_default_ms: u64,
+    /// 0 if versions are kept for the cluster's retention.
+    history_ms: u64,
     /// Absent if the key space is not pinned to a tier.
     #[serde(skip_serializing_if = "String::is_empty")]
     tier: String,
@@ -100,18 +107,19 @@ struct KeyspaceJson {
 impl KeyspaceJson {
     fn new(status: &KeyspaceStatus) -> Self {
         let keyspace = status.keyspace.clone().unwrap_or_default();
-        let measured = |bytes| (keyspace.bytes_max > 0).then_some(bytes);
+        let has_limit = keyspace.bytes_max > 0;
         Self {
             prefix: BytesJson("prefix", keyspace.prefix.clone()),
             bytes_max: keyspace.bytes_max,
-            live_bytes: measured(status.live_bytes),
-            disk_bytes: measured(status.disk_bytes),
+            live_bytes: has_limit.then_some(status.live_bytes),
+            disk_bytes: (has_limit || keyspace.history_ms > 0).then_some(status.disk_bytes),
             eviction: match keyspace.eviction() {
                 Eviction::None => "none",
                 Eviction::Lru => "lru",
                 Eviction::Ttl => "ttl",
             },
             ttl_default_ms: keyspace.ttl_default_ms,
+            history_ms: keyspace.history_ms,
             tier: status.tier.clone(),
         }
     }
@@ -139,9 +147,10 @@ async fn list(admin: &mut Admin) -> Result<Vec<KeyspaceStatus>, Failure> {
 }
 
 async fn set(arguments: SetArguments, admin: &mut Admin) -> Result<KeyspaceStatus, Failure> {
-    let SetArguments { prefix, bytes_max, evict, ttl_default, tier, confirmation } = arguments;
+    let SetArguments { prefix, bytes_max, evict, ttl_default, history, tier, confirmation } =
+        arguments;
     let (prefix, mut stored) = (bytes::Bytes::from(prefix.into_vec()), KeyspaceStatus::default());
-    if tier.is_none() || bytes_max.is_some() || evict.is_some() || ttl_default.is_some() {
+    if tier.is_none() || evict.is_some() || bytes_max.or(ttl_default).or(history).is_some() {
         let mut present = list(admin).await?.into_iter().filter_map(|status| status.keyspace);
         let old = present.find(|old| old.prefix == prefix).unwrap_or_default();
         let new = Keyspace {
@@ -149,12 +158,19 @@ async fn set(arguments: SetArguments, admin: &mut Admin) -> Result<KeyspaceStatu
             bytes_max: bytes_max.unwrap_or(old.bytes_max),
             eviction: evict.map_or(old.eviction, |evict| Eviction::from(evict).into()),
             ttl_default_ms: ttl_default.unwrap_or(old.ttl_default_ms),
+            history_ms: history.unwrap_or(old.history_ms),
         };
         if confirmation.is_needed() && evicts_more(&old, &new) {
             confirm_eviction(&new, admin).await?;
         }
+        let has_history = new.history_ms > 0;
         let request = SetKeyspaceRequest { keyspace: Some(new), replace: true };
         stored = written(admin.client.set_keyspace(request).await)?;
+        if has_history && stored.keyspace.as_ref().is_none_or(|it| it.history_ms == 0) {
+            return Err(Failure::other(
+                "the other rules were set, but this gateway ignores --history; upgrade the cluster, and run `admin upgrade finalise`",
+            ));
+        }
     }
     let Some(tier) = tier else { return Ok(stored) };
     let tier = if tier == "auto" { String::new() } else { tier };
@@ -190,19 +206,23 @@ fn table(keyspaces: &[KeyspaceJson]) -> String {
         Some(bytes) => indicatif::BinaryBytes(bytes).to_string(),
         None => "-".to_owned(),
     };
+    let time = |millis: u64| match millis {
+        0 => "-".to_owned(),
+        _ => Period(Duration::from_millis(millis)).to_string(),
+    };
     let row = |shown: &KeyspaceJson| {
-        let ttl = Duration::from_millis(shown.ttl_default_ms);
         vec![
             shown.prefix.to_string(),
             size(Some(shown.bytes_max).filter(|bytes| *bytes > 0)),
             size(shown.live_bytes),
             size(shown.disk_bytes),
             shown.eviction.to_owned(),
-            if ttl.is_zero() { "-".to_owned() } else { Period(ttl).to_string() },
+            time(shown.ttl_default_ms),
             if shown.tier.is_empty() { "auto".to_owned() } else { shown.tier.clone() },
+            time(shown.history_ms),
         ]
     };
-    let head = ["PREFIX", "LIMIT", "LIVE", "DISK", "EVICTION", "DEFAULT TTL", "TIER"];
+    let head = ["PREFIX", "LIMIT", "LIVE", "DISK", "EVICTION", "DEFAULT TTL", "TIER", "HISTORY"];
     output::table(&head, keyspaces.iter().map(row))
 }
 
@@ -212,7 +232,8 @@ mod tests {
 
     fn status(prefix: &'static [u8], bytes_max: u64, eviction: Eviction) -> KeyspaceStatus {
         let (prefix, eviction) = (prefix.into(), eviction.into());
-        let keyspace = Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000 };
+        let keyspace =
+            Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000, history_ms: 0 };
         let tier = String::new();
         KeyspaceStatus { keyspace: Some(keyspace), live_bytes: 2_048, disk_bytes: 4_096, tier }
     }
@@ -222,11 +243,11 @@ mod tests {
         let json = |status| serde_json::to_string(&KeyspaceJson::new(&status)).unwrap();
         assert_eq!(
             json(status(b"cache/", 1 << 20, Eviction::Lru)),
-            r#"{"prefix":"cache/","bytes_max":1048576,"live_bytes":2048,"disk_bytes":4096,"eviction":"lru","ttl_default_ms":3600000}"#
+            r#"{"prefix":"cache/","bytes_max":1048576,"live_bytes":2048,"disk_bytes":4096,"eviction":"lru","ttl_default_ms":3600000,"history_ms":0}"#
         );
         assert_eq!(
             json(status(b"\xff", 0, Eviction::None)),
-            r#"{"prefix_base64":"/w==","bytes_max":0,"live_bytes":null,"disk_bytes":null,"eviction":"none","ttl_default_ms":3600000}"#
+            r#"{"prefix_base64":"/w==","bytes_max":0,"live_bytes":null,"disk_bytes":null,"eviction":"none","ttl_default_ms":3600000,"history_ms":0}"#
         );
     }
 
@@ -240,8 +261,8 @@ mod tests {
             table.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(
             lines[1],
-            ["cache/", "1.00", "GiB", "2.00", "KiB", "4.00", "KiB", "ttl", "1h", "auto"]
+            ["cache/", "1.00", "GiB", "2.00", "KiB", "4.00", "KiB", "ttl", "1h", "auto", "-"]
         );
-        assert_eq!(lines[2], ["sessions/", "-", "-", "-", "none", "1h", "auto"]);
+        assert_eq!(lines[2], ["sessions/", "-", "-", "-", "none", "1h", "auto", "-"]);
     }
 }

@@ -83,7 +83,7 @@ pub async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> 
     if arguments.confirmation.is_needed() {
         let place = confirm::under(&prefix);
         let question = format!(
-            "Remove the old versions of all keys {place}, so that no rewind can bring them back?"
+            "Remove the old versions of all keys {place}, so that no rewind can bring them back, even with a --history?"
         );
         confirm::ask(&admin.options, &question).await?;
     }

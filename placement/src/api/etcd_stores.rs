@@ -6,7 +6,6 @@ use crate::state::{Command, EtcdStore, State, StoredKey};
 use rangedb_auth::StoreUsers;
 use rangedb_proto::internal::v1::AddEtcdStoreRequest;
 use rangedb_proto::v1 as wire;
-use rangedb_types::Span;
 use std::time::Duration;
 use tokio::time::sleep;
 use tonic::Status;
@@ -34,9 +33,7 @@ fn enforces_login(state: &State, prefix: &[u8]) -> bool {
 pub(super) fn list(leader: &LeaderState) -> Vec<wire::EtcdStore> {
     let mut stores: Vec<_> = leader.with_state(|state, view, _| {
         let with_size = |store: EtcdStore| {
-            let span = Span::of_prefix(&store.prefix.0);
-            let ranges = state.ranges_overlapping(&span);
-            let size_bytes = ranges.filter_map(|it| view.range(it.range_id)?.size_bytes).sum();
+            let size_bytes = super::keyspaces::size_of_ranges(state, view, &store.prefix.0);
             let requires_login = enforces_login(state, &store.prefix.0);
             wire::EtcdStore { size_bytes, requires_login, ..to_wire(state, store) }
         };

@@ -35,7 +35,11 @@ pub(super) async fn safe_point(services: &Services) -> Result<internal::SafePoin
             version: store.retention_start(now).0.min(version),
             prefix: store.prefix.0.into(),
         });
-        internal::SafePointResponse { version, unheld_version, prefixes: prefixes.collect() }
+        let histories = state.history_safe_points(now).map(|(prefix, version)| {
+            internal::PrefixSafePoint { prefix: prefix.to_vec().into(), version: version.0 }
+        });
+        let (prefixes, histories) = (prefixes.collect(), histories.collect());
+        internal::SafePointResponse { version, unheld_version, prefixes, histories }
     }))
 }
 
@@ -55,11 +59,13 @@ pub(super) async fn reclaim_version(
     services.propose(command).await?;
     Ok(services.consensus.read(|state| {
         let holds = state.holds().filter(|hold| hold.expires > now && hold.version < now);
+        let rewinds = state.holds_of_rewinds(prefix, now);
+        let holds: Vec<_> = holds.chain(&rewinds).map(to_wire).collect();
         // A hold may have been released since the command was applied.
         let allowed = state.reclaimed_version(prefix);
-        let version = state.unheld_version(now).min(if is_prefix { allowed } else { now }).0;
-        let holds = holds.map(to_wire).collect();
-        internal::ReclaimVersionResponse { version, holds }
+        let newest = if is_prefix { allowed.min(now) } else { now };
+        let version = holds.iter().map(|hold| hold.version).fold(newest.0, u64::min);
+        internal::ReclaimVersionResponse { version, holds, has_history: state.has_history(prefix) }
     }))
 }
 

@@ -2,10 +2,10 @@
 
 use crate::leader::LeaderState;
 use crate::leader::view::{KeyspaceShares, KeyspaceUse, SessionId, View};
-use crate::state::{Eviction, Keyspace, StoredKey};
+use crate::state::{Eviction, Keyspace, KeyspaceHistory, State, StoredKey};
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
-use rangedb_types::Tier;
+use rangedb_types::{Span, Tier};
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
@@ -31,7 +31,7 @@ pub(super) async fn wait_until_in_force(leader: &LeaderState, prefix: &[u8]) -> 
 /// The rules of a request.
 pub(super) fn rules(request: wire::SetKeyspaceRequest) -> Result<Keyspace, Status> {
     let missing = || Status::invalid_argument("`keyspace` is missing");
-    let wire::Keyspace { prefix, bytes_max, eviction, ttl_default_ms } =
+    let wire::Keyspace { prefix, bytes_max, eviction, ttl_default_ms, history_ms } =
         request.keyspace.ok_or_else(missing)?;
     let eviction = match wire::Eviction::try_from(eviction) {
         Ok(wire::Eviction::None) => Eviction::None,
@@ -45,6 +45,7 @@ pub(super) fn rules(request: wire::SetKeyspaceRequest) -> Result<Keyspace, Statu
         eviction,
         ttl_default_ms,
         tier: None,
+        history: KeyspaceHistory::of_length(history_ms),
     })
 }
 
@@ -67,26 +68,37 @@ pub(super) fn to_wire(keyspace: &Keyspace) -> wire::Keyspace {
         bytes_max: keyspace.bytes_max,
         eviction: eviction.into(),
         ttl_default_ms: keyspace.ttl_default_ms,
+        history_ms: keyspace.history.map_or(0, |history| history.length_ms),
     }
 }
 
-fn status(keyspace: &Keyspace, view: &View) -> wire::KeyspaceStatus {
-    let KeyspaceUse { live_bytes, disk_bytes } = view.keyspace_use(&keyspace.prefix.0);
+fn status(keyspace: &Keyspace, state: &State, view: &View) -> wire::KeyspaceStatus {
+    let KeyspaceUse { live_bytes, mut disk_bytes } = view.keyspace_use(&keyspace.prefix.0);
+    // Nodes measure only key spaces with a limit, but one with a history has ranges of its own.
+    if keyspace.bytes_max == 0 && keyspace.history.is_some() {
+        disk_bytes = size_of_ranges(state, view, &keyspace.prefix.0);
+    }
     let tier = keyspace.tier.map(|tier| tier.to_string()).unwrap_or_default();
     wire::KeyspaceStatus { keyspace: Some(to_wire(keyspace)), live_bytes, disk_bytes, tier }
+}
+
+/// The size of the ranges that have keys with a prefix, on one replica.
+pub(super) fn size_of_ranges(state: &State, view: &View, prefix: &[u8]) -> u64 {
+    let span = Span::of_prefix(prefix);
+    state.ranges_overlapping(&span).filter_map(|it| view.range(it.range_id)?.size_bytes).sum()
 }
 
 /// A key space that was set, and how much it holds.
 pub(super) fn current(leader: &LeaderState, keyspace: &Keyspace) -> wire::KeyspaceStatus {
     leader.with_state(|state, view, _| {
-        status(state.keyspace(&keyspace.prefix.0).unwrap_or(keyspace), view)
+        status(state.keyspace(&keyspace.prefix.0).unwrap_or(keyspace), state, view)
     })
 }
 
 /// All key spaces, ordered by prefix.
 pub(super) fn list(leader: &LeaderState) -> Vec<wire::KeyspaceStatus> {
     leader.with_state(|state, view, _| {
-        state.keyspaces().map(|keyspace| status(keyspace, view)).collect()
+        state.keyspaces().map(|keyspace| status(keyspace, state, view)).collect()
     })
 }
 

@@ -118,10 +118,12 @@ impl Plan {
             self.additions
                 .push((format!("the tier of {name}"), Command::SetKeyspaceTier { prefix, tier }));
         }
+        // Where a history begins is no rule.
+        let rules = |it: &Keyspace| (keyspaces::to_wire(it), it.tier);
         // An earlier attempt may have set the tier, and not the other rules.
         if present.is_none_or(Keyspace::has_only_tier) && !keyspace.has_only_tier() {
             self.additions.push((name, Command::SetKeyspace(keyspace)));
-        } else if present.is_some_and(|present| *present != keyspace) {
+        } else if present.is_some_and(|present| rules(present) != rules(&keyspace)) {
             self.kept.push(name);
         }
     }

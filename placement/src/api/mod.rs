@@ -131,6 +131,11 @@ impl Services {
 
     /// As [`Self::propose`], but a rejection is a response.
     async fn execute(&self, command: Command) -> Result<Response, Status> {
+        if let Command::SetKeyspace(rules) = &command
+            && let Err(rejection) = self.consensus.read(|state| state.check_history(rules))
+        {
+            return Ok(Response::Rejected(rejection));
+        }
         let proposed = self.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await;
         proposed.map_err(|error| propose_status(&self.consensus, &error))
     }

@@ -3,7 +3,7 @@
 use super::convert::json;
 use super::holds::now;
 use super::{Services, keyspaces};
-use crate::state::{Command, State};
+use crate::state::{Command, Keyspace, State};
 use rangedb_jobs::links::{Change, Records};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::Timestamp;
@@ -11,11 +11,15 @@ use tonic::Status;
 
 /// The records, and the credentials of the link with this id if it exists.
 pub(super) fn list(state: &State, link_id: u64) -> wire::ReplicationRecords {
-    let with_rules = state.keyspaces().filter(|keyspace| !keyspace.has_only_tier());
+    // Each cluster chooses its own tiers and histories.
+    let is_shared = |it: &&Keyspace| {
+        it.bytes_max > 0 || it.ttl_default_ms > 0 || (it.tier.is_none() && it.history.is_none())
+    };
+    let shared = |it: &Keyspace| keyspaces::to_wire(&Keyspace { history: None, ..it.clone() });
     wire::ReplicationRecords {
         links: state.links().iter().map(json).collect(),
         exports: state.exports().iter().map(json).collect(),
-        keyspaces: with_rules.map(keyspaces::to_wire).collect(),
+        keyspaces: state.keyspaces().filter(is_shared).map(shared).collect(),
         credentials: state.link_credentials(link_id).as_ref().map(json).unwrap_or_default(),
     }
 }

@@ -42,7 +42,8 @@ impl State {
         now: Timestamp,
     ) -> (Response, Vec<Change>) {
         if let JobChange::Start { task: Task::Rewind { prefix, to }, .. } = change
-            && let oldest = self.oldest_kept_version(now).max(self.reclaimed_version(prefix))
+            && let oldest =
+                self.oldest_kept_version_of(prefix, now).max(self.reclaimed_version(prefix))
             && *to < oldest
         {
             let rejection = JobRejection::TooOld { oldest };

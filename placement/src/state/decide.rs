@@ -98,7 +98,7 @@ impl State {
             Command::RaiseSafePointFloor { version } => {
                 let raised =
                     (*version > self.safe_point_floor).then(|| put(SAFE_POINT_FLOOR, version));
-                (DONE, raised.into_iter().collect())
+                (DONE, raised.into_iter().chain(self.raise_history_floors(*version)).collect())
             }
             Command::ReclaimPrefix { prefix, now } => (DONE, self.reclaim_prefix(prefix, *now)),
             Command::SetKeyspace(keyspace) => changed(self.set_keyspace(keyspace)),

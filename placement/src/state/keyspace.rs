@@ -3,7 +3,7 @@
 //! Invariant: no key belongs to two key spaces.
 
 use super::meta::{Change, put};
-use super::{KEYSPACES, Rejection, State, StoredKey};
+use super::{KEYSPACES, KeyspaceHistory, Rejection, State, StoredKey};
 use rangedb_jobs::claims::overlaps;
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::{KEY_BYTES_MAX, TTL_MS_MAX};
@@ -43,17 +43,30 @@ pub struct Keyspace {
     /// The tier to which its ranges are pinned. Feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<Tier>,
+    /// `None`: versions are kept for the cluster's retention. Feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<KeyspaceHistory>,
 }
 
 impl Keyspace {
     /// A key space without any rule.
     pub const fn new(prefix: StoredKey) -> Self {
-        Self { prefix, bytes_max: 0, eviction: Eviction::None, ttl_default_ms: 0, tier: None }
+        Self {
+            prefix,
+            bytes_max: 0,
+            eviction: Eviction::None,
+            ttl_default_ms: 0,
+            tier: None,
+            history: None,
+        }
     }
 
     /// True if it is pinned to a tier, and has no other rule.
     pub const fn has_only_tier(&self) -> bool {
-        self.tier.is_some() && self.bytes_max == 0 && self.ttl_default_ms == 0
+        self.tier.is_some()
+            && self.bytes_max == 0
+            && self.ttl_default_ms == 0
+            && self.history.is_none()
     }
 }
 
@@ -74,9 +87,11 @@ impl State {
     }
 
     /// The keys at which ranges must begin, because a range has one retention and one tier: the bounds of key spaces
-    /// with a byte limit or a tier, and of stores of the etcd API.
+    /// with a byte limit, a tier or a history, and of stores of the etcd API.
     pub fn keyspace_bounds(&self) -> BTreeSet<Vec<u8>> {
-        let limited = self.keyspaces().filter(|it| it.bytes_max > 0 || it.tier.is_some());
+        let limited = self
+            .keyspaces()
+            .filter(|it| it.bytes_max > 0 || it.tier.is_some() || it.history.is_some());
         let spans = limited.map(|keyspace| Span::of_prefix(&keyspace.prefix.0));
         let stores = self.etcd_stores().into_iter().map(|store| Span::of_prefix(&store.prefix.0));
         let bounds = spans.chain(stores).flat_map(|span| [span.start, span.end]);
@@ -99,7 +114,8 @@ impl State {
         self.check_keyspace(rules)?;
         self.check_replicated_eviction(&rules.prefix.0, rules.eviction)?;
         let tier = self.keyspace(&rules.prefix.0).and_then(|known| known.tier);
-        Ok(put(meta_key(&rules.prefix.0), &Keyspace { tier, ..rules.clone() }))
+        let history = self.history_to_store(rules);
+        Ok(put(meta_key(&rules.prefix.0), &Keyspace { tier, history, ..rules.clone() }))
     }
 
     pub(super) fn set_keyspace_tier(
@@ -126,6 +142,7 @@ impl State {
         if let Some(why) = validation_error(keyspace) {
             return Err(Rejection::InvalidKeyspace { why });
         }
+        self.check_history(keyspace)?;
         self.check_beside_etcd_stores(keyspace)?;
         self.check_beside_indexes(keyspace)?;
         let prefix = &keyspace.prefix.0;
@@ -181,6 +198,7 @@ mod tests {
             eviction: Eviction::Lru,
             ttl_default_ms: 0,
             tier: None,
+            history: None,
         }
     }
 

@@ -16,6 +16,7 @@ mod hold;
 mod index;
 mod invariants;
 mod keyspace;
+mod keyspace_history;
 mod meta;
 mod oracle_lease;
 mod range_job;
@@ -40,6 +41,7 @@ pub use hold::{HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, HOLDS_MAX, Hold};
 pub use index::{Index, IndexDefinition};
 pub use invariants::BrokenInvariant;
 pub use keyspace::{Eviction, KEYSPACES_MAX, Keyspace};
+pub use keyspace_history::KeyspaceHistory;
 pub use meta::{Compacted, HISTORY_EVENTS_MAX, META_VALUE_BYTES_MAX, MetaEntry, MetaEvent};
 pub use oracle_lease::StoredLease;
 pub use range_job::{

@@ -78,6 +78,7 @@ impl State {
         let context = Context {
             now,
             oldest_kept: self.oldest_kept_version(now),
+            has_history: self.has_history(b""),
             timestamps_until: self.timestamps_until,
             has_third_level: self.levels.active >= FeatureLevel::THIRD,
             next_id: self.next_id.max(1),

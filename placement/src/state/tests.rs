@@ -388,6 +388,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         (0..5_u64).prop_map(|hold_id| Command::ReleaseHold { hold_id }),
         (keyspace_prefix(), 0..3_u64).prop_map(|(prefix, mib)| Command::SetKeyspace(Keyspace {
             tier: None,
+            history: None,
             prefix,
             bytes_max: mib << 20,
             eviction: Eviction::None,

@@ -16,7 +16,7 @@ const MIB: u64 = 1 << 20;
 
 fn cache(prefix: &'static str, bytes_max: u64) -> v1::Keyspace {
     let eviction = v1::Eviction::Lru.into();
-    v1::Keyspace { prefix: prefix.into(), bytes_max, eviction, ttl_default_ms: 0 }
+    v1::Keyspace { prefix: prefix.into(), bytes_max, eviction, ttl_default_ms: 0, history_ms: 0 }
 }
 
 fn set(keyspace: v1::Keyspace) -> v1::SetKeyspaceRequest {

@@ -164,7 +164,8 @@ impl Node for NodeService {
         let span = Span::new(request.start.to_vec(), request.end.to_vec())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (range_id, version) = (RangeId(request.range_id), Timestamp(request.version));
-        Ok(Response::new(match self.reclaimer.reclaim(range_id, &span, version).await {
+        let reclaimed = self.reclaimer.reclaim(range_id, &span, version, request.has_history).await;
+        Ok(Response::new(match reclaimed {
             Ok((range, removed)) => wire::ReclaimResponse {
                 range: Some((&*range).into()),
                 versions: removed.versions,

@@ -123,7 +123,8 @@ async fn cursor_of_other_list(client: &Client, address: &str) -> Result<()> {
 async fn missing_rules(client: &Client) -> Result<()> {
     let set = async |ttl_default_ms, replace| {
         let (prefix, bytes_max) = ("rules/".into(), 1 << 20);
-        let keyspace = Some(v1::Keyspace { prefix, bytes_max, ttl_default_ms, eviction: 0 });
+        let keyspace =
+            Some(v1::Keyspace { prefix, bytes_max, ttl_default_ms, eviction: 0, history_ms: 0 });
         client.admin().set_keyspace(v1::SetKeyspaceRequest { keyspace, replace }).await
     };
     set(60_000, false).await?;

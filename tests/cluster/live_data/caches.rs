@@ -141,7 +141,8 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
     }
     let (prefix, eviction) = (PREFIX.into(), Eviction::Lru.into());
     let bytes_max = sizes.bytes_max;
-    set(&client, Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 0 }).await?;
+    set(&client, Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 0, history_ms: 0 })
+        .await?;
 
     let entries_max = usize::try_from(sizes.bytes_max / sizes.entry_bytes())?;
     let load = Arc::new(Mutex::new(Load {

@@ -56,7 +56,8 @@ async fn a_full_key_space_refuses_new_data_until_keys_are_deleted() -> Result<()
     let eviction = Eviction::None.into();
     let prefix = "full/".into();
     let bytes_max = BYTES_MAX;
-    set(&client, Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 0 }).await?;
+    set(&client, Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 0, history_ms: 0 })
+        .await?;
     // The keys are in both ranges.
     let key = |number: u64| format!("full/{}{number:06}", ["a", "z"][number as usize % 2]);
     let mut number = 1;
@@ -108,7 +109,11 @@ async fn a_full_key_space_refuses_new_data_until_keys_are_deleted() -> Result<()
 async fn a_key_space_gives_a_time_to_live_to_puts_without_one() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &[]).await?;
     let (prefix, eviction) = ("session/".into(), Eviction::None.into());
-    set(&client, Keyspace { prefix, bytes_max: 0, eviction, ttl_default_ms: TTL_MS }).await?;
+    set(
+        &client,
+        Keyspace { prefix, bytes_max: 0, eviction, ttl_default_ms: TTL_MS, history_ms: 0 },
+    )
+    .await?;
     let left = async |key: &'static str, ttl_ms| -> Result<u64> {
         let put = PutRequest { key: key.into(), ttl_ms, ..PutRequest::default() };
         client.key_value().put(put).await?;

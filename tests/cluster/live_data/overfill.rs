@@ -18,7 +18,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 async fn start(eviction: Eviction) -> Result<(InProcessCluster, Client)> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &["full/3"]).await?;
     let (prefix, eviction) = ("full/".into(), eviction.into());
-    set(&client, Keyspace { prefix, bytes_max: BYTES_MAX, eviction, ttl_default_ms: 0 }).await?;
+    set(
+        &client,
+        Keyspace { prefix, bytes_max: BYTES_MAX, eviction, ttl_default_ms: 0, history_ms: 0 },
+    )
+    .await?;
     Ok((cluster, client.with_timeout(LIMIT)))
 }
 

@@ -95,8 +95,11 @@ async fn trim_queue(split_key: Option<String>) -> Result<()> {
     admin::set_config(&client, "range_merge_size", "0B").await?;
     // A limit makes the leaders keep the live size up to date.
     let (prefix, eviction) = ("q".into(), Eviction::None.into());
-    limits::set(&client, Keyspace { prefix, bytes_max: 1 << 30, eviction, ttl_default_ms: 0 })
-        .await?;
+    limits::set(
+        &client,
+        Keyspace { prefix, bytes_max: 1 << 30, eviction, ttl_default_ms: 0, history_ms: 0 },
+    )
+    .await?;
     if let Some(key) = split_key {
         admin::split_at(&client, key.as_bytes()).await?;
     }

@@ -154,7 +154,7 @@ pub struct RewindArguments {
     /// All keys, instead of a PREFIX
     #[arg(long, conflicts_with = "prefix")]
     pub all: bool,
-    /// The moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00, within gc_retention or a hold
+    /// The moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00, within gc_retention, a hold or the history of a key space
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
     pub to: Moment,
     /// Change nothing; count the keys that would be deleted, restored and changed, and name the first ones

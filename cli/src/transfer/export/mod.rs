@@ -136,7 +136,8 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
     Ok(())
 }
 
-/// Keeps garbage collection from removing the version. `None` if the caller is not allowed to.
+/// Keeps garbage collection from removing the version. `None` if the caller is not allowed to, or if only
+/// a history can still have the version.
 async fn hold(client: &Client, version: Version) -> Result<Option<HeldVersion>, Failure> {
     match client.hold_version(version, "export").await {
         Ok(hold) => Ok(Some(hold)),
@@ -147,8 +148,17 @@ async fn hold(client: &Client, version: Version) -> Result<Option<HeldVersion>, 
             );
             Ok(None)
         }
+        // Holds concern all keys, so they do not reach as far back. The ranges refuse a version that they lack.
+        Err(Error::Invalid { .. }) if has_histories(client).await => Ok(None),
         Err(error) => Err(error.into()),
     }
+}
+
+/// True if some key space is known to have a history.
+async fn has_histories(client: &Client) -> bool {
+    let listed = client.admin().list_keyspaces(rangedb_proto::v1::ListKeyspacesRequest {}).await;
+    let all = listed.map(|it| it.into_inner().keyspaces).unwrap_or_default();
+    all.into_iter().filter_map(|it| it.keyspace).any(|it| it.history_ms > 0)
 }
 
 /// Catches what ends a command, a signal or its session, so that the partial file and the hold are removed.

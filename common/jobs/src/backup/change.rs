@@ -74,7 +74,7 @@ pub enum Rejection {
     #[error("{ACTIVE_JOBS_MAX} jobs are unfinished; wait for one, or cancel one")]
     TooMany,
     #[error(
-        "the moment is older than version {oldest}, the oldest that is kept (gc_retention, admin reclaim); restore it from a backup"
+        "the moment is older than version {oldest}, the oldest that is kept (gc_retention, the history of its key space, admin reclaim); restore it from a backup"
     )]
     TooOld { oldest: Timestamp },
 }

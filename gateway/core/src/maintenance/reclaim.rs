@@ -52,9 +52,14 @@ pub fn reclaim<'a>(
             ..public::ReclaimResponse::default()
         };
         let mut rest = span.clone();
+        let request = ReclaimRequest {
+            version: oldest.version,
+            has_history: oldest.has_history,
+            ..ReclaimRequest::default()
+        };
         let mut compactions = BTreeMap::<NodeId, CompactRequest>::new();
         loop {
-            let removed = remove(dispatcher, &rest, oldest.version, within(STEP_TIMEOUT)).await;
+            let removed = remove(dispatcher, &rest, &request, within(STEP_TIMEOUT)).await;
             let (range, removed) = removed?;
             answer.ranges += 1;
             answer.versions += removed.versions;
@@ -89,7 +94,7 @@ pub fn reclaim<'a>(
 async fn remove(
     dispatcher: &Dispatcher,
     rest: &Span,
-    version: u64,
+    request: &ReclaimRequest,
     deadline: Instant,
 ) -> Result<(RangeDescriptor, ReclaimResponse), Failure> {
     let mut execution = Execution::new(Instant::now(), deadline, false);
@@ -99,7 +104,8 @@ async fn remove(
         let route =
             found.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
         let range_id = route.descriptor.range_id.get();
-        let request = ReclaimRequest { range_id, start: start.clone(), end: end.clone(), version };
+        let request =
+            ReclaimRequest { range_id, start: start.clone(), end: end.clone(), ..request.clone() };
         let call = |mut rpc: NodeClient<NodeChannel>| async move {
             let mut response = rpc.reclaim(request).await?.into_inner();
             Ok((response.error.take(), response.range.take(), response))

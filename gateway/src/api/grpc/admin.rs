@@ -164,6 +164,14 @@ impl Admin for AdminService {
         request: Request<SetKeyspaceRequest>,
     ) -> Result<Response<KeyspaceStatus>, Status> {
         let request = Authorized::check(request)?;
+        // A leader of placement of the previous release would ignore it.
+        if request.get_ref().keyspace.as_ref().is_some_and(|it| it.history_ms > 0)
+            && !self.dispatcher.levels.is_active(rangedb_types::FeatureLevel::SIXTH)
+        {
+            let why =
+                "a history needs feature level 6; run `rangedb-cli admin upgrade finalise` first";
+            return Err(Failure::invalid("keyspace.history_ms", why).into());
+        }
         if let SetKeyspaceRequest { keyspace: Some(new), replace: false } = request.get_ref() {
             let list = |mut rpc: AdminRpc| async move {
                 rpc.list_keyspaces(ListKeyspacesRequest {}).await

@@ -210,6 +210,7 @@ mod tests {
             eviction: Eviction::Lru,
             ttl_default_ms: 0,
             tier: None,
+            history: None,
         }));
         assert_eq!(state.keyspaces().count(), 1);
         state

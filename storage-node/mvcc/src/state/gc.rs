@@ -72,6 +72,11 @@ impl GcState {
         self.safe_points.spans.iter().map(|(_, version)| *version)
     }
 
+    /// True if the safe point of `span` can be raised without that of any other key.
+    pub fn has_room_for(&self, span: &Span) -> bool {
+        self.safe_points.has_room_for(span)
+    }
+
     /// The same with a single safe point, as feature level 1 stores it.
     pub fn without_spans(&self) -> Self {
         Self::new(self.highest(|_| true))
@@ -189,6 +194,24 @@ mod tests {
         }
         assert_eq!((state.safe_points.base, state.safe_points.spans.len()), (Timestamp(68), 32));
         assert!((1..=100).all(|number| state.of_keys(&[prefix(number).into()]).0 >= number));
+    }
+
+    #[test]
+    fn spans_for_which_there_is_room_leave_other_keys_their_history_also_in_a_merge() {
+        let span =
+            |side: &str, number: u64| Span::of_prefix(format!("{side}{number:0>999}").as_bytes());
+        let [left, right] = ["a", "z"].map(|side| {
+            let mut state = GcState::default();
+            for number in 1..=100 {
+                if state.has_room_for(&span(side, number)) {
+                    state.raise(&span(side, number), Timestamp(number), &[]);
+                }
+            }
+            assert_eq!(state.safe_points.spans.len(), 16);
+            assert!(state.has_room_for(&span(side, 1)), "a reclaim can be repeated");
+            state
+        });
+        assert_eq!(of(&GcState::merged(&left, b"m", &right), ["b", "y"]), [0, 0]);
     }
 
     /// A record of an older format at 20, after a pass at 90 that has tracked the prefix `k`.

@@ -48,6 +48,12 @@ impl SpanVersions {
         invariant!(self.has_reached(&span, version), "making room lowers no safe point");
     }
 
+    /// True if a version of `span` replaces another one, or leaves half of the room free, which a merge needs.
+    pub fn has_room_for(&self, span: &Span) -> bool {
+        self.spans.iter().any(|(known, _)| span.covers(known))
+            || self.spans_bytes() + span_bytes(span) <= SPANS_BYTES_MAX / 2
+    }
+
     /// Raises the versions of the keys in `part` to those of `other`, in a range with these bounds.
     pub fn raise_to(&mut self, range: &Span, part: &Span, other: &Self) {
         self.raise(range, part, other.base);
@@ -98,7 +104,10 @@ impl SpanVersions {
     }
 
     fn spans_bytes(&self) -> usize {
-        let size = |span: &Span| span.start.len() + span.end.len() + SPAN_OVERHEAD_BYTES;
-        self.spans.iter().map(|(span, _)| size(span)).sum()
+        self.spans.iter().map(|(span, _)| span_bytes(span)).sum()
     }
+}
+
+pub(super) const fn span_bytes(span: &Span) -> usize {
+    span.start.len() + span.end.len() + SPAN_OVERHEAD_BYTES
 }

@@ -404,6 +404,7 @@ async fn a_node_adopts_the_rules_of_key_spaces_and_reports_their_use() {
         bytes_max: 5 << 20,
         eviction: rangedb_proto::v1::Eviction::Lru.into(),
         ttl_default_ms: 7,
+        history_ms: 0,
     };
     let allowance = Some(wire::KeyspaceAllowance { growth_bytes_max: 9, ..Default::default() });
     let share = wire::KeyspaceShare { keyspace: Some(keyspace), allowance };

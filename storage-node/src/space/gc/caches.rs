@@ -1,10 +1,10 @@
 //! Garbage collection of key spaces with eviction, which replace their contents quickly and need little history.
 //!
-//! Invariants: versions that a hold protects are kept; at most one range is compacted at a time.
+//! Invariants: versions that a hold or a history protects are kept; at most one range is compacted at a time.
 
 use super::cache_space::{CacheSpace, NodeSpace, RETENTION, SpacePressure};
 use super::pass::{Pass, PassError};
-use super::{GarbageCollector, Policy, Visit};
+use super::{GarbageCollector, Policy, Visit, limit_by_prefixes};
 use crate::execution::keyspaces::{Keyspace, metrics};
 use parking_lot::Mutex;
 use rangedb_engine::DiskUsage;
@@ -113,14 +113,11 @@ impl Policy for CachePolicy {
         let shortened = before(now, space.retention()).min(newest_version);
         let unheld = shortened.max(before(now, RETENTION)).min(Timestamp(response.unheld_version));
         // Versions below the cluster's safe point may be removed in any range.
-        let safe_point = unheld.max(Timestamp(response.version));
-        Some(Visit {
-            handle,
-            safe_point,
-            span: None,
-            age: Some(now.since(safe_point)),
-            record: None,
-        })
+        let wanted = unheld.max(Timestamp(response.version));
+        // The key space may be no cache any more.
+        let span = handle.descriptor().span.clone();
+        let safe_point = limit_by_prefixes(wanted, response, &span);
+        Some(Visit { handle, safe_point, span, age: Some(now.since(safe_point)), record: None })
     }
 
     async fn collect(pass: &Pass<'_>, finished: &mut Option<u64>) -> Result<(), PassError> {

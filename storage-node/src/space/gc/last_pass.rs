@@ -26,6 +26,9 @@ const RECORD_BYTES_MIN: u64 = 32;
 const WRITES_PER_EARLIER_ENTRY: u64 = 256;
 /// Less garbage is collected after this time.
 const DELAY_MAX: Duration = Duration::from_secs(3600);
+/// A range that keeps versions for longer than the cluster is read at most so often within the additional time, or once
+/// in [`DELAY_MAX`].
+const PASSES_PER_HISTORY: u32 = 20;
 /// The bounds of the delay of a range that has only expected entries. It is random, so that the passes after a restart
 /// are spread, and regular restarts cannot postpone one for ever.
 pub(super) const DOUBT_DELAYS: std::ops::Range<Duration> =
@@ -145,6 +148,19 @@ impl LastPass {
         (self.is_stored, self.own_entries) = (true, 1);
     }
 
+    /// True if the range has an older safe point than the cluster, and must wait for its next pass. Otherwise a range
+    /// tombstone would cause a pass in every round, for the whole length of a history.
+    pub(super) fn is_too_recent(
+        &self,
+        now: &RangeProgress,
+        of_cluster: Timestamp,
+        safe_point: Timestamp,
+    ) -> bool {
+        let pause = (of_cluster.since(safe_point) / PASSES_PER_HISTORY).min(DELAY_MAX);
+        now.position.bounds_version == self.counts.position.bounds_version
+            && now.now.max(of_cluster).since(self.counts.began_at) < pause
+    }
+
     pub(super) fn next_pass(&mut self, now: &RangeProgress, safe_point: Timestamp) -> NextPass {
         self.size_bytes = self.size_bytes.or(now.size_bytes);
         let GcCounts { position, visited, pending, has_uncounted, .. } = self.counts;
@@ -261,6 +277,18 @@ mod tests {
         assert_eq!(next(PassResult { pending: 10_000, ..later }, began), NextPass::Now);
         assert_eq!(next(PassResult { has_uncounted: true, ..later }, began), NextPass::Now);
         assert_eq!(next(PassResult { visited: 100, ..later }, began), NextPass::Now);
+    }
+
+    #[test]
+    fn a_range_with_a_history_of_a_day_is_read_once_an_hour() {
+        let of_cluster = Timestamp::new(86_400_000, 0);
+        let began = RangeProgress { now: of_cluster, ..RangeProgress::example() };
+        let last = LastPass::new(&PassResult { has_uncounted: true, ..LARGE }, &began, None, DOUBT);
+        let waits = |time, safe_point| {
+            last.is_too_recent(&after(began, 9, 0, time), of_cluster, safe_point)
+        };
+        assert!(waits(DELAY_MAX / 2, Timestamp::ZERO) && !waits(DELAY_MAX, Timestamp::ZERO));
+        assert!(!waits(Duration::ZERO, of_cluster), "it has no history");
     }
 
     #[test]

@@ -101,8 +101,8 @@ trait Policy: Send {
 struct Visit<Record> {
     handle: Arc<ReplicaHandle>,
     safe_point: Timestamp,
-    /// The bounds for which the safe point was chosen, if it depends on them.
-    span: Option<Span>,
+    /// The bounds for which the safe point was chosen.
+    span: Span,
     /// The age of the safe point, if it may be so recent that watches have not passed it.
     age: Option<Duration>,
     record: Record,
@@ -160,7 +160,7 @@ impl GarbageCollector {
         let (range_id, leadership) = (handle.range_id(), handle.leadership());
         // Since the range was chosen, the rules may have changed, or the range may have merged with other keys.
         let is_cache = self.states.keyspaces.cache_around(&handle.descriptor().span).is_some();
-        let same_bounds = span.is_none_or(|span| span == handle.descriptor().span);
+        let same_bounds = span == handle.descriptor().span;
         let Some(leadership) = leadership.filter(|_| same_bounds && is_cache == P::IS_FOR_CACHES)
         else {
             return (range_id, record);
@@ -189,5 +189,38 @@ impl GarbageCollector {
             |mut rpc: PlacementRpc| async move { rpc.safe_point(SafePointRequest {}).await };
         let fetched = self.placement.call(fetch, Instant::now() + TIMEOUT).await;
         fetched.inspect_err(|error| tracing::debug!(%error, "could not fetch the safe point")).ok()
+    }
+}
+
+/// Lowers the safe point of a range to those of the etcd stores and histories of which it has keys. They arrive with the
+/// cluster's safe point, so it does not matter whether this node has received the rules of a key space.
+fn limit_by_prefixes(
+    safe_point: Timestamp,
+    response: &SafePointResponse,
+    range: &Span,
+) -> Timestamp {
+    let prefixes = response.prefixes.iter().chain(&response.histories);
+    let own = prefixes.filter(|it| Span::of_prefix(&it.prefix).overlaps(range));
+    own.map(|it| Timestamp(it.version)).fold(safe_point, Timestamp::min)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_proto::internal::v1::PrefixSafePoint;
+
+    #[test]
+    fn no_policy_passes_the_history_of_any_key_of_a_range() {
+        let histories = vec![PrefixSafePoint { prefix: "h/".into(), version: 20 }];
+        let response = SafePointResponse { version: 50, histories, ..Default::default() };
+        // As in a cache that is short of space, whose rule this node still has.
+        let wanted = Timestamp(90);
+        let limited = [("h/", "h0"), ("h/5", "h/7"), ("", "h/5"), ("", "h/"), ("h0", "")].map(
+            |(start, end)| {
+                limit_by_prefixes(wanted, &response, &Span { start: start.into(), end: end.into() })
+                    .0
+            },
+        );
+        assert_eq!(limited, [20, 20, 20, 90, 90]);
     }
 }

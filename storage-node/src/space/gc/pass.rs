@@ -290,7 +290,7 @@ impl Pass<'_> {
         Ok(scan.await?)
     }
 
-    async fn load_safe_points(&self) -> Result<GcState, PassError> {
+    pub(super) async fn load_safe_points(&self) -> Result<GcState, PassError> {
         let (engine, range_id) = (Arc::clone(self.engine), self.handle.range_id());
         let load = blocking(move || GcState::load(&*engine.snapshot(), range_id));
         Ok(load.await?.unwrap_or_default())

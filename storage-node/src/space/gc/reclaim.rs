@@ -24,6 +24,7 @@ const WATCH_LAG_MAX: Duration = Duration::from_secs(10);
 const WATCH_PAUSE: Duration = Duration::from_millis(250);
 /// How long a compaction waits for replicas that are behind their leaders.
 const APPLY_LIMIT: Duration = Duration::from_secs(20);
+const NO_ROOM: &str = "a range has too many reclaimed prefixes within its history, and one more would shorten the history of its other keys; reclaim a shorter prefix, or wait until the history has passed the earlier reclaims";
 
 /// Call before a safe point of this age is raised. A watch of keys that are not written may lag behind that version, and
 /// would fail as too old; the notification makes it advance first.
@@ -42,12 +43,13 @@ pub struct Reclaimer {
 
 impl Reclaimer {
     /// Removes the versions of the range's keys in `span` that no read at or above `version` can see.
-    /// After an error, what was removed until then stays removed.
+    /// With `has_history`, the other keys of the range never lose versions. After an error, what was removed until then stays removed.
     pub async fn reclaim(
         &self,
         range_id: RangeId,
         span: &Span,
         version: Timestamp,
+        has_history: bool,
     ) -> Result<(Arc<RangeDescriptor>, Removed), RequestError> {
         let handle = self.store.replica(range_id).ok_or(RequestError::RangeNotFound(range_id))?;
         // Read before the descriptor: with bounds from before a split, the history of the right half would be removed
@@ -78,6 +80,13 @@ impl Reclaimer {
             abandoned: &abandoned,
             clean: &clean,
         };
+        if has_history && part != range.span {
+            let stored =
+                catch_panic(pass.load_safe_points()).await.map_err(PassError::from).flatten();
+            if !stored.map_err(|error| request_error(&error, &handle))?.has_room_for(&part) {
+                return Err(RequestError::Invalid(NO_ROOM.to_owned()));
+            }
+        }
         let limit = Instant::now() + IN_FLIGHT_LIMIT;
         loop {
             match catch_panic(pass.remove_span(&part)).await.map_err(PassError::from).flatten() {

@@ -4,11 +4,11 @@
 use super::last_pass::{DOUBT_DELAYS, LastPass, NextPass, RangeProgress, Wait};
 use super::pass::{Pass, PassError};
 use super::schedule::Schedule;
-use super::{GarbageCollector, Policy, Visit};
+use super::{GarbageCollector, Policy, Visit, limit_by_prefixes};
 use rangedb_host::{SystemRandom, blocking};
 use rangedb_multiraft::store::ReplicaChanges;
 use rangedb_proto::internal::v1::SafePointResponse;
-use rangedb_types::{Random as _, RangeId, Span, Timestamp};
+use rangedb_types::{Random as _, RangeId, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -101,8 +101,8 @@ impl Policy for RetentionPolicy {
         let last = self.schedule.remove(range_id);
         let handle = self.node.store.replica(range_id).filter(|it| it.is_leader())?;
         let span = handle.descriptor().span.clone();
-        let safe_point = safe_point_of(response, &span);
-        Some(Visit { handle, safe_point, span: Some(span), age: None, record: (last, None) })
+        let safe_point = limit_by_prefixes(Timestamp(response.version), response, &span);
+        Some(Visit { handle, safe_point, span, age: None, record: (last, None) })
     }
 
     async fn collect(pass: &Pass<'_>, (last, wait): &mut Self::Record) -> Result<(), PassError> {
@@ -130,6 +130,14 @@ async fn collect_if_due(
         *last = pass.load_counts().await.map(|it| LastPass::stored(it, &now, doubt_delay));
     }
     if let Some(last) = last
+        && last.is_too_recent(&now, pass.ended_until, pass.safe_point)
+    {
+        if last.no_intents_at != index {
+            last.no_intents_at = if pass.find_expired_intents().await? { None } else { index };
+        }
+        return Ok(None);
+    }
+    if let Some(last) = last
         && let NextPass::Later(wait) = last.next_pass(&now, pass.safe_point)
     {
         if last.no_intents_at == index {
@@ -150,12 +158,6 @@ async fn collect_if_due(
         NextPass::Later(wait) if last.no_intents_at.is_some() => Some(wait),
         _ => None,
     })
-}
-
-/// The safe point of a range: that of the cluster, or an older one of an etcd store of which it has keys.
-fn safe_point_of(response: &SafePointResponse, range: &Span) -> Timestamp {
-    let own = response.prefixes.iter().filter(|it| Span::of_prefix(&it.prefix).overlaps(range));
-    Timestamp(own.map(|it| it.version).fold(response.version, u64::min))
 }
 
 /// Parses a duration of the runtime settings, such as `90s`, `10m` or `1h`.

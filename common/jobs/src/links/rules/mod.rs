@@ -32,6 +32,8 @@ pub struct Context {
     pub now: Timestamp,
     /// Older versions may be removed.
     pub oldest_kept: Timestamp,
+    /// Some key space has a history, in which reads reach below `oldest_kept`.
+    pub has_history: bool,
     /// The oracle has returned no timestamp above it.
     pub timestamps_until: Timestamp,
     /// Feature level 3 is active.

@@ -57,7 +57,7 @@ impl Link {
     }
 
     fn end_copy(&mut self, context: &Context) {
-        self.copies.retain(|copy| copy.ended > context.oldest_kept);
+        self.copies.retain(|copy| context.has_history || copy.ended > context.oldest_kept);
         if self.copies.len() == COPIES_MAX {
             let oldest = self.copies.remove(0);
             self.copies[0].began = oldest.began;
