@@ -156,6 +156,24 @@ async fn fill_up(client: &Client) -> Result<usize> {
     bail!("the disks were never full")
 }
 
+/// Gives `events/` a history, and returns the version of a replaced value of `events/1`.
+async fn begin_history(client: &Client) -> Result<rangedb_client::Version> {
+    use rangedb_client::proto::{Keyspace, SetKeyspaceRequest};
+    let keyspace =
+        Keyspace { prefix: "events/".into(), history_ms: 86_400_000, ..Keyspace::default() };
+    client
+        .admin()
+        .set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace), replace: true })
+        .await?;
+    let replaced = client.put("events/1", "old").await?;
+    client.put("events/1", "new").await?;
+    wait::until("the key space has its own range", RECOVERY_LIMIT, async || {
+        ensure!(admin::ranges(client).await?.len() >= 3);
+        Ok(replaced)
+    })
+    .await
+}
+
 /// The size of the engine's table files.
 fn table_bytes(data_dir: &Path) -> Result<u64> {
     let mut bytes = 0;
@@ -174,6 +192,7 @@ async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<(
     let Some(mut small) = start(false).await? else { return Ok(()) };
     let client = small.client.clone();
     let records = Arc::new(write_records(&client, "kept/", 4).await?);
+    let replaced = begin_history(&client).await?;
     small.disks.iter().try_for_each(|disk| disk.fill_except(LEFT_BYTES))?;
     let stop = Arc::new(AtomicBool::new(false));
     let reader = tokio::spawn(watch(client.clone(), Arc::clone(&records), Arc::clone(&stop)));
@@ -217,6 +236,8 @@ async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<(
     })
     .await?;
     println!("new data is accepted {:?} after the reclaim", begun.elapsed());
+    let kept = client.get_at("events/1", replaced).await?;
+    ensure!(kept.is_some_and(|it| it.value == "old"), "the full disks have cut a history");
 
     stop.store(true, Ordering::Relaxed);
     println!("{} reads", reader.await??);

@@ -7,6 +7,7 @@ mod bounds;
 mod commands;
 mod cut_off;
 mod gateway;
+mod histories;
 mod idle;
 mod latency;
 mod many;

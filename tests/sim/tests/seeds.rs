@@ -204,6 +204,11 @@ fn a_leader_that_has_yet_to_apply_a_split_answers_nothing_stale() {
 }
 
 #[test]
+fn a_consumer_that_was_away_for_23_hours_gets_every_change_of_a_history() {
+    trace_of("1 --scenario=history");
+}
+
+#[test]
 fn a_large_range_reaches_an_outdated_and_a_new_node_in_pieces_that_merge_again() {
     trace_of("1 --scenario=pieces");
 }

@@ -10,6 +10,7 @@ mod distant_reads;
 mod elections;
 mod fairness;
 mod founders;
+mod history;
 mod holders;
 mod idle;
 mod late_split;
@@ -67,6 +68,7 @@ pub enum Scenario {
     StaleReads,
     FormerNeighbours,
     DistantReads,
+    History,
     Holders,
     Pessimistic,
     MixedTokens,
@@ -190,6 +192,7 @@ impl Scenario {
             Self::BackupTakeover => Box::pin(backups::takeover::run()).await,
             Self::StaleReads => idle::read_from_followers().await,
             Self::FormerNeighbours => idle::move_away_and_back().await,
+            Self::History => Box::pin(history::run()).await,
             Self::Holders => holders::run().await,
             Self::Pessimistic => pessimistic::run().await,
             Self::MixedTokens => mixed_tokens::run().await,
