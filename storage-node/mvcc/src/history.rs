@@ -2,8 +2,12 @@
 //!
 //! The caller must ensure that no further version can appear below the end of the history.
 //!
-//! There are two ways to find the changes: a scan of the spans, or the keys that the Raft log says were written. Both
-//! return the same, because what the log names is read from the snapshot.
+//! A search makes a [`ChangeList`], from a scan of the spans or from keys that are known to be written, and pages are read
+//! from that list. Every search gives the same pages, because what a list names is read from the snapshot.
+
+mod change_list;
+
+pub use change_list::{ChangeList, ChangeSearch};
 
 use crate::dead_runs::{GapSkipper, PartsToRead, Skip};
 use crate::key::{decode_key, encode_version, split_version, versioned_key};
@@ -13,14 +17,12 @@ use crate::scan::check_unblocked;
 use crate::{ReadContext, Result, TombstoneSet, Value};
 use bytes::Bytes;
 use rangedb_engine::{Family, Iter, Snapshot, VERSION_BYTES};
-use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp};
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The maximum number of changes that a scan remembers. If there are more, it keeps the oldest, and the page ends before
-/// the others.
+/// The maximum number of changes in a page.
 const CANDIDATES_MAX: usize = 32 << 10;
 /// The time for a scan, and that for reading the values of a page. On a slow node a page is shorter instead of late,
 /// because a request that has timed out is repeated unchanged.
@@ -179,14 +181,23 @@ pub fn check_settled(
     spans.iter().try_for_each(|span| check_unblocked(snapshot, tombstones, span, context))
 }
 
-/// Finds the changes by a scan of the spans.
+/// Finds the changes of one page by a scan of the spans. A reader of many pages keeps the [`ChangeList`] instead.
 pub fn history_by_scan(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
     query: &HistoryQuery<'_>,
 ) -> Result<HistoryPage> {
-    let mut oldest = OldestChanges::default();
-    let (mut records, mut last_key, mut searched_end) = (0, None::<Vec<u8>>, None);
+    ChangeList::by_scan(snapshot, tombstones, query, 0)?.page(snapshot, tombstones, query)
+}
+
+/// Calls `add` with the versions of the history and their keys. Returns the key before which the scan has ended early.
+fn scan_spans(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    query: &HistoryQuery<'_>,
+    mut add: impl FnMut(Timestamp, &[u8]),
+) -> Result<Option<Vec<u8>>> {
+    let (mut records, mut last_key) = (0, None::<Vec<u8>>);
     let is_late = query.begin_step();
     let ends_scan = |records: usize| {
         records >= query.records_max || (records.is_multiple_of(RECORDS_PER_CHECK) && is_late())
@@ -195,7 +206,7 @@ pub fn history_by_scan(
     let (runs, skip) = (tombstones.dead_runs(), Skip::UnchangedAfter(query.position.after.prev()));
     let parts = query.spans.iter().map(|span| PartsToRead::new(snapshot, runs, span, skip));
     let mut gaps = GapSkipper::new(snapshot, runs);
-    'search: for part in parts.collect::<Result<Vec<_>>>()?.into_iter().flatten() {
+    for part in parts.collect::<Result<Vec<_>>>()?.into_iter().flatten() {
         let mut iter = snapshot.iterator(Family::Write, &part.lower, &part.upper)?;
         let mut valid = iter.seek_to_first()?;
         while valid {
@@ -204,8 +215,7 @@ pub fn history_by_scan(
             match &last_key {
                 None if ends_scan(records) => last_key = Some(encoded.to_vec()),
                 Some(last) if encoded != last => {
-                    searched_end = Some(decode_key(Family::Write, encoded)?);
-                    break 'search;
+                    return Ok(Some(decode_key(Family::Write, encoded)?));
                 }
                 _ => {}
             }
@@ -215,23 +225,12 @@ pub fn history_by_scan(
                     valid = gaps.advance(&mut *iter)?;
                     continue;
                 }
-                let key = decode_key(Family::Write, encoded)?;
-                if query.includes(version, &key) && !is_system_key(&key) {
-                    oldest.add(Candidate { version, key, end: None });
-                }
+                add(version, &decode_key(Family::Write, encoded)?);
             }
             valid = advance(&mut *iter, query)?;
         }
     }
-    let Some(end) = searched_end else {
-        add_deletions(tombstones, query, &mut oldest);
-        return page(snapshot, tombstones, query, oldest);
-    };
-    let searched = Span { start: Vec::new(), end: end.clone() };
-    let spans: Vec<Span> = query.spans.iter().filter_map(|it| it.intersect(&searched)).collect();
-    let query = HistoryQuery { spans: &spans, ..*query };
-    add_deletions(tombstones, &query, &mut oldest);
-    Ok(HistoryPage { searched_end: Some(end), ..page(snapshot, tombstones, &query, oldest)? })
+    Ok(None)
 }
 
 /// Moves to the next record, and past the versions of the current key that lie outside the history.
@@ -248,27 +247,15 @@ fn advance(iter: &mut dyn Iter, query: &HistoryQuery<'_>) -> Result<bool> {
     Ok(iter.next()? && (iter.key() >= last_included.as_slice() || iter.seek(&last_included)?))
 }
 
-/// Finds the changes among keys of the write family that were written since the beginning of the history. They may
-/// contain other keys and versions, also such that were never committed.
+/// Finds the changes of one page among keys of the write family that were written since the beginning of the history.
+/// They may contain other keys and versions, also such that were never committed.
 pub fn history_of_keys(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
     written: &[Bytes],
     query: &HistoryQuery<'_>,
 ) -> Result<HistoryPage> {
-    let mut oldest = OldestChanges::default();
-    for write_key in written {
-        let (encoded, version) = split_version(Family::Write, write_key)?;
-        if version < query.position.after || version > query.until {
-            continue;
-        }
-        let key = decode_key(Family::Write, encoded)?;
-        if query.asks_for(&key) && query.includes(version, &key) && !is_system_key(&key) {
-            oldest.add(Candidate { version, key, end: None });
-        }
-    }
-    add_deletions(tombstones, query, &mut oldest);
-    page(snapshot, tombstones, query, oldest)
+    ChangeList::of_keys(written, query, 0)?.page(snapshot, tombstones, query)
 }
 
 /// Adds the deletions of spans, each cut to the spans and the position of the query.
@@ -294,7 +281,7 @@ fn add_deletions(tombstones: &TombstoneSet, query: &HistoryQuery<'_>, oldest: &m
     }
 }
 
-/// The oldest changes of all that were added. The log names a key as often as its record was written.
+/// The oldest changes of all that were added.
 #[derive(Default)]
 struct OldestChanges {
     kept: BTreeSet<Candidate>,
@@ -304,10 +291,12 @@ struct OldestChanges {
 
 impl OldestChanges {
     fn add(&mut self, candidate: Candidate) {
+        if self.left_out.as_ref().is_some_and(|left_out| candidate >= *left_out) {
+            return;
+        }
         self.kept.insert(candidate);
         if self.kept.len() > CANDIDATES_MAX {
-            let newest = self.kept.pop_last();
-            self.left_out = self.left_out.take().into_iter().chain(newest).min();
+            self.left_out = self.kept.pop_last();
         }
     }
 }
@@ -317,21 +306,23 @@ fn page(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
     query: &HistoryQuery<'_>,
-    oldest: OldestChanges,
+    candidates: impl Iterator<Item = Candidate>,
+    left_out: Option<&Candidate>,
 ) -> Result<HistoryPage> {
     let mut page = HistoryPage::default();
     let (mut bytes, is_late) = (0, query.begin_step());
-    for candidate in &oldest.kept {
-        let Some(change) = load(snapshot, tombstones, query, candidate)? else { continue };
+    for candidate in candidates {
+        let Some(change) = load(snapshot, tombstones, query, &candidate)? else { continue };
         bytes += change.size_bytes();
+        let is_full = bytes > query.bytes_max || page.changes.len() >= CANDIDATES_MAX;
         let may_end =
             page.changes.first().is_some_and(|it| it.is_before(change.version, &change.key));
-        if may_end && (bytes > query.bytes_max || is_late()) {
-            return Ok(page.ending_before(candidate));
+        if may_end && (is_full || is_late()) {
+            return Ok(page.ending_before(&candidate));
         }
         page.changes.push(change);
     }
-    Ok(match &oldest.left_out {
+    Ok(match left_out {
         Some(next) => page.ending_before(next),
         None => page,
     })
