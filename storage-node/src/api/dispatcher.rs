@@ -488,9 +488,10 @@ impl RequestDispatcher {
                 });
             }
             DataOperation::History { options, at } => {
+                let states = Arc::clone(&self.states);
                 self.read(tag, kind, message, move |reader| async move {
                     Ok(encode::history(
-                        reader.history(&source, options, at, deadline).await?,
+                        reader.history(&source, states, options, at, deadline).await?,
                         bytes_max,
                     ))
                 });

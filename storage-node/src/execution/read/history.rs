@@ -3,21 +3,32 @@
 //! A history is a read at its last version: the range is closed there, writes in flight are awaited, and the read fails
 //! at an intent that may still become a version. So a history is complete, and no change is added to it later.
 
+#[cfg(test)]
+mod counted;
+#[cfg(test)]
+mod tests;
+
 use super::intent_wait::waiting_for_intents;
 use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
 use super::{ReadSource, metrics};
 use crate::execution::error::RequestError;
+use crate::execution::state::{ExecutionStates, ListOwner};
+use bytes::Bytes;
 use rangedb_mvcc::history::{
-    HistoryPage, HistoryQuery, Position, check_settled, history_by_scan, history_of_keys,
+    ChangeList, HistoryPage, HistoryQuery, Position, check_settled, history_of_keys,
 };
 use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
 use rangedb_types::{RangeId, Span, Timestamp, planted};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Maximum number of records that the scan for one page visits. The caller requests the remaining keys with the next
 /// page.
 const RECORDS_MAX: usize = 256 << 10;
+/// If the log names more keys, their list is kept. Otherwise each page searches the log, and so the last one advances the
+/// reader's cursor.
+const UNLISTED_KEYS_MAX: usize = 4_096;
 
 /// Selects the changes of a history. The history ends at the version of the read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +59,7 @@ impl Reader {
     pub async fn history(
         &self,
         source: &ReadSource,
+        states: Arc<ExecutionStates>,
         options: HistoryOptions,
         at: ReadAt,
         deadline: Instant,
@@ -57,10 +69,10 @@ impl Reader {
             target.state().timestamp_gate.assert_closed(target.term(), at.version);
         }
         waiting_for_intents(at.waits_on(source), deadline, || {
-            let (options, at) = (options.clone(), at.clone());
+            let (states, options, at) = (Arc::clone(&states), options.clone(), at.clone());
             let (pool, version) = (&self.pool, at.version);
             self.read_closed(pool, source, version, deadline, move |view, source, range| {
-                read_history(view, source, range, options, &at, deadline)
+                read_history(view, source, &states, range, options, &at, deadline)
             })
         })
         .await
@@ -71,6 +83,7 @@ impl Reader {
 fn read_history(
     view: &RangeSnapshot,
     source: &ReadSource,
+    states: &ExecutionStates,
     range: &Span,
     options: HistoryOptions,
     at: &ReadAt,
@@ -109,7 +122,7 @@ fn read_history(
         records_max: RECORDS_MAX,
         time_left: &|| deadline.saturating_duration_since(Instant::now()),
     };
-    let (page, next) = find_changes(view, source, &query, log, applied)?;
+    let (page, next) = find_changes(view, source, states, &query, log, applied)?;
     // Garbage collection may have removed the previous value of a change at or below the safe point.
     if let Some(oldest) = page.changes.first().filter(|_| may_have_gaps && previous_values) {
         view.check_version(oldest.version.prev(), &[], &spans)?;
@@ -123,21 +136,24 @@ fn last_complete(position: &Position) -> Timestamp {
     if position.from_key.is_some() { position.after.prev() } else { position.after }
 }
 
-/// Searches the log up to the `applied` index, from the reader's cursor or else from a place that the replica knows. If
-/// neither is possible, scans the spans.
+/// Continues in the list of an earlier page. Without one, searches the log up to the `applied` index, from the reader's
+/// cursor or else from a place that the replica knows. If neither is possible, searches the engine.
 fn find_changes(
     view: &RangeSnapshot,
     source: &ReadSource,
+    states: &ExecutionStates,
     query: &HistoryQuery<'_>,
     log: Option<LogCursor>,
     applied: u64,
 ) -> HistoryResult {
     let (replica, bounds_version) = (source.replica(), source.bounds_version());
-    let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
-    let is_valid = |log: &LogCursor| {
-        (log.range_id, log.bounds_version) == (replica.range_id(), bounds_version)
-    };
-    let mut written = log.filter(is_valid).and_then(|log| {
+    let (range_id, replica_id) = (replica.range_id(), replica.replica_id());
+    let pages = Pages { view, states, owner: ListOwner { range_id, replica_id, bounds_version } };
+    let log = log.filter(|log| (log.range_id, log.bounds_version) == (range_id, bounds_version));
+    if let Some(found) = pages.take_list(query) {
+        return Ok((pages.read(found, query)?, log.map_or(0, |log| log.index)));
+    }
+    let mut written = log.and_then(|log| {
         let written = replica.written_keys(log.index, applied, query.until)?;
         Some((written, Some(log.index)))
     });
@@ -146,22 +162,72 @@ fn find_changes(
     {
         // The log has the writes of the whole range, so a span with few records is cheaper to scan.
         let records_max = search.cost_records().min(query.records_max);
-        let page = history_by_scan(snapshot, tombstones, &HistoryQuery { records_max, ..*query })?;
-        if page.searched_end.is_none() {
-            metrics::HISTORIES.with_label_values(&["scan"]).inc();
-            return Ok((page, 0));
+        let found = pages.search_engine(&HistoryQuery { records_max, ..*query })?;
+        if !found.list.has_cut_spans() {
+            return Ok((pages.read(found, query)?, 0));
         }
         written = search.run(query.until);
     }
     if let Some((written, after)) = written {
-        metrics::HISTORIES.with_label_values(&["log"]).inc();
-        let page = history_of_keys(snapshot, tombstones, &written.keys, query)?;
+        let page = pages.read_written(&written.keys, query)?;
         // The next request must resume before the first log entry with a version above `query.until`, because this page
         // omits such versions.
         let first_above = written.first_above.filter(|_| !planted!("watch-skips-newer-entries"));
         let next = first_above.map_or(applied, |index| index - 1);
         return Ok((page, after.map_or(0, |after| next.max(after))));
     }
-    metrics::HISTORIES.with_label_values(&["scan"]).inc();
-    Ok((history_by_scan(snapshot, tombstones, query)?, 0))
+    Ok((pages.read(pages.search_engine(query)?, query)?, 0))
+}
+
+/// A list of changes, and the label of [`metrics::HISTORIES`] for its page.
+struct FoundList {
+    list: ChangeList,
+    by: &'static str,
+}
+
+/// Makes the pages of one snapshot from lists of changes.
+struct Pages<'a> {
+    view: &'a RangeSnapshot,
+    states: &'a ExecutionStates,
+    owner: ListOwner,
+}
+
+impl Pages<'_> {
+    fn take_list(&self, query: &HistoryQuery<'_>) -> Option<FoundList> {
+        let list = self.states.change_lists.take(self.owner, query)?;
+        Some(FoundList { list, by: "list" })
+    }
+
+    fn search_engine(&self, query: &HistoryQuery<'_>) -> Result<FoundList, RequestError> {
+        let (snapshot, tombstones) = (&*self.view.snapshot, &self.view.metadata.tombstones);
+        let bytes_max = self.states.change_lists.allowance();
+        let list = ChangeList::by_scan(snapshot, tombstones, query, bytes_max)?;
+        Ok(FoundList { list, by: "scan" })
+    }
+
+    /// Reads a page from the keys that the log names.
+    fn read_written(
+        &self,
+        written: &[Bytes],
+        query: &HistoryQuery<'_>,
+    ) -> Result<HistoryPage, RequestError> {
+        if written.len() > UNLISTED_KEYS_MAX {
+            let list = ChangeList::of_keys(written, query, self.states.change_lists.allowance())?;
+            return self.read(FoundList { list, by: "log" }, query);
+        }
+        metrics::HISTORIES.with_label_values(&["log"]).inc();
+        Ok(history_of_keys(&*self.view.snapshot, &self.view.metadata.tombstones, written, query)?)
+    }
+
+    /// Reads a page, and keeps the list for the next one.
+    fn read(
+        &self,
+        FoundList { list, by }: FoundList,
+        query: &HistoryQuery<'_>,
+    ) -> Result<HistoryPage, RequestError> {
+        metrics::HISTORIES.with_label_values(&[by]).inc();
+        let page = list.page(&*self.view.snapshot, &self.view.metadata.tombstones, query)?;
+        self.states.change_lists.keep(self.owner, list, query, &page);
+        Ok(page)
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! It is lost with the process and with the leadership: everything that must last is replicated.
 
+mod change_lists;
 mod conflict_counts;
 mod intent_table;
 mod range_metadata;
@@ -14,6 +15,7 @@ pub mod work;
 mod write_floor;
 mod write_guards;
 
+pub use change_lists::{ChangeLists, ListOwner};
 pub use conflict_counts::ConflictCounts;
 pub use intent_table::{IntentChange, IntentLoad, IntentTable};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache};
@@ -106,6 +108,7 @@ pub struct ExecutionStates {
     recent_requests: Arc<RecentRequests>,
     pub keyspaces: Arc<KeyspaceTable>,
     pub indexes: Arc<Indexes>,
+    pub change_lists: ChangeLists,
     pub write_floor: Arc<WriteFloor>,
     pub write_guards: Arc<WriteGuards>,
     pub conflicts: Arc<ConflictCounts>,
@@ -123,6 +126,7 @@ impl ExecutionStates {
         Self {
             budget: NodeBudget::new(budget_bytes),
             indexes,
+            change_lists: ChangeLists::new(budget_bytes),
             write_guards: Arc::new(WriteGuards::unknown(guarded_jobs)),
             ..Self::default()
         }
@@ -175,6 +179,7 @@ impl ExecutionStates {
     /// Drops the states of removed replicas, and frees what the others have not used since the last call. Visits only
     /// the ranges that were recently used, and those whose replicas have `changed`.
     pub fn trim(&self, changed: Vec<RangeId>, has_replica: impl Fn(RangeId) -> bool) {
+        self.change_lists.trim();
         for range_id in changed {
             // A changed replica counts as used, because a step that has waited for long can change the state without a
             // new request.
