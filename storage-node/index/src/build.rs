@@ -4,7 +4,7 @@ use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::state::{BuildId, BuildRecord, IndexDefinition};
 use rangedb_mvcc::{EntryRunMemory, EntryRuns, SpanBounds, bounds};
 use rangedb_query::{Dialect, FieldPath, Fields, QueryError, encode_for_index};
-use rangedb_types::Span;
+use rangedb_types::{FeatureLevel, Span};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -28,6 +28,8 @@ pub struct Index {
     /// The encoded keys of the index begin with it.
     pub(crate) encoded_prefix: Vec<u8>,
     pub(crate) fields: Fields,
+    /// The keys that are to have builds: disjoint, and in key order.
+    pub(crate) spans: Vec<Span>,
 }
 
 impl Index {
@@ -37,7 +39,28 @@ impl Index {
         let fields = Fields::new(paths.collect::<Result<_, _>>()?, Dialect::of(definition.level));
         let mut encoded_prefix = encode_key(&definition.prefix);
         encoded_prefix.truncate(encoded_prefix.len() - TERMINATOR.len());
-        Ok(Self { definition, encoded_prefix, fields })
+        let spans = vec![Span::of_prefix(&definition.prefix)];
+        Ok(Self { definition, encoded_prefix, fields, spans })
+    }
+
+    /// The index by version. Its definition does not name the spans, so its builds outlast a change of them.
+    pub(crate) fn by_version(spans: Vec<Span>) -> Self {
+        let (name, prefix, fields) = (String::new(), Vec::new(), Vec::new());
+        let definition =
+            IndexDefinition { id: 0, name, prefix, fields, level: FeatureLevel::SIXTH };
+        Self { spans, ..Self::new(definition).expect("it has no field that could be invalid") }
+    }
+
+    pub(crate) const fn is_by_version(&self) -> bool {
+        self.definition.fields.is_empty()
+    }
+
+    /// The parts of a replica that are to have builds.
+    pub(crate) fn parts_of(&self, replica: &Span) -> Vec<Span> {
+        let after = self.spans.partition_point(|span| span.start <= replica.start);
+        let (before, later) = self.spans.split_at(after);
+        let first = before.last().and_then(|span| span.intersect(replica));
+        first.into_iter().chain(later.iter().map_while(|span| span.intersect(replica))).collect()
     }
 
     /// The same index with the entries of another dialect, which has builds of its own.
@@ -46,6 +69,7 @@ impl Index {
             definition: IndexDefinition { level: dialect.level(), ..self.definition.clone() },
             encoded_prefix: self.encoded_prefix.clone(),
             fields: Fields::new(self.fields.paths().to_vec(), dialect),
+            spans: self.spans.clone(),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node has one builder. It makes one build at a time, of at most a slice, so a restart loses no more work than that.
 
-use crate::build::Build;
+use crate::build::{Build, Index};
 use crate::entries::{self, FAMILY, HEAD_BYTES, PutVersion};
 use crate::indexes::{Indexes, compact_entries};
 use crate::review::{SpanSizes, WantedBuild, review, without};
@@ -76,7 +76,11 @@ impl Builder {
     /// The call may be repeated after an error.
     pub fn review(&mut self, replicas: impl FnOnce() -> Vec<Span>, has_space: bool) -> Result<()> {
         self.indexes.find_garbage(&*self.engine, &mut self.indexes.lock_changes())?;
-        let Some(defined) = self.indexes.defined() else { return Ok(()) };
+        let Some(mut defined) = self.indexes.defined() else { return Ok(()) };
+        let histories = self.indexes.long_histories();
+        if !histories.is_empty() {
+            defined.push(Arc::new(Index::by_version(histories)));
+        }
         let replicas = if defined.is_empty() { Vec::new() } else { replicas() };
         if !std::mem::replace(&mut self.has_checked_loaded, true) {
             self.wear_out_cleared(&replicas);
@@ -240,7 +244,12 @@ impl Builder {
         let (mut entry, mut valid) = (Vec::new(), iter.seek_to_first()?);
         while valid && records < BACKFILL_RECORDS_MAX && bytes < BACKFILL_BYTES_MAX {
             let data = |key: &[u8]| snapshot.get(Family::Data, key).ok().flatten();
-            if let Some(version) = PutVersion::of_record(iter.key(), iter.value(), data) {
+            if build.index.is_by_version() {
+                if let Some(entry) = entries::of_record(build.id, iter.key(), iter.value()) {
+                    bytes += entry.len();
+                    page.entries.push((entry, entries::VERSION_VALUE));
+                }
+            } else if let Some(version) = PutVersion::of_record(iter.key(), iter.value(), data) {
                 let value = version.encode(&build.index, &mut entry);
                 entry[..HEAD_BYTES].copy_from_slice(&entries::head(build.id));
                 page.entries.push((entry.clone(), value));

@@ -1,7 +1,8 @@
 //! The entries of builds: their bytes, and which ones a write needs.
 //!
 //! An entry is `ff`, the id of its build, the encoded fields and the encoded key. Its value is the length of the fields.
-//! It has no version, so the versions of a key share an entry as long as their fields are the same.
+//! It has no version, so the versions of a key share an entry as long as their fields are the same. An entry of the
+//! index by version has its version in place of the fields.
 //!
 //! Invariant: no write fails because of an index. A version whose value cannot be read gets an [`UNPARSED`] entry.
 
@@ -13,6 +14,7 @@ use rangedb_mvcc::key::{encode_version, split_version};
 use rangedb_mvcc::record::{WriteKind, WriteRecord, decode_value};
 use rangedb_mvcc::state::BuildId;
 use rangedb_mvcc::{MvccError, Result, SpanBounds};
+use rangedb_types::Timestamp;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -21,6 +23,8 @@ pub(crate) const FAMILY: Family = Family::Expiry;
 const MARK: u8 = 0xff;
 /// The mark and the id of a build.
 pub(crate) const HEAD_BYTES: usize = 9;
+/// The value of an entry of the index by version.
+pub(crate) const VERSION_VALUE: [u8; 2] = (VERSION_BYTES as u16).to_be_bytes();
 /// Parsing a longer value would delay the other writes of its apply thread.
 const PARSED_BYTES_MAX: usize = 256 << 10;
 
@@ -46,6 +50,28 @@ pub(crate) fn build_of(entry: &[u8]) -> Result<BuildId> {
 pub(crate) fn split<'a>(entry: &'a [u8], value: &[u8]) -> Result<(&'a [u8], &'a [u8])> {
     let length = <[u8; 2]>::try_from(value).map_err(|_| damaged())?;
     entry.split_at_checked(HEAD_BYTES + usize::from(u16::from_be_bytes(length))).ok_or_else(damaged)
+}
+
+/// An entry of the index by version, or a bound among them.
+pub(crate) fn of_version(id: BuildId, version: Timestamp, encoded_key: &[u8]) -> Vec<u8> {
+    [&head(id)[..], &version.0.to_be_bytes()[..], encoded_key].concat()
+}
+
+/// The entry of a record of the write family in the index by version; `None` if the record is no version. An unreadable
+/// record gets one, so that its reader finds the damage.
+pub(crate) fn of_record(id: BuildId, write_key: &[u8], record: &[u8]) -> Option<Vec<u8>> {
+    if WriteRecord::decode(record).is_ok_and(|record| !record.kind.is_version()) {
+        return None;
+    }
+    let (encoded_key, version) = split_version(Family::Write, write_key).ok()?;
+    Some(of_version(id, version, encoded_key))
+}
+
+/// Splits an entry of the index by version into the version and the encoded key.
+pub(crate) fn split_version_entry(entry: &[u8]) -> Result<(Timestamp, &[u8])> {
+    let rest = entry.get(HEAD_BYTES..).ok_or_else(damaged)?;
+    let (version, key) = rest.split_first_chunk::<VERSION_BYTES>().ok_or_else(damaged)?;
+    Ok((Timestamp(u64::from_be_bytes(*version)), key))
 }
 
 const fn damaged() -> MvccError {
@@ -127,10 +153,11 @@ pub(crate) fn extend(table: &Table, engine: &dyn Engine, batch: &WriteBatch) -> 
         Extension { table, engine, batch, extended: None, long_values: None, entry: Vec::new() };
     for op in batch.iter() {
         match op {
-            BatchOp::Put { family: Family::Write, key, value }
-                if indexes_of(table, key).next().is_some() =>
-            {
-                extension.add(key, value);
+            BatchOp::Put { family: Family::Write, key, value } => {
+                extension.add_by_version(key, value);
+                if indexes_of(table, key).next().is_some() {
+                    extension.add(key, value);
+                }
             }
             BatchOp::Delete { family: Family::Write, key } => count_removal(table, key),
             BatchOp::DeleteSpan { family: Family::Write, start, end } => {
@@ -145,12 +172,16 @@ pub(crate) fn extend(table: &Table, engine: &dyn Engine, batch: &WriteBatch) -> 
     extension.extended
 }
 
+/// The secondary indexes of a key.
 fn indexes_of<'a>(table: &'a Table, key: &'a [u8]) -> impl Iterator<Item = &'a IndexBuilds> {
-    table.indexes.iter().filter(move |own| key.starts_with(&own.index.encoded_prefix))
+    table
+        .indexes
+        .iter()
+        .filter(move |own| !own.index.is_by_version() && key.starts_with(&own.index.encoded_prefix))
 }
 
 fn builds_of<'a>(table: &'a Table, key: &'a [u8]) -> impl Iterator<Item = &'a Arc<Build>> {
-    indexes_of(table, key).flat_map(move |own| own.containing(key))
+    indexes_of(table, key).chain(table.by_version()).flat_map(move |own| own.containing(key))
 }
 
 fn count_removal(table: &Table, key: &[u8]) {
@@ -160,6 +191,17 @@ fn count_removal(table: &Table, key: &[u8]) {
 }
 
 impl Extension<'_> {
+    fn add_by_version(&mut self, key: &[u8], record: &[u8]) {
+        let (table, batch) = (self.table, self.batch);
+        for build in table.by_version().into_iter().flat_map(|own| own.containing(key)) {
+            let Some(entry) = of_record(build.id, key, record) else { return };
+            self.extended.get_or_insert_with(|| batch.clone()).put(FAMILY, &entry, &VERSION_VALUE);
+            // The primary of a transaction is written again when it is resolved.
+            let is_final = !WriteRecord::decode(record).is_ok_and(|record| record.unresolved);
+            build.count_entries(u64::from(is_final));
+        }
+    }
+
     fn add(&mut self, key: &[u8], record: &[u8]) {
         let (table, batch) = (self.table, self.batch);
         let Some(version) = PutVersion::of_record(key, record, |key| self.long_value(key)) else {

@@ -10,7 +10,7 @@
 
 use crate::build::{Build, Index};
 use crate::entries::{self, FAMILY};
-use crate::review::IndexProgress;
+use crate::review::{IndexProgress, without};
 use crate::table::Table;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
@@ -34,6 +34,8 @@ pub struct Indexes {
     changes: std::sync::Mutex<Changes>,
     /// `None` until placement has sent them.
     defined: Mutex<Option<Vec<Arc<Index>>>>,
+    /// The spans of the index by version. Until placement has sent them, those of its stored builds.
+    long_histories: Mutex<Vec<Span>>,
     levels: FeatureGate,
     pub(crate) progress: Mutex<Vec<IndexProgress>>,
     pub(crate) run_memory: EntryRunMemory,
@@ -60,7 +62,25 @@ impl Indexes {
             })?;
             table.insert(Arc::new(Build::of_record(id, Arc::new(index), record, &run_memory)));
         }
-        Ok(Self { table: RwLock::new(table), levels, run_memory, ..Self::default() })
+        let by_version = table.builds().filter(|build| build.index.is_by_version());
+        let long_histories = Mutex::new(union(by_version.map(|build| &build.span)));
+        Ok(Self {
+            table: RwLock::new(table),
+            long_histories,
+            levels,
+            run_memory,
+            ..Self::default()
+        })
+    }
+
+    /// Sets the spans that the index by version is to cover. The builder follows them at its next review.
+    pub fn define_long_histories(&self, spans: &[Span]) {
+        *self.long_histories.lock() = union(spans);
+    }
+
+    /// The spans of the index by version: disjoint, and in key order.
+    pub fn long_histories(&self) -> Vec<Span> {
+        self.long_histories.lock().clone()
     }
 
     /// Sets the indexes that the node is to have. The builder follows them at its next review.
@@ -203,6 +223,11 @@ impl Indexes {
         drop(changes);
         Ok(compact_entries(engine)?)
     }
+}
+
+/// Disjoint spans, in key order, with the keys of all these.
+fn union<'a>(spans: impl IntoIterator<Item = &'a Span>) -> Vec<Span> {
+    Span::all().without(&without(&Span::all(), spans))
 }
 
 /// Returns the disk space of deleted entries.

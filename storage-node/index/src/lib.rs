@@ -4,11 +4,15 @@
 //! A *build* is one index for one span of keys. Invariant: in every snapshot of the engine that has the record of a
 //! build, every put version in its span has an entry. There may be more entries, so an entry is only a hint, and the
 //! reader of a candidate evaluates the whole filter.
+//!
+//! The *index by version* serves the histories of key spaces that keep theirs for long. It is built like the others, has no
+//! fields, and has entries for deletions too.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod build;
 mod builder;
+mod by_version;
 mod current_keys;
 mod engine;
 mod entries;

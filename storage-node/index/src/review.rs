@@ -28,6 +28,7 @@ pub(crate) struct SpanSizes<'a> {
 /// How far a node has built one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IndexProgress {
+    /// Zero for the index by version, which placement does not know.
     pub index_id: u64,
     /// The replicas with keys of the prefix, and those of them in which queries can use the index.
     pub replicas: u64,
@@ -71,7 +72,7 @@ pub(crate) fn review(
     let mut review = Review::default();
     let is_usable = |build: &Arc<Build>| has_space || (build.is_ready() && !build.is_worn());
     for index in defined {
-        let (own, prefix) = (table.of_index(index), Span::of_prefix(&index.definition.prefix));
+        let own = table.of_index(index);
         let builds_in = |span: &Span| -> Vec<Arc<Build>> {
             let bounds = bounds(span);
             let present = own.into_iter().flat_map(|own| own.overlapping(&bounds));
@@ -79,7 +80,7 @@ pub(crate) fn review(
         };
         let mut progress = IndexProgress { index_id: index.definition.id, ..Default::default() };
         let mut in_replicas = HashSet::new();
-        for span in replicas.iter().filter_map(|replica| replica.intersect(&prefix)) {
+        for span in replicas.iter().flat_map(|replica| index.parts_of(replica)) {
             let present = builds_in(&span);
             in_replicas.extend(present.iter().map(|build| build.id));
             let (ready, running): (Vec<_>, Vec<_>) =
@@ -101,7 +102,7 @@ pub(crate) fn review(
             }
         }
         let is_orphan = |build: &Arc<Build>| !in_replicas.contains(&build.id) && !build.is_worn();
-        review.orphans.extend(builds_in(&prefix).into_iter().filter(is_orphan));
+        review.orphans.extend(index.spans.iter().flat_map(builds_in).filter(is_orphan));
         progress.needs_space = !has_space && progress.ready_replicas < progress.replicas;
         review.progress.push(progress);
     }

@@ -69,6 +69,11 @@ impl Table {
         self.indexes.iter().find(|it| it.index.definition == index.definition)
     }
 
+    pub fn by_version(&self) -> Option<&IndexBuilds> {
+        // Its name is empty.
+        self.indexes.first().filter(|own| own.index.is_by_version())
+    }
+
     pub fn insert(&mut self, build: Arc<Build>) {
         let definition = &build.index.definition;
         let known = self.indexes.iter().position(|it| it.index.definition == *definition);

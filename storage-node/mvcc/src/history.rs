@@ -159,7 +159,7 @@ impl HistoryQuery<'_> {
     }
 
     /// Returns whether a step that begins now is over. A read that has waited in a queue gets shorter steps.
-    fn begin_step(&self) -> impl Fn() -> bool {
+    pub fn begin_step(&self) -> impl Fn() -> bool {
         let left = (self.time_left)();
         let left_at_end = left.saturating_sub(STEP_TIME_MAX.min(left / 3));
         move || (self.time_left)() <= left_at_end

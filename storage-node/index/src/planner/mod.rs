@@ -131,7 +131,9 @@ impl Indexes {
         let table = self.table.read();
         let stored = || table.indexes.iter().map(|own| Arc::clone(&own.index)).collect();
         let mut indexes: Vec<Arc<Index>> = defined.unwrap_or_else(stored);
-        indexes.retain(|index| Span::of_prefix(&index.definition.prefix).covers(span));
+        indexes.retain(|index| {
+            !index.is_by_version() && Span::of_prefix(&index.definition.prefix).covers(span)
+        });
         let with_builds = |index: Arc<Index>| {
             let own = table.of_index(&index).into_iter();
             let builds: Vec<_> = own.flat_map(|own| own.overlapping(bounds)).cloned().collect();

@@ -20,12 +20,13 @@ pub struct IndexDefinition {
     pub id: u64,
     pub name: String,
     pub prefix: Vec<u8>,
+    /// Empty only for the index by version, which belongs to feature level 6.
     pub fields: Vec<String>,
     /// The level by whose rules its values are read: 5 or 6.
     pub level: FeatureLevel,
 }
 
-/// While it exists, every put version in the span has an entry.
+/// While it exists, every put version in the span has an entry; in the index by version, every version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildRecord {
     pub definition: IndexDefinition,
