@@ -35,6 +35,14 @@ rangedb_types::metrics! {
         "Pairs of a secondary index and a replica for which queries must scan until the index is built";
 }
 
+/// If one of these changes, the builder must check again what to build.
+#[derive(PartialEq, Eq)]
+struct ReviewInputs {
+    defined: Option<Vec<(u64, FeatureLevel)>>,
+    long_histories: Vec<Span>,
+    disk: DiskState,
+}
+
 /// Builds the indexes of one node.
 #[derive(Clone)]
 pub struct IndexUpkeep {
@@ -104,10 +112,12 @@ impl IndexUpkeep {
         Ok(())
     }
 
-    /// The defined indexes, and the state of the disk. If either changes, the builder must check again what
-    /// to build.
-    fn review_inputs(&self) -> (Option<Vec<(u64, FeatureLevel)>>, DiskState) {
-        (self.indexes.defined_ids(), self.store.own_disk().state())
+    fn review_inputs(&self) -> ReviewInputs {
+        ReviewInputs {
+            defined: self.indexes.defined_ids(),
+            long_histories: self.indexes.long_histories(),
+            disk: self.store.own_disk().state(),
+        }
     }
 
     fn review(&self) -> Result<(), MvccError> {

@@ -160,7 +160,7 @@ fn find_changes(
     if written.is_none()
         && let Some(search) = replica.log_search(last_complete(query.position), applied)
     {
-        // The log has the writes of the whole range, so a span with few records is cheaper to scan.
+        // The log has the writes of the whole range, so a span with few records, or with an index, is cheaper to search.
         let records_max = search.cost_records().min(query.records_max);
         let found = pages.search_engine(&HistoryQuery { records_max, ..*query })?;
         if !found.list.has_cut_spans() {
@@ -201,8 +201,9 @@ impl Pages<'_> {
     fn search_engine(&self, query: &HistoryQuery<'_>) -> Result<FoundList, RequestError> {
         let (snapshot, tombstones) = (&*self.view.snapshot, &self.view.metadata.tombstones);
         let bytes_max = self.states.change_lists.allowance();
-        let list = ChangeList::by_scan(snapshot, tombstones, query, bytes_max)?;
-        Ok(FoundList { list, by: "scan" })
+        let (list, is_indexed) =
+            self.states.indexes.list_changes(snapshot, tombstones, query, bytes_max)?;
+        Ok(FoundList { list, by: if is_indexed { "index" } else { "scan" } })
     }
 
     /// Reads a page from the keys that the log names.

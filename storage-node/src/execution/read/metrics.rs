@@ -28,8 +28,8 @@ rangedb_types::metrics! {
         "How often the metadata of a range (fences, range tombstones, safe point) was not in its cache";
     pub static CACHED_GETS: IntCounter("rangedb_node_cached_gets_total"),
         "Gets that were answered from the version cache, without a read thread";
-    /// Histories by how their changes were found: in the `log`, by a `scan` of the data, or in the `list` that an earlier
-    /// page has left.
-    pub static HISTORIES: IntCounterVec("rangedb_node_histories_total", &["by"]) for ["log", "scan", "list"],
+    /// Histories by how their changes were found: in the `log`, by a `scan` of the data, in the `index` by version, or in
+    /// the `list` that an earlier page has left.
+    pub static HISTORIES: IntCounterVec("rangedb_node_histories_total", &["by"]) for ["log", "scan", "index", "list"],
         "Pages of changes that were read for watches, by where they were found";
 }

@@ -4,9 +4,11 @@ use super::counted::CountedSnapshot;
 use super::*;
 use crate::execution::state::{ChangeLists, RangeMetadata};
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, WriteBatch};
+use rangedb_index::{Builder, IndexedEngine, Indexes, Step};
 use rangedb_mvcc::key::versioned_key;
+use rangedb_mvcc::slices::SLICE_BYTES;
 use rangedb_mvcc::{Mutation, TombstoneSet};
-use rangedb_types::{ReplicaId, RequestId};
+use rangedb_types::{FeatureGate, ReplicaId, RequestId};
 use std::time::Duration;
 
 const ID: RequestId = RequestId(1);
@@ -26,11 +28,12 @@ fn prefix() -> Span {
 }
 
 struct Node {
+    plain: Arc<dyn Engine>,
     engine: Arc<dyn Engine>,
     states: ExecutionStates,
     written: Vec<Written>,
     now: Timestamp,
-    _folder: tempfile::TempDir,
+    folder: tempfile::TempDir,
 }
 
 impl Node {
@@ -39,7 +42,42 @@ impl Node {
         let (path, settings) = (folder.path().join("data"), EngineSettings::default());
         let engine = rangedb_engine::open(EngineKind::RocksDb, &path, &settings).unwrap();
         let (states, now) = (ExecutionStates::default(), Timestamp(1));
-        Self { engine, states, written: Vec::new(), now, _folder: folder }
+        let plain = Arc::clone(&engine);
+        let mut node = Self { plain, engine, states, written: Vec::new(), now, folder };
+        node.restart();
+        node
+    }
+
+    /// Loses all that is not in the engine. Placement has sent the secondary indexes, but not the key spaces.
+    fn restart(&mut self) {
+        let indexes = Indexes::load(&*self.plain.snapshot(), FeatureGate::default()).unwrap();
+        indexes.define(Vec::new());
+        let indexes = Arc::new(indexes);
+        self.engine = Arc::new(IndexedEngine::new(Arc::clone(&self.plain), Arc::clone(&indexes)));
+        self.states = ExecutionStates::default();
+        self.states.indexes = indexes;
+    }
+
+    fn set_long_history(&self, span: Span, replicas: &[Span]) {
+        self.states.indexes.define_long_histories(&[span]);
+        self.build(replicas);
+    }
+
+    /// Runs the builder until it has nothing to do.
+    fn build(&self, replicas: &[Span]) {
+        let indexes = Arc::clone(&self.states.indexes);
+        let mut builder = Builder::new(Arc::clone(&self.engine), indexes, SLICE_BYTES);
+        loop {
+            builder.review(|| replicas.to_vec(), true).unwrap();
+            if builder.step().unwrap() == Step::Idle {
+                return;
+            }
+        }
+    }
+
+    /// Writes keys between those of [`key`], before any backlog.
+    fn add_untouched(&mut self, count: usize) {
+        self.change((0..count).map(|n| [key(n % 500), format!("/{n}").into_bytes()].concat()));
     }
 
     fn apply(&self, mutations: impl IntoIterator<Item = Mutation>) {
@@ -189,4 +227,92 @@ fn the_list_of_a_reader_that_has_gone_is_dropped() {
     assert!(lists.used_bytes() > 0);
     (0..10).for_each(|_| lists.trim());
     assert_eq!(lists.used_bytes(), 0);
+}
+
+/// The keys below this number, and the others.
+fn halves(number: usize) -> [Span; 2] {
+    [Span { start: Vec::new(), end: key(number) }, Span { start: key(number), end: Vec::new() }]
+}
+
+#[test]
+fn with_a_long_history_the_work_grows_with_the_backlog_and_not_with_untouched_keys() {
+    // The change log of backups reads all keys.
+    for span in [prefix(), Span::all()] {
+        let [base, more_keys, more_changes] = [(3_000, 1_000), (30_000, 1_000), (3_000, 10_000)]
+            .map(|(untouched, changes)| {
+                let mut node = Node::new();
+                node.set_long_history(prefix(), &[Span::all()]);
+                node.add_untouched(untouched);
+                let after = node.add_backlog(changes, 500);
+                node.change([b"a".to_vec(), b"z".to_vec()]);
+                node.catch_up(&span, after, |_| ())
+            });
+        assert!(more_keys <= 2 * base, "{base} and {more_keys}");
+        assert!(more_changes <= 12 * base, "{base} and {more_changes}");
+    }
+}
+
+#[test]
+fn the_index_by_version_outlasts_restarts_splits_and_merges() {
+    let mut node = Node::new();
+    node.add_untouched(7_000);
+    let after = node.add_backlog(600, 500);
+    let check = |node: &mut Node, spans: &[Span]| {
+        node.add_backlog(100, 500);
+        let work: usize = spans.iter().map(|span| node.catch_up(span, after, |_| ())).sum();
+        assert!(work < 4_000, "the untouched keys are not scanned, but the work is {work}");
+    };
+    // Two builds, which have got the backlog by their backfill, serve a merged range.
+    node.set_long_history(prefix(), &halves(100));
+    node.build(&[Span::all()]);
+    check(&mut node, &[prefix()]);
+    node.build(&halves(300));
+    check(&mut node, &halves(300));
+    node.restart();
+    node.build(&halves(300));
+    check(&mut node, &[prefix()]);
+}
+
+#[test]
+fn the_versions_of_a_raft_snapshot_are_found_before_and_after_the_next_build() {
+    let mut node = Node::new();
+    node.set_long_history(prefix(), &halves(250));
+    let after = node.add_backlog(1_000, 500);
+    let path = node.folder.path().join("load");
+    std::fs::create_dir(&path).unwrap();
+    let mut loader = node.engine.bulk_loader(&path).unwrap();
+    node.now = node.now.next();
+    for mutation in rangedb_mvcc::put(&key(9_999), b"v", 0, node.now, ID) {
+        loader.add(mutation.family, &mutation.key, &mutation.value.unwrap()).unwrap();
+    }
+    loader.ingest().unwrap();
+    node.written.push((node.now, key(9_999)));
+    node.catch_up(&prefix(), after, |_| ());
+    node.build(&halves(250));
+    node.catch_up(&prefix(), after, |_| ());
+}
+
+#[test]
+fn entries_of_collected_versions_are_no_changes_and_go_with_their_build() {
+    let mut node = Node::new();
+    node.set_long_history(prefix(), &[Span::all()]);
+    let after = node.add_backlog(2_000, 500);
+    let collected: Vec<_> = node.written.drain(..1_500).collect();
+    let removal = |(version, key): &Written| {
+        Mutation::remove(rangedb_engine::Family::Write, versioned_key(key, *version))
+    };
+    node.apply(collected.iter().map(removal));
+    let before = node.catch_up(&prefix(), after, |_| ());
+    node.build(&[Span::all()]);
+    let work = node.catch_up(&prefix(), after, |_| ());
+    assert!(work < before / 2, "{before} and {work}");
+}
+
+#[test]
+fn a_reader_of_one_key_does_not_pass_the_changes_of_all_others() {
+    let mut node = Node::new();
+    node.set_long_history(prefix(), &[Span::all()]);
+    let after = node.add_backlog(10_000, 500);
+    let work = node.catch_up(&Span::of_key(&key(7)), after, |_| ());
+    assert!(work < 1_000, "{work}");
 }
