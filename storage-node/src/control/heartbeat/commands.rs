@@ -235,6 +235,12 @@ impl CommandHandler {
 
     fn update_keyspaces(&self, command: wire::Keyspaces) -> Result<(), Malformed> {
         metrics::COMMANDS.with_label_values(&["keyspaces"]).inc();
+        let keyspaces = command.keyspaces.iter().filter_map(|share| share.keyspace.as_ref());
+        let long_histories: Vec<Span> = keyspaces
+            .filter(|it| it.history_ms > 0)
+            .map(|it| Span::of_prefix(&it.prefix))
+            .collect();
+        self.indexes.define_long_histories(&long_histories);
         let shares = command.keyspaces.into_iter().map(|share| {
             let keyspace = share.keyspace.ok_or(Malformed("share without a key space"))?;
             let eviction = match public::Eviction::try_from(keyspace.eviction) {
