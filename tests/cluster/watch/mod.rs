@@ -4,6 +4,7 @@
 //! `RANGEDB_TEST_ROUNDS` sets the number of watches or ranges.
 
 mod bounds;
+mod catching_up;
 mod commands;
 mod cut_off;
 mod gateway;
