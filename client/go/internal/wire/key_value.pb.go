@@ -279,6 +279,7 @@ type KeyValueEntry struct {
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Version       uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
 	TtlMs         uint64                 `protobuf:"varint,4,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
+	IsPrefix      bool                   `protobuf:"varint,5,opt,name=is_prefix,json=isPrefix,proto3" json:"is_prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -339,6 +340,13 @@ func (x *KeyValueEntry) GetTtlMs() uint64 {
 		return x.TtlMs
 	}
 	return 0
+}
+
+func (x *KeyValueEntry) GetIsPrefix() bool {
+	if x != nil {
+		return x.IsPrefix
+	}
+	return false
 }
 
 type GetRequest struct {
@@ -1540,6 +1548,8 @@ type RangeRequest struct {
 	KeysOnly      bool                   `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	Context       *RequestContext        `protobuf:"bytes,6,opt,name=context,proto3" json:"context,omitempty"`
 	CountOnly     bool                   `protobuf:"varint,7,opt,name=count_only,json=countOnly,proto3" json:"count_only,omitempty"`
+	Delimiter     []byte                 `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,9,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1623,11 +1633,26 @@ func (x *RangeRequest) GetCountOnly() bool {
 	return false
 }
 
+func (x *RangeRequest) GetDelimiter() []byte {
+	if x != nil {
+		return x.Delimiter
+	}
+	return nil
+}
+
+func (x *RangeRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
 type RangeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Entries       []*KeyValueEntry       `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	Count         uint64                 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
+	Delimited     bool                   `protobuf:"varint,4,opt,name=delimited,proto3" json:"delimited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1681,6 +1706,13 @@ func (x *RangeResponse) GetCount() uint64 {
 		return x.Count
 	}
 	return 0
+}
+
+func (x *RangeResponse) GetDelimited() bool {
+	if x != nil {
+		return x.Delimited
+	}
+	return false
 }
 
 type WatchRequest struct {
@@ -3010,12 +3042,13 @@ const file_rangedb_v1_key_value_proto_rawDesc = "" +
 	"max_age_ms\x18\x01 \x01(\x04R\bmaxAgeMs\x1a\n" +
 	"\n" +
 	"\bFollowerB\a\n" +
-	"\x05level\"h\n" +
+	"\x05level\"\x85\x01\n" +
 	"\rKeyValueEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x15\n" +
-	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\"T\n" +
+	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12\x1b\n" +
+	"\tis_prefix\x18\x05 \x01(\bR\bisPrefix\"T\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x124\n" +
@@ -3098,7 +3131,7 @@ const file_rangedb_v1_key_value_proto_rawDesc = "" +
 	"\tsucceeded\x18\x01 \x01(\bR\tsucceeded\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x121\n" +
 	"\acurrent\x18\x03 \x03(\v2\x17.rangedb.v1.GetResponseR\acurrent\x12/\n" +
-	"\x06values\x18\x04 \x03(\v2\x17.rangedb.v1.GetResponseR\x06values\"\xd8\x01\n" +
+	"\x06values\x18\x04 \x03(\v2\x17.rangedb.v1.GetResponseR\x06values\"\x8e\x02\n" +
 	"\fRangeRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x14\n" +
@@ -3107,11 +3140,14 @@ const file_rangedb_v1_key_value_proto_rawDesc = "" +
 	"\tkeys_only\x18\x05 \x01(\bR\bkeysOnly\x124\n" +
 	"\acontext\x18\x06 \x01(\v2\x1a.rangedb.v1.RequestContextR\acontext\x12\x1d\n" +
 	"\n" +
-	"count_only\x18\a \x01(\bR\tcountOnly\"t\n" +
+	"count_only\x18\a \x01(\bR\tcountOnly\x12\x1c\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\x12\x16\n" +
+	"\x06prefix\x18\t \x01(\fR\x06prefix\"\x92\x01\n" +
 	"\rRangeResponse\x123\n" +
 	"\aentries\x18\x01 \x03(\v2\x19.rangedb.v1.KeyValueEntryR\aentries\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x14\n" +
-	"\x05count\x18\x03 \x01(\x04R\x05count\"\xcf\x01\n" +
+	"\x05count\x18\x03 \x01(\x04R\x05count\x12\x1c\n" +
+	"\tdelimited\x18\x04 \x01(\bR\tdelimited\"\xcf\x01\n" +
 	"\fWatchRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12#\n" +

@@ -405,6 +405,7 @@ type TransactionWrite struct {
 	//	*TransactionWrite_Delete_
 	//	*TransactionWrite_Check_
 	//	*TransactionWrite_Increment_
+	//	*TransactionWrite_DeleteRange_
 	WriteOp       isTransactionWrite_WriteOp `protobuf_oneof:"write_op"`
 	TtlMs         uint64                     `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -491,6 +492,15 @@ func (x *TransactionWrite) GetIncrement() *TransactionWrite_Increment {
 	return nil
 }
 
+func (x *TransactionWrite) GetDeleteRange() *TransactionWrite_DeleteRange {
+	if x != nil {
+		if x, ok := x.WriteOp.(*TransactionWrite_DeleteRange_); ok {
+			return x.DeleteRange
+		}
+	}
+	return nil
+}
+
 func (x *TransactionWrite) GetTtlMs() uint64 {
 	if x != nil {
 		return x.TtlMs
@@ -518,6 +528,10 @@ type TransactionWrite_Increment_ struct {
 	Increment *TransactionWrite_Increment `protobuf:"bytes,6,opt,name=increment,proto3,oneof"`
 }
 
+type TransactionWrite_DeleteRange_ struct {
+	DeleteRange *TransactionWrite_DeleteRange `protobuf:"bytes,7,opt,name=delete_range,json=deleteRange,proto3,oneof"`
+}
+
 func (*TransactionWrite_Put) isTransactionWrite_WriteOp() {}
 
 func (*TransactionWrite_Delete_) isTransactionWrite_WriteOp() {}
@@ -525,6 +539,8 @@ func (*TransactionWrite_Delete_) isTransactionWrite_WriteOp() {}
 func (*TransactionWrite_Check_) isTransactionWrite_WriteOp() {}
 
 func (*TransactionWrite_Increment_) isTransactionWrite_WriteOp() {}
+
+func (*TransactionWrite_DeleteRange_) isTransactionWrite_WriteOp() {}
 
 type TransactionReads struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1154,6 +1170,50 @@ func (*TransactionWrite_Delete) Descriptor() ([]byte, []int) {
 	return file_rangedb_v1_transactions_proto_rawDescGZIP(), []int{5, 0}
 }
 
+type TransactionWrite_DeleteRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	End           []byte                 `protobuf:"bytes,1,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TransactionWrite_DeleteRange) Reset() {
+	*x = TransactionWrite_DeleteRange{}
+	mi := &file_rangedb_v1_transactions_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TransactionWrite_DeleteRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TransactionWrite_DeleteRange) ProtoMessage() {}
+
+func (x *TransactionWrite_DeleteRange) ProtoReflect() protoreflect.Message {
+	mi := &file_rangedb_v1_transactions_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TransactionWrite_DeleteRange.ProtoReflect.Descriptor instead.
+func (*TransactionWrite_DeleteRange) Descriptor() ([]byte, []int) {
+	return file_rangedb_v1_transactions_proto_rawDescGZIP(), []int{5, 1}
+}
+
+func (x *TransactionWrite_DeleteRange) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
 type TransactionWrite_Check struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1162,7 +1222,7 @@ type TransactionWrite_Check struct {
 
 func (x *TransactionWrite_Check) Reset() {
 	*x = TransactionWrite_Check{}
-	mi := &file_rangedb_v1_transactions_proto_msgTypes[19]
+	mi := &file_rangedb_v1_transactions_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1234,7 @@ func (x *TransactionWrite_Check) String() string {
 func (*TransactionWrite_Check) ProtoMessage() {}
 
 func (x *TransactionWrite_Check) ProtoReflect() protoreflect.Message {
-	mi := &file_rangedb_v1_transactions_proto_msgTypes[19]
+	mi := &file_rangedb_v1_transactions_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1247,7 @@ func (x *TransactionWrite_Check) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactionWrite_Check.ProtoReflect.Descriptor instead.
 func (*TransactionWrite_Check) Descriptor() ([]byte, []int) {
-	return file_rangedb_v1_transactions_proto_rawDescGZIP(), []int{5, 1}
+	return file_rangedb_v1_transactions_proto_rawDescGZIP(), []int{5, 2}
 }
 
 type TransactionWrite_Increment struct {
@@ -1200,7 +1260,7 @@ type TransactionWrite_Increment struct {
 
 func (x *TransactionWrite_Increment) Reset() {
 	*x = TransactionWrite_Increment{}
-	mi := &file_rangedb_v1_transactions_proto_msgTypes[20]
+	mi := &file_rangedb_v1_transactions_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1272,7 @@ func (x *TransactionWrite_Increment) String() string {
 func (*TransactionWrite_Increment) ProtoMessage() {}
 
 func (x *TransactionWrite_Increment) ProtoReflect() protoreflect.Message {
-	mi := &file_rangedb_v1_transactions_proto_msgTypes[20]
+	mi := &file_rangedb_v1_transactions_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1285,7 @@ func (x *TransactionWrite_Increment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactionWrite_Increment.ProtoReflect.Descriptor instead.
 func (*TransactionWrite_Increment) Descriptor() ([]byte, []int) {
-	return file_rangedb_v1_transactions_proto_rawDescGZIP(), []int{5, 2}
+	return file_rangedb_v1_transactions_proto_rawDescGZIP(), []int{5, 3}
 }
 
 func (x *TransactionWrite_Increment) GetDelta() int64 {
@@ -1273,15 +1333,18 @@ const file_rangedb_v1_transactions_proto_rawDesc = "" +
 	"\x05token\x18\x01 \x01(\fR\x05token\x124\n" +
 	"\x06writes\x18\x02 \x03(\v2\x1c.rangedb.v1.TransactionWriteR\x06writes\x122\n" +
 	"\x05reads\x18\x03 \x01(\v2\x1c.rangedb.v1.TransactionReadsR\x05reads\x12#\n" +
-	"\rfirst_attempt\x18\x04 \x01(\bR\ffirstAttempt\"\xea\x02\n" +
+	"\rfirst_attempt\x18\x04 \x01(\bR\ffirstAttempt\"\xda\x03\n" +
 	"\x10TransactionWrite\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x12\n" +
 	"\x03put\x18\x02 \x01(\fH\x00R\x03put\x12=\n" +
 	"\x06delete\x18\x03 \x01(\v2#.rangedb.v1.TransactionWrite.DeleteH\x00R\x06delete\x12:\n" +
 	"\x05check\x18\x04 \x01(\v2\".rangedb.v1.TransactionWrite.CheckH\x00R\x05check\x12F\n" +
-	"\tincrement\x18\x06 \x01(\v2&.rangedb.v1.TransactionWrite.IncrementH\x00R\tincrement\x12\x15\n" +
+	"\tincrement\x18\x06 \x01(\v2&.rangedb.v1.TransactionWrite.IncrementH\x00R\tincrement\x12M\n" +
+	"\fdelete_range\x18\a \x01(\v2(.rangedb.v1.TransactionWrite.DeleteRangeH\x00R\vdeleteRange\x12\x15\n" +
 	"\x06ttl_ms\x18\x05 \x01(\x04R\x05ttlMs\x1a\b\n" +
-	"\x06Delete\x1a\a\n" +
+	"\x06Delete\x1a\x1f\n" +
+	"\vDeleteRange\x12\x10\n" +
+	"\x03end\x18\x01 \x01(\fR\x03end\x1a\a\n" +
 	"\x05Check\x1a7\n" +
 	"\tIncrement\x12\x14\n" +
 	"\x05delta\x18\x01 \x01(\x12R\x05delta\x12\x14\n" +
@@ -1350,30 +1413,31 @@ func file_rangedb_v1_transactions_proto_rawDescGZIP() []byte {
 }
 
 var file_rangedb_v1_transactions_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_rangedb_v1_transactions_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_rangedb_v1_transactions_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_rangedb_v1_transactions_proto_goTypes = []any{
-	(Isolation)(0),                     // 0: rangedb.v1.Isolation
-	(*BeginRequest)(nil),               // 1: rangedb.v1.BeginRequest
-	(*BeginResponse)(nil),              // 2: rangedb.v1.BeginResponse
-	(*BeginAgainRequest)(nil),          // 3: rangedb.v1.BeginAgainRequest
-	(*BeginAgainResponse)(nil),         // 4: rangedb.v1.BeginAgainResponse
-	(*CommitRequest)(nil),              // 5: rangedb.v1.CommitRequest
-	(*TransactionWrite)(nil),           // 6: rangedb.v1.TransactionWrite
-	(*TransactionReads)(nil),           // 7: rangedb.v1.TransactionReads
-	(*ReadSpan)(nil),                   // 8: rangedb.v1.ReadSpan
-	(*CommitResponse)(nil),             // 9: rangedb.v1.CommitResponse
-	(*AcquireRequest)(nil),             // 10: rangedb.v1.AcquireRequest
-	(*AcquireResponse)(nil),            // 11: rangedb.v1.AcquireResponse
-	(*AcquiredValue)(nil),              // 12: rangedb.v1.AcquiredValue
-	(*TakeSnapshotRequest)(nil),        // 13: rangedb.v1.TakeSnapshotRequest
-	(*TakeSnapshotResponse)(nil),       // 14: rangedb.v1.TakeSnapshotResponse
-	(*RenewRequest)(nil),               // 15: rangedb.v1.RenewRequest
-	(*RenewResponse)(nil),              // 16: rangedb.v1.RenewResponse
-	(*RollbackRequest)(nil),            // 17: rangedb.v1.RollbackRequest
-	(*RollbackResponse)(nil),           // 18: rangedb.v1.RollbackResponse
-	(*TransactionWrite_Delete)(nil),    // 19: rangedb.v1.TransactionWrite.Delete
-	(*TransactionWrite_Check)(nil),     // 20: rangedb.v1.TransactionWrite.Check
-	(*TransactionWrite_Increment)(nil), // 21: rangedb.v1.TransactionWrite.Increment
+	(Isolation)(0),                       // 0: rangedb.v1.Isolation
+	(*BeginRequest)(nil),                 // 1: rangedb.v1.BeginRequest
+	(*BeginResponse)(nil),                // 2: rangedb.v1.BeginResponse
+	(*BeginAgainRequest)(nil),            // 3: rangedb.v1.BeginAgainRequest
+	(*BeginAgainResponse)(nil),           // 4: rangedb.v1.BeginAgainResponse
+	(*CommitRequest)(nil),                // 5: rangedb.v1.CommitRequest
+	(*TransactionWrite)(nil),             // 6: rangedb.v1.TransactionWrite
+	(*TransactionReads)(nil),             // 7: rangedb.v1.TransactionReads
+	(*ReadSpan)(nil),                     // 8: rangedb.v1.ReadSpan
+	(*CommitResponse)(nil),               // 9: rangedb.v1.CommitResponse
+	(*AcquireRequest)(nil),               // 10: rangedb.v1.AcquireRequest
+	(*AcquireResponse)(nil),              // 11: rangedb.v1.AcquireResponse
+	(*AcquiredValue)(nil),                // 12: rangedb.v1.AcquiredValue
+	(*TakeSnapshotRequest)(nil),          // 13: rangedb.v1.TakeSnapshotRequest
+	(*TakeSnapshotResponse)(nil),         // 14: rangedb.v1.TakeSnapshotResponse
+	(*RenewRequest)(nil),                 // 15: rangedb.v1.RenewRequest
+	(*RenewResponse)(nil),                // 16: rangedb.v1.RenewResponse
+	(*RollbackRequest)(nil),              // 17: rangedb.v1.RollbackRequest
+	(*RollbackResponse)(nil),             // 18: rangedb.v1.RollbackResponse
+	(*TransactionWrite_Delete)(nil),      // 19: rangedb.v1.TransactionWrite.Delete
+	(*TransactionWrite_DeleteRange)(nil), // 20: rangedb.v1.TransactionWrite.DeleteRange
+	(*TransactionWrite_Check)(nil),       // 21: rangedb.v1.TransactionWrite.Check
+	(*TransactionWrite_Increment)(nil),   // 22: rangedb.v1.TransactionWrite.Increment
 }
 var file_rangedb_v1_transactions_proto_depIdxs = []int32{
 	0,  // 0: rangedb.v1.BeginRequest.isolation:type_name -> rangedb.v1.Isolation
@@ -1382,30 +1446,31 @@ var file_rangedb_v1_transactions_proto_depIdxs = []int32{
 	6,  // 3: rangedb.v1.CommitRequest.writes:type_name -> rangedb.v1.TransactionWrite
 	7,  // 4: rangedb.v1.CommitRequest.reads:type_name -> rangedb.v1.TransactionReads
 	19, // 5: rangedb.v1.TransactionWrite.delete:type_name -> rangedb.v1.TransactionWrite.Delete
-	20, // 6: rangedb.v1.TransactionWrite.check:type_name -> rangedb.v1.TransactionWrite.Check
-	21, // 7: rangedb.v1.TransactionWrite.increment:type_name -> rangedb.v1.TransactionWrite.Increment
-	8,  // 8: rangedb.v1.TransactionReads.spans:type_name -> rangedb.v1.ReadSpan
-	6,  // 9: rangedb.v1.AcquireRequest.writes:type_name -> rangedb.v1.TransactionWrite
-	12, // 10: rangedb.v1.AcquireResponse.values:type_name -> rangedb.v1.AcquiredValue
-	1,  // 11: rangedb.v1.Transactions.Begin:input_type -> rangedb.v1.BeginRequest
-	3,  // 12: rangedb.v1.Transactions.BeginAgain:input_type -> rangedb.v1.BeginAgainRequest
-	5,  // 13: rangedb.v1.Transactions.Commit:input_type -> rangedb.v1.CommitRequest
-	17, // 14: rangedb.v1.Transactions.Rollback:input_type -> rangedb.v1.RollbackRequest
-	10, // 15: rangedb.v1.Transactions.Acquire:input_type -> rangedb.v1.AcquireRequest
-	13, // 16: rangedb.v1.Transactions.TakeSnapshot:input_type -> rangedb.v1.TakeSnapshotRequest
-	15, // 17: rangedb.v1.Transactions.Renew:input_type -> rangedb.v1.RenewRequest
-	2,  // 18: rangedb.v1.Transactions.Begin:output_type -> rangedb.v1.BeginResponse
-	4,  // 19: rangedb.v1.Transactions.BeginAgain:output_type -> rangedb.v1.BeginAgainResponse
-	9,  // 20: rangedb.v1.Transactions.Commit:output_type -> rangedb.v1.CommitResponse
-	18, // 21: rangedb.v1.Transactions.Rollback:output_type -> rangedb.v1.RollbackResponse
-	11, // 22: rangedb.v1.Transactions.Acquire:output_type -> rangedb.v1.AcquireResponse
-	14, // 23: rangedb.v1.Transactions.TakeSnapshot:output_type -> rangedb.v1.TakeSnapshotResponse
-	16, // 24: rangedb.v1.Transactions.Renew:output_type -> rangedb.v1.RenewResponse
-	18, // [18:25] is the sub-list for method output_type
-	11, // [11:18] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	21, // 6: rangedb.v1.TransactionWrite.check:type_name -> rangedb.v1.TransactionWrite.Check
+	22, // 7: rangedb.v1.TransactionWrite.increment:type_name -> rangedb.v1.TransactionWrite.Increment
+	20, // 8: rangedb.v1.TransactionWrite.delete_range:type_name -> rangedb.v1.TransactionWrite.DeleteRange
+	8,  // 9: rangedb.v1.TransactionReads.spans:type_name -> rangedb.v1.ReadSpan
+	6,  // 10: rangedb.v1.AcquireRequest.writes:type_name -> rangedb.v1.TransactionWrite
+	12, // 11: rangedb.v1.AcquireResponse.values:type_name -> rangedb.v1.AcquiredValue
+	1,  // 12: rangedb.v1.Transactions.Begin:input_type -> rangedb.v1.BeginRequest
+	3,  // 13: rangedb.v1.Transactions.BeginAgain:input_type -> rangedb.v1.BeginAgainRequest
+	5,  // 14: rangedb.v1.Transactions.Commit:input_type -> rangedb.v1.CommitRequest
+	17, // 15: rangedb.v1.Transactions.Rollback:input_type -> rangedb.v1.RollbackRequest
+	10, // 16: rangedb.v1.Transactions.Acquire:input_type -> rangedb.v1.AcquireRequest
+	13, // 17: rangedb.v1.Transactions.TakeSnapshot:input_type -> rangedb.v1.TakeSnapshotRequest
+	15, // 18: rangedb.v1.Transactions.Renew:input_type -> rangedb.v1.RenewRequest
+	2,  // 19: rangedb.v1.Transactions.Begin:output_type -> rangedb.v1.BeginResponse
+	4,  // 20: rangedb.v1.Transactions.BeginAgain:output_type -> rangedb.v1.BeginAgainResponse
+	9,  // 21: rangedb.v1.Transactions.Commit:output_type -> rangedb.v1.CommitResponse
+	18, // 22: rangedb.v1.Transactions.Rollback:output_type -> rangedb.v1.RollbackResponse
+	11, // 23: rangedb.v1.Transactions.Acquire:output_type -> rangedb.v1.AcquireResponse
+	14, // 24: rangedb.v1.Transactions.TakeSnapshot:output_type -> rangedb.v1.TakeSnapshotResponse
+	16, // 25: rangedb.v1.Transactions.Renew:output_type -> rangedb.v1.RenewResponse
+	19, // [19:26] is the sub-list for method output_type
+	12, // [12:19] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_rangedb_v1_transactions_proto_init() }
@@ -1418,6 +1483,7 @@ func file_rangedb_v1_transactions_proto_init() {
 		(*TransactionWrite_Delete_)(nil),
 		(*TransactionWrite_Check_)(nil),
 		(*TransactionWrite_Increment_)(nil),
+		(*TransactionWrite_DeleteRange_)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1427,7 +1493,7 @@ func file_rangedb_v1_transactions_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rangedb_v1_transactions_proto_rawDesc), len(file_rangedb_v1_transactions_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
