@@ -239,3 +239,18 @@ fn reads_of_a_queue_do_not_visit_the_keys_that_were_trimmed() {
         assert!(moves[0] > 0 && moves[1] <= 2 * moves[0], "{moves:?} moves with {puts} puts");
     }
 }
+
+#[test]
+fn a_tombstone_makes_no_dead_run_over_the_writes_of_its_transaction() {
+    let (mut tracked, version) = (TrackedEngine::new(), Timestamp(2));
+    tracked.write(|now, id| put(b"c", b"old", 0, now, id));
+    // Like a primary, the key is resolved before the span.
+    tracked.write(|_, id| put(b"b", b"new", 0, version, id));
+    tracked.write(|_, request_id| {
+        let record = TombstoneRecord { request_id, intent: None, has_writes: true, end: b"z" };
+        vec![Mutation::put(Family::RangeTombstone, versioned_key(b"a", version), record.encode())]
+    });
+    let snapshot = tracked.engine.snapshot();
+    let contents = RangeContents { snapshot: &*snapshot, tombstones: &tracked.set };
+    assert_eq!(keys(contents, &span("a", "z"), tracked.now, ScanOptions::default()), ["b"]);
+}

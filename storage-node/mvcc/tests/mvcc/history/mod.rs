@@ -1,6 +1,7 @@
 //! The history of spans against a model that keeps every change in memory: both ways to find the changes return exactly
 //! those of the model, page by page.
 
+mod deleted_spans;
 mod links;
 mod read_through;
 
