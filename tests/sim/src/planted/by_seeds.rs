@@ -214,6 +214,13 @@ pub(super) const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "deleted-span-has-no-conflicts",
+        description: "a transaction deletes keys of a span that were written since its snapshot",
+        workload: Workload::Transactions,
+        checkers: &["transactions"],
+        flags: "",
+    },
+    Bug {
         name: "lease-survives-transfer",
         description: "a leader keeps its lease while it transfers its leadership",
         workload: Workload::Keys,

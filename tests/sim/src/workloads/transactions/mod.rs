@@ -1,6 +1,7 @@
 //! Transactions of all kinds are atomic, and show no anomaly that their isolation level forbids. The seed chooses the
 //! level. Optimistic and pessimistic transactions share their keys with batches and single calls.
 
+mod deleted_spans;
 mod first_reads;
 mod handle;
 mod history;
@@ -14,6 +15,7 @@ use crate::context::RunContext;
 use crate::excuses::{has_outlasted_retention, is_refusal};
 use crate::{journal, pace};
 use anyhow::Result;
+use deleted_spans::SpanHistory;
 use history::{History, Recorder};
 use rangedb_client::{Client, Error, Isolation};
 use rangedb_sim_world::random;
@@ -31,7 +33,9 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         Serializable,
     ]));
     journal::announce(format_args!("transactions are {:?}", history.table.isolation));
-    history.table.split_keys().for_each(|key| context.cluster().offer_split_key(key));
+    let split_keys = history.table.split_keys().chain(deleted_spans::split_keys());
+    split_keys.for_each(|key| context.cluster().offer_split_key(key));
+    let spans = SpanHistory::default();
     let (callers, client) = (Callers::new(context), context.cluster().client());
     let pessimistic_percent = *random::pick(&[10, 50, 80]);
     let transact = async |caller: &Caller| {
@@ -40,6 +44,11 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         }
         if pace::is_stress() && random::one_in(20) {
             return Box::pin(race_for_locks(history, &callers, caller)).await;
+        }
+        if random::one_in(12) {
+            let rival = || Box::pin(spans.run(callers.any_client()));
+            tokio::join!(rival(), rival());
+            return;
         }
         if random::one_in(8) {
             return Box::pin(first_reads::run(history, &callers, caller)).await;
@@ -58,6 +67,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
     };
     callers.run(TRANSACTIONS_PER_SECOND, transact).await;
     context.eventually("the last reads", async || read_everything(history, &client).await).await?;
+    context.eventually("the deleted spans", async || spans.check(&client).await).await?;
     history.abort_undecided();
     for anomaly in history.check_isolation() {
         journal::reached(&format!("transactions: {:?} allowed {anomaly}", history.table.isolation));

@@ -141,7 +141,7 @@ fn choose_writes(recorder: &Recorder<'_>) -> impl Iterator<Item = TransactionWri
     })
 }
 
-fn timed<T>(client: &Client, message: T) -> Request<T> {
+pub fn timed<T>(client: &Client, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(client.options().timeout);
     request
