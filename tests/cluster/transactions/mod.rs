@@ -8,6 +8,7 @@ mod cli;
 mod conditional;
 mod contract;
 mod deadlocks;
+mod deleted_spans;
 mod detector;
 mod holds;
 mod increments;

@@ -8,7 +8,7 @@ use rangedb_client::proto::conditional_operation::Operation as Conditioned;
 use rangedb_client::proto::key_condition::{Predicate, Present};
 use rangedb_client::proto::pipeline_operation::Operation;
 use rangedb_client::proto::pipeline_result;
-use rangedb_client::proto::transaction_write::{Check, WriteOp};
+use rangedb_client::proto::transaction_write::{Check, DeleteRange, WriteOp};
 use rangedb_client::proto::{
     AcquireRequest, BatchGetRequest, BatchRequest, BeginRequest, CommitRequest,
     ConditionalOperation, ConditionalRequest, DeleteRangeRequest, GetRequest, IncrementRequest,
@@ -146,7 +146,9 @@ pub async fn mixed_keys(cluster: &ProcessCluster) -> Result<()> {
     let get = BatchGetRequest { keys, context: None };
     ensure_denied("BatchGet", caller.key_value().batch_get(caller.request(get)).await)?;
     let check = TransactionWrite { write_op: Some(WriteOp::Check(Check {})), ..write(FOREIGN) };
-    for writes in [vec![write(OWN), write(FOREIGN)], vec![write(OWN), check]] {
+    let write_op = Some(WriteOp::DeleteRange(DeleteRange { end: "p".into() }));
+    let beyond_own = vec![TransactionWrite { write_op, ..write(OWN) }];
+    for writes in [vec![write(OWN), write(FOREIGN)], vec![write(OWN), check], beyond_own] {
         let batch = BatchRequest { writes };
         ensure_denied("Batch", caller.key_value().batch(caller.request(batch)).await)?;
     }
