@@ -32,6 +32,7 @@ struct ReclaimedJson {
     bytes: u64,
     holds: Vec<HoldJson>,
     unreachable_node_ids: Vec<u64>,
+    erased: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -52,6 +53,7 @@ impl ReclaimedJson {
                 .map(|hold| HoldJson { hold_id: hold.hold_id, purpose: hold.purpose.clone() })
                 .collect(),
             unreachable_node_ids: response.unreachable_node_ids.clone(),
+            erased: response.erased,
         }
     }
 
@@ -61,6 +63,9 @@ impl ReclaimedJson {
             "removed {} old versions in {} ranges: {bytes} on each replica, before compression\n",
             self.versions, self.ranges
         );
+        if self.erased {
+            text.push_str("the prefix is erased; logs, backups and standbys may still have copies (docs/operate/erasing.md)\n");
+        }
         for hold in &self.holds {
             let purpose =
                 if hold.purpose.is_empty() { "without description" } else { &hold.purpose };
@@ -109,6 +114,7 @@ mod tests {
             bytes: 2_048,
             holds: vec![hold],
             unreachable_node_ids: vec![4],
+            erased: false,
         };
         let reclaimed = ReclaimedJson::new(&response);
         let text = reclaimed.text();

@@ -366,7 +366,7 @@ impl PlacementAdmin for Services {
         request: Request<ReclaimVersionRequest>,
     ) -> Result<Response<ReclaimVersionResponse>, Status> {
         self.leader_state()?;
-        Ok(Response::new(holds::reclaim_version(self, &request.get_ref().prefix).await?))
+        Ok(Response::new(holds::reclaim_version(self, request.get_ref()).await?))
     }
 
     async fn set_keyspace(

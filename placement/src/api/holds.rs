@@ -46,8 +46,13 @@ pub(super) async fn safe_point(services: &Services) -> Result<internal::SafePoin
 /// The newest version below which everything may be removed at once, and the holds that keep it below the present one.
 pub(super) async fn reclaim_version(
     services: &Services,
-    prefix: &[u8],
+    request: &internal::ReclaimVersionRequest,
 ) -> Result<internal::ReclaimVersionResponse, Status> {
+    let prefix = &request.prefix[..];
+    if request.is_erased {
+        services.propose(Command::ErasePrefix { prefix: StoredKey(prefix.to_vec()) }).await?;
+        return Ok(internal::ReclaimVersionResponse::default());
+    }
     let now = now(services).await?;
     let is_prefix = !prefix.is_empty();
     let command = if is_prefix {
@@ -65,7 +70,8 @@ pub(super) async fn reclaim_version(
         let allowed = state.reclaimed_version(prefix);
         let newest = if is_prefix { allowed.min(now) } else { now };
         let version = holds.iter().map(|hold| hold.version).fold(newest.0, u64::min);
-        internal::ReclaimVersionResponse { version, holds, has_history: state.has_history(prefix) }
+        let (has_history, may_erase) = (state.has_history(prefix), state.may_erase(prefix));
+        internal::ReclaimVersionResponse { version, holds, has_history, may_erase }
     }))
 }
 

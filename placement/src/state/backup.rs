@@ -42,8 +42,9 @@ impl State {
         now: Timestamp,
     ) -> (Response, Vec<Change>) {
         if let JobChange::Start { task: Task::Rewind { prefix, to }, .. } = change
-            && let oldest =
-                self.oldest_kept_version_of(prefix, now).max(self.reclaimed_version(prefix))
+            && let oldest = self
+                .oldest_kept_version_of(prefix, now)
+                .max(self.reclaimed_version_for_rewind(prefix))
             && *to < oldest
         {
             let rejection = JobRejection::TooOld { oldest };

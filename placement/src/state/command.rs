@@ -164,6 +164,9 @@ pub enum Command {
     /// Allows the removal of the versions of a prefix that no hold keeps at the oracle's time `now`. From then on these
     /// keys cannot be rewound to an older version. Feature level 2.
     ReclaimPrefix { prefix: StoredKey, now: Timestamp },
+    /// Records that a reclaim has left no version of a prefix, so that shorter prefixes can be rewound again. Feature
+    /// level 6.
+    ErasePrefix { prefix: StoredKey },
     /// Sets the rules of a key space, or replaces them, except for its tier. Refused if its prefix overlaps that of
     /// another one.
     SetKeyspace(Keyspace),

@@ -101,6 +101,7 @@ impl State {
                 (DONE, raised.into_iter().chain(self.raise_history_floors(*version)).collect())
             }
             Command::ReclaimPrefix { prefix, now } => (DONE, self.reclaim_prefix(prefix, *now)),
+            Command::ErasePrefix { prefix } => (DONE, self.erase_prefix(&prefix.0)),
             Command::SetKeyspace(keyspace) => changed(self.set_keyspace(keyspace)),
             Command::SetKeyspaceTier { prefix, tier } => {
                 changed(self.set_keyspace_tier(prefix, *tier))

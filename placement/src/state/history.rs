@@ -25,6 +25,9 @@ const WINDOW_ROUNDING_MS: u64 = 2;
 struct Reclaimed {
     prefix: StoredKey,
     version: Timestamp,
+    /// They had no version left, and appear as deleted. Feature level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_erased: bool,
 }
 
 fn key_of(prefix: &[u8]) -> String {
@@ -61,13 +64,38 @@ impl State {
         overlapping.map(|it| it.version).max().unwrap_or_default()
     }
 
+    /// The same for a rewind, which leaves erased prefixes deleted. A rewind of nothing but erased keys is refused, because
+    /// it could bring nothing back.
+    pub(super) fn reclaimed_version_for_rewind(&self, prefix: &[u8]) -> Timestamp {
+        let overlapping = self.reclaimed().filter(|it| overlaps(&it.prefix.0, prefix));
+        let refusing = overlapping.filter(|it| !it.is_erased || prefix.starts_with(&it.prefix.0));
+        refusing.map(|it| it.version).max().unwrap_or_default()
+    }
+
+    /// True if a prefix without versions may appear as deleted. The clients of an etcd store expect a compaction instead,
+    /// and a two-way link cannot carry the deletion of a span.
+    pub fn may_erase(&self, prefix: &[u8]) -> bool {
+        self.levels.active >= FeatureLevel::SIXTH
+            && !prefix.is_empty()
+            && !self.etcd_stores().iter().any(|it| overlaps(&it.prefix.0, prefix))
+            && !self.links().iter().any(|it| it.is_two_way() && overlaps(&it.prefix, prefix))
+    }
+
+    /// Marks the reclaims of this prefix, and of longer ones.
+    pub(super) fn erase_prefix(&self, prefix: &[u8]) -> Vec<Change> {
+        let inside = self.reclaimed().filter(|it| it.prefix.0.starts_with(prefix));
+        inside.map(|it| put(key_of(&it.prefix.0), &Reclaimed { is_erased: true, ..it })).collect()
+    }
+
     /// Records a reclaim, and drops the records of versions that no key keeps.
     pub(super) fn reclaim_prefix(&self, prefix: &StoredKey, now: Timestamp) -> Vec<Change> {
         let (own, mut others): (Vec<_>, Vec<_>) =
             self.reclaimed().partition(|it| it.prefix == *prefix);
         let version = own.iter().map(|it| it.version).fold(self.unheld_version(now), Ord::max);
-        let mut changes =
-            vec![put(key_of(&prefix.0), &Reclaimed { prefix: prefix.clone(), version })];
+        let mut changes = vec![put(
+            key_of(&prefix.0),
+            &Reclaimed { prefix: prefix.clone(), version, is_erased: false },
+        )];
         others.sort_by_key(|it| it.version);
         let oldest_kept = self.oldest_kept_version(now);
         let obsolete = others.partition_point(|it| it.version <= oldest_kept);
@@ -136,11 +164,31 @@ mod tests {
     }
 
     #[test]
+    fn an_erased_prefix_refuses_only_its_own_rewinds_until_it_is_reclaimed_again() {
+        let mut state = State::default();
+        assert!(!state.may_erase(b"t/a/"));
+        state.levels.active = FeatureLevel::SIXTH;
+        assert!(state.may_erase(b"t/a/") && !state.may_erase(b""));
+        let oldest = |state: &State| {
+            ["t/", "t/a/"].map(|it| state.reclaimed_version_for_rewind(it.as_bytes()))
+        };
+        reclaim(&mut state, "t/a/x", 90_000);
+        reclaim(&mut state, "t/a/", 100_000);
+        state.apply(&Command::ErasePrefix { prefix: StoredKey("t/a/".into()) });
+        assert_eq!(oldest(&state), [Timestamp::ZERO, at(100_000)]);
+        reclaim(&mut state, "t/a/", 110_000);
+        assert_eq!(oldest(&state), [at(110_000); 2]);
+    }
+
+    #[test]
     fn the_oldest_of_too_many_reclaims_counts_for_all_keys() {
         let mut state = State::default();
         let records = (0..RECLAIMED_MAX as u64).map(|number| {
             let prefix = StoredKey(format!("{number}/").into());
-            put(key_of(&prefix.0), &Reclaimed { prefix, version: at(100_000 + number) })
+            put(
+                key_of(&prefix.0),
+                &Reclaimed { prefix, version: at(100_000 + number), is_erased: false },
+            )
         });
         state.meta.commit(records.collect());
         reclaim(&mut state, "one more/", 200_000);

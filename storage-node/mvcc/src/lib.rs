@@ -12,6 +12,7 @@ mod codec;
 mod condition;
 pub mod counter;
 mod dead_runs;
+pub mod erasure;
 mod error;
 pub mod expiry;
 pub mod fence;

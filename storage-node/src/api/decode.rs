@@ -220,7 +220,14 @@ pub(super) fn decode(
         _ => false,
     };
     let balanced_quotas = super::steps::balanced_quotas(&operation);
-    let operation = decode_operation(operation)?;
+    let mut operation = decode_operation(operation)?;
+    if let DataOperation::Get { at, .. }
+    | DataOperation::Scan { at, .. }
+    | DataOperation::History { at, .. }
+    | DataOperation::Query { at, .. } = &mut operation
+    {
+        at.accepts_erased = request.accepts_erased;
+    }
     let replica = request.replica.map(|replica| replica.index);
     if replica.is_some() && operation.read_version().is_zero() {
         return Err(invalid("only reads at a version may be sent to any replica"));

@@ -38,7 +38,7 @@ use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_server::Node;
 use rangedb_service::server::after_other_tasks;
-use rangedb_types::{RangeId, Span, Timestamp};
+use rangedb_types::{RangeId, Span};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -163,13 +163,13 @@ impl Node for NodeService {
         let request = request.into_inner();
         let span = Span::new(request.start.to_vec(), request.end.to_vec())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (range_id, version) = (RangeId(request.range_id), Timestamp(request.version));
-        let reclaimed = self.reclaimer.reclaim(range_id, &span, version, request.has_history).await;
-        Ok(Response::new(match reclaimed {
+        let range_id = RangeId(request.range_id);
+        Ok(Response::new(match self.reclaimer.reclaim(&request, &span).await {
             Ok((range, removed)) => wire::ReclaimResponse {
                 range: Some((&*range).into()),
                 versions: removed.versions,
                 bytes: removed.bytes,
+                is_empty: removed.is_empty,
                 applied_index: self.store.replica(range_id).map_or(0, |it| it.applied_index()),
                 ..wire::ReclaimResponse::default()
             },

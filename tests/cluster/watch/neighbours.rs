@@ -4,7 +4,7 @@ use super::commands::{
     LIMIT, administer, check_no_rewind, is_too_old, next_change, start_smallest,
 };
 use anyhow::{Context as _, Result, ensure};
-use rangedb_client::{Client, TransactionOptions, Version, WatchQuery};
+use rangedb_client::{ChangeKind, Client, RangeQuery, TransactionOptions, Version, WatchQuery};
 use rangedb_tests::logs::{MAJORITY_LOST, PEER_LOST};
 use rangedb_tests::{admin, wait};
 
@@ -64,6 +64,46 @@ async fn a_reclaim_leaves_other_prefixes_their_history() -> Result<()> {
     administer(&cluster, &format!("rewind --yes orders/ --to {before}")).await?;
     let rewound = wait::until("it is open", LIMIT, async || Ok(client.get("orders/1").await?));
     ensure!(rewound.await?.is_some_and(|order| order.value == "old"));
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_erased_tenant_appears_as_deleted_and_the_others_keep_their_history() -> Result<()> {
+    let (cluster, client) = start_smallest().await?;
+    admin::set_config(&client, "range_merge_size", "0B").await?;
+    admin::split_at(&client, b"t/acme/m").await?;
+    let mut before = Version::ZERO;
+    for key in ["t/acme/a", "t/acme/z", "t/beta/a"] {
+        before = client.put(key, "old").await?;
+    }
+    let txn = client.begin(TransactionOptions::default()).await?;
+    ensure!(txn.get("t/beta/a").await?.is_some());
+    client.put("t/beta/a", "new").await?;
+    client.delete("t/acme/a").await?;
+    administer(&cluster, "reclaim --yes t/acme/").await?;
+    ensure!(is_too_old(&client.get_at("t/acme/a", before).await), "another range has a key of it");
+    check_no_rewind(&cluster, &format!("t/ --to {before}")).await?;
+
+    client.delete("t/acme/z").await?;
+    administer(&cluster, "reclaim --yes t/acme/").await?;
+    ensure!(client.get_at("t/acme/z", before).await?.is_none());
+    ensure!(client.count(RangeQuery::prefix("t/").at(before)).await? == 1);
+    ensure!(txn.get("t/acme/z").await.is_err(), "a snapshot must be exact");
+    let mut changes = client.watch(WatchQuery::prefix("t/").after(before)).await?;
+    let mut stale = vec!["t/acme/a", "t/acme/z", "t/beta/a"];
+    while !stale.is_empty() {
+        let change = next_change(&mut changes).await?;
+        let is_update = change.key == "t/beta/a" && change.value == "new";
+        let is_erasure = change.kind == ChangeKind::DeleteRange && !change.affects(b"t/beta/a");
+        ensure!(is_update || is_erasure, "{change:?}");
+        stale.retain(|key| !change.affects(key.as_bytes()));
+    }
+
+    check_no_rewind(&cluster, &format!("t/acme/ --to {before}")).await?;
+    administer(&cluster, &format!("rewind --yes t/ --to {before}")).await?;
+    let rewound = wait::until("it is open", LIMIT, async || Ok(client.get("t/beta/a").await?));
+    ensure!(rewound.await?.is_some_and(|it| it.value == "old"));
+    ensure!(client.count(RangeQuery::prefix("t/acme/")).await? == 0);
     cluster.finish(&[]).await
 }
 

@@ -70,6 +70,12 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
+    /// True if erased keys may appear as deleted. A transaction needs its exact snapshot, and a read that can take a newer
+    /// version gets an exact result there.
+    pub(super) fn accepts_erased(&self) -> bool {
+        !self.accepts_newer && self.policy != ReadPolicy::LeaderAtSnapshot
+    }
+
     fn committed_to_wire(&self) -> Vec<wire::CommittedTransaction> {
         let to_wire = |&(id, version): &(TransactionId, Timestamp)| wire::CommittedTransaction {
             id: Some(id.into()),

@@ -1,6 +1,6 @@
 //! Builds the request of one attempt from an operation and its route.
 
-use super::{Dispatcher, Execution, KeyBound, Operation};
+use super::{Dispatcher, Execution, KeyBound, Operation, ReadOptions};
 use crate::nodes::{ATTEMPT_ROUND_TRIPS, Submission};
 use crate::routing::Route;
 use bytes::Bytes;
@@ -85,6 +85,7 @@ impl Dispatcher {
                 operation: Some(mark_past(wire, self.timestamps.latest_seen())),
                 answer_bytes_max: execution.answer_bytes_max,
                 obeys_job_guards: operation.read_options().is_some_and(|it| !it.background),
+                accepts_erased: operation.read_options().is_some_and(ReadOptions::accepts_erased),
                 ..DataRequest::default()
             },
             expires: deadline.min(now + limit),

@@ -1,7 +1,9 @@
 //! Removes old versions of all keys with a prefix immediately, instead of waiting for garbage collection.
 //!
 //! It gets the oldest version that is still needed from placement, removes older ones at the ranges' leaders, and
-//! compacts the replicas. Invariant: every step is idempotent, so a failed call can be repeated.
+//! compacts the replicas. A prefix that has no version left is marked as erased.
+//!
+//! Invariant: every step is idempotent, so a failed call can be repeated.
 
 use super::call_leader;
 use crate::dispatch::{Dispatcher, Execution};
@@ -13,7 +15,7 @@ use futures::future::{BoxFuture, join_all};
 use rangedb_placement_client::AdminRpc;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{
-    CompactRequest, ReclaimRequest, ReclaimResponse, ReclaimVersionRequest,
+    CompactRequest, ReclaimRequest, ReclaimResponse, ReclaimVersionRequest, ReclaimVersionResponse,
 };
 use rangedb_proto::v1 as public;
 use rangedb_types::limits::KEY_BYTES_MAX;
@@ -39,28 +41,18 @@ pub fn reclaim<'a>(
                 format!("the prefix is longer than a key, which has {KEY_BYTES_MAX} bytes at most");
             return Err(Failure::invalid("prefix", message));
         }
-        let request = &ReclaimVersionRequest { prefix: Bytes::copy_from_slice(prefix) };
-        let ask = |mut rpc: AdminRpc| async move { rpc.reclaim_version(request.clone()).await };
         let within = |time: Duration| deadline.min(Instant::now() + time);
-        let oldest = dispatcher.cluster.placement.call_admin(ask, within(STEP_TIMEOUT)).await;
-        let oldest =
-            oldest.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
+        let oldest = ask_placement(dispatcher, prefix, false, within(STEP_TIMEOUT)).await?;
         let span = Span::of_prefix(prefix);
         let mut answer = public::ReclaimResponse {
             version: oldest.version,
             holds: oldest.holds,
             ..public::ReclaimResponse::default()
         };
-        let mut rest = span.clone();
-        let request = ReclaimRequest {
-            version: oldest.version,
-            has_history: oldest.has_history,
-            ..ReclaimRequest::default()
-        };
+        let (version, has_history) = (oldest.version, oldest.has_history);
+        let request = ReclaimRequest { version, has_history, ..ReclaimRequest::default() };
         let mut compactions = BTreeMap::<NodeId, CompactRequest>::new();
-        loop {
-            let removed = remove(dispatcher, &rest, &request, within(STEP_TIMEOUT)).await;
-            let (range, removed) = removed?;
+        let is_empty = send_to_ranges(dispatcher, &span, &request, deadline, |range, removed| {
             answer.ranges += 1;
             answer.versions += removed.versions;
             answer.bytes += removed.bytes;
@@ -68,11 +60,16 @@ pub fn reclaim<'a>(
                 let indexes = &mut compactions.entry(replica.node_id).or_default().applied_indexes;
                 indexes.insert(range.range_id.get(), removed.applied_index);
             }
-            let end = range.span.end;
-            if reaches(&end, &span.end) {
-                break;
-            }
-            rest.start = end;
+        })
+        .await?;
+        // A second round, because no range may mark its part while another one has keys.
+        if is_empty && oldest.may_erase {
+            let request = ReclaimRequest { erase: true, ..request };
+            answer.erased =
+                send_to_ranges(dispatcher, &span, &request, deadline, |_, _| ()).await?;
+        }
+        if answer.erased {
+            ask_placement(dispatcher, prefix, true, within(STEP_TIMEOUT)).await?;
         }
         let compacting = compactions.into_iter().map(|(node_id, request)| {
             let (start, end) = (span.start.clone().into(), span.end.clone().into());
@@ -87,6 +84,39 @@ pub fn reclaim<'a>(
             join_all(compacting).await.into_iter().flatten().map(NodeId::get).collect();
         Ok(answer)
     })
+}
+
+async fn ask_placement(
+    dispatcher: &Dispatcher,
+    prefix: &[u8],
+    is_erased: bool,
+    deadline: Instant,
+) -> Result<ReclaimVersionResponse, Failure> {
+    let request = &ReclaimVersionRequest { prefix: Bytes::copy_from_slice(prefix), is_erased };
+    let ask = |mut rpc: AdminRpc| async move { rpc.reclaim_version(request.clone()).await };
+    let answer = dispatcher.cluster.placement.call_admin(ask, deadline).await;
+    answer.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })
+}
+
+/// Sends a request to one range of the span after the other. True if all have found their parts empty.
+async fn send_to_ranges(
+    dispatcher: &Dispatcher,
+    span: &Span,
+    request: &ReclaimRequest,
+    deadline: Instant,
+    mut record: impl FnMut(&RangeDescriptor, &ReclaimResponse) + Send,
+) -> Result<bool, Failure> {
+    let (mut rest, mut is_empty) = (span.clone(), true);
+    loop {
+        let limit = deadline.min(Instant::now() + STEP_TIMEOUT);
+        let (range, removed) = remove(dispatcher, &rest, request, limit).await?;
+        record(&range, &removed);
+        is_empty &= removed.is_empty && range.span.contains(&rest.start);
+        if reaches(&range.span.end, &span.end) {
+            return Ok(is_empty);
+        }
+        rest.start = range.span.end;
+    }
 }
 
 /// Removes old versions in the range in which the span `rest` begins. Returns that range's descriptor at the time of

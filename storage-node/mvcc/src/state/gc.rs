@@ -8,8 +8,11 @@
 //! except in spans for which garbage collection has tracked what it removed. If a pass at 90 removes only the version 30
 //! from such a span, the changes after 50 are served, although a read at 50 is refused.
 //!
+//! Some reads ignore both versions in [erased spans](super::erased_spans).
+//!
 //! Invariant: neither version of a key ever decreases.
 
+use super::erased_spans::ErasedSpans;
 use super::span_versions::SpanVersions;
 use super::{FORMAT, GC_STATE, RangeRecord, range_key};
 use crate::Result;
@@ -22,6 +25,8 @@ use rangedb_types::{RangeId, Span, Timestamp};
 const FORMAT_WITH_SPANS: u8 = 2;
 /// The format of a record whose newest discarded versions are not its safe points. It belongs to feature level 3.
 const FORMAT_WITH_DISCARDED: u8 = 3;
+/// The format of a record with erased spans. It belongs to feature level 6.
+const FORMAT_WITH_ERASED: u8 = 4;
 
 /// The safe points of garbage collection, below which reads are refused, and the newest discarded versions, below which
 /// histories are refused. Both are written before the versions are removed.
@@ -30,6 +35,7 @@ pub struct GcState {
     safe_points: SpanVersions,
     /// Equal to `safe_points` unless a span was tracked, because every other operation does the same to both.
     discarded: SpanVersions,
+    erased: ErasedSpans,
 }
 
 impl GcState {
@@ -38,6 +44,7 @@ impl GcState {
         Self {
             safe_points: SpanVersions::new(safe_point),
             discarded: SpanVersions::new(safe_point),
+            erased: ErasedSpans { spans: Vec::new() },
         }
     }
 
@@ -65,6 +72,26 @@ impl GcState {
     pub fn newest_discarded(&self, keys: &[Span]) -> Timestamp {
         let discarded = self.discarded.highest(|span| keys.iter().any(|keys| span.overlaps(keys)));
         discarded.min(self.of_spans(keys))
+    }
+
+    /// As [`Self::of_spans`], for a read to which erased spans appear as deleted.
+    pub fn of_unerased(&self, keys: &[Span]) -> Timestamp {
+        self.erased.highest_outside(&self.safe_points, keys)
+    }
+
+    /// As [`Self::newest_discarded`], for a history that reports erased spans as deleted.
+    pub fn newest_discarded_unerased(&self, keys: &[Span]) -> Timestamp {
+        self.erased.highest_outside(&self.discarded, keys).min(self.of_unerased(keys))
+    }
+
+    /// The erased spans, each with a version at or below which it has none.
+    pub fn erased_spans(&self) -> &[(Span, Timestamp)] {
+        &self.erased.spans
+    }
+
+    /// Records that a span has no version at or below `version`, and can get none.
+    pub fn erase(&mut self, span: &Span, version: Timestamp) {
+        self.erased.add(span.clone(), version);
     }
 
     /// The safe points of the spans that have one of their own.
@@ -100,11 +127,18 @@ impl GcState {
     pub fn raise_to(&mut self, range: &Span, other: &Self) {
         self.safe_points.raise_to(range, range, &other.safe_points);
         self.discarded.raise_to(range, range, &other.discarded);
+        self.erased.add_all(&other.erased, range, self.safe_points.base);
     }
 
     /// The record of a merged range, whose right part begins at `middle`. Every key keeps its own versions.
     pub fn merged(left: &Self, middle: &[u8], right: &Self) -> Self {
+        let mut erased = ErasedSpans::default();
+        for (state, start, end) in [(left, &[][..], middle), (right, middle, &[][..])] {
+            let part = Span { start: start.to_vec(), end: end.to_vec() };
+            erased.add_all(&state.erased, &part, Timestamp::ZERO);
+        }
         Self {
+            erased,
             safe_points: SpanVersions::merged(&left.safe_points, middle, &right.safe_points),
             discarded: SpanVersions::merged(&left.discarded, middle, &right.discarded),
         }
@@ -118,7 +152,11 @@ impl RangeRecord for GcState {
 
     fn encode(&self) -> Vec<u8> {
         let mut record = Vec::new();
-        if self.discarded == self.safe_points {
+        if !self.erased.spans.is_empty() {
+            record.push(FORMAT_WITH_ERASED);
+            put_bytes(&mut record, &self.erased.encode());
+            put_bytes(&mut record, &self.discarded.encode());
+        } else if self.discarded == self.safe_points {
             record.push(if self.safe_points.spans.is_empty() { FORMAT } else { FORMAT_WITH_SPANS });
         } else {
             record.push(FORMAT_WITH_DISCARDED);
@@ -129,18 +167,23 @@ impl RangeRecord for GcState {
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        Reader::with_format(Family::Meta, record, FORMAT_WITH_DISCARDED)?;
+        Reader::with_format(Family::Meta, record, FORMAT_WITH_ERASED)?;
         let mut reader = Reader::new(Family::Meta, unseal(Family::Meta, record)?);
         let state = match reader.u8()? {
             FORMAT => Self::new(Timestamp(reader.u64()?)),
             FORMAT_WITH_SPANS => {
                 let safe_points = SpanVersions::decode(&mut reader)?;
-                Self { discarded: safe_points.clone(), safe_points }
+                Self { discarded: safe_points.clone(), safe_points, erased: ErasedSpans::default() }
             }
-            _ => {
+            format => {
+                let erased = if format == FORMAT_WITH_ERASED {
+                    ErasedSpans::decode(&mut Reader::new(Family::Meta, reader.bytes()?))?
+                } else {
+                    ErasedSpans::default()
+                };
                 let mut first = Reader::new(Family::Meta, reader.bytes()?);
                 let discarded = SpanVersions::decode(&mut first)?;
-                Self { discarded, safe_points: SpanVersions::decode(&mut reader)? }
+                Self { discarded, erased, safe_points: SpanVersions::decode(&mut reader)? }
             }
         };
         reader.end()?;
@@ -212,6 +255,28 @@ mod tests {
             state
         });
         assert_eq!(of(&GcState::merged(&left, b"m", &right), ["b", "y"]), [0, 0]);
+    }
+
+    #[test]
+    fn an_erased_span_hides_its_safe_point_from_reads_until_it_loses_newer_versions() {
+        let (tenants, acme) = ([Span::of_prefix(b"t/")], Span::of_prefix(b"t/a/"));
+        let oldest = |state: &GcState| {
+            [state.of_unerased(&tenants), state.newest_discarded_unerased(&tenants)].map(|it| it.0)
+        };
+        let mut state = reclaimed(20, &[("t/a/x", 40), ("t/a/", 90)]);
+        assert_eq!(oldest(&state), [90, 90]);
+        state.erase(&acme, Timestamp(90));
+        assert_eq!((oldest(&state), of(&state, ["t/a/1"])), ([20, 20], [90]));
+        let record = state.encode();
+        assert_eq!((record[0], GcState::decode(&record)), (4, Ok(state.clone())));
+        assert_eq!(oldest(&GcState::merged(&state, b"t/a/m", &state)), [20, 20]);
+        let other_half = reclaimed(20, &[("t/a/", 90)]);
+        assert_eq!(oldest(&GcState::merged(&state, b"t/a/m", &other_half)), [90, 90]);
+
+        state.raise(&Span::of_prefix(b"t/a/x"), Timestamp(95), &[]);
+        assert_eq!(oldest(&state), [95, 95]);
+        state.raise_to(&Span::all(), &GcState::new(Timestamp(99)));
+        assert_eq!(state, GcState::new(Timestamp(99)));
     }
 
     /// A record of an older format at 20, after a pass at 90 that has tracked the prefix `k`.

@@ -22,6 +22,7 @@
 //! | `0b` first key | [`Remainder`](crate::Remainder) |
 
 mod damage_mark;
+mod erased_spans;
 mod gc;
 mod gc_counts;
 mod index_build;

@@ -7,7 +7,7 @@ use crate::codec::{Reader, put_bytes};
 use rangedb_types::{Span, Timestamp, invariant};
 
 /// The maximum size of the spans. Beyond it the oldest version of a span becomes that of all keys.
-const SPANS_BYTES_MAX: usize = 64 << 10;
+pub(super) const SPANS_BYTES_MAX: usize = 64 << 10;
 /// The size of a span besides its keys.
 const SPAN_OVERHEAD_BYTES: usize = 16;
 

@@ -104,6 +104,11 @@ impl TombstoneSet {
         Ok(())
     }
 
+    /// Adds a tombstone that hides no stored version. The set must have none with the same start and timestamp.
+    pub(crate) fn add_unstored(&mut self, span: Span, timestamp: Timestamp) {
+        self.committed.insert(CommittedTombstone::new(span, timestamp, RequestId::default()));
+    }
+
     /// Lets reads skip dead keys. From then on, every entry must be passed to [`Self::stage`].
     pub fn track(&mut self, dead_runs: DeadRuns) {
         self.dead_runs = Some(Arc::new(dead_runs));

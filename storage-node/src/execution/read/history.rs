@@ -15,6 +15,8 @@ use super::{ReadSource, metrics};
 use crate::execution::error::RequestError;
 use crate::execution::state::{ExecutionStates, ListOwner};
 use bytes::Bytes;
+use crate::execution::state::RangeMetadata;
+use rangedb_mvcc::erasure;
 use rangedb_mvcc::history::{
     ChangeList, HistoryPage, HistoryQuery, Position, check_settled, history_of_keys,
 };
@@ -81,7 +83,7 @@ impl Reader {
 
 /// Reads one page of changes from a snapshot that is complete up to `at.version`. Blocks on the engine and on the log.
 fn read_history(
-    view: &RangeSnapshot,
+    stored: &RangeSnapshot,
     source: &ReadSource,
     states: &ExecutionStates,
     range: &Span,
@@ -90,7 +92,7 @@ fn read_history(
     deadline: Instant,
 ) -> HistoryResult {
     let HistoryOptions { spans, position, previous_values, bytes_max, log } = options;
-    let replica = source.replica();
+    let (replica, mut view) = (source.replica(), stored);
     let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
     if let Some(HistoryFloor(oldest)) = HistoryFloor::load(snapshot, replica.range_id())?
         && position.after < oldest
@@ -105,8 +107,10 @@ fn read_history(
     let may_have_gaps = has_newer && !planted!("resumed-watch-misses-delete");
     let safe_points = &view.metadata.safe_points;
     // Garbage collection may have removed a change after the position.
+    let with_erased;
     if may_have_gaps && last_complete(&position) < safe_points.newest_discarded(&spans) {
-        return Err(RequestError::TooOld { oldest: safe_points.of_spans(&spans) });
+        with_erased = with_erased_spans(view, &spans, &position, at)?;
+        view = &with_erased;
     }
     let (applied, has_later) = (applied.index, applied.max_version > at.version);
     check_settled(snapshot, tombstones, &spans, &at.context())?;
@@ -125,10 +129,32 @@ fn read_history(
     let (page, next) = find_changes(view, source, states, &query, log, applied)?;
     // Garbage collection may have removed the previous value of a change at or below the safe point.
     if let Some(oldest) = page.changes.first().filter(|_| may_have_gaps && previous_values) {
-        view.check_version(oldest.version.prev(), &[], &spans)?;
+        view.check_read(oldest.version.prev(), &[], &spans, at.accepts_erased)?;
     }
     // If the range has no later version yet, all of them will follow in the log. So a scan yields a cursor, too.
     Ok((page, if has_later { next } else { next.max(applied) }))
+}
+
+/// For a reader that has missed removed changes: the snapshot with deletions in their place. Fails with `TooOld` unless
+/// they all belong to erased spans.
+fn with_erased_spans(
+    view: &RangeSnapshot,
+    spans: &[Span],
+    position: &Position,
+    at: &ReadAt,
+) -> Result<RangeSnapshot, RequestError> {
+    let RangeMetadata { fences, tombstones, safe_points } = &*view.metadata;
+    if !at.accepts_erased {
+        return Err(RequestError::TooOld { oldest: safe_points.of_spans(spans) });
+    }
+    if last_complete(position) < safe_points.newest_discarded_unerased(spans) {
+        return Err(RequestError::TooOld { oldest: safe_points.of_unerased(spans) });
+    }
+    let all = erasure::with_erased_spans(tombstones, safe_points, spans, (position, at.version));
+    let Some(tombstones) = all else { return Ok(view.clone()) };
+    let metadata =
+        RangeMetadata { fences: fences.clone(), tombstones, safe_points: safe_points.clone() };
+    Ok(RangeSnapshot { snapshot: Arc::clone(&view.snapshot), metadata: Arc::new(metadata) })
 }
 
 /// The version up to which the reader has all changes. A position in the middle of a version still needs the rest of it.

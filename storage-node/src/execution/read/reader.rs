@@ -63,6 +63,8 @@ pub struct ReadAt {
     pub independent: bool,
     /// A scan of a backup job, which does not count as load of the range.
     pub background: bool,
+    /// Erased spans appear as deleted, instead of refusing a version below their safe point.
+    pub accepts_erased: bool,
 }
 
 impl ReadAt {
@@ -163,7 +165,7 @@ impl Reader {
     ) -> GetResult {
         self.read_closed(&self.pool, source, at.version, deadline, move |view, source, bounds| {
             source.check_keys(bounds, &keys)?;
-            view.check_version(at.version, &keys, &[])?;
+            view.check_read(at.version, &keys, &[], at.accepts_erased)?;
             values(view, &keys, at.context(), bytes_max)
         })
         .await
@@ -220,7 +222,7 @@ impl Reader {
         let engine = Arc::clone(&self.engine);
         self.read_closed(&self.pool, source, version, *deadline, move |view, source, bounds| {
             let span = source.clip(bounds, span)?;
-            view.check_version(version, &[], std::slice::from_ref(&span))?;
+            view.check_read(version, &[], std::slice::from_ref(&span), at.accepts_erased)?;
             let page = page(view, &span, at.context_at(version), &options)?;
             if let Some(target) = source.leader() {
                 report_page(&*engine, target, &page, &options);

@@ -83,6 +83,25 @@ impl RangeSnapshot {
         if read_version >= oldest { Ok(()) } else { Err(RequestError::TooOld { oldest }) }
     }
 
+    /// As [`Self::check_version`], but erased spans refuse no version if the read accepts them. The spans must lie in the
+    /// range.
+    pub fn check_read(
+        &self,
+        read_version: Timestamp,
+        keys: &[Bytes],
+        spans: &[Span],
+        accepts_erased: bool,
+    ) -> Result<(), RequestError> {
+        let checked = self.check_version(read_version, keys, spans);
+        if checked.is_ok() || !accepts_erased {
+            return checked;
+        }
+        let all: Vec<_> =
+            keys.iter().map(|key| Span::of_key(key)).chain(spans.iter().cloned()).collect();
+        let oldest = self.metadata.safe_points.of_unerased(&all);
+        if read_version >= oldest { Ok(()) } else { Err(RequestError::TooOld { oldest }) }
+    }
+
     /// Adds the range's metadata to a snapshot of a leader. The caller must have read `cursor` and the metadata's
     /// `generation` before it took the snapshot.
     pub fn from_snapshot(

@@ -54,6 +54,8 @@ pub struct Removed {
     pub versions: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
+    /// No version and no intent is left.
+    pub is_empty: bool,
 }
 
 /// The result of a complete pass.
@@ -223,9 +225,30 @@ impl Pass<'_> {
             }
             match page.resume {
                 Some(resume) => span = remaining_span(&span, resume),
-                None => return Ok(removed),
+                None => return Ok(Removed { is_empty: self.is_empty(part).await?, ..removed }),
             }
         }
+    }
+
+    /// Marks a part of the range as erased, if it is empty. Removes nothing.
+    pub(super) async fn erase_span(&self, part: &Span) -> Result<Removed, PassError> {
+        // Read first: no write at or below a safe point is in flight, or can follow.
+        let safe_point = self.load_safe_points().await?.of_span(part);
+        let is_empty = self.is_empty(part).await?;
+        if is_empty && !safe_point.is_zero() {
+            let mut needed = GcState::default();
+            needed.erase(part, safe_point);
+            self.replicate_state(&needed).await?;
+        }
+        Ok(Removed { is_empty, ..Removed::default() })
+    }
+
+    async fn is_empty(&self, part: &Span) -> Result<bool, PassError> {
+        let (whole, part) = (self.handle.descriptor().span.clone(), part.clone());
+        let found = self.read(whole, move |snapshot, tombstones| {
+            rangedb_mvcc::erasure::is_empty(snapshot, tombstones, &part)
+        });
+        Ok(found.await??)
     }
 
     /// Reports intents of transactions that have ended. True if the range has any intents, which a later pass may have

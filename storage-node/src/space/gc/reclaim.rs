@@ -10,6 +10,7 @@ use rangedb_engine::Engine;
 use rangedb_host::{catch_panic, poll_pause};
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
 use rangedb_mvcc::slices::SLICE_BYTES;
+use rangedb_proto::internal::v1::ReclaimRequest;
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,15 +43,14 @@ pub struct Reclaimer {
 }
 
 impl Reclaimer {
-    /// Removes the versions of the range's keys in `span` that no read at or above `version` can see.
-    /// With `has_history`, the other keys of the range never lose versions. After an error, what was removed until then stays removed.
+    /// Removes the versions of the range's keys in `span` that no read at or above the request's version can see, or
+    /// marks these keys as erased. After an error, what was removed until then stays removed.
     pub async fn reclaim(
         &self,
-        range_id: RangeId,
+        request: &ReclaimRequest,
         span: &Span,
-        version: Timestamp,
-        has_history: bool,
     ) -> Result<(Arc<RangeDescriptor>, Removed), RequestError> {
+        let (range_id, version) = (RangeId(request.range_id), Timestamp(request.version));
         let handle = self.store.replica(range_id).ok_or(RequestError::RangeNotFound(range_id))?;
         // Read before the descriptor: with bounds from before a split, the history of the right half would be removed
         // without raising its safe point.
@@ -63,7 +63,6 @@ impl Reclaimer {
         let state = self.states.get_or_create(range_id, handle.replica_id());
         // A newer one would remove no more, and end the watches that have received every change.
         let safe_point = version.min(handle.largest_commit());
-        let_watches_pass(&self.store, &handle, version.since(safe_point)).await;
         // Dropped at the end: transactions may still be running here, and only complete passes report abandoned ones.
         let abandoned = Abandoned::default();
         // Likewise, only complete passes go by slices.
@@ -80,7 +79,13 @@ impl Reclaimer {
             abandoned: &abandoned,
             clean: &clean,
         };
-        if has_history && part != range.span {
+        if request.erase {
+            let erased =
+                catch_panic(pass.erase_span(&part)).await.map_err(PassError::from).flatten();
+            return Ok((range, erased.map_err(|error| request_error(&error, &handle))?));
+        }
+        let_watches_pass(&self.store, &handle, version.since(safe_point)).await;
+        if request.has_history && part != range.span {
             let stored =
                 catch_panic(pass.load_safe_points()).await.map_err(PassError::from).flatten();
             if !stored.map_err(|error| request_error(&error, &handle))?.has_room_for(&part) {

@@ -57,7 +57,12 @@ impl Reader {
         let (pool, version) = (&self.query_pool, read.at.version);
         self.read_closed(pool, source, version, deadline, move |view, source, bounds| {
             let request = QueryRead { span: source.clip(bounds, read.span)?, ..read };
-            view.check_version(version, &[], std::slice::from_ref(&request.span))?;
+            view.check_read(
+                version,
+                &[],
+                std::slice::from_ref(&request.span),
+                request.at.accepts_erased,
+            )?;
             let now = Instant::now();
             if now >= deadline {
                 return Err(DEADLINE_PASSED);
