@@ -13,9 +13,9 @@ use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
 use super::{ReadSource, metrics};
 use crate::execution::error::RequestError;
+use crate::execution::state::RangeMetadata;
 use crate::execution::state::{ExecutionStates, ListOwner};
 use bytes::Bytes;
-use crate::execution::state::RangeMetadata;
 use rangedb_mvcc::erasure;
 use rangedb_mvcc::history::{
     ChangeList, HistoryPage, HistoryQuery, Position, check_settled, history_of_keys,
