@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"iter"
+	"slices"
 	"strings"
 )
 
@@ -35,8 +36,8 @@ func (c *Client) List(ctx context.Context, prefix, delimiter string, options ...
 	}
 }
 
-// List is like [Client.List]. It fails with [ErrInvalidArgument] if the transaction has written a key that it would
-// read. The commit checks all keys with the prefix that follow [AfterKey], also those in subdirectories.
+// List is like [Client.List]. It fails with [ErrInvalidArgument] if the transaction has written or deleted a key that
+// it would read. The commit checks all keys with the prefix that follow [AfterKey], also those in subdirectories.
 //
 // It takes [Limit], [Reverse], [KeysOnly] and [AfterKey].
 func (tx *Tx) List(ctx context.Context, prefix, delimiter string, options ...Option) iter.Seq2[ListEntry, error] {
@@ -76,7 +77,7 @@ func (tx *Tx) hasWritten(span Span) bool {
 			return true
 		}
 	}
-	return false
+	return slices.ContainsFunc(tx.deleted, span.overlaps)
 }
 
 type directory struct{ prefix, delimiter string }

@@ -372,7 +372,8 @@ export class TransactionRun implements TransactionScope {
   }
 
   async #readDirectory(span: Span, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {
-    if ([...this.#writes.values(), ...this.#increments.values()].some(({ key }) => contains(span, key))) {
+    const written = [...this.#writes.values(), ...this.#increments.values()];
+    if (written.some(({ key }) => contains(span, key)) || this.#deleted.spans.some((it) => overlaps(span, it))) {
       throw new InvalidArgumentError(
         "a read with a delimiter cannot show the transaction's own writes; list before writing under its prefix",
         "delimiter",

@@ -72,6 +72,15 @@ async fn check_transaction(client: &Client) -> Result<()> {
     Ok(())
 }
 
+async fn check_deleted_span(client: &Client) -> Result<()> {
+    let transaction = client.begin(TransactionOptions::default()).await?;
+    transaction.delete_prefix("fs/a/2");
+    ensure!(keys(&transaction.range(directory().after("fs/a0")).await?) == LISTED[4..]);
+    let refused = transaction.range(directory()).await;
+    ensure!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_is_listed_once_across_ranges_and_pages() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &SPLITS).await?;
@@ -92,6 +101,7 @@ async fn a_directory_is_listed_once_across_ranges_and_pages() -> Result<()> {
         http::get(&address, "/keys?prefix=fs/&delimiter=/&start=fs/a/1&end=fs/a/9").await?;
     ensure!(page.starts_with(r#"{"entries":[],"version":"#), "{page}");
     check_rest(&address).await?;
+    check_deleted_span(&client).await?;
     check_transaction(&client).await?;
     cluster.finish(&[]).await
 }

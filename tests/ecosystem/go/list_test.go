@@ -40,6 +40,18 @@ func TestADirectoryIsListedWithOneCall(t *testing.T) {
 	})), rangedb.ErrInvalidArgument)
 }
 
+func TestAListIsRefusedAfterASpanOfItsKeysIsDeleted(t *testing.T) {
+	ctx, db, prefix := connect(t, dev())
+	for _, name := range []string{"a/1", "a/2", "b"} {
+		must(db.Put(ctx, prefix+name, nil))
+	}
+	is(t, errorOf(db.Transact(ctx, func(ctx context.Context, tx *rangedb.Tx) error {
+		check(tx.DeleteRange(rangedb.Prefix(prefix + "a/")))
+		equal(t, listedLevel(prefix, tx.List(ctx, prefix, "/", rangedb.AfterKey(prefix+"a0"))), "b=false")
+		return lastError(tx.List(ctx, prefix, "/"))
+	})), rangedb.ErrInvalidArgument)
+}
+
 func TestAGatewayThatIgnoresTheDelimiterIsDetected(t *testing.T) {
 	p := newProxy(t, dev())
 	ctx, db, prefix := connect(t, p.address)

@@ -24,3 +24,12 @@ def test_the_keys_of_a_directory_become_one_entry(client: Client, prefix: str) -
 
     with pytest.raises(InvalidArgument, match="own writes"):
         client.transact(list_and_write)
+
+
+def test_a_list_is_refused_after_a_span_of_its_keys_is_deleted(client: Client, prefix: str) -> None:
+    client.batch({prefix + name: "v" for name in ("a/1", "a/2", "b")})
+    txn = client.begin()
+    txn.delete_range(prefix=prefix + "a/")
+    assert names(txn.range(prefix=prefix, delimiter="/", after=prefix + "a0"), prefix) == [("b", False)]
+    with pytest.raises(InvalidArgument, match="own writes"):
+        txn.range(prefix=prefix, delimiter="/")

@@ -19,3 +19,13 @@ it("makes one entry of the keys of a directory", async () => {
   txn.delete(`${prefix}c/d/e`);
   await rejects(list(txn), /own writes/);
 });
+
+it("refuses a list after a span of its keys is deleted", async () => {
+  const [db, prefix] = [new Client((await database()).url), newPrefix()];
+  await db.batch(Object.fromEntries(["a/1", "a/2", "a/3", "b"].map((name) => [prefix + name, "v"])));
+  const txn = await db.begin();
+  txn.deleteRange({ prefix: `${prefix}a/2` });
+  const [behind] = await txn.range({ prefix, delimiter: "/", after: `${prefix}a0` }).toArray();
+  deepEqual(behind.key, `${prefix}b`);
+  await rejects(txn.range({ prefix, delimiter: "/" }).toArray(), /own writes/);
+});

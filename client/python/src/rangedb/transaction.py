@@ -143,7 +143,8 @@ class AsyncTransaction:
     ) -> EntryList:
         self._check_open()
         rest = span.after(after, reverse)
-        if rest and any(key in rest for key in (*self._writes, *self._increments)):
+        written = (*self._writes, *self._increments)
+        if rest and (any(key in rest for key in written) or any(map(rest.overlaps, self._deleted.spans))):
             message = "a read with a delimiter cannot show the transaction's own writes; list before writing under its prefix"
             raise InvalidArgument(message, "delimiter")
         beginning, context = self._beginning, await self._context()

@@ -276,7 +276,9 @@ impl TransactionScope {
             written.collect()
         };
         let increments = OwnIncrements::new(&self.shared.state.lock().writes, &query);
-        query.check_own_writes(!own.is_empty() || !increments.is_empty())?;
+        let (start, end) = query.bounds();
+        let has_deleted = self.shared.state.lock().deleted.overlaps(&Span { start, end });
+        query.check_own_writes(has_deleted || !own.is_empty() || !increments.is_empty())?;
         let parts = self.shared.state.lock().deleted.remaining_parts(query, reverse);
         let found = self.record_conflict(self.read_parts(parts, limit, &own).await)?;
         let entries = overlay(increments.with_absent(found), own, limit, reverse);
