@@ -34,13 +34,15 @@ fn has_version(snapshot: &dyn Snapshot, span: &Span) -> Result<bool> {
 /// may have missed changes. `None` if there is no such span.
 ///
 /// That tombstone is never later than `until`, because the reader may get the later changes from a feed that has read
-/// them before the erasure. So a reader may be told more than once.
+/// them before the erasure. So a reader may be told more than once. Nor is it later than the newest discarded version,
+/// because a page that begins there needs no erased spans.
 pub fn with_erased_spans(
     tombstones: &TombstoneSet,
     state: &GcState,
     spans: &[Span],
     (position, until): (&Position, Timestamp),
 ) -> Option<TombstoneSet> {
+    let until = until.min(state.newest_discarded(spans));
     let mut all: Option<TombstoneSet> = None;
     for (erased, erased_at) in state.erased_spans() {
         let version = until.min(*erased_at);
@@ -74,6 +76,7 @@ mod tests {
     #[test]
     fn a_reader_that_is_behind_an_erasure_gets_one_deletion_within_its_history() {
         let (acme, mut state) = (Span::of_prefix(b"t/a/"), GcState::default());
+        state.raise(&acme, Timestamp(90), &[]);
         state.erase(&acme, Timestamp(90));
         let deletions = |stored: &TombstoneSet, after, until| -> Vec<u64> {
             let (position, spans) = (Position::after(Timestamp(after)), [Span::of_prefix(b"t/")]);
@@ -88,5 +91,16 @@ mod tests {
         stored.add_unstored(acme, Timestamp(70));
         assert_eq!(deletions(&stored, 10, 99), [70]);
         assert_eq!(deletions(&stored, 70, 99), [90], "keys may have been put after the deletion");
+    }
+
+    #[test]
+    fn an_erasure_is_reported_no_later_than_the_newest_discarded_version() {
+        let (spans, mut state) = ([Span::of_prefix(b"t/a/")], GcState::default());
+        state.raise(&spans[0], Timestamp(90), &spans);
+        state.raise_discarded(&spans[0], Timestamp(50));
+        state.erase(&spans[0], Timestamp(90));
+        let history = (&Position::after(Timestamp(10)), Timestamp(99));
+        let all = with_erased_spans(&TombstoneSet::empty(), &state, &spans, history);
+        assert_eq!(all.and_then(|it| it.newest_over(&spans[0])), Some(Timestamp(50)));
     }
 }

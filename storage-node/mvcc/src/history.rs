@@ -27,7 +27,7 @@ const CANDIDATES_MAX: usize = 32 << 10;
 /// The time for a scan, and that for reading the values of a page. On a slow node a page is shorter instead of late,
 /// because a request that has timed out is repeated unchanged.
 const STEP_TIME_MAX: Duration = Duration::from_millis(400);
-/// A scan reads the clock after so many records.
+/// A scan reads the clock after so many records, and a page after so many that it has not found.
 const RECORDS_PER_CHECK: usize = 1 << 10;
 
 /// Where a history begins: behind this version, and at `from_key` within it.
@@ -310,9 +310,16 @@ fn page(
     left_out: Option<&Candidate>,
 ) -> Result<HistoryPage> {
     let mut page = HistoryPage::default();
-    let (mut bytes, is_late) = (0, query.begin_step());
+    let (mut bytes, mut missing, is_late) = (0, 0_usize, query.begin_step());
     for candidate in candidates {
-        let Some(change) = load(snapshot, tombstones, query, &candidate)? else { continue };
+        let Some(change) = load(snapshot, tombstones, query, &candidate)? else {
+            // After an erasure, a whole list may name versions that are gone.
+            missing += 1;
+            if missing.is_multiple_of(RECORDS_PER_CHECK) && is_late() {
+                return Ok(page.ending_before(&candidate));
+            }
+            continue;
+        };
         bytes += change.size_bytes();
         let is_full = bytes > query.bytes_max || page.changes.len() >= CANDIDATES_MAX;
         let may_end =

@@ -534,3 +534,22 @@ fn a_slow_node_returns_short_pages_that_miss_nothing() {
     assert!(versions.into_iter().eq(1..=KEYS));
     assert!(short_scans == 2 && short_pages > 30, "{short_scans} and {short_pages}");
 }
+
+#[test]
+fn a_slow_node_ends_a_page_among_listed_versions_that_are_gone() {
+    let store = Store::open();
+    let (snapshot, tombstones) = (store.engine.snapshot(), store.tombstones());
+    let gone = |version| Bytes::from(versioned_key(b"k", Timestamp(version)));
+    let written: Vec<_> = (1..=3_000).map(gone).collect();
+    let query = HistoryQuery {
+        spans: &[Span::all()],
+        position: &Position::default(),
+        until: Timestamp(3_000),
+        previous_values: false,
+        bytes_max: usize::MAX,
+        records_max: usize::MAX,
+        time_left: &|| Duration::ZERO,
+    };
+    let page = history_of_keys(&*snapshot, &tombstones, &written, &query).expect("a page");
+    assert_eq!(page.resume.map(|it| it.after), Some(Timestamp(1_024)));
+}
