@@ -107,7 +107,8 @@ impl Committer {
             return Err(Failure::Expired);
         }
         self.check_deletion_level()?;
-        if self.may_fit_one_request().await? {
+        // After a merge of ranges, one phase would wait for the intents of an earlier run.
+        if matches!(state, CommitState::NothingPrewritten) && self.may_fit_one_request().await? {
             match self.one_phase().await {
                 Err(StepError::SeveralRanges) => {}
                 done => return Ok(done?),
@@ -227,8 +228,11 @@ impl Committer {
     async fn async_commit(&self, state: &mut CommitState) -> Result<Timestamp, Failure> {
         let others = self.plan.writes[1..].iter().map(|write| write.key.clone());
         let others = transaction_step::Keys { keys: others.collect() };
+        if self.plan.balance.is_some() {
+            Box::pin(self.check_freed_values(Some(&others))).await?;
+        }
         let mut window = CommitWindow::default();
-        let prewritten = self.prewrite_shrinking_first(&others, &mut window).await;
+        let prewritten = self.prewrite(self.all_writes(), Some(&others), &mut window).await;
         *state = match &prewritten {
             Ok(()) => CommitState::AllPrewritten(window.start),
             // `Overwritten` rolls back without asking the primary, which is safe only if the conflicting key has no
@@ -313,8 +317,8 @@ impl Committer {
         let (first, rest) = ((0..first).collect(), (first..plan.writes.len()).collect());
         self.prewrite(first, None, &mut window).await.map_err(undecided)?;
         self.prewrite(rest, None, &mut window).await.map_err(undecided)?;
-        if let Some(balance) = &plan.balance {
-            Box::pin(self.check_shrinking(balance)).await.map_err(undecided)?;
+        if plan.balance.is_some() {
+            Box::pin(self.check_freed_values(None)).await.map_err(undecided)?;
         }
         self.prewrite_deletion().await.map_err(undecided)?;
         self.commit_prewritten(&window).await

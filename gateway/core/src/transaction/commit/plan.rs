@@ -195,7 +195,7 @@ impl CommitPlan {
         Self { needs_two_phases: true, deletion, ..self }
     }
 
-    fn deleted_spans(&self) -> &[Span<Bytes>] {
+    pub(super) fn deleted_spans(&self) -> &[Span<Bytes>] {
         self.deletion.as_ref().map(|deletion| deletion.spans.as_slice()).unwrap_or_default()
     }
 

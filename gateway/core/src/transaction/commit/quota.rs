@@ -33,8 +33,10 @@ const COUNTER_BYTES_MAX: usize = "-9223372036854775808".len();
 pub(super) struct Balance {
     /// Their prefixes.
     quotas: Vec<Bytes>,
-    /// The sorted indexes of the writes that free bytes in them.
-    shrinking: Vec<usize>,
+    /// The first run had no snapshot.
+    was_blind: bool,
+    /// The sorted indexes of the writes that free bytes in them, and that the first run has not checked for conflicts.
+    unchecked: Vec<usize>,
 }
 
 /// The measurement of a commit in one quota.
@@ -56,8 +58,24 @@ impl CommitPlan {
         self.balance.as_ref().map(|balance| balance.quotas.clone()).unwrap_or_default()
     }
 
+    /// The indexes of the writes that free bytes of a quota, and whose intents may have been placed without a check.
+    fn unchecked_writes(&self) -> &[usize] {
+        self.balance.as_ref().map(|balance| balance.unchecked.as_slice()).unwrap_or_default()
+    }
+
     /// Makes the plan name `quota`, and conflict with changes of what `growth` has counted.
     fn add_balanced(&mut self, quota: Bytes, snapshot: Timestamp, growth: Growth) {
+        let balance = Arc::make_mut(self.balance.get_or_insert_default());
+        balance.quotas.push(quota);
+        balance.was_blind |= self.snapshot.is_zero();
+        for at in growth.shrinking {
+            let write_op = &self.writes[at].write_op;
+            if balance.was_blind || matches!(write_op, WriteOp::Increment { is_checked: false, .. })
+            {
+                balance.unchecked.push(at);
+            }
+        }
+        balance.unchecked.sort_unstable();
         self.snapshot = snapshot;
         for at in growth.measured_increments {
             Arc::make_mut(&mut self.writes)[at].cover_read();
@@ -67,10 +85,6 @@ impl CommitPlan {
             reads.spans.extend(growth.scanned);
             self.reads = Some(Arc::new(reads.sorted().with_merged_spans()));
         }
-        let balance = Arc::make_mut(self.balance.get_or_insert_default());
-        balance.quotas.push(quota);
-        balance.shrinking.extend(growth.shrinking);
-        balance.shrinking.sort_unstable();
     }
 }
 
@@ -137,10 +151,6 @@ impl Committer {
         Ok(growth)
     }
 
-    fn spans_to_delete(&self) -> &[Span<Bytes>] {
-        self.plan.deletion.as_ref().map(|deletion| deletion.spans.as_slice()).unwrap_or_default()
-    }
-
     async fn measure_writes(
         &self,
         mut indexes: &[usize],
@@ -175,7 +185,7 @@ impl Committer {
         growth: &mut Growth,
     ) -> Result<(), Failure> {
         let Self { dispatcher, plan, budget } = self;
-        for Span { start, end } in self.spans_to_delete() {
+        for Span { start, end } in plan.deleted_spans() {
             let deleted = Span { start: start.to_vec(), end: end.to_vec() };
             let Some(span) = deleted.intersect(&Span::of_prefix(quota)) else { continue };
             let (start, mut last) = (Bytes::from(span.start.clone()), None);
@@ -200,28 +210,24 @@ impl Committer {
         Ok(())
     }
 
-    /// Places the intents of an async commit. Those that free bytes of a quota are placed and checked first, because the
-    /// last intent commits the transaction.
-    pub(super) async fn prewrite_shrinking_first(
+    /// Makes sure that the freed values are unchanged since the snapshot, where the first run has not. A prewrite does
+    /// not check a key that already has its intent, so these keys get their intents, and are then checked like reads.
+    ///
+    /// An async commit, which has `secondaries`, does this first, because its last intent commits it. It then prewrites
+    /// all keys as usual, so that expiring values are still written last. Two phases do this after their prewrites.
+    pub(super) async fn check_freed_values(
         &self,
-        secondaries: &transaction_step::Keys,
-        window: &mut CommitWindow,
+        secondaries: Option<&transaction_step::Keys>,
     ) -> Result<(), Failure> {
-        let mut rest = self.all_writes();
-        if let Some(balance) = &self.plan.balance {
-            let shrinking = balance.shrinking.clone();
-            Box::pin(self.prewrite(shrinking, Some(secondaries), window)).await?;
-            Box::pin(self.check_shrinking(balance)).await?;
-            rest.retain(|at| balance.shrinking.binary_search(at).is_err());
-        }
-        self.prewrite(rest, Some(secondaries), window).await
-    }
-
-    /// Checks that the values which count as freed are unchanged since the snapshot. Their keys must have their intents.
-    /// The prewrite does not check a key whose intent an earlier run has placed, and that run may have had no snapshot.
-    pub(super) async fn check_shrinking(&self, balance: &Balance) -> Result<(), Failure> {
         let Self { dispatcher, plan, budget } = self;
-        let keys = balance.shrinking.iter().map(|at| plan.writes[*at].key.clone()).collect();
+        let unchecked = plan.unchecked_writes();
+        if unchecked.is_empty() {
+            return Ok(());
+        }
+        if secondaries.is_some() {
+            self.prewrite(unchecked.to_vec(), secondaries, &mut CommitWindow::default()).await?;
+        }
+        let keys = unchecked.iter().map(|at| plan.writes[*at].key.clone()).collect();
         let now = dispatcher.timestamp(budget.deadline).await?;
         let step = transaction_step::CheckReads {
             id: Some(plan.id.into()),
@@ -303,6 +309,28 @@ mod tests {
         for (writes, bytes) in cases {
             assert_eq!(measure(writes.clone()).bytes, bytes, "{writes:?}");
         }
+    }
+
+    /// An intent that is placed ahead of the others could let an async commit complete after an expiry.
+    #[test]
+    fn only_writes_that_the_first_run_has_not_checked_are_placed_ahead() {
+        let write = |key: &'static str, write_op| Write { key: key.into(), write_op, ttl_ms: 0 };
+        let writes = Arc::new(vec![
+            write("a/1", WriteOp::Delete),
+            write("a/2", WriteOp::Increment { delta: -1, is_checked: false }),
+            write("b/1", WriteOp::Delete),
+        ]);
+        let unchecked = |snapshot| {
+            let id = Timestamp(7);
+            let mut plan = CommitPlan { snapshot, ..CommitPlan::blind(id, Arc::clone(&writes)) };
+            plan.add_balanced("b/".into(), id, Growth { shrinking: vec![2], ..Growth::default() });
+            let (shrinking, measured_increments) = (vec![0, 1], vec![1]);
+            let growth = Growth { shrinking, measured_increments, ..Growth::default() };
+            plan.add_balanced("a/".into(), id, growth);
+            plan.unchecked_writes().to_vec()
+        };
+        assert_eq!(unchecked(Timestamp::ZERO), [0, 1, 2]);
+        assert_eq!(unchecked(Timestamp(7)), [1]);
     }
 
     #[test]
