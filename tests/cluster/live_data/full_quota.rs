@@ -77,6 +77,36 @@ async fn a_full_quota_accepts_commits_that_do_not_grow_it() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_full_quota_accepts_a_deleted_span_with_a_decrement() -> Result<()> {
+    let (cluster, client) = start().await?;
+    let mut number = 0;
+    // The counter lies in the range of the span, and in the other one.
+    for counter in ["full/count", "full/used"] {
+        for isolation in [Isolation::Serializable, Isolation::Snapshot, Isolation::ReadCommitted] {
+            let (before, prefix) = (live_bytes(&client).await?, format!("full/a{number}"));
+            let txn = client.begin(TransactionOptions { isolation, ..Default::default() }).await?;
+            txn.delete_prefix(prefix.clone());
+            txn.increment(counter, -1)?;
+            txn.commit().await?;
+            ensure!(before - live_bytes(&client).await? == (prefix.len() + FILE_BYTES) as u64);
+            number += 1;
+        }
+        ensure!(client.get(counter).await?.is_some_and(|it| it.value == "17"));
+    }
+    // The span frees one file, so two are too many, and no part of the commit is applied.
+    let before = live_bytes(&client).await?;
+    let txn = client.begin(TransactionOptions::default()).await?;
+    txn.delete_prefix("full/a6");
+    txn.increment("full/used", -1)?;
+    txn.put("full/a6", file());
+    txn.put("full/z6", file());
+    ensure!(is_full(&txn.commit().await), "a key inside the span was freed twice");
+    ensure!(live_bytes(&client).await? == before);
+    ensure!(client.get("full/used").await?.is_some_and(|it| it.value == "17"));
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_bytes_of_one_deletion_are_used_by_one_commit() -> Result<()> {
     let (cluster, client) = start().await?;
     let before = live_bytes(&client).await?;
