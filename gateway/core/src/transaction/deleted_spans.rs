@@ -38,8 +38,7 @@ impl DeletedSpans {
             return Ok(());
         }
         let message = "deleting a span in a transaction or batch needs feature level 6; run `admin upgrade finalise` first";
-        let code = tonic::Code::FailedPrecondition;
-        Err(Failure::ChangeRefused { code, message: message.to_owned() })
+        Err(Failure::NotAvailable { feature: "delete_range", message: message.to_owned() })
     }
 
     /// Adds a check of the first span's start to sorted writes, unless they begin there or earlier. So the primary is the
