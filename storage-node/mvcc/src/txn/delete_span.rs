@@ -18,10 +18,11 @@ use rangedb_types::{RequestId, Span, Timestamp};
 /// A deletion that has passed all checks, and waits for its timestamp.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpanDeletion {
-    span: Span,
+    /// The parts of the span on which no earlier call has placed an intent.
+    missing: Vec<Span>,
     request_id: RequestId,
-    /// The greatest minimum commit timestamp of the intents with which earlier calls have covered the span.
-    placed: Option<Timestamp>,
+    /// The greatest minimum commit timestamp of the intents on the other parts.
+    placed_min_commit_ts: Timestamp,
     has_writes: bool,
 }
 
@@ -56,14 +57,14 @@ pub fn prepare_deletion(
         covered.extend(intent.span.clone());
         min_commit_ts = min_commit_ts.max(intent.min_commit_ts);
     }
-    // After a merge, earlier calls may each have covered a part. If they have covered all, the transaction may be
-    // committed, and a new intent would let reads above its version pass.
-    let placed = span.clone().without(&covered).is_empty().then_some(min_commit_ts);
     let foreign = scan_intents(snapshot, &span, 1, |lock| !is_own(lock))?;
     if let Some((key, lock)) = foreign.intents.into_iter().next() {
         return Err(ActionError::KeyLocked { key, lock: Box::new(lock) });
     }
-    Ok(SpanDeletion { span, request_id, placed, has_writes: false })
+    // After a merge, earlier calls may each have covered a part. Intents must not overlap, because a split would give
+    // their pieces the same key.
+    let missing = span.without(&covered);
+    Ok(SpanDeletion { missing, request_id, placed_min_commit_ts: min_commit_ts, has_writes: false })
 }
 
 impl SpanDeletion {
@@ -73,9 +74,9 @@ impl SpanDeletion {
         Self { has_writes, ..self }
     }
 
-    /// True if no earlier call has placed the intent.
+    /// True unless earlier calls have covered the whole span.
     pub const fn is_new(&self) -> bool {
-        self.placed.is_none()
+        !self.missing.is_empty()
     }
 
     /// The mutations that place the intent, and its minimum commit timestamp. None if it is placed already.
@@ -84,18 +85,17 @@ impl SpanDeletion {
         transaction: &Transaction,
         min_commit_ts: Timestamp,
     ) -> (Vec<Mutation>, Timestamp) {
-        if let Some(placed) = self.placed {
-            return (Vec::new(), placed);
+        if !self.is_new() {
+            return (Vec::new(), self.placed_min_commit_ts);
         }
         let intent = transaction.lock(&WriteOp::Delete, min_commit_ts, false, None).encode();
-        let record = TombstoneRecord {
-            request_id: self.request_id,
-            intent: Some(&intent),
-            has_writes: self.has_writes,
-            end: &self.span.end,
+        let place = |Span { start, end }: &Span| {
+            let (request_id, has_writes) = (self.request_id, self.has_writes);
+            let record = TombstoneRecord { request_id, intent: Some(&intent), has_writes, end };
+            let key = versioned_key(start, transaction.id.start_ts);
+            Mutation::put(Family::RangeTombstone, key, record.encode())
         };
-        let key = versioned_key(&self.span.start, transaction.id.start_ts);
-        (vec![Mutation::put(Family::RangeTombstone, key, record.encode())], min_commit_ts)
+        (self.missing.iter().map(place).collect(), min_commit_ts)
     }
 }
 
