@@ -183,8 +183,7 @@ async fn refusals(client: &Client) -> Result<()> {
     ensure_fails(&commit(client, &token, &all).await, Code::Aborted)?;
     let token = begin(client, Isolation::Snapshot, true).await?;
     ensure_fails(&acquire(client, token.clone(), delete("a", "b")).await, Code::InvalidArgument)?;
-    expect(client, "a7 z7").await?;
-    // A pessimistic transaction needs no lock to delete a span.
-    commit(client, &token, &all).await?;
-    expect(client, "").await
+    // Without a lock, its Rollback could not tell that it has committed.
+    ensure_fails(&commit(client, &token, &all).await, Code::InvalidArgument)?;
+    expect(client, "a7 z7").await
 }

@@ -127,7 +127,7 @@ impl CommitPlan {
     }
 
     /// The Commit of a client. `now` is the estimated time of the oracle. `None` for a pessimistic transaction without
-    /// locks and spans, which commits at any time.
+    /// locks, which commits at any time.
     pub(in crate::transaction) fn of_transaction(
         token: &Token,
         now: Timestamp,
@@ -140,12 +140,12 @@ impl CommitPlan {
         let (id, mut locks) = (token.commit_id(digest), None);
         if let Some(state) = &token.pessimistic {
             pessimistic::check_commit_writes(state, &writes)?;
-            if state.primary.is_empty() && deleted.is_empty() {
-                return Ok(None);
+            if state.primary.is_empty() {
+                // Rollback finds the outcome at the primary of the token, so a token without one must commit nothing.
+                let message = "a pessimistic transaction must lock a key before it deletes a span";
+                let refused = || Failure::invalid("writes.delete_range", message);
+                return deleted.is_empty().then_some(None).ok_or_else(refused);
             }
-        }
-        // A pessimistic transaction without locks deletes its spans as an optimistic one does.
-        if let Some(state) = token.pessimistic.as_ref().filter(|it| !it.primary.is_empty()) {
             let transaction = transaction_step::Transaction {
                 id: Some(id.into()),
                 ..pessimistic::wire(token, now)
