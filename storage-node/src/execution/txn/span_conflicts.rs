@@ -12,6 +12,7 @@ use crate::execution::error::RequestError;
 use crate::execution::read::RangeSnapshot;
 use crate::execution::replica::LocalReplica;
 use bytes::Bytes;
+use rangedb_host::fault_point;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_mvcc::txn::{check_reads, check_unwritten};
 use rangedb_types::{Span, Timestamp, TransactionId};
@@ -54,8 +55,9 @@ fn check_by_log(
     // The log has the writes of the whole range, so a span with few keys is cheaper to scan.
     let (times, limit) = ((snapshot_ts, snapshot_ts), search.cost_records().clamp(1, CHECK_PAGE));
     let no_keys: &[Bytes] = &[];
-    let scanned = check_reads(snapshot, tombstones, id, times, no_keys, from_ref(span), limit)?;
-    if scanned.resume.is_none() {
+    let scan = || check_reads(snapshot, tombstones, id, times, no_keys, from_ref(span), limit);
+    let may_scan = !fault_point!(refuse "a small deleted span is checked by the log");
+    if may_scan && scan()?.resume.is_none() {
         return Ok(true);
     }
     let Some((written, _)) = search.run(Timestamp::MAX) else { return Ok(false) };

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// Each point, with the number of passes in which it fires once if it is on. Rare steps have small numbers.
-pub const POINTS: [(&str, u64); 26] = [
+pub const POINTS: [(&str, u64); 27] = [
     ("between commit and apply", 40),
     ("between apply and publish", 40),
     ("between sending entries and writing them", 60),
@@ -31,6 +31,7 @@ pub const POINTS: [(&str, u64); 26] = [
     ("a step is refused for overload", 20),
     ("before later keys are unlocked", 2),
     ("a resolution is skipped", 4),
+    ("a small deleted span is checked by the log", 1),
     ("before the primary is committed", 5),
     ("before a forwarded call is answered", 10),
     ("before intents are resolved", 5),
