@@ -249,7 +249,7 @@ async fn a_copy_gets_its_result_where_a_new_write_is_refused() -> Result<()> {
     gateway
         .client
         .admin()
-        .set_keyspace(v1::SetKeyspaceRequest { keyspace, replace: false })
+        .set_keyspace(v1::SetKeyspaceRequest { keyspace, replace: false, remove_history: false })
         .await?;
     wait::let_run(Duration::from_millis(TIMEOUT_MS + 500)).await;
     wait::until("the key space is full", LIMIT, async || {

@@ -261,7 +261,10 @@ async fn an_import_keeps_to_the_rules_of_a_key_space() -> Result<()> {
     let (prefix, eviction, bytes_max) = ("k/".into(), Eviction::None.into(), BYTES_MAX as u64);
     let keyspace =
         Some(Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000, history_ms: 0 });
-    client.admin().set_keyspace(SetKeyspaceRequest { keyspace, replace: false }).await?;
+    client
+        .admin()
+        .set_keyspace(SetKeyspaceRequest { keyspace, replace: false, remove_history: false })
+        .await?;
     shell.write("a.tsv", shuffled_lines(1_000, &"v".repeat(4 << 10)))?;
     let output = shell.run("cli import a.tsv").await?;
     ensure!(output.code != Some(0) && output.stderr.contains("key space"), "{output:?}");

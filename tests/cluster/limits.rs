@@ -249,7 +249,11 @@ async fn limits_of_administration(checker: &mut Checker) {
         v1::Keyspace { ttl_default_ms: TTL_MS_MAX + 1, ..keyspace.clone() },
         v1::Keyspace { prefix: filled(KEY_BYTES_MAX + 1), bytes_max: 1 << 20, ..keyspace },
     ] {
-        let set = v1::SetKeyspaceRequest { keyspace: Some(keyspace), replace: false };
+        let set = v1::SetKeyspaceRequest {
+            keyspace: Some(keyspace),
+            replace: false,
+            remove_history: false,
+        };
         checker.grpc("Admin/SetKeyspace", set, Code::InvalidArgument).await;
     }
     let name = "é".repeat(50_000);

@@ -258,7 +258,10 @@ async fn a_cache_accepts_idempotency_keys_and_writes_of_idle_gateways() -> Resul
     let (prefix, eviction) = ("cache/".into(), Eviction::Lru.into());
     let keyspace =
         Some(Keyspace { prefix, bytes_max: 8 << 20, eviction, ttl_default_ms: 0, history_ms: 0 });
-    client.admin().set_keyspace(SetKeyspaceRequest { keyspace, replace: false }).await?;
+    client
+        .admin()
+        .set_keyspace(SetKeyspaceRequest { keyspace, replace: false, remove_history: false })
+        .await?;
     wait::until("the cache has a range of its own", LIMIT, async || {
         ensure!(admin::ranges(&client).await?.len() == 3);
         Ok(())

@@ -163,7 +163,11 @@ async fn begin_history(client: &Client) -> Result<rangedb_client::Version> {
         Keyspace { prefix: "events/".into(), history_ms: 86_400_000, ..Keyspace::default() };
     client
         .admin()
-        .set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace), replace: true })
+        .set_keyspace(SetKeyspaceRequest {
+            keyspace: Some(keyspace),
+            replace: true,
+            remove_history: false,
+        })
         .await?;
     let replaced = client.put("events/1", "old").await?;
     client.put("events/1", "new").await?;

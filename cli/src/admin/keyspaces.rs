@@ -164,7 +164,8 @@ async fn set(arguments: SetArguments, admin: &mut Admin) -> Result<KeyspaceStatu
             confirm_eviction(&new, admin).await?;
         }
         let has_history = new.history_ms > 0;
-        let request = SetKeyspaceRequest { keyspace: Some(new), replace: true };
+        let remove_history = history == Some(0);
+        let request = SetKeyspaceRequest { keyspace: Some(new), replace: true, remove_history };
         stored = written(admin.client.set_keyspace(request).await)?;
         if has_history && stored.keyspace.as_ref().is_none_or(|it| it.history_ms == 0) {
             return Err(Failure::other(

@@ -190,15 +190,8 @@ pub fn deleted_bounds(request: &v1::DeleteRangeRequest) -> Result<(), Failure> {
 
 /// Checks that new rules have every rule of the old ones. A field that is 0 may mean "none" as well as "unchanged".
 pub fn keeps_rules(old: &v1::Keyspace, new: &v1::Keyspace) -> Result<(), Failure> {
-    let rules = |it: &v1::Keyspace| {
-        [it.bytes_max > 0, it.eviction != 0, it.ttl_default_ms > 0, it.history_ms > 0]
-    };
-    let fields = [
-        "keyspace.bytes_max",
-        "keyspace.eviction",
-        "keyspace.ttl_default_ms",
-        "keyspace.history_ms",
-    ];
+    let rules = |it: &v1::Keyspace| [it.bytes_max > 0, it.eviction != 0, it.ttl_default_ms > 0];
+    let fields = ["keyspace.bytes_max", "keyspace.eviction", "keyspace.ttl_default_ms"];
     for ((field, had), has) in fields.into_iter().zip(rules(old)).zip(rules(new)) {
         if had && !has {
             let message = format!(

@@ -374,7 +374,8 @@ impl PlacementAdmin for Services {
         request: Request<wire::SetKeyspaceRequest>,
     ) -> Result<Response<wire::KeyspaceStatus>, Status> {
         let leader = self.leader_state()?;
-        let keyspace = keyspaces::rules(request.into_inner())?;
+        let keyspace =
+            self.consensus.read(|state| keyspaces::rules(request.into_inner(), state))?;
         self.propose(Command::SetKeyspace(keyspace.clone())).await?;
         let (bytes_max, eviction) = (keyspace.bytes_max, keyspace.eviction);
         tracing::info!(bytes_max, ?eviction, "the rules of a key space were set");

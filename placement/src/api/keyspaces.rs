@@ -28,8 +28,8 @@ pub(super) async fn wait_until_in_force(leader: &LeaderState, prefix: &[u8]) -> 
     Ok(())
 }
 
-/// The rules of a request.
-pub(super) fn rules(request: wire::SetKeyspaceRequest) -> Result<Keyspace, Status> {
+/// The rules of a request, with the stored history unless the request changes or removes it.
+pub(super) fn rules(request: wire::SetKeyspaceRequest, state: &State) -> Result<Keyspace, Status> {
     let missing = || Status::invalid_argument("`keyspace` is missing");
     let wire::Keyspace { prefix, bytes_max, eviction, ttl_default_ms, history_ms } =
         request.keyspace.ok_or_else(missing)?;
@@ -39,13 +39,15 @@ pub(super) fn rules(request: wire::SetKeyspaceRequest) -> Result<Keyspace, Statu
         Ok(wire::Eviction::Ttl) => Eviction::Ttl,
         Err(_) => return Err(Status::invalid_argument("`eviction` is none, lru or ttl")),
     };
+    let kept =
+        state.keyspace(&prefix).and_then(|it| it.history).filter(|_| !request.remove_history);
     Ok(Keyspace {
         prefix: StoredKey(prefix.into()),
         bytes_max,
         eviction,
         ttl_default_ms,
         tier: None,
-        history: KeyspaceHistory::of_length(history_ms),
+        history: KeyspaceHistory::of_length(history_ms).or(kept),
     })
 }
 
@@ -117,4 +119,27 @@ pub(super) fn latest_of_node(
         keyspaces: shares.into_iter().map(share).collect(),
         round: published.round(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Command;
+    use rangedb_types::FeatureLevel;
+
+    #[test]
+    fn a_client_that_does_not_know_histories_removes_none() {
+        let mut state = State::default();
+        state.apply(&Command::SetTargetLevel { level: FeatureLevel::SIXTH });
+        state.apply(&Command::ActivateLevel { level: FeatureLevel::SIXTH });
+        let mut set = |history_ms, remove_history| {
+            let keyspace =
+                Some(wire::Keyspace { prefix: "h/".into(), history_ms, ..Default::default() });
+            let request = wire::SetKeyspaceRequest { keyspace, replace: true, remove_history };
+            let keyspace = rules(request, &state).unwrap();
+            state.apply(&Command::SetKeyspace(keyspace));
+            to_wire(state.keyspace(b"h/").unwrap()).history_ms
+        };
+        assert_eq!([set(5_000, false), set(0, false), set(0, true)], [5_000, 5_000, 0]);
+    }
 }

@@ -20,7 +20,7 @@ fn cache(prefix: &'static str, bytes_max: u64) -> v1::Keyspace {
 }
 
 fn set(keyspace: v1::Keyspace) -> v1::SetKeyspaceRequest {
-    v1::SetKeyspaceRequest { keyspace: Some(keyspace), replace: false }
+    v1::SetKeyspaceRequest { keyspace: Some(keyspace), replace: false, remove_history: false }
 }
 
 fn keyspaces_of(command: &Command) -> Option<wire::Keyspaces> {

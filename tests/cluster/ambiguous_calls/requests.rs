@@ -125,7 +125,10 @@ async fn missing_rules(client: &Client) -> Result<()> {
         let (prefix, bytes_max) = ("rules/".into(), 1 << 20);
         let keyspace =
             Some(v1::Keyspace { prefix, bytes_max, ttl_default_ms, eviction: 0, history_ms: 0 });
-        client.admin().set_keyspace(v1::SetKeyspaceRequest { keyspace, replace }).await
+        client
+            .admin()
+            .set_keyspace(v1::SetKeyspaceRequest { keyspace, replace, remove_history: false })
+            .await
     };
     set(60_000, false).await?;
     ensure_invalid(set(0, false).await, "`replace`")?;

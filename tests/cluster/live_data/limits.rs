@@ -26,7 +26,11 @@ const TTL_MS: u64 = 600_000;
 pub async fn set(client: &Client, keyspace: Keyspace) -> Result<()> {
     client
         .admin()
-        .set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace), replace: true })
+        .set_keyspace(SetKeyspaceRequest {
+            keyspace: Some(keyspace),
+            replace: true,
+            remove_history: false,
+        })
         .await?;
     Ok(())
 }

@@ -82,7 +82,11 @@ async fn write_markers(cluster: &ProcessCluster, markers: &[String; 5]) -> Resul
         Keyspace { prefix: prefix.clone().into(), ttl_default_ms: 3_600_000, ..Default::default() };
     client
         .admin()
-        .set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace), replace: false })
+        .set_keyspace(SetKeyspaceRequest {
+            keyspace: Some(keyspace),
+            replace: false,
+            remove_history: false,
+        })
         .await?;
     try_join_all((0..VALUES).map(|at| client.put(format!("{key}{at}"), value_with(value)))).await?;
     let folder = &cluster.nodes[0].data_dir;

@@ -110,7 +110,8 @@ impl Jobs {
 
     /// Returns when every storage node that is up follows the rules.
     pub(super) async fn set_keyspace(&self, keyspace: Keyspace) -> Result<(), PlacementError> {
-        let request = &SetKeyspaceRequest { keyspace: Some(keyspace), replace: false };
+        let request =
+            &SetKeyspaceRequest { keyspace: Some(keyspace), replace: false, remove_history: false };
         let set = |mut rpc: AdminRpc| async move { rpc.set_keyspace(request.clone()).await };
         self.placement.call_admin(set, deadline()).await.map(|_| ())
     }

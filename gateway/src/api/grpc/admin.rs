@@ -172,7 +172,7 @@ impl Admin for AdminService {
                 "a history needs feature level 6; run `rangedb-cli admin upgrade finalise` first";
             return Err(Failure::invalid("keyspace.history_ms", why).into());
         }
-        if let SetKeyspaceRequest { keyspace: Some(new), replace: false } = request.get_ref() {
+        if let SetKeyspaceRequest { keyspace: Some(new), replace: false, .. } = request.get_ref() {
             let list = |mut rpc: AdminRpc| async move {
                 rpc.list_keyspaces(ListKeyspacesRequest {}).await
             };

@@ -37,7 +37,8 @@ pub async fn run() -> Result<()> {
     let cluster = setup::start(&plan).await?;
     let keyspace =
         Keyspace { prefix: PREFIX.into(), history_ms: HISTORY_MS, ..Keyspace::default() };
-    let request = SetKeyspaceRequest { keyspace: Some(keyspace), replace: true };
+    let request =
+        SetKeyspaceRequest { keyspace: Some(keyspace), replace: true, remove_history: false };
     let client = cluster.client();
     until("the history is set", async || Ok(client.admin().set_keyspace(request.clone()).await?))
         .await?;
