@@ -64,6 +64,12 @@ impl State {
             }
         };
         let (id, mut job) = (decision.job.id, decision.job);
+        if id == next_id
+            && job.is_running()
+            && let Err(rejection) = self.check_room_in_histories(&job.task, now)
+        {
+            return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
+        }
         let was_closed = self.backup_jobs.get(&id).is_some_and(|it| it.progress.closed);
         let is_opened = was_closed && !job.progress.closed && job.progress.has_written;
         if is_opened && self.levels.active >= FeatureLevel::SIXTH {
@@ -89,7 +95,9 @@ impl State {
                 changes.extend(hold.map(|hold| put(format!("{HOLDS}{id}"), &hold)));
             }
         }
-        for id in decision.removed {
+        let is_needed =
+            |id| self.backup_jobs.get(&id).is_some_and(|it| self.is_within_history(it, now));
+        for id in decision.removed.into_iter().filter(|id| !is_needed(*id)) {
             let keys = [format!("{BACKUP_JOBS}{id}"), format!("{HOLDS}{id}"), key_of(id)];
             changes.extend(keys.map(|key| (key, None)));
         }

@@ -9,7 +9,7 @@ use super::hold::subtract;
 use super::keyspace::meta_key;
 use super::meta::{Change, put};
 use super::{Eviction, Hold, Keyspace, Rejection, State};
-use rangedb_jobs::backup::Task;
+use rangedb_jobs::backup::{Job, Rejection as JobRejection, Task};
 use rangedb_jobs::claims::overlaps;
 use rangedb_types::{FeatureLevel, Span, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 const LENGTH_MS: RangeInclusive<u64> = 1_000..=30 * 86_400_000;
+/// Maximum number of ended restores and rewinds whose records are kept for histories.
+const REWRITES_MAX: usize = 200;
 
 /// How long a key space keeps replaced versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +113,26 @@ impl State {
         holds.collect()
     }
 
+    /// True if a history has versions at which this job had written only a part of its target. Reads at those are refused
+    /// only while the job's record exists.
+    pub(super) fn is_within_history(&self, job: &Job, now: Timestamp) -> bool {
+        let Some((target, opened)) = job.task.target().zip(job.opened) else { return false };
+        self.history_safe_points(now).any(|(prefix, at)| at < opened && overlaps(prefix, target))
+    }
+
+    /// Refuses a new restore or rewind for whose record the histories have no room.
+    pub(super) fn check_room_in_histories(
+        &self,
+        task: &Task,
+        now: Timestamp,
+    ) -> Result<(), JobRejection> {
+        let kept = self.backup_jobs.values().filter(|job| self.is_within_history(job, now));
+        if task.target().is_some_and(|it| self.has_history(it)) && kept.count() >= REWRITES_MAX {
+            return Err(JobRejection::TooManyInHistories { limit: REWRITES_MAX });
+        }
+        Ok(())
+    }
+
     fn history_around(&self, prefix: &[u8]) -> Option<KeyspaceHistory> {
         self.keyspace_of(&Span::of_prefix(prefix))?.history
     }
@@ -119,8 +141,8 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Response, StoredKey};
-    use rangedb_jobs::backup::Job;
+    use crate::state::{BACKUP_JOBS, Command, Response, StoredKey};
+    use rangedb_jobs::backup::{Change as JobChange, JobState, Progress, StoredEncryptionKey};
 
     const HOUR_MS: u64 = 3_600_000;
     const DAY_MS: u64 = 24 * HOUR_MS;
@@ -198,5 +220,33 @@ mod tests {
         let holds = ["", "h/1/a", "h/2/"]
             .map(|it| state.holds_of_rewinds(it.as_bytes(), minute(900)).len());
         assert_eq!(holds, [1, 1, 0]);
+    }
+
+    #[test]
+    fn the_record_of_a_rewind_lasts_as_long_as_the_history_of_its_keys() {
+        let mut state = state();
+        let rewind = |prefix: &str, now| Task::Rewind { prefix: prefix.into(), to: minute(now) };
+        for id in 1_000..1_000 + REWRITES_MAX as u64 {
+            let job = Job {
+                task: rewind("h/1/", 499),
+                state: JobState::Succeeded,
+                progress: Progress::default(),
+                opened: Some(minute(501)),
+                ..Job::awaiting_recovery(id, id, minute(500))
+            };
+            state.backup_jobs.insert(id, job);
+        }
+        // Whether the job starts, and how many records it removes.
+        let start = |prefix, now| {
+            let (task, key) = (rewind(prefix, now), StoredEncryptionKey::default());
+            let change = JobChange::Start { request: 1, task, bytes_per_second: 0, key };
+            let (response, changes) = state.change_backup_job(&change, minute(now));
+            let removed = changes
+                .iter()
+                .filter(|(key, value)| key.starts_with(BACKUP_JOBS) && value.is_none());
+            (matches!(response, Response::BackupJob(_)), removed.count())
+        };
+        assert_eq!([start("i/", 550), start("h/", 550)], [(true, 0), (false, 0)]);
+        assert_eq!(start("h/", 570), (true, REWRITES_MAX - 20));
     }
 }

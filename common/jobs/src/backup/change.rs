@@ -77,6 +77,10 @@ pub enum Rejection {
         "the moment is older than version {oldest}, the oldest that is kept (gc_retention, the history of its key space, admin reclaim); restore it from a backup"
     )]
     TooOld { oldest: Timestamp },
+    #[error(
+        "{limit} restores and rewinds lie within the histories of key spaces; wait until a history has passed one, or shorten it with `admin keyspaces set --history`"
+    )]
+    TooManyInHistories { limit: usize },
 }
 
 /// The job as it is to be stored, and the ids of the jobs to remove.
