@@ -97,7 +97,8 @@ impl State {
             &Reclaimed { prefix: prefix.clone(), version, is_erased: false },
         )];
         others.sort_by_key(|it| it.version);
-        let oldest_kept = self.oldest_kept_version(now);
+        let of_histories = self.history_safe_points(now).map(|(_, version)| version);
+        let oldest_kept = of_histories.fold(self.oldest_kept_version(now), Ord::min);
         let obsolete = others.partition_point(|it| it.version <= oldest_kept);
         let dropped = &others[..obsolete.max((others.len() + 1).saturating_sub(RECLAIMED_MAX))];
         changes.extend(dropped.iter().map(|it| (key_of(&it.prefix.0), None)));

@@ -249,4 +249,13 @@ mod tests {
         assert_eq!([start("i/", 550), start("h/", 550)], [(true, 0), (false, 0)]);
         assert_eq!(start("h/", 570), (true, REWRITES_MAX - 20));
     }
+
+    #[test]
+    fn a_rewind_of_an_erased_prefix_is_refused_for_the_whole_history() {
+        let (mut state, erased) = (state(), StoredKey("h/1/".into()));
+        state.apply(&Command::ReclaimPrefix { prefix: erased.clone(), now: minute(500) });
+        state.apply(&Command::ErasePrefix { prefix: erased });
+        state.apply(&Command::ReclaimPrefix { prefix: StoredKey("i/".into()), now: minute(550) });
+        assert_eq!(state.reclaimed_version_for_rewind(b"h/1/"), minute(500));
+    }
 }
