@@ -9,7 +9,8 @@ pub(crate) mod thaw;
 use crate::store::{ProposeError, ReplicaHandle, ReplicaStatus, Store};
 use MergeFailure::Abandoned;
 use futures::future::BoxFuture;
-use rangedb_host::{boxed, fault_point};
+use rangedb_host::{blocking, boxed, fault_point};
+use rangedb_mvcc::state::{GcState, RangeRecord as _};
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
 use rangedb_replica::merge::{MergeError, merge};
@@ -127,6 +128,7 @@ impl Merger {
         if right.frozen().is_none() {
             let is_reachable = |node_id| self.store.is_reachable(node_id);
             check_followers(&left.status(), &right.status(), is_reachable).map_err(Abandoned)?;
+            self.check_safe_points([command.left, command.right]).await?;
         }
         let limit = catch_up_timeout(self.store.is_large(&right), self.store.longest_round_trip());
         let freeze = freeze(&right, &right_range, merge_id).await?;
@@ -137,6 +139,18 @@ impl Merger {
         fault_point!(task "between freeze and merge");
         let plan = MergePlan { right: (*right_range).clone(), freeze: freeze.position };
         Ok(left.change_bounds(command.left_epoch, BoundaryChange::Merge(plan)).await?)
+    }
+
+    /// Fails if the merged range could not keep the safe points of all reclaimed prefixes apart, which would shorten the
+    /// history of its other keys. Garbage collection drops them when it has passed them.
+    async fn check_safe_points(&self, ranges: [RangeId; 2]) -> Result<(), MergeFailure> {
+        let engine = self.store.engine();
+        let load = move || ranges.map(|range_id| GcState::load(&*engine.snapshot(), range_id));
+        let [Ok(left), Ok(right)] = blocking(load).await else {
+            return Err(Abandoned("the safe points of a range cannot be read"));
+        };
+        let has_room = left.unwrap_or_default().has_room_for_merge(&right.unwrap_or_default());
+        has_room.then_some(()).ok_or(Abandoned("the ranges have too many reclaimed prefixes"))
     }
 
     /// Thaws ranges whose merge was aborted, until `stop` is cancelled.

@@ -210,6 +210,10 @@ impl Store {
         self.shared.support.status(node_id, self.now()).is_reachable
     }
 
+    pub(crate) fn engine(&self) -> Arc<dyn rangedb_engine::Engine> {
+        Arc::clone(&self.shared.engine)
+    }
+
     pub fn work(&self) -> StoreWork {
         self.shared.work.totals()
     }

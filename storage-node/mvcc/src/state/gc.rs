@@ -104,6 +104,11 @@ impl GcState {
         self.safe_points.has_room_for(span)
     }
 
+    /// True if a merge with the range of `other` raises the safe point of no key.
+    pub fn has_room_for_merge(&self, other: &Self) -> bool {
+        self.safe_points.has_room_for_merge(&other.safe_points)
+    }
+
     /// The same with a single safe point, as feature level 1 stores it.
     pub fn without_spans(&self) -> Self {
         Self::new(self.highest(|_| true))
@@ -255,6 +260,8 @@ mod tests {
             state
         });
         assert_eq!(of(&GcState::merged(&left, b"m", &right), ["b", "y"]), [0, 0]);
+        assert!(!left.has_room_for_merge(&right), "a third range would not fit");
+        assert!(left.has_room_for_merge(&GcState::default()));
     }
 
     #[test]

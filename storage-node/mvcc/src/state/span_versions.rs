@@ -54,6 +54,11 @@ impl SpanVersions {
             || self.spans_bytes() + span_bytes(span) <= SPANS_BYTES_MAX / 2
     }
 
+    /// True if the spans of both leave half of the room free, for those that are added until the merge is applied.
+    pub fn has_room_for_merge(&self, other: &Self) -> bool {
+        self.spans_bytes() + other.spans_bytes() <= SPANS_BYTES_MAX / 2
+    }
+
     /// Raises the versions of the keys in `part` to those of `other`, in a range with these bounds.
     pub fn raise_to(&mut self, range: &Span, part: &Span, other: &Self) {
         self.raise(range, part, other.base);
