@@ -183,7 +183,7 @@ func (tx *Tx) writes(ctx context.Context) ([]*wire.TransactionWrite, *Error) {
 		if failed := tx.client.checkOutsideWrite(ctx, span); failed != nil {
 			return nil, failed
 		}
-		deleted := &wire.TransactionWrite_DeleteRange{End: []byte(span.End)}
+		deleted := &wire.TransactionWrite_DeleteRange{End: []byte(span.End), ToLastKey: span.End == ""}
 		writes = append(writes, &wire.TransactionWrite{Key: []byte(span.Start), WriteOp: &wire.TransactionWrite_DeleteRange_{DeleteRange: deleted}})
 	}
 	for key, use := range tx.keys {

@@ -203,6 +203,9 @@ fn write_of(object: &Object) -> Result<Write, String> {
     match write_op {
         Some(WriteOp::Put(value)) => Ok(Write { key, value: Some(value), ttl, end: None }),
         Some(WriteOp::Delete(_)) => Ok(Write { key, value: None, ttl, end: None }),
+        Some(WriteOp::DeleteRange(span)) if span.from_first_key || span.to_last_key => {
+            Err("only REST has `from_first_key` and `to_last_key`".to_owned())
+        }
         Some(WriteOp::DeleteRange(span)) if !key.is_empty() && key < span.end => {
             Ok(Write { key, value: None, ttl, end: Some(span.end) })
         }
@@ -263,6 +266,10 @@ mod tests {
             (r#"{"op":"put","key":"k","value":"v","ttl_ms":0}"#, "line 2: `ttl_ms` must be"),
             (r#"{"op":"delete_range","key":"","end":"k"}"#, "line 2: a span needs a start"),
             (r#"{"op":"delete_range","key":"k","end":""}"#, "line 2: a span needs a start"),
+            (
+                r#"{"op":"delete_range","key":"k","end":"l","to_last_key":true}"#,
+                "line 2: only REST",
+            ),
             (r#"{"op":"move","key":"k"}"#, "line 2: unknown variant"),
             (r#"{"op":"delete"}"#, "line 2: either `key`"),
             (r#"{"op":"delete","key":"k","key_base64":"aw=="}"#, "line 2: use either `key`"),

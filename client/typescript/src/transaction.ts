@@ -96,6 +96,7 @@ export interface Content {
     key_base64: string;
     /** Only for `delete_range`, which begins at the key. */
     end_base64?: string;
+    to_last_key?: boolean;
     value_base64?: string;
     by?: string;
     check?: boolean;
@@ -258,6 +259,7 @@ export class TransactionRun implements TransactionScope {
       op: "delete_range",
       key_base64: toBase64(start),
       end_base64: toBase64(end),
+      ...(end.length === 0 ? { to_last_key: true } : {}),
     }));
     return { writes: [...deletions, ...writes], reads: withReads ? [...keys, ...spans] : [] };
   }

@@ -31,9 +31,13 @@ pub struct OperationJson {
     op: Op,
     key: Option<String>,
     key_base64: Option<String>,
-    /// The first key behind those that a `delete_range` deletes. Empty: up to the last key.
+    /// The first key behind those that a `delete_range` deletes.
     end: Option<String>,
     end_base64: Option<String>,
+    /// A `delete_range` starts at the first key. Set it exactly if `key` is empty.
+    from_first_key: Option<bool>,
+    /// A `delete_range` includes the last key. Set it exactly if `end` is empty.
+    to_last_key: Option<bool>,
     /// The value of a put.
     value: Option<String>,
     value_base64: Option<String>,
@@ -66,8 +70,13 @@ macro_rules! forms {
                 &[Is("op", &["put"]), Set("value_base64"), Set("expires_in_ms")],
                 &[Is("op", &["increment"]), May("by"), May("check"), May("ttl_ms")],
                 &[Is("op", &["increment"]), May("by"), May("check"), Set("expires_in_ms")],
-                &[Is("op", &["delete_range"]), Set("end")],
-                &[Is("op", &["delete_range"]), Set("end_base64")],
+                &[Is("op", &["delete_range"]), Set("end"), May("from_first_key"), May("to_last_key")],
+                &[
+                    Is("op", &["delete_range"]),
+                    Set("end_base64"),
+                    May("from_first_key"),
+                    May("to_last_key"),
+                ],
                 &[Is("op", &[$($without_value),*])],
             ],
         ]
@@ -84,6 +93,10 @@ impl OperationJson {
         if self.op != Op::Increment && (self.by.is_some() || self.check.is_some()) {
             return Err(InvalidMember::new("op", "only an increment has `by` and `check`"));
         }
+        if self.op != Op::DeleteRange && self.from_first_key.or(self.to_last_key).is_some() {
+            let message = "only a `delete_range` has `from_first_key` and `to_last_key`";
+            return Err(InvalidMember::new("op", message));
+        }
         let key = required_key(self.key, self.key_base64)?;
         let end = one_of("end", self.end, self.end_base64)?;
         if end.is_some() != (self.op == Op::DeleteRange) {
@@ -98,9 +111,11 @@ impl OperationJson {
             }
             (_, Some(_)) => return Err(InvalidMember::new("value", "only a put has a value")),
             (Op::Delete, None) => WriteOp::Delete(Delete {}),
-            (Op::DeleteRange, None) => {
-                WriteOp::DeleteRange(DeleteRange { end: end.unwrap_or_default() })
-            }
+            (Op::DeleteRange, None) => WriteOp::DeleteRange(DeleteRange {
+                end: end.unwrap_or_default(),
+                from_first_key: self.from_first_key == Some(true),
+                to_last_key: self.to_last_key == Some(true),
+            }),
             (Op::Check, None) => WriteOp::Check(Check {}),
             (Op::Increment, None) => {
                 let (delta, check) = (self.by.unwrap_or(1), self.check == Some(true));
@@ -154,10 +169,20 @@ mod tests {
     fn a_write_has_the_members_of_its_operation() {
         let put = || WriteOp::Put(vec![0xff].into());
         let increment = |delta| WriteOp::Increment(Increment { delta, check: false });
-        let span_to = |end: &'static str| WriteOp::DeleteRange(DeleteRange { end: end.into() });
+        let span_to = |end: &'static str| {
+            WriteOp::DeleteRange(DeleteRange {
+                end: end.into(),
+                from_first_key: false,
+                to_last_key: end.is_empty(),
+            })
+        };
         for (text, op, ttl_ms) in [
             (r#"{"op":"delete_range","key":"k","end":"l"}"#, span_to("l"), 0),
-            (r#"{"op":"delete_range","key":"k","end_base64":""}"#, span_to(""), 0),
+            (
+                r#"{"op":"delete_range","key":"k","end_base64":"","to_last_key":true}"#,
+                span_to(""),
+                0,
+            ),
             (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":null}"#, put(), 0),
             (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":30000}"#, put(), 30_000),
             (
@@ -176,6 +201,7 @@ mod tests {
         for (text, words) in [
             (r#"{"op":"delete_range","key":"k"}"#, "needs `end`"),
             (r#"{"op":"delete","key":"k","end":"l"}"#, "no other operation"),
+            (r#"{"op":"delete","key":"k","to_last_key":true}"#, "only a `delete_range`"),
             (r#"{"op":"put","key":"k"}"#, "a put needs `value`"),
             (r#"{"op":"delete","key":"k","value":"v"}"#, "only a put has a value"),
             (

@@ -67,6 +67,10 @@ impl WriteBuffer {
     pub fn add(&mut self, write: v1::TransactionWrite) -> Result<(), Failure> {
         if let Some(WireWriteOp::DeleteRange(deletion)) = &write.write_op {
             checked_ttl_ms(&WriteOp::Delete, write.ttl_ms)?;
+            validation::deleted_bounds(
+                ("writes.key", &write.key, deletion.from_first_key),
+                ("writes.end", &deletion.end, deletion.to_last_key),
+            )?;
             return self.add_span(Span { start: write.key, end: deletion.end.clone() });
         }
         let write = checked_write(write)?;
@@ -249,11 +253,38 @@ mod tests {
     }
 
     #[test]
+    fn a_deleted_span_has_an_empty_bound_only_with_its_flag() {
+        let add = |key: &[u8], end: &'static str, from_first_key, to_last_key| {
+            let span =
+                v1::transaction_write::DeleteRange { end: end.into(), from_first_key, to_last_key };
+            let (key, write_op) =
+                (Bytes::copy_from_slice(key), Some(WireWriteOp::DeleteRange(span)));
+            WriteBuffer::default().add(v1::TransactionWrite { key, write_op, ttl_ms: 0 })
+        };
+        for (result, flag) in [
+            (add(b"", "", false, false), "from_first_key"),
+            (add(b"", "b", false, false), "from_first_key"),
+            (add(b"a", "b", true, false), "from_first_key"),
+            (add(b"", "", true, false), "to_last_key"),
+            (add(b"a", "", false, false), "to_last_key"),
+            (add(b"a", "b", false, true), "to_last_key"),
+        ] {
+            assert!(format!("{:?}", result.unwrap_err()).contains(flag));
+        }
+        add(b"", "", true, true).unwrap();
+        add(b"", "b", true, false).unwrap();
+        add(b"a", "", false, true).unwrap();
+        add(b"\xff", "", false, false).unwrap();
+    }
+
+    #[test]
     fn deleted_spans_are_checked_joined_and_limited() {
         let delete = |start: &'static str, end: &'static str, ttl_ms| v1::TransactionWrite {
             key: start.into(),
             write_op: Some(WireWriteOp::DeleteRange(v1::transaction_write::DeleteRange {
                 end: end.into(),
+                from_first_key: start.is_empty(),
+                to_last_key: end.is_empty(),
             })),
             ttl_ms,
         };

@@ -172,18 +172,22 @@ pub fn span(start: &[u8], end: &[u8]) -> Result<(), Failure> {
 }
 
 /// Checks that a deletion has an empty bound only where it says so, because that is usually a field that was forgotten.
-pub fn deleted_bounds(request: &v1::DeleteRangeRequest) -> Result<(), Failure> {
-    let v1::DeleteRangeRequest { start, end, from_first_key, to_last_key, .. } = request;
-    if start.is_empty() != *from_first_key {
-        let message = "give either a `start` that is not empty, or `from_first_key`";
-        return Err(Failure::invalid("start", message));
+/// Each bound comes with the name of its field, and with its flag.
+pub fn deleted_bounds(
+    (start_field, start, from_first_key): (&'static str, &Bytes, bool),
+    (end_field, end, to_last_key): (&'static str, &Bytes, bool),
+) -> Result<(), Failure> {
+    if start.is_empty() != from_first_key {
+        let message =
+            format!("give either a `{start_field}` that is not empty, or `from_first_key`");
+        return Err(Failure::invalid(start_field, message));
     }
     // The keys of a prefix that has only bytes 0xff have no upper bound.
     let is_prefix = !start.is_empty() && prefix_end(start)[..] == end[..];
-    if end.is_empty() != *to_last_key && (*to_last_key || !is_prefix) {
+    if end.is_empty() != to_last_key && (to_last_key || !is_prefix) {
         let message =
             "give either an `end` that is not empty, or `to_last_key`; Delete deletes one key";
-        return Err(Failure::invalid("end", message));
+        return Err(Failure::invalid(end_field, message));
     }
     Ok(())
 }

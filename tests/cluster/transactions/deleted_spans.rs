@@ -44,7 +44,7 @@ fn put(key: &'static str) -> TransactionWrite {
 }
 
 fn delete(start: &'static str, end: &'static str) -> TransactionWrite {
-    write(start, WriteOp::DeleteRange(DeleteRange { end: end.into() }))
+    write(start, WriteOp::DeleteRange(DeleteRange { end: end.into(), ..Default::default() }))
 }
 
 async fn batch(client: &Client, writes: Vec<TransactionWrite>) -> Result<Version> {
@@ -170,12 +170,25 @@ async fn rest(client: &Client, gateway: &str) -> Result<()> {
     let headers = [("Content-Type", "application/json")];
     let answer = http::send(gateway, "POST /batch", &headers, body.as_bytes()).await?.json()?;
     ensure!(answer["succeeded"] == true, "{answer}");
+    let open = [json!({ "op": "delete_range", "key": "a", "end": "" })];
+    let conditional = json!({ "conditions": [{ "key": "a", "value": "7" }], "then": open });
+    for body in [json!({ "writes": open }), conditional] {
+        let body = body.to_string();
+        let answer = http::send(gateway, "POST /batch", &headers, body.as_bytes()).await?.json()?;
+        ensure!(answer.to_string().contains("to_last_key"), "{answer}");
+    }
     expect(client, "a7 z7").await
 }
 
 async fn refusals(client: &Client) -> Result<()> {
     let (mut rpc, all) = (TransactionsClient::new(client.channel()), [delete("a", "zz")]);
     let token = begin(client, Isolation::Snapshot, false).await?;
+    for open in [delete("", "zz"), delete("a", "")] {
+        let writes = vec![open];
+        ensure_fails(&commit(client, &token, &writes).await, Code::InvalidArgument)?;
+        let batch = client.key_value().batch(BatchRequest { writes }).await;
+        ensure_fails(&batch, Code::InvalidArgument)?;
+    }
     let mut request = Request::new(stream::iter([message(&token, &all)]));
     request.metadata_mut().insert("rangedb-non-atomic", "true".parse()?);
     ensure_fails(&rpc.commit(request).await, Code::InvalidArgument)?;

@@ -146,7 +146,8 @@ pub async fn mixed_keys(cluster: &ProcessCluster) -> Result<()> {
     let get = BatchGetRequest { keys, context: None };
     ensure_denied("BatchGet", caller.key_value().batch_get(caller.request(get)).await)?;
     let check = TransactionWrite { write_op: Some(WriteOp::Check(Check {})), ..write(FOREIGN) };
-    let write_op = Some(WriteOp::DeleteRange(DeleteRange { end: "p".into() }));
+    let write_op =
+        Some(WriteOp::DeleteRange(DeleteRange { end: "p".into(), ..Default::default() }));
     let beyond_own = vec![TransactionWrite { write_op, ..write(OWN) }];
     for writes in [vec![write(OWN), write(FOREIGN)], vec![write(OWN), check], beyond_own] {
         let batch = BatchRequest { writes };

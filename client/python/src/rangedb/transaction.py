@@ -321,7 +321,8 @@ class AsyncTransaction:
             return messages[-1]
 
         for start, end in self._deleted.spans:
-            message_for(len(start) + len(end)).writes.add(key=start, delete_range=wire.TransactionWrite.DeleteRange(end=end))
+            deletion = wire.TransactionWrite.DeleteRange(end=end, to_last_key=not end)
+            message_for(len(start) + len(end)).writes.add(key=start, delete_range=deletion)
         for key in sorted(self._keys_to_commit()):
             value = self._writes.get(key)
             write = message_for(len(key) + len(value or b"")).writes.add(key=key, put=value, ttl_ms=self._ttls.get(key))

@@ -129,7 +129,9 @@ impl DeletedSpans {
     /// Includes a refused span, so that a saved transaction keeps it.
     pub(super) fn writes(&self) -> impl Iterator<Item = TransactionWrite> {
         self.spans.iter().cloned().chain(self.has_refused.then(refused)).map(|span| {
-            let write_op = Some(WriteOp::DeleteRange(DeleteRange { end: span.end.into() }));
+            let (from_first_key, to_last_key) = (span.start.is_empty(), span.end.is_empty());
+            let deletion = DeleteRange { end: span.end.into(), from_first_key, to_last_key };
+            let write_op = Some(WriteOp::DeleteRange(deletion));
             TransactionWrite { key: span.start.into(), write_op, ttl_ms: 0 }
         })
     }

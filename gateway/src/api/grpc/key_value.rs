@@ -403,7 +403,11 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         self.unary(Method::DeleteRange, request, |request, budget| async move {
             // Not checked for a forwarded call, because a gateway of 0.4.0 drops the flags.
-            validation::deleted_bounds(request.get_ref())?;
+            let asked = request.get_ref();
+            validation::deleted_bounds(
+                ("start", &asked.start, asked.from_first_key),
+                ("end", &asked.end, asked.to_last_key),
+            )?;
             self.handle_delete_range(request, budget).await
         })
         .await

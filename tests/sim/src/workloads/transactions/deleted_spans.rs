@@ -51,7 +51,8 @@ fn write(key: String, write_op: WriteOp) -> TransactionWrite {
 /// The deletions of a transaction, and its puts with the receipt.
 fn writes_of(number: usize, transaction: &Transaction) -> [Vec<TransactionWrite>; 2] {
     let deletions = transaction.deleted.iter().map(|span| {
-        write(name(span.start), WriteOp::DeleteRange(DeleteRange { end: name(span.end).into() }))
+        let deletion = DeleteRange { end: name(span.end).into(), ..Default::default() };
+        write(name(span.start), WriteOp::DeleteRange(deletion))
     });
     let keys = transaction.puts.keys().copied().map(name).chain([format!("{RECEIPTS}{number}")]);
     let puts = keys.map(|key| write(key, WriteOp::Put(number.to_string().into())));
