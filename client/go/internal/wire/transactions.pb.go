@@ -1173,6 +1173,8 @@ func (*TransactionWrite_Delete) Descriptor() ([]byte, []int) {
 type TransactionWrite_DeleteRange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	End           []byte                 `protobuf:"bytes,1,opt,name=end,proto3" json:"end,omitempty"`
+	FromFirstKey  bool                   `protobuf:"varint,2,opt,name=from_first_key,json=fromFirstKey,proto3" json:"from_first_key,omitempty"`
+	ToLastKey     bool                   `protobuf:"varint,3,opt,name=to_last_key,json=toLastKey,proto3" json:"to_last_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1212,6 +1214,20 @@ func (x *TransactionWrite_DeleteRange) GetEnd() []byte {
 		return x.End
 	}
 	return nil
+}
+
+func (x *TransactionWrite_DeleteRange) GetFromFirstKey() bool {
+	if x != nil {
+		return x.FromFirstKey
+	}
+	return false
+}
+
+func (x *TransactionWrite_DeleteRange) GetToLastKey() bool {
+	if x != nil {
+		return x.ToLastKey
+	}
+	return false
 }
 
 type TransactionWrite_Check struct {
@@ -1333,7 +1349,7 @@ const file_rangedb_v1_transactions_proto_rawDesc = "" +
 	"\x05token\x18\x01 \x01(\fR\x05token\x124\n" +
 	"\x06writes\x18\x02 \x03(\v2\x1c.rangedb.v1.TransactionWriteR\x06writes\x122\n" +
 	"\x05reads\x18\x03 \x01(\v2\x1c.rangedb.v1.TransactionReadsR\x05reads\x12#\n" +
-	"\rfirst_attempt\x18\x04 \x01(\bR\ffirstAttempt\"\xda\x03\n" +
+	"\rfirst_attempt\x18\x04 \x01(\bR\ffirstAttempt\"\xa0\x04\n" +
 	"\x10TransactionWrite\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x12\n" +
 	"\x03put\x18\x02 \x01(\fH\x00R\x03put\x12=\n" +
@@ -1342,9 +1358,11 @@ const file_rangedb_v1_transactions_proto_rawDesc = "" +
 	"\tincrement\x18\x06 \x01(\v2&.rangedb.v1.TransactionWrite.IncrementH\x00R\tincrement\x12M\n" +
 	"\fdelete_range\x18\a \x01(\v2(.rangedb.v1.TransactionWrite.DeleteRangeH\x00R\vdeleteRange\x12\x15\n" +
 	"\x06ttl_ms\x18\x05 \x01(\x04R\x05ttlMs\x1a\b\n" +
-	"\x06Delete\x1a\x1f\n" +
+	"\x06Delete\x1ae\n" +
 	"\vDeleteRange\x12\x10\n" +
-	"\x03end\x18\x01 \x01(\fR\x03end\x1a\a\n" +
+	"\x03end\x18\x01 \x01(\fR\x03end\x12$\n" +
+	"\x0efrom_first_key\x18\x02 \x01(\bR\ffromFirstKey\x12\x1e\n" +
+	"\vto_last_key\x18\x03 \x01(\bR\ttoLastKey\x1a\a\n" +
 	"\x05Check\x1a7\n" +
 	"\tIncrement\x12\x14\n" +
 	"\x05delta\x18\x01 \x01(\x12R\x05delta\x12\x14\n" +
