@@ -1,4 +1,5 @@
-//! Transactions and batches that delete spans and put keys, also inside those spans. They have keys of their own.
+//! Transactions and batches that delete spans and put keys, also inside those spans, where they increment too.
+//! They have keys of their own.
 
 use super::single_calls::timed;
 use super::table::below;
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use futures::{TryStreamExt as _, stream};
 use rangedb_checkers::deleted_spans::{Read, Transaction, Values, find_violation};
 use rangedb_checkers::isolation::Outcome;
-use rangedb_client::proto::transaction_write::{DeleteRange, WriteOp};
+use rangedb_client::proto::transaction_write::{DeleteRange, Increment, WriteOp};
 use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{
     AcquireRequest, BatchRequest, BeginRequest, CommitRequest, Isolation, ReadSpan,
@@ -18,10 +19,11 @@ use rangedb_client::{Client, RangeQuery, Version};
 use rangedb_proto::error::detail_of;
 use rangedb_sim_world::random;
 use std::cell::RefCell;
+use std::fmt::Display;
 use std::ops::Range;
 use tonic::{Code, Status};
 
-const KEYS: u32 = 12;
+pub(super) const KEYS: u32 = 12;
 const PREFIX: &str = "transactions/spans/keys/";
 const RECEIPTS: &str = "transactions/spans/receipts/";
 
@@ -35,8 +37,22 @@ pub fn split_keys() -> [String; 2] {
     [KEYS / 3, 2 * KEYS / 3].map(name)
 }
 
-fn name(key: u32) -> String {
+pub(super) fn name(key: u32) -> String {
     format!("{PREFIX}{key:02}")
+}
+
+pub(super) fn parse_entry(key: &[u8], value: &[u8]) -> Result<(u32, u64)> {
+    Ok((str::from_utf8(&key[PREFIX.len()..])?.parse()?, str::from_utf8(value)?.parse()?))
+}
+
+pub(super) fn fail(violation: impl Display) -> ! {
+    journal::fail("transactions", &[PREFIX.as_bytes()], violation)
+}
+
+/// A version above those of all commits that have ended.
+pub(super) async fn present(client: &Client) -> Result<u64> {
+    let request = timed(client, BeginRequest::default());
+    Ok(TransactionsClient::new(client.channel()).begin(request).await?.into_inner().id)
 }
 
 fn pick_span() -> Range<u32> {
@@ -48,15 +64,25 @@ fn write(key: String, write_op: WriteOp) -> TransactionWrite {
     TransactionWrite { key: key.into(), write_op: Some(write_op), ttl_ms: 0 }
 }
 
-/// The deletions of a transaction, and its puts with the receipt.
-fn writes_of(number: usize, transaction: &Transaction) -> [Vec<TransactionWrite>; 2] {
+/// The deletions of a transaction, and its puts with the receipt. An increment inside a deleted span starts from
+/// nothing, so it may stand for a put.
+fn writes_of(
+    number: usize,
+    transaction: &Transaction,
+    may_increment: bool,
+) -> [Vec<TransactionWrite>; 2] {
     let deletions = transaction.deleted.iter().map(|span| {
         let deletion = DeleteRange { end: name(span.end).into(), ..Default::default() };
         write(name(span.start), WriteOp::DeleteRange(deletion))
     });
-    let keys = transaction.puts.keys().copied().map(name).chain([format!("{RECEIPTS}{number}")]);
-    let puts = keys.map(|key| write(key, WriteOp::Put(number.to_string().into())));
-    [deletions.collect(), puts.collect()]
+    let put = || WriteOp::Put(number.to_string().into());
+    let increment = || WriteOp::Increment(Increment { delta: number as i64, check: false });
+    let puts = transaction.puts.keys().map(|key| {
+        let is_deleted = transaction.deleted.iter().any(|span| span.contains(key));
+        let is_increment = may_increment && is_deleted && number > 0 && random::one_in(2);
+        write(name(*key), if is_increment { increment() } else { put() })
+    });
+    [deletions.collect(), puts.chain([write(format!("{RECEIPTS}{number}"), put())]).collect()]
 }
 
 impl SpanHistory {
@@ -72,13 +98,16 @@ impl SpanHistory {
             version: None,
         };
         journal::record(PREFIX, format_args!("S{number} begins: {transaction:?}"));
-        let writes = writes_of(number, &transaction);
+        let is_batch = random::one_in(4);
+        let pessimistic = !is_batch && random::one_in(3);
+        // Acquire takes no increments.
+        let writes = writes_of(number, &transaction, !pessimistic);
         self.transactions.borrow_mut().push(transaction);
-        let result = if random::one_in(4) {
+        let result = if is_batch {
             let request = timed(client, BatchRequest { writes: writes.concat() });
             client.key_value().batch(request).await.map(|answer| answer.into_inner().version)
         } else {
-            self.transact(client, number, writes).await
+            self.transact(client, number, writes, pessimistic).await
         };
         journal::record(PREFIX, format_args!("S{number} ends: {result:?}"));
         self.transactions.borrow_mut()[number].outcome = match result {
@@ -86,9 +115,7 @@ impl SpanHistory {
             // A status without a detail comes from the transport.
             Err(status) => match detail_of(&status).map(|_| status.code()) {
                 Some(Code::Aborted) => Outcome::Aborted,
-                Some(Code::InvalidArgument) => {
-                    journal::fail("transactions", &[PREFIX.as_bytes()], status)
-                }
+                Some(Code::InvalidArgument) => fail(status),
                 _ => Outcome::Unknown,
             },
         };
@@ -99,10 +126,11 @@ impl SpanHistory {
         client: &Client,
         number: usize,
         [mut writes, puts]: [Vec<TransactionWrite>; 2],
+        pessimistic: bool,
     ) -> Result<u64, Status> {
         let mut rpc = TransactionsClient::new(client.channel());
         let isolation = *random::pick(&[Isolation::Snapshot, Isolation::Serializable]);
-        let (pessimistic, span) = (random::one_in(3), pick_span());
+        let span = pick_span();
         let request =
             BeginRequest { isolation: isolation.into(), pessimistic, ..Default::default() };
         let begun = rpc.begin(timed(client, request)).await?.into_inner();
@@ -113,6 +141,8 @@ impl SpanHistory {
             (token, snapshot) = (taken.token, taken.version);
         }
         self.transactions.borrow_mut()[number].snapshot = Some(snapshot);
+        // Nothing depends on the get, so its failure does not matter.
+        drop(self.get(client, below(KEYS), snapshot).await);
         let mut reads = TransactionReads::default();
         if self.read(client, span.clone(), snapshot).await.is_ok()
             && isolation == Isolation::Serializable
@@ -138,22 +168,36 @@ impl SpanHistory {
         Ok(committed?.into_inner().version)
     }
 
-    async fn read(&self, client: &Client, span: Range<u32>, version: u64) -> Result<()> {
+    async fn get(&self, client: &Client, key: u32, version: u64) -> Result<()> {
+        let entry = client.get_at(name(key), Version(version)).await?;
+        let found = entry.map(|it| parse_entry(name(key).as_bytes(), &it.value)).transpose()?;
+        self.record_read(key..key + 1, version, &Values::from_iter(found));
+        Ok(())
+    }
+
+    pub(super) async fn read(
+        &self,
+        client: &Client,
+        span: Range<u32>,
+        version: u64,
+    ) -> Result<Values> {
         let query = RangeQuery::between(name(span.start), name(span.end)).at(Version(version));
         let (mut entries, mut found) = (client.range(query).await?, Values::new());
         while let Some(entry) = entries.try_next().await? {
-            let key = str::from_utf8(&entry.key[PREFIX.len()..])?.parse()?;
-            found.insert(key, str::from_utf8(&entry.value)?.parse()?);
+            let (key, value) = parse_entry(&entry.key, &entry.value)?;
+            found.insert(key, value);
         }
-        self.reads.borrow_mut().push(Read { span, version, found });
-        Ok(())
+        self.record_read(span, version, &found);
+        Ok(found)
+    }
+
+    pub(super) fn record_read(&self, span: Range<u32>, version: u64, found: &Values) {
+        self.reads.borrow_mut().push(Read { span, version, found: found.clone() });
     }
 
     /// Reads all keys and receipts at one version, after the last transaction has ended, and checks the history.
     pub async fn check(&self, client: &Client) -> Result<()> {
-        let request = timed(client, BeginRequest::default());
-        let version =
-            TransactionsClient::new(client.channel()).begin(request).await?.into_inner().id;
+        let version = present(client).await?;
         self.read(client, 0..KEYS, version).await?;
         let mut receipts = client.range(RangeQuery::prefix(RECEIPTS).at(Version(version))).await?;
         while let Some(receipt) = receipts.try_next().await? {
@@ -162,7 +206,7 @@ impl SpanHistory {
         }
         let (transactions, reads) = (self.transactions.borrow(), self.reads.borrow());
         if let Some(violation) = find_violation(&transactions, &reads) {
-            journal::fail("transactions", &[PREFIX.as_bytes()], violation);
+            fail(violation);
         }
         journal::checked(reads.len() as u64);
         if transactions.iter().any(|it| it.version.is_some() && !it.deleted.is_empty()) {

@@ -8,6 +8,7 @@ mod history;
 mod interactive;
 mod single_calls;
 mod table;
+mod watched_copy;
 mod without_conflict;
 
 use super::callers::{Caller, Callers, Outcome};
@@ -20,6 +21,7 @@ use history::{History, Recorder};
 use rangedb_client::{Client, Error, Isolation};
 use rangedb_sim_world::random;
 use table::{Kind, ZONES};
+use watched_copy::WatchedCopy;
 
 const TRANSACTIONS_PER_SECOND: u64 = 6;
 
@@ -65,8 +67,14 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         };
         result.unwrap_or_else(|error| record_failure(&recorder, &error));
     };
-    callers.run(TRANSACTIONS_PER_SECOND, transact).await;
+    let mut copy = WatchedCopy::new(&spans);
+    tokio::select! {
+        biased;
+        () = callers.run(TRANSACTIONS_PER_SECOND, transact) => {}
+        never = Box::pin(copy.keep_following(context)) => match never {},
+    }
     context.eventually("the last reads", async || read_everything(history, &client).await).await?;
+    context.eventually("the watched copy", async || copy.compare_with_scan(&client).await).await?;
     context.eventually("the deleted spans", async || spans.check(&client).await).await?;
     history.abort_undecided();
     for anomaly in history.check_isolation() {

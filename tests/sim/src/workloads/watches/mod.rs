@@ -2,7 +2,7 @@
 //! `docs/develop/watch.md` promises, or end with `VersionTooOld`.
 
 mod recorder;
-mod stream;
+pub(super) mod stream;
 mod watcher;
 mod writers;
 
