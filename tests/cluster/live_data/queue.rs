@@ -1,18 +1,18 @@
 //! A queue that is trimmed by DeleteRange costs the same at its last trim as at its first, and reads skip its deleted jobs.
 //!
 //! `RANGEDB_TEST_ROUNDS` sets the number of trims. The work is what the engines of all nodes count: seeks and steps.
-//! Garbage collection reads a range twice a minute whatever is written to it, so its steps are left out.
 
 use super::limits;
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use rangedb_client::proto::{Eviction, Keyspace};
 use rangedb_client::{
     ChangeKind, Client, Consistency, RangeQuery, TransactionOptions, Version, WatchQuery,
 };
+use rangedb_tests::engine_work::moves;
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, usage};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -21,9 +21,6 @@ const TRIMS: usize = 1_500;
 const WINDOW_MAX: usize = 1_000;
 /// Keys that are put and not yet trimmed.
 const BACKLOG: usize = 5;
-/// Longer than the interval at which a node samples the statistics of its engine.
-const SAMPLED_AFTER: Duration = Duration::from_secs(8);
-const SAMPLES_MAX: usize = 20;
 const LIMIT: Duration = Duration::from_secs(60);
 /// So little log is kept that a node which was away needs a snapshot.
 const NODE_SETTINGS: &str =
@@ -147,24 +144,6 @@ async fn counted_work(
     let before = moves(cluster).await?;
     run(client, trims, 1).await?;
     Ok(moves(cluster).await? - before)
-}
-
-/// The moves of all nodes so far, without those of garbage collection.
-async fn moves(cluster: &ProcessCluster) -> Result<f64> {
-    let sum = async |name: &str| {
-        let values = cluster.nodes.iter().map(|node| http::metric(&node.http, name));
-        anyhow::Ok(try_join_all(values).await?.into_iter().sum::<f64>())
-    };
-    for _ in 0..SAMPLES_MAX {
-        let collected = sum("rangedb_node_gc_records_read_total").await?;
-        wait::let_run(SAMPLED_AFTER).await;
-        let moves = sum("rangedb_engine_iterator_moves_total").await?;
-        // Otherwise the sample may or may not contain a pass.
-        if sum("rangedb_node_gc_records_read_total").await? == collected {
-            return Ok(moves - collected);
-        }
-    }
-    bail!("garbage collection ran during each of {SAMPLES_MAX} samples")
 }
 
 /// Trim `n` deletes the keys up to and including `n`. The keys up to the next read are put together.

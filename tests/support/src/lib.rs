@@ -14,6 +14,7 @@ pub mod chaos;
 pub mod child;
 pub mod dev;
 pub mod encryption;
+pub mod engine_work;
 pub mod etcd;
 pub mod flags;
 pub mod http;
