@@ -223,6 +223,7 @@ case $part in
         RANGEDB_TEST_ROUNDS=10 run_long 'test(/^large_answers::/)'
         RANGEDB_TEST_ROUNDS=1000 run_long 'test(a_watch_of_idle_ranges)'
         RANGEDB_TEST_ROUNDS=100000 run_long 'test(the_last_trims_of_a_queue_cost)'
+        RANGEDB_TEST_ROUNDS=1000000 run_long 'test(a_transaction_deletes_many_keys_with_the_work_of_ten)'
         ;;
     load-floods)
         build_tests dev
@@ -235,6 +236,7 @@ case $part in
     load-backups)
         build_tests dev
         RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
+        RANGEDB_TEST_ROUNDS=100000 run_long 'test(ten_times_the_backlog_costs_each_reader)'
         ;;
     load-gigabytes)
         build_tests dev

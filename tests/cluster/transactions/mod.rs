@@ -20,6 +20,7 @@ mod performance;
 mod pessimistic;
 mod reclaim;
 mod refusals;
+mod span_costs;
 mod spread;
 mod starvation;
 mod versions;
