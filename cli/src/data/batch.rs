@@ -203,9 +203,6 @@ fn write_of(object: &Object) -> Result<Write, String> {
     match write_op {
         Some(WriteOp::Put(value)) => Ok(Write { key, value: Some(value), ttl, end: None }),
         Some(WriteOp::Delete(_)) => Ok(Write { key, value: None, ttl, end: None }),
-        Some(WriteOp::DeleteRange(span)) if span.from_first_key || span.to_last_key => {
-            Err("only REST has `from_first_key` and `to_last_key`".to_owned())
-        }
         Some(WriteOp::DeleteRange(span)) if !key.is_empty() && key < span.end => {
             Ok(Write { key, value: None, ttl, end: Some(span.end) })
         }
@@ -268,7 +265,7 @@ mod tests {
             (r#"{"op":"delete_range","key":"k","end":""}"#, "line 2: a span needs a start"),
             (
                 r#"{"op":"delete_range","key":"k","end":"l","to_last_key":true}"#,
-                "line 2: only REST",
+                "line 2: unknown field `to_last_key`",
             ),
             (r#"{"op":"move","key":"k"}"#, "line 2: unknown variant"),
             (r#"{"op":"delete"}"#, "line 2: either `key`"),
