@@ -317,6 +317,7 @@ impl RequestDispatcher {
     }
 
     /// Checks a request and routes it to the module that executes it.
+    // tidy: long because it is one table: the module of each operation.
     fn check_and_route(
         &self,
         mut request: DecodedRequest,

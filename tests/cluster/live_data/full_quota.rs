@@ -21,16 +21,17 @@ fn is_full<T>(result: &Result<T, Error>) -> bool {
 }
 
 /// A quota of two ranges, which meet at `full/m`. The first has the files `full/a0` to `full/a9`, and each has a counter.
-/// The limit is far below that, so no deletion of a test makes room.
+/// Further files exceed the limit by themselves, so no deletion of a test makes room.
 async fn start() -> Result<(InProcessCluster, Client)> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &["full/m"]).await?;
     let client = client.with_timeout(LIMIT);
     for number in 0..10 {
         client.put(format!("full/a{number}"), file()).await?;
     }
+    client.batch((0..25).map(|number| (format!("full/f{number}").into(), Some(file())))).await?;
     client.put("full/count", "20").await?;
     client.put("full/used", "20").await?;
-    set(&client, Keyspace { prefix: "full/".into(), bytes_max: 1_000, ..Keyspace::default() })
+    set(&client, Keyspace { prefix: "full/".into(), bytes_max: 1 << 20, ..Keyspace::default() })
         .await?;
     for key in ["full/b", "full/x"] {
         wait::until("the quota is full", LIMIT, async || {

@@ -87,6 +87,7 @@ def all_calls(db, key, held, released, leadership, reader, writer):
         "batch": (db.batch, {key: "v"}),
         "conditional": (db.conditional, [Condition(key, exists=True)], {}),
         "transact": (db.transact, lambda txn: txn.get(key)),
+        "transact_versioned": (db.transact_versioned, lambda txn: txn.get(key)),
         "begin": (db.begin,),
         "commit": (db.commit, writer),
         "commit_status": (db.commit_status, unknown),

@@ -166,6 +166,7 @@ function callsOf(db, p) {
     () => db.conditional([], { [p]: "v" }, SECOND),
     () => db.begin(SECOND),
     () => db.transact((txn) => txn.put(p, "v"), SECOND),
+    () => db.transactVersioned((txn) => txn.put(p, "v"), SECOND),
     () => db.lock(`${p}free`, SECOND),
     () => db.tryLock(`${p}free`, SECOND),
     () => db.elect(`${p}free`).campaign("me", SECOND),
