@@ -86,7 +86,9 @@ func (s *scan) run(ctx context.Context, whole Span, yield func(Entry) bool) *Err
 			Reverse: o.has(withReverse), KeysOnly: o.has(withKeysOnly) || wantsNone,
 			Prefix: []byte(s.directory.prefix), Delimiter: []byte(s.directory.delimiter),
 		})
-		if failed == nil && s.directory.delimiter != "" && !page.Delimited {
+		// The end of a stream leaves the page empty.
+		isPage := failed == nil && (version == 0 || len(page.Entries) > 0)
+		if isPage && s.directory.delimiter != "" && !page.Delimited {
 			failed = refusal(ErrNotSupported, "the gateway ignores the delimiter; it runs an older release")
 		}
 		if failed != nil {
