@@ -116,3 +116,18 @@ fn no_search_is_offered_for_versions_that_the_log_has_lost() {
     assert_eq!(cluster.search(at, created, 0), None);
     assert_eq!(cluster.search(at, created, 1), Some((vec![2], true)));
 }
+
+/// Regression: the search began at a truncated entry, so a transaction scanned the span that it deleted.
+#[test]
+fn the_writes_after_a_truncation_are_found_wherever_it_ends() {
+    let mut cluster = SimCluster::healthy();
+    for last in [1, 4, 7, 10] {
+        cluster.put_version(1, last);
+        cluster.truncate_log(LEFT);
+        cluster.put_version(2, last + 1);
+        cluster.put_version(3, last + 2);
+        let (at, _) = cluster.leader(LEFT).expect("it has a leader");
+        assert_eq!(cluster.search(at, LEFT, last - 1), None);
+        assert_eq!(cluster.search(at, LEFT, last), Some((vec![last + 1, last + 2], true)));
+    }
+}

@@ -436,6 +436,7 @@ impl RaftThread {
             if let LogChange::Truncate { position, .. } = &change {
                 invariant!(position.index <= *index, "a log is cut only where its data is durable");
                 driver.core.log_compacted(*position);
+                driver.handle.recent_writes.add_truncation();
             }
             log.changes.push(change);
         }

@@ -36,6 +36,8 @@ const SEARCH_BYTES_MAX: u64 = 32 << 20;
 const PAGE_BYTES: u64 = 4 << 20;
 /// Searching this much of the log costs about as much as scanning one record.
 const RECORD_BYTES: u64 = 256;
+/// The last entry of at least this size has a mark of its own.
+const LARGE_ENTRY_BYTES: u64 = 32 << 10;
 /// The maximum size of the entries that are read from one log for a tail. The apply thread waits for that.
 const TAIL_LOG_BYTES_MAX: u64 = 8 << 20;
 /// Their maximum number. An entry that is not cached is read with the whole batch around it, which other ranges share.
@@ -101,6 +103,10 @@ struct Marks {
     /// Slot `k` has the newest entry whose distance from `first` is an odd multiple of `2^k`. So a reader that is `n`
     /// entries behind finds a mark among the last `4n`.
     slots: Vec<Mark>,
+    /// A slot may lie before the entries that a reader needs. These two keep a later reader from entries that are gone or
+    /// costly: the mark that was the last when the log was truncated, and that of the last large entry.
+    at_truncation: Mark,
+    of_large_entry: Mark,
     /// The keys that were written before `first`.
     tail: Weak<LogTail>,
 }
@@ -108,7 +114,8 @@ struct Marks {
 impl Marks {
     fn starting_at(index: u64, version: Timestamp, tail: Weak<LogTail>) -> Self {
         let first = Mark { index, version, bytes: 0 };
-        Self { first, last: first, slots: Vec::new(), tail }
+        let (at_truncation, of_large_entry) = (first, first);
+        Self { first, last: first, slots: Vec::new(), at_truncation, of_large_entry, tail }
     }
 
     fn add(&mut self, index: u64, version: Timestamp, bytes: u64) {
@@ -117,6 +124,9 @@ impl Marks {
             return;
         }
         self.last = Mark { index, version, bytes: self.last.bytes + bytes };
+        if bytes >= LARGE_ENTRY_BYTES {
+            self.of_large_entry = self.last;
+        }
         match self.slots.get_mut((index - self.first.index).trailing_zeros() as usize) {
             Some(slot) => *slot = self.last,
             None => self.slots.push(self.last),
@@ -125,7 +135,8 @@ impl Marks {
 
     /// The marks after which the log has at most this size, in no order.
     fn within(&self, bytes_max: u64) -> impl Iterator<Item = Mark> {
-        let all = self.slots.iter().copied().chain([self.first]);
+        let others = [self.first, self.at_truncation, self.of_large_entry];
+        let all = self.slots.iter().copied().chain(others);
         all.filter(move |mark| self.last.bytes - mark.bytes <= bytes_max)
     }
 }
@@ -184,6 +195,12 @@ impl RecentWrites {
     /// Call for each applied entry, before its batch is written.
     pub(crate) fn add_entry(&self, applier: &Applier, bytes: usize) {
         self.marks.lock().add(applier.applied.index, applier.largest_commit, bytes as u64);
+    }
+
+    /// Call when applied entries are truncated.
+    pub(crate) fn add_truncation(&self) {
+        let marks = &mut *self.marks.lock();
+        marks.at_truncation = marks.last;
     }
 
     fn restart(&self, applier: &Applier, tail: Weak<LogTail>) {
@@ -360,6 +377,20 @@ mod tests {
         assert!(writes.search(Timestamp(599), 700).is_none(), "entries were skipped");
         writes.marks.lock().add(701, Timestamp(701), SEARCH_BYTES_MAX + 1);
         assert!(writes.search(Timestamp(700), 701).is_none(), "too much of the log");
+    }
+
+    #[test]
+    fn a_search_after_an_import_reads_none_of_its_entries() {
+        for imported in 1..=16 {
+            let writes = RecentWrites::new(ReplicaId(1), None);
+            for index in 1..=imported {
+                writes.marks.lock().add(index, Timestamp(index), SEARCH_BYTES_MAX / 4);
+            }
+            for last in imported + 1..imported + 20 {
+                writes.marks.lock().add(last, Timestamp(last), 100);
+                assert_eq!(writes.search(Timestamp(imported), last).unwrap().from.index, imported);
+            }
+        }
     }
 
     #[test]
