@@ -41,6 +41,8 @@ rangedb_types::metrics! {
         "Keys and values of sorted runs that were written as table files, past the write buffers";
     static ITERATOR_MOVES: IntCounter("rangedb_engine_iterator_moves_total"),
         "Seeks and steps of iterators: the records that reads and background work have visited";
+    static SAMPLES: IntCounter("rangedb_engine_samples_total"),
+        "Samples of the engine's statistics; its other counters advance only with these";
     static MEMORY_DATA: IntGauge("rangedb_engine_memory_data_bytes"),
         "Data of the memory engine";
     static MEMORY_DATA_LIMIT: IntGauge("rangedb_engine_memory_data_limit_bytes"),
@@ -114,6 +116,7 @@ fn update_engine(before: &EngineStats, now: &EngineStats) {
     BLOCK_CACHE_MISSES.inc_by(grown(now.block_cache_misses, before.block_cache_misses));
     INGESTED_RUNS.inc_by(grown(now.ingested_run_bytes, before.ingested_run_bytes));
     ITERATOR_MOVES.inc_by(grown(now.iterator_moves, before.iterator_moves));
+    SAMPLES.inc();
 }
 
 fn update_memory(MemorySpace { size_bytes, used_bytes }: MemorySpace) {
@@ -181,6 +184,7 @@ mod tests {
             "rangedb_engine_pending_compaction_bytes",
             "rangedb_engine_running_compactions",
             "rangedb_engine_running_flushes",
+            "rangedb_engine_samples_total",
             "rangedb_engine_stalled_seconds_total",
             "rangedb_engine_stalling",
             "rangedb_engine_version_cache_bytes",

@@ -7,7 +7,7 @@ use crate::backup::commands::{Administrator, JOB_ERRORS, folder_of, limit};
 use anyhow::{Result, ensure};
 use rangedb_client::{Client, Version, WatchQuery};
 use rangedb_etcd::wire::WatchCreateRequest;
-use rangedb_tests::engine_work::moves;
+use rangedb_tests::engine_work::{defer_size_checks, moves};
 use rangedb_tests::etcd::{self, EtcdClient, put_op, watch_of};
 use rangedb_tests::{ProcessCluster, http, rounds, wait};
 use std::path::Path;
@@ -57,6 +57,7 @@ async fn catch_up(changes: usize) -> Result<Vec<Work>> {
     let (mut cluster, _) = start_smallest().await?;
     let port = etcd::serve(&mut cluster).await?.remove(0);
     let client = cluster.client().await?.with_timeout(LIMIT);
+    defer_size_checks(&client).await?;
     let (standby, copy) = start_smallest().await?;
     let [admin, standby_admin] = [&cluster, &standby].map(|it| Administrator::of(&it.endpoints()));
     let (version, revision) = (client.put("events/", "").await?, port.put("events/", "").await?);

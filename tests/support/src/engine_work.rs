@@ -2,29 +2,50 @@
 //!
 //! Garbage collection reads a range twice a minute whatever is written to it, so its steps are left out.
 
-use crate::{ProcessCluster, http, wait};
-use anyhow::{Result, bail};
+use crate::{ProcessCluster, admin, http, wait};
+use anyhow::{Result, ensure};
 use futures::future::try_join_all;
+use rangedb_client::Client;
 use std::time::Duration;
 
-/// Longer than the interval at which a node samples the statistics of its engine.
-const SAMPLED_AFTER: Duration = Duration::from_secs(8);
-const SAMPLES_MAX: usize = 20;
+const MOVES: &str = "rangedb_engine_iterator_moves_total";
+const SAMPLES: &str = "rangedb_engine_samples_total";
+const COLLECTED: &str = "rangedb_node_gc_records_read_total";
+const LIMIT: Duration = Duration::from_secs(120);
 
-/// The moves of all nodes so far. Takes some seconds.
+/// Keeps nodes from reading a range to check its size until 256 MiB are written to it. Those moves would fall into any
+/// later measurement.
+pub async fn defer_size_checks(client: &Client) -> Result<()> {
+    admin::set_config(client, "range_piece_size", "4GiB").await
+}
+
+/// The moves of all nodes so far.
 pub async fn moves(cluster: &ProcessCluster) -> Result<f64> {
-    let sum = async |name: &str| {
-        let values = cluster.nodes.iter().map(|node| http::metric(&node.http, name));
-        anyhow::Ok(try_join_all(values).await?.into_iter().sum::<f64>())
-    };
-    for _ in 0..SAMPLES_MAX {
-        let collected = sum("rangedb_node_gc_records_read_total").await?;
-        wait::let_run(SAMPLED_AFTER).await;
-        let moves = sum("rangedb_engine_iterator_moves_total").await?;
-        // Otherwise the sample may or may not contain a pass.
-        if sum("rangedb_node_gc_records_read_total").await? == collected {
-            return Ok(moves - collected);
-        }
-    }
-    bail!("garbage collection ran during each of {SAMPLES_MAX} samples")
+    wait::until("garbage collection pauses", LIMIT, async || {
+        let collected = values(cluster, COLLECTED).await?;
+        wait_for_new_samples(cluster).await?;
+        let moves: f64 = values(cluster, MOVES).await?.iter().sum();
+        // Garbage collection counts a page a moment after the engine has.
+        wait_for_new_samples(cluster).await?;
+        ensure!(values(cluster, COLLECTED).await? == collected, "it has read more records");
+        Ok(moves - collected.iter().sum::<f64>())
+    })
+    .await
+}
+
+/// Waits until the metrics of every engine show all that it has done before this call.
+async fn wait_for_new_samples(cluster: &ProcessCluster) -> Result<()> {
+    let before = values(cluster, SAMPLES).await?;
+    wait::until("every engine is sampled", LIMIT, async || {
+        let now = values(cluster, SAMPLES).await?;
+        // The first sample may have begun before this call.
+        ensure!(now.iter().zip(&before).all(|(now, before)| now - before >= 2.0), "{now:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// A metric of each node.
+async fn values(cluster: &ProcessCluster, name: &str) -> Result<Vec<f64>> {
+    try_join_all(cluster.nodes.iter().map(|node| http::metric(&node.http, name))).await
 }
