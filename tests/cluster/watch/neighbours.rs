@@ -108,6 +108,27 @@ async fn an_erased_tenant_appears_as_deleted_and_the_others_keep_their_history()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_watch_without_deletions_of_spans_is_refused_behind_an_erasure() -> Result<()> {
+    let (cluster, client) = start_smallest().await?;
+    let before = client.put("t/beta/a", "old").await?;
+    client.put("t/acme/a", "missed").await?;
+    client.delete("t/acme/a").await?;
+    client.put("t/beta/a", "new").await?;
+    administer(&cluster, "reclaim --yes t/acme/").await?;
+    let watch = |prefix: &'static str, kind: ChangeKind| {
+        WatchQuery::prefix(prefix).after(before).kinds([kind])
+    };
+    for kind in [ChangeKind::Put, ChangeKind::Delete] {
+        ensure!(is_too_old(&client.watch(watch("t/", kind)).await), "{kind:?}");
+    }
+    let mut deletions = client.watch(watch("t/", ChangeKind::DeleteRange)).await?;
+    ensure!(next_change(&mut deletions).await?.affects(b"t/acme/a"));
+    let mut neighbour = client.watch(watch("t/beta/", ChangeKind::Put)).await?;
+    ensure!(next_change(&mut neighbour).await?.value == "new");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_range_without_a_leader_stops_no_watch_of_its_former_half() -> Result<()> {
     let (mut cluster, client) = start_smallest().await?;
     admin::set_config(&client, "range_merge_size", "0B").await?;

@@ -67,13 +67,15 @@ pub struct ReadOptions {
     /// True for a read of a job or a link. It passes the guards of restores and rewinds, and storage nodes leave such scans
     /// out when they measure the load of a range.
     pub background: bool,
+    /// An erased span refuses old versions like any reclaimed one, instead of appearing as deleted.
+    pub refuses_erased: bool,
 }
 
 impl ReadOptions {
     /// True if erased keys may appear as deleted. A transaction needs its exact snapshot, and a read that can take a newer
     /// version gets an exact result there.
     pub(super) fn accepts_erased(&self) -> bool {
-        !self.accepts_newer && self.policy != ReadPolicy::LeaderAtSnapshot
+        !self.refuses_erased && !self.accepts_newer && self.policy != ReadPolicy::LeaderAtSnapshot
     }
 
     fn committed_to_wire(&self) -> Vec<wire::CommittedTransaction> {

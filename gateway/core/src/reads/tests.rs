@@ -140,6 +140,25 @@ impl PlayedNode {
         }
     }
 
+    /// Runs `work` with one range, and answers its requests.
+    pub async fn serve<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        answer: impl Fn(wire::DataRequest) -> Answer,
+    ) -> T {
+        self.divide_at(0..0);
+        let mut work = std::pin::pin!(work);
+        loop {
+            if let Ok(done) = timeout(ROUND, &mut work).await {
+                return done;
+            }
+            for request in self.connection.take_sent() {
+                let tag = request.tag;
+                self.connection.end(tag, RequestOutcome::Answered(Some(answer(request))));
+            }
+        }
+    }
+
     /// Replaces all ranges and their routes.
     fn divide_at(&mut self, bounds: impl Iterator<Item = u64>) {
         self.epoch.version += 1;

@@ -206,7 +206,7 @@ impl Feed {
                     tokio::time::sleep(ROUND_PAUSE.max(PAUSE_PER_RANGE * ranges)).await;
                 }
             }
-            // This gateway was suspended or cut off for very long, or keys were reclaimed or recovered.
+            // This gateway was suspended or cut off for very long, or keys were reclaimed, erased or recovered.
             Err(Failure::VersionTooOld { .. }) => return false,
             // Each watch then catches up by itself, which fails only for those of the closed keys.
             Err(Failure::PrefixClosed { .. }) => {

@@ -66,6 +66,7 @@ pub struct HistoryReader {
     has_read: bool,
     /// False for the readers of jobs and links, which may read keys that a restore or a rewind has closed.
     is_of_watch: bool,
+    accepts_erased: bool,
 }
 
 /// Changes in the order of versions and keys, with their memory. The last version may be incomplete.
@@ -103,12 +104,22 @@ impl HistoryReader {
             follows,
             has_read: false,
             is_of_watch: false,
+            accepts_erased: false,
         }
     }
 
     /// Makes reads fail with `PrefixClosed` in keys that a restore or a rewind has closed.
     pub(super) fn of_watch(self) -> Self {
         Self { is_of_watch: true, ..self }
+    }
+
+    /// If `accepts`, the reader returns the deletion of an erased span in place of the changes that it has missed there.
+    /// Otherwise it fails with `VersionTooOld`.
+    ///
+    /// The caller must pass on deletions of spans, and read only from leaders: the deletion may follow in a later page
+    /// than the gap, and a follower that has not applied the erasure would omit it.
+    pub fn accepting_erased(self, accepts: bool) -> Self {
+        Self { accepts_erased: accepts, ..self }
     }
 
     /// The version up to which all changes were returned.
@@ -347,6 +358,7 @@ impl HistoryReader {
             version: until,
             policy: filter.policy,
             background: !self.is_of_watch,
+            refuses_erased: !self.accepts_erased,
             ..ReadOptions::default()
         };
         let mut execution = execution();

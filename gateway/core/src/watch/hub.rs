@@ -51,10 +51,12 @@ impl Hub {
         })
     }
 
-    /// Subscribes to the feed of a span. A new feed begins at `now`, if the caller has just fetched that timestamp.
+    /// Subscribes to the feed of a span, for a client that continues above `after`. A new feed begins at `now`, if the
+    /// caller has just fetched that timestamp.
     pub(super) async fn subscribe(
         self: &Arc<Self>,
         span: &Span,
+        after: Timestamp,
         previous_values: bool,
         wake: &Arc<Notify>,
         mut now: Option<Timestamp>,
@@ -63,6 +65,9 @@ impl Hub {
         loop {
             let feed =
                 self.feed_of(self.ranges_of(span, deadline).await?, now.take(), deadline).await?;
+            // The feed must pass `after` by a read from the leaders. The client may have stopped before the deletion of an
+            // erased span, which a follower may not know yet.
+            feed.want(after.next());
             let subscribing = feed.subscribe(span.clone(), previous_values, Arc::clone(wake));
             match timeout_at(deadline, subscribing).await {
                 Ok(Some(subscribed)) => return Ok((feed, subscribed)),

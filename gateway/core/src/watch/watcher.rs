@@ -61,6 +61,12 @@ pub struct WatchOptions {
     pub keys_only: bool,
 }
 
+impl WatchOptions {
+    fn wants(&self, kind: Kind) -> bool {
+        self.kinds.is_empty() || self.kinds.contains(&public_kind(kind))
+    }
+}
+
 /// The watch of one client.
 pub struct Watcher {
     hub: Arc<Hub>,
@@ -112,6 +118,7 @@ impl Watcher {
             let (feed, (subscriber, reached)) = hub
                 .subscribe(
                     &options.span,
+                    options.after,
                     options.previous_values,
                     &progress.wake,
                     Some(now),
@@ -158,8 +165,9 @@ impl Watcher {
     /// Subscribes to a feed again. The changes that the feed has already passed are read from the history.
     async fn subscribe(&mut self, deadline: Instant) -> Result<(), Failure> {
         let Self { hub, options, progress: WatchProgress { wake, .. }, .. } = self;
-        let (feed, (subscriber, reached)) =
-            hub.subscribe(&options.span, options.previous_values, wake, None, deadline).await?;
+        let (feed, (subscriber, reached)) = hub
+            .subscribe(&options.span, options.after, options.previous_values, wake, None, deadline)
+            .await?;
         (self.feed, self.subscriber, self.is_live) = (feed, subscriber, false);
         self.catch_up_to(reached);
         Ok(())
@@ -168,10 +176,8 @@ impl Watcher {
     fn catch_up_to(&mut self, until: Timestamp) {
         self.catch_up = (until > self.version).then(|| {
             let (dispatcher, span) = (Arc::clone(&self.hub.dispatcher), self.options.span.clone());
-            (
-                HistoryReader::new(dispatcher, span, self.version, PAGE_BYTES, false).of_watch(),
-                until,
-            )
+            let reader = HistoryReader::new(dispatcher, span, self.version, PAGE_BYTES, false);
+            (reader.of_watch().accepting_erased(self.options.wants(Kind::DeleteRange)), until)
         });
     }
 
@@ -364,7 +370,7 @@ impl Watcher {
         let ends_version = self.is_continued && reached > self.version;
         self.version = self.version.max(reached);
         let (mut all, earlier_memory) = take(&mut self.unfinished);
-        let wanted = changes.into_iter().filter(|change| is_wanted(change, &self.options));
+        let wanted = changes.into_iter().filter(|change| self.options.wants(change.kind()));
         all.extend(wanted.map(|change| to_public(change, &self.options)));
         let begun = all.split_off(all.partition_point(|change| change.version <= self.version.0));
         if ends_version && all.first().is_none_or(|next| next.version > continued) {
@@ -418,10 +424,6 @@ pub const fn is_temporary(failure: &Failure) -> bool {
             | Failure::KeyLocked { .. }
             | Failure::Overloaded
     )
-}
-
-fn is_wanted(change: &NodeChange, options: &WatchOptions) -> bool {
-    options.kinds.is_empty() || options.kinds.contains(&public_kind(change.kind()))
 }
 
 const fn public_kind(kind: Kind) -> ChangeKind {

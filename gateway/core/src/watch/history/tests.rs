@@ -1,6 +1,9 @@
 use super::*;
 use crate::reads::tests::PlayedNode;
-use rangedb_proto::internal::v1::{HistoryPosition as WirePosition, NodeHistoryResult};
+use rangedb_proto::internal::v1::{
+    DataRequest, HistoryPosition as WirePosition, NodeError, NodeHistoryResult, data_request,
+    node_error,
+};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId};
 
 fn span(start: &str, end: &str) -> Span {
@@ -172,6 +175,42 @@ async fn a_version_is_returned_page_by_page_in_key_order_with_whole_deletions() 
     assert_eq!(add(0, page(rest, None)), (vec![put(7, "b")], 6));
     let all = vec![deletion(7, "k", "p"), put(7, "q"), put(8, "a")];
     assert_eq!(add(1, page(vec![deletion(7, "m", "p"), put(7, "q")], None)), (all, 9));
+}
+
+/// The key `a` was deleted at 6, and erased at 9. The first page comes from a replica that has applied the erasure, and
+/// the second from one that has not.
+fn answer_across_an_erasure(request: DataRequest) -> Answer {
+    let Some(data_request::Operation::History(history)) = request.operation else {
+        panic!("a history")
+    };
+    match (history.after_version, request.accepts_erased) {
+        (5, true) => Answer::History(page(vec![put(7, "b")], Some((8, "b")))),
+        (5, false) => {
+            let old =
+                node_error::Invalid { too_old: true, oldest_version: 9, ..Default::default() };
+            let kind = Some(node_error::Kind::Invalid(old));
+            Answer::Error(NodeError { kind, ..Default::default() })
+        }
+        _ => Answer::History(page(vec![put(8, "b")], None)),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_from_different_replicas_do_not_skip_an_erasure() {
+    let (mut node, spans) = (PlayedNode::new(0..0), [span("a", "z")]);
+    let dispatcher = Arc::clone(&node.dispatcher);
+    let mut reader =
+        HistoryReader::new(dispatcher, span("a", "z"), Timestamp(5), 1 << 20, true).of_watch();
+    let filter =
+        HistoryFilter { spans: &spans, previous_values: false, policy: ReadPolicy::StaleRead };
+    let read = async {
+        while reader.reached() < Timestamp(9) {
+            reader.advance(Timestamp(9), filter).await?;
+        }
+        Ok::<_, Failure>(())
+    };
+    let read = node.serve(read, answer_across_an_erasure).await;
+    assert_eq!(read, Err(Failure::VersionTooOld { oldest: Timestamp(9) }));
 }
 
 #[test]

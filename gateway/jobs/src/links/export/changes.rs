@@ -47,7 +47,8 @@ impl ChangeReader {
         call.received = call.received.max(call.export.implied_received(after, opened));
         let dispatcher = Arc::clone(&call.cluster.dispatcher);
         let span = Span::of_prefix(&call.export.prefix);
-        let history = HistoryReader::new(dispatcher, span, after, HISTORY_PAGE_BYTES, true);
+        let history = HistoryReader::new(dispatcher, span, after, HISTORY_PAGE_BYTES, true)
+            .accepting_erased(!two_way);
         let (unsent, memory, next_read) =
             (VecDeque::new(), CallReservation::default(), Instant::now());
         Self {
