@@ -34,17 +34,16 @@ fn has_version(snapshot: &dyn Snapshot, span: &Span) -> Result<bool> {
 /// may have missed changes. `None` if there is no such span.
 ///
 /// That tombstone is never later than `until`, because the reader may get the later changes from a feed that has read
-/// them before the erasure. So a reader may be told more than once. Nor is it later than the newest discarded version,
-/// because a page that begins there needs no erased spans.
+/// them before the erasure. So a reader may be told more than once. Nor is it later than the newest discarded version of
+/// each key, because a page that begins there needs no erased spans, and may be read for fewer keys than this one.
 pub fn with_erased_spans(
     tombstones: &TombstoneSet,
     state: &GcState,
     spans: &[Span],
     (position, until): (&Position, Timestamp),
 ) -> Option<TombstoneSet> {
-    let until = until.min(state.newest_discarded(spans));
     let mut all: Option<TombstoneSet> = None;
-    for (erased, erased_at) in state.erased_spans() {
+    for (erased, erased_at) in &state.erased_parts() {
         let version = until.min(*erased_at);
         let is_ahead =
             version > position.after || (version == position.after && position.from_key.is_some());
@@ -102,5 +101,19 @@ mod tests {
         let history = (&Position::after(Timestamp(10)), Timestamp(99));
         let all = with_erased_spans(&TombstoneSet::empty(), &state, &spans, history);
         assert_eq!(all.and_then(|it| it.newest_over(&spans[0])), Some(Timestamp(50)));
+    }
+
+    #[test]
+    fn a_split_between_two_pages_does_not_hide_an_erasure() {
+        let [tenant, left, right] = [&b"t/"[..], b"t/a", b"t/z"].map(Span::of_prefix);
+        let mut state = GcState::default();
+        state.raise(&left, Timestamp(40), &[]);
+        state.raise(&right, Timestamp(80), &[]);
+        state.erase(&tenant, Timestamp(80));
+        let history = (&Position::after(Timestamp(30)), Timestamp(99));
+        let all = with_erased_spans(&TombstoneSet::empty(), &state, &[tenant], history).unwrap();
+        // A page of the left keys that begins at 40 or later has no gap, and so no deletion.
+        let deleted_at = [left, right].map(|it| all.newest_over(&it));
+        assert_eq!(deleted_at, [Some(Timestamp(40)), Some(Timestamp(80))]);
     }
 }

@@ -54,6 +54,17 @@ impl ErasedSpans {
         highest
     }
 
+    /// Where the erased spans overlap those of `versions`, each with the lower of the two versions.
+    pub fn parts(&self, versions: &SpanVersions) -> Vec<(Span, Timestamp)> {
+        let (all, mut parts) = ((Span::all(), versions.base), Vec::new());
+        for (span, version) in std::iter::once(&all).chain(&versions.spans) {
+            for (erased, at) in self.spans.iter().filter(|(erased, _)| erased.overlaps(span)) {
+                parts.extend(erased.intersect(span).map(|part| (part, Ord::min(*version, *at))));
+            }
+        }
+        parts
+    }
+
     /// True if all keys of the span were erased at this version or later.
     fn covers(&self, span: Span, version: Timestamp) -> bool {
         let mut rest = vec![span];

@@ -84,9 +84,10 @@ impl GcState {
         self.erased.highest_outside(&self.discarded, keys).min(self.of_unerased(keys))
     }
 
-    /// The erased spans, each with a version at or below which it has none.
-    pub fn erased_spans(&self) -> &[(Span, Timestamp)] {
-        &self.erased.spans
+    /// Parts of the erased spans, each with a version at or below which it has none. They may overlap. Every key is in
+    /// one whose version is its newest discarded one, unless it has lost versions since its erasure.
+    pub fn erased_parts(&self) -> Vec<(Span, Timestamp)> {
+        [self.erased.parts(&self.discarded), self.erased.parts(&self.safe_points)].concat()
     }
 
     /// Records that a span has no version at or below `version`, and can get none.

@@ -109,7 +109,9 @@ fn read_history(
     // Garbage collection may have removed a change after the position.
     let with_erased;
     if may_have_gaps && last_complete(&position) < safe_points.newest_discarded(&spans) {
-        with_erased = with_erased_spans(view, &spans, &position, at)?;
+        // A reader that continues at `max_version` is told of no gap, so it must have got the deletions by then.
+        let until = at.version.min(applied.max_version);
+        with_erased = with_erased_spans(view, &spans, (&position, until), at.accepts_erased)?;
         view = &with_erased;
     }
     let (applied, has_later) = (applied.index, applied.max_version > at.version);
@@ -140,17 +142,17 @@ fn read_history(
 fn with_erased_spans(
     view: &RangeSnapshot,
     spans: &[Span],
-    position: &Position,
-    at: &ReadAt,
+    (position, until): (&Position, Timestamp),
+    accepts_erased: bool,
 ) -> Result<RangeSnapshot, RequestError> {
     let RangeMetadata { fences, tombstones, safe_points } = &*view.metadata;
-    if !at.accepts_erased {
+    if !accepts_erased {
         return Err(RequestError::TooOld { oldest: safe_points.of_spans(spans) });
     }
     if last_complete(position) < safe_points.newest_discarded_unerased(spans) {
         return Err(RequestError::TooOld { oldest: safe_points.of_unerased(spans) });
     }
-    let all = erasure::with_erased_spans(tombstones, safe_points, spans, (position, at.version));
+    let all = erasure::with_erased_spans(tombstones, safe_points, spans, (position, until));
     let Some(tombstones) = all else { return Ok(view.clone()) };
     let metadata =
         RangeMetadata { fences: fences.clone(), tombstones, safe_points: safe_points.clone() };

@@ -3,10 +3,13 @@
 use super::counted::CountedSnapshot;
 use super::*;
 use crate::execution::state::{ChangeLists, RangeMetadata};
+use crate::execution::{LocalReplica, resolve_target, write_path};
+use crate::testing::{EPOCH, RANGE, TestNode};
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, WriteBatch};
 use rangedb_index::{Builder, IndexedEngine, Indexes, Step};
 use rangedb_mvcc::key::versioned_key;
 use rangedb_mvcc::slices::SLICE_BYTES;
+use rangedb_mvcc::state::{GcState, RangeRecord};
 use rangedb_mvcc::{Mutation, TombstoneSet};
 use rangedb_types::{FeatureGate, ReplicaId, RequestId};
 use std::time::Duration;
@@ -315,4 +318,30 @@ fn a_reader_of_one_key_does_not_pass_the_changes_of_all_others() {
     let after = node.add_backlog(10_000, 500);
     let work = node.catch_up(&Span::of_key(&key(7)), after, |_| ());
     assert!(work < 1_000, "{work}");
+}
+
+/// A reader that continues after the last write is told of no gap.
+#[tokio::test]
+async fn an_erasure_is_reported_no_later_than_the_last_write_of_its_range() {
+    let node = TestNode::start();
+    let [after, written, safe_point] = [(); 3].map(|()| node.oracle.now());
+    let mut state = GcState::new(safe_point);
+    state.erase(&prefix(), safe_point);
+    let key = <GcState as RangeRecord>::key(RANGE);
+    let record = Mutation::put(rangedb_engine::Family::Meta, key, state.encode());
+    let target = resolve_target(&node.replicas, &node.states, RANGE, EPOCH, Span::all).unwrap();
+    let command = write_path::command(vec![record], written);
+    LocalReplica::propose(&*node.replica, target.leadership, command).await.unwrap();
+    let options = HistoryOptions {
+        spans: vec![prefix()],
+        position: Position::after(after),
+        previous_values: false,
+        bytes_max: PAGE_BYTES,
+        log: None,
+    };
+    let at = ReadAt { version: node.oracle.now(), accepts_erased: true, ..ReadAt::default() };
+    let (source, deadline) = (ReadSource::Leader(target), Instant::now() + Duration::from_secs(10));
+    let read = node.reader.history(&source, Arc::clone(&node.states), options, at, deadline);
+    let (page, _) = read.await.unwrap();
+    assert_eq!(Vec::from_iter(page.changes.iter().map(|it| it.version)), [written]);
 }
