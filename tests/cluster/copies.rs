@@ -340,3 +340,50 @@ async fn a_copy_of_a_deletion_beyond_the_kept_versions_is_unknown() -> Result<()
     }
     cluster.finish(&[]).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_id_that_is_reused_for_another_key_stays_fenced_after_a_split() -> Result<()> {
+    let (cluster, gateways) = start().await?;
+    let (gateway, client) = (&gateways[0], &gateways[0].client);
+    let version = client.put("p", "1").await?;
+    let delete = |start: &'static str, context| {
+        let (start, end) = (start.into(), "q".into());
+        Write::DeleteRange(v1::DeleteRangeRequest { start, end, context, ..Default::default() })
+    };
+    let writes = |context: Option<v1::RequestContext>| {
+        let put =
+            v1::PutRequest { key: "p".into(), context: context.clone(), ..Default::default() };
+        let add = v1::IncrementRequest {
+            key: "p".into(),
+            context: context.clone(),
+            ..Default::default()
+        };
+        [Write::Put(put), Write::Increment(add), delete("p", context.clone()), delete("l", context)]
+    };
+    let check_fenced = async |write: &Write| {
+        let answer = gateway.send(write).await;
+        let is_fenced = answer.as_ref().is_err_and(|it| it.to_string().contains("was fenced"));
+        ensure!(is_fenced, "{write:?} got {answer:?}");
+        anyhow::Ok(())
+    };
+    let mut delayed = Vec::new();
+    for number in 0..writes(None).len() {
+        let first = gateway.context().await?.context("no context")?;
+        let other_key = v1::CommitStatusRequest {
+            key: "y".into(),
+            request_id: first.request_id.clone(),
+            seen_version: first.seen_version,
+            transaction_id: 0,
+        };
+        ensure!(!client.key_value().commit_status(other_key).await?.get_ref().committed);
+        let retry = v1::RequestContext { retry: true, ..first.clone() };
+        check_fenced(&writes(Some(retry))[number]).await?;
+        delayed.push(writes(Some(first))[number].clone());
+    }
+    admin::split_at(client, b"x").await?;
+    for write in &delayed {
+        check_fenced(write).await?;
+    }
+    ensure!(client.get("p").await?.is_some_and(|it| it.version == version));
+    cluster.finish(&[]).await
+}

@@ -14,7 +14,7 @@ use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_proto::internal::v1::{NodeDeleteRange, WriteIdentity};
+use rangedb_proto::internal::v1::{NodeCommitStatus, NodeDeleteRange, WriteIdentity};
 use rangedb_service::Budget;
 use rangedb_types::{Span, Timestamp, reaches};
 use std::sync::Arc;
@@ -79,11 +79,24 @@ async fn delete_in_several(
     plan: Option<ReservationPlan>,
     budget: Budget,
 ) -> Result<Timestamp, Failure> {
-    let (id, _reserved) = begin_attempt(dispatcher, plan, budget.deadline).await?;
+    let (id, reserved) = begin_attempt(dispatcher, plan, budget.deadline).await?;
     let deleted = DeletedSpans::new(vec![span.clone()]);
     let primary = Arc::new(deleted.with_primary(Vec::new()));
-    let plan = CommitPlan::blind(id, primary).deleting_as(deleted, identity);
-    Ok(commit(dispatcher, plan, budget).await?)
+    let plan = CommitPlan::blind(id, primary).deleting_as(deleted, identity.clone());
+    let committed = commit(dispatcher, plan, budget).await.map_err(Failure::from);
+    drop(reserved);
+    if !(identity.retry && matches!(committed, Err(Failure::Fenced { .. }))) {
+        return committed;
+    }
+    // The fence may name a key outside the span, and leave it in a split. One at the first key stops earlier attempts.
+    let WriteIdentity { request_id, seen_version, .. } = identity;
+    let status = NodeCommitStatus { key: span.start.clone(), request_id, seen_version };
+    let execution = Execution::new(Instant::now(), budget, false);
+    match dispatcher.execute(&Operation::CommitStatus(status), execution).await?.answer {
+        Answer::CommitStatus(status) if status.committed => Ok(Timestamp(status.version)),
+        Answer::CommitStatus(_) => committed,
+        _ => Err(Failure::unexpected_answer()),
+    }
 }
 
 async fn delete_in_one(

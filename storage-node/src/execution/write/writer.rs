@@ -186,14 +186,22 @@ impl Writer {
         latched: Latched,
         error: RequestError,
     ) -> Result<Timestamp, RequestError> {
+        let (key, _) = write.operation.first_key_and_size();
         if error == RequestError::Fenced {
             // A write guard may have caused the fence, in a refusal whose answer was lost. The retry then gets that
             // refusal again.
             let refusal = write.check_guards(&write.target.state().write_guards).err();
-            latched.release_and_confirm(write.deadline).await?;
+            let Write { target, identity, deadline, .. } = write;
+            if identity.retry {
+                // The fence may name another key, and leave this one in a split. A version that is found is not that of
+                // this write, for which the search has already failed.
+                let query = CommitStatusQuery { target, key, identity, deadline };
+                self.commit_status_latched(query, latched).await?;
+            } else {
+                latched.release_and_confirm(deadline).await?;
+            }
             return Err(refusal.filter(RequestError::is_guarded).unwrap_or(error));
         }
-        let (key, _) = write.operation.first_key_and_size();
         match &error {
             RequestError::ConditionFailed { .. } => write.target.state().conflicts.record(&key),
             error => write.target.state().conflicts.record_refusal(error),

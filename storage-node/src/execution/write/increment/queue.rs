@@ -75,6 +75,7 @@ impl Incrementer {
                 (
                     Err(
                         refusal @ (RequestError::IncrementRefused(_)
+                        | RequestError::Fenced
                         | RequestError::ReadOnly(_)
                         | RequestError::Closed { .. }),
                     ),
@@ -149,7 +150,7 @@ impl Incrementer {
     }
 
     /// Refuses a retry. An earlier attempt may still arrive and find a value that it can increment, so the request is
-    /// fenced off first.
+    /// fenced off first. That includes a retry that has met a fence, which may name another key.
     async fn fence_and_refuse(
         self: Arc<Self>,
         increment: Increment,
