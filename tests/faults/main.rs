@@ -31,6 +31,7 @@ mod large_answers;
 mod locked_values;
 mod long_count;
 mod memory;
+mod memory_bounds;
 mod monitoring;
 mod oracle_lease;
 mod overload;

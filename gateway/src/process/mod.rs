@@ -143,7 +143,11 @@ pub fn start_within(
 }
 
 // tidy: long because it is one list: the order in which the parts are started.
-async fn start_server(settings: Settings, process: SharedProcess) -> Result<Server, StartError> {
+async fn start_server(
+    mut settings: Settings,
+    process: SharedProcess,
+) -> Result<Server, StartError> {
+    settings.memory_limit = rangedb_service::memory::bounded(settings.memory_limit);
     settings.check()?;
     let (limit, cors_origins) = (settings.memory_limit()?, settings.cors_origins()?);
     let hosts = settings.http_hosts()?;

@@ -136,12 +136,13 @@ fn start_boxed(
 
 // tidy: long because it is one list: every part in the order in which it is started.
 async fn start_member(
-    settings: Settings,
+    mut settings: Settings,
     wall: Arc<dyn WallClock>,
     supported: SupportedLevels,
     process: SharedProcess,
 ) -> Result<Server, StartError> {
     crate::metrics::register();
+    settings.memory_limit = rangedb_service::memory::bounded(settings.memory_limit);
     let limit = settings.memory_limit()?;
     let (id, first_admin) = (settings.member_id()?, settings.first_admin()?);
     let mut peers = settings.peer_map()?;

@@ -160,10 +160,11 @@ fn start_boxed(
 }
 
 async fn start_node(
-    settings: Settings,
+    mut settings: Settings,
     open_log: OpenLog,
     process: SharedProcess,
 ) -> Result<Server, StartError> {
+    settings.memory_limit = rangedb_service::memory::bounded(settings.memory_limit);
     settings.check()?;
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
     let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);

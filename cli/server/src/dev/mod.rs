@@ -15,6 +15,7 @@ use data_folder::{Addresses, DataFolder};
 use rangedb_placement::Deployment;
 use rangedb_service::CommonArgs;
 use rangedb_service::encryption::EncryptionArgs;
+use rangedb_service::memory::bounded;
 use rangedb_service::server::{self, Ports, Running};
 use serde::Serialize;
 use settings::Settings;
@@ -197,7 +198,7 @@ fn compose(
         direct: rangedb_service::server::DirectCalls::at(
             ports.nodes.iter().chain([&ports.placement]).map(|it| loopback(it.grpc)),
         ),
-        memory: MemoryShares::of(settings.memory_limit, ports.nodes.len())?,
+        memory: MemoryShares::of(bounded(settings.memory_limit), ports.nodes.len())?,
         peer_port: None,
         cluster_id: None,
         conditions: Vec::new(),

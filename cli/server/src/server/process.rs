@@ -15,6 +15,7 @@ use crate::parts::memory_shares::MemoryShares;
 use crate::parts::{CHECK_INTERVAL, Composition, Parts, check_engine};
 use rangedb_host::{Tasks, boxed};
 use rangedb_service::grpc::{Port, PortService, ProcessKind, serve_port};
+use rangedb_service::memory::bounded;
 use rangedb_service::server::{DirectCalls, Ports, Running};
 use rangedb_service::{Health, error_chain};
 use std::cell::Cell;
@@ -41,7 +42,7 @@ pub struct ServerProcess {
 impl ServerProcess {
     /// Returns once the parts run, which may have to wait for other servers.
     pub async fn start(settings: Settings) -> Result<Self, ServerError> {
-        let memory = MemoryShares::of(settings.memory_limit, 1)?;
+        let memory = MemoryShares::of(bounded(settings.memory_limit), 1)?;
         let Listeners { peer, gateway, early_http, internal } =
             Listeners::open(&settings).map_err(|error| ServerError::Other(error_chain(&error)))?;
         siblings::check(&settings)?;

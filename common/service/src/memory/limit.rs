@@ -1,4 +1,4 @@
-//! The memory limit of a process: a setting, or a share of the available memory.
+//! The memory limit of a process: a setting, or a share of the available memory, and never more than is available.
 
 use crate::Bytes;
 use procfs_core::{FromRead as _, Meminfo, ProcessCGroups};
@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 const LIMIT_MIN: u64 = 128 << 20;
 /// Assumed if the operating system does not report the size of the memory.
 const AVAILABLE_UNKNOWN: u64 = 4 << 30;
+const MACHINE_FILE: &str = "/proc/meminfo";
 
 /// The maximum resident memory of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,38 +41,70 @@ impl MemoryLimit {
     }
 }
 
-/// The memory of the machine, or the limit of the container if that is smaller.
-pub fn available() -> u64 {
-    let machine = proc_path("/proc/meminfo").and_then(|path| {
-        // The parser requires lines that the emulated kernels of some sandboxes lack.
-        let of_kernel = || nix::sys::sysinfo::sysinfo().ok().map(|it| it.ram_total());
-        Meminfo::from_file(path).ok().map(|it| it.mem_total).or_else(of_kernel)
-    });
-    let groups = proc_path("/proc/self/cgroup").and_then(|it| ProcessCGroups::from_file(it).ok());
-    let limits = groups.map(group_files).unwrap_or_default();
-    let container =
-        limits.iter().filter_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok());
-    machine
-        .into_iter()
-        .chain(container)
-        .filter(|bytes| *bytes > 0)
-        .min()
-        .unwrap_or(AVAILABLE_UNKNOWN)
+/// Returns the `memory_limit` with which a starting process plans: the setting, lowered to what the machine and the
+/// control groups allow. Logs a limit that lowers the setting or the default.
+pub fn bounded(setting: Option<Bytes>) -> Option<Bytes> {
+    let Some(MemoryBound { bytes, file }) = lowest_bound() else { return setting };
+    let (allowed, source) = (Bytes(bytes.max(LIMIT_MIN)), file.display());
+    match setting {
+        Some(memory_limit) if memory_limit.get() > allowed.get() => {
+            tracing::warn!(
+                %memory_limit,
+                %allowed,
+                %source,
+                "memory_limit is more than the process may use; planning with the lower limit"
+            );
+            return Some(allowed);
+        }
+        None if file != Path::new(MACHINE_FILE) => {
+            tracing::info!(%allowed, %source, "the default of memory_limit is a share of a control group's limit");
+        }
+        _ => {}
+    }
+    setting
 }
 
-/// The files with the memory limits of the process's control groups. The limits of parent groups apply, too.
+/// The memory of the machine, or the lowest limit of the process's control groups if that is smaller.
+pub fn available() -> u64 {
+    lowest_bound().map_or(AVAILABLE_UNKNOWN, |bound| bound.bytes)
+}
+
+/// A limit that the operating system puts on the memory of the process, and the file that shows it.
+struct MemoryBound {
+    bytes: u64,
+    file: PathBuf,
+}
+
+fn lowest_bound() -> Option<MemoryBound> {
+    let machine = proc_path(MACHINE_FILE).and_then(|path| {
+        // The parser requires lines that the emulated kernels of some sandboxes lack.
+        let of_kernel = || nix::sys::sysinfo::sysinfo().ok().map(|it| it.ram_total());
+        let bytes = Meminfo::from_file(path).ok().map(|it| it.mem_total).or_else(of_kernel)?;
+        Some(MemoryBound { bytes, file: path.to_owned() })
+    });
+    let groups = proc_path("/proc/self/cgroup").and_then(|it| ProcessCGroups::from_file(it).ok());
+    let of_groups = groups.map(group_files).unwrap_or_default().into_iter().filter_map(|file| {
+        let bytes = fs::read_to_string(&file).ok()?.trim().parse().ok()?;
+        Some(MemoryBound { bytes, file })
+    });
+    machine.into_iter().chain(of_groups).filter(|it| it.bytes > 0).min_by_key(|it| it.bytes)
+}
+
+/// The files with the memory limits of the process's control groups. The limits of parent groups apply, too. Above
+/// `memory.high` the kernel does not end the process, but slows it down until it is of no use.
 fn group_files(groups: ProcessCGroups) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for group in groups {
-        let (root, file) = match group.controllers.as_slice() {
-            [] => ("/sys/fs/cgroup", "memory.max"),
+        let (root, limits) = match group.controllers.as_slice() {
+            [] => ("/sys/fs/cgroup", &["memory.max", "memory.high"][..]),
             names if names.iter().any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..])
             }
             _ => continue,
         };
-        let path = Path::new(group.pathname.trim_start_matches('/'));
-        files.extend(path.ancestors().map(|group| Path::new(root).join(group).join(file)));
+        for folder in Path::new(group.pathname.trim_start_matches('/')).ancestors() {
+            files.extend(limits.iter().map(|limit| Path::new(root).join(folder).join(limit)));
+        }
     }
     files
 }
@@ -90,6 +123,14 @@ mod tests {
     }
 
     #[test]
+    fn a_setting_above_the_available_memory_is_lowered() {
+        let lowered = bounded(Some(Bytes(u64::MAX))).map(Bytes::get);
+        assert_eq!(lowered, Some(available().max(LIMIT_MIN)));
+        assert_eq!(bounded(Some(Bytes(LIMIT_MIN))).map(Bytes::get), Some(LIMIT_MIN));
+        assert!(bounded(None).is_none());
+    }
+
+    #[test]
     fn the_limits_of_parent_groups_apply() {
         let groups = ProcessCGroups::from_read(&b"4:cpu:/x\n3:memory:/old\n0::/a/b\n"[..]);
         let files = group_files(groups.unwrap());
@@ -100,8 +141,11 @@ mod tests {
                 "/sys/fs/cgroup/memory/old/memory.limit_in_bytes",
                 "/sys/fs/cgroup/memory/memory.limit_in_bytes",
                 "/sys/fs/cgroup/a/b/memory.max",
+                "/sys/fs/cgroup/a/b/memory.high",
                 "/sys/fs/cgroup/a/memory.max",
+                "/sys/fs/cgroup/a/memory.high",
                 "/sys/fs/cgroup/memory.max",
+                "/sys/fs/cgroup/memory.high",
             ]
         );
     }

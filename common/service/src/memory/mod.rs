@@ -8,5 +8,5 @@ mod limit;
 mod usage;
 
 pub use budget::{ByteBudget, Reservation};
-pub use limit::{MemoryLimit, TooSmall, available};
+pub use limit::{MemoryLimit, TooSmall, available, bounded};
 pub use usage::MemoryUsage;
