@@ -22,6 +22,7 @@ pub mod range;
 pub mod slow_disk;
 mod span;
 mod span_set;
+pub mod starvation;
 pub mod text;
 pub mod tier;
 pub mod timestamp;

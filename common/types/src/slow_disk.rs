@@ -11,7 +11,7 @@ pub const STALL_MAX: Duration = Duration::from_secs(3);
 /// How often a node measures its disk and the sizes of its ranges, for which it reads the metadata of every file.
 pub const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 /// A disk is clearly slower than another one if it takes this many times as long.
-const SLOW_FACTOR: u32 = 4;
+pub(crate) const SLOW_FACTOR: u32 = 4;
 /// [`RecentWaits`] keeps a wait for one to two such periods.
 const PERIOD: Duration = Duration::from_secs(5);
 

@@ -56,7 +56,7 @@ pub(crate) struct Node<'a> {
     pub(crate) leaders: usize,
     pub(crate) requests: u64,
     pub(crate) incoming_bytes: u64,
-    /// Its disk is much slower than the median disk of its tier.
+    /// Its disk is much slower than the median disk of its tier, or it is starved while another node of the tier is not.
     pub(crate) is_slow: bool,
     /// Its disk is full, while some other node's disk is not.
     pub(crate) is_full: bool,
@@ -187,6 +187,15 @@ fn mark_slow(nodes: &mut [Node<'_>], tier: Tier) {
     }
 }
 
+/// If all nodes are starved, moving leaders does not help.
+fn mark_starved(nodes: &mut [Node<'_>], tier: Tier) {
+    if nodes.iter().any(|node| node.view.tier == tier && node.is_up() && !node.view.is_starved) {
+        for node in nodes.iter_mut().filter(|node| node.view.tier == tier) {
+            node.is_slow |= node.view.is_starved;
+        }
+    }
+}
+
 /// If all disks are full, moving leaders does not help.
 fn mark_full(nodes: &mut [Node<'_>]) {
     let is_full = |node: &Node<'_>| node.view.disk >= DiskState::Full;
@@ -237,6 +246,7 @@ impl<'a> Cluster<'a> {
             .collect();
         for tier in Tier::ALL {
             mark_slow(&mut nodes, tier);
+            mark_starved(&mut nodes, tier);
         }
         mark_full(&mut nodes);
         mark_unreached(&mut nodes);

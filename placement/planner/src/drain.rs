@@ -27,8 +27,8 @@ pub(crate) fn drain(plan: &mut PlanBuilder<'_>) {
 }
 
 /// A write waits for the leader's disk, but only for the faster ones among the followers'. The same holds for disk
-/// space.
-pub(crate) fn move_leaders_off_bad_disks(plan: &mut PlanBuilder<'_>) {
+/// space and processor time.
+pub(crate) fn move_leaders_off_bad_nodes(plan: &mut PlanBuilder<'_>) {
     let is_bad = |node: &Node<'_>| (node.is_slow && !node.view.just_slowed) || node.is_full;
     if !plan.cluster.nodes.iter().any(|node| is_bad(node) && node.leaders > 0) {
         return;
@@ -45,6 +45,7 @@ pub(crate) fn move_leaders_off_bad_disks(plan: &mut PlanBuilder<'_>) {
         let leader = range.leader.and_then(|node_id| plan.cluster.get(node_id));
         let Some(bad) = leader.filter(|node| is_bad(node)) else { continue };
         let (node_id, sync, is_full) = (bad.view.node_id, bad.view.disk_sync, bad.is_full);
+        let is_starved = bad.view.is_starved;
         let moved = moved_per_node.entry(node_id).or_default();
         if *moved >= transfers_max(bad.leaders) {
             continue;
@@ -52,6 +53,8 @@ pub(crate) fn move_leaders_off_bad_disks(plan: &mut PlanBuilder<'_>) {
         if let Some(to) = best_successor(&plan.cluster, range, &[]) {
             let why = if is_full {
                 format!("the disk of node {node_id} is full")
+            } else if is_starved {
+                format!("node {node_id} gets too little processor time")
             } else {
                 format!("the disk of node {node_id} is slow: {sync:?} to sync a write")
             };

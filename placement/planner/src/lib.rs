@@ -131,7 +131,7 @@ fn add_needed_steps(plan: &mut PlanBuilder<'_>) {
         replica_checker::check(plan, index);
     }
     unreached::move_leaders(plan);
-    drain::move_leaders_off_bad_disks(plan);
+    drain::move_leaders_off_bad_nodes(plan);
     split::split_off_damage(plan);
     drain::drain(plan);
     merge::resume_merges(plan);

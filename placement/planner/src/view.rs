@@ -53,6 +53,8 @@ pub struct NodeView {
     /// Its disk was much faster a moment ago, so the other nodes may not have measured yet that theirs are as slow. It
     /// keeps its leaderships meanwhile.
     pub just_slowed: bool,
+    /// It gets, or lately got, much less processor time than most nodes. That counts like a slow disk.
+    pub is_starved: bool,
     /// The state of the disk as the node reports it; replicas on their way to it are not counted.
     pub disk: DiskState,
     /// Why the node is not up, and the consequence, as the rest of a sentence that begins with the node; empty if

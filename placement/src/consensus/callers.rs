@@ -12,6 +12,7 @@ use rangedb_host::join_few;
 use rangedb_proto::internal::v1::{CallerReport, ProbeResponse};
 use rangedb_types::PlacementId;
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
+use rangedb_types::starvation::ProcessorShare;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,16 +116,21 @@ impl Core {
     ) -> BTreeSet<PlacementId> {
         let own = self.network.callers.count();
         let better = answers.iter().filter(|(_, answer)| answer.callers > Some(own));
-        let checks: Vec<_> = better.map(|(id, _)| self.callers_if_electable(*id)).collect();
-        let counts: Vec<_> = join_few(checks).await.into_iter().flatten().collect();
+        let checks: Vec<_> = better.map(|(id, _)| self.probe_if_electable(*id)).collect();
+        let electable = join_few(checks).await.into_iter().flatten();
+        let counts: Vec<_> = electable.map(|(id, answer)| (id, answer.callers())).collect();
         let most = counts.iter().map(|(_, count)| *count).max().filter(|most| *most > own);
         counts.into_iter().filter(|(_, count)| Some(*count) == most).map(|(id, _)| id).collect()
     }
 
-    async fn callers_if_electable(&self, id: PlacementId) -> Option<(PlacementId, u32)> {
+    /// `None` unless the member answers in time, and can be elected.
+    pub(super) async fn probe_if_electable(
+        &self,
+        id: PlacementId,
+    ) -> Option<(PlacementId, ProbeResponse)> {
         let address = self.address_of(id)?;
         let answer = self.network.probe_member(id, &address, true, 2 * PROBE_TIMEOUT).await?;
-        (answer.can_be_elected && self.is_member(id, &answer)).then_some((id, answer.callers?))
+        (answer.can_be_elected && self.is_member(id, &answer)).then_some((id, answer))
     }
 
     /// True if the calls of this member reach a majority of the voters, and its disk would not cost it the leadership
@@ -165,13 +171,20 @@ impl Consensus {
         self.core.better_called(&self.core.probe_members(&ids, PROBE_TIMEOUT).await).await
     }
 
-    /// Those of the other members that respond, and have no fewer callers than this one. A hand-over to any other member
-    /// would be undone.
-    pub(crate) async fn called_as_well(&self, ids: BTreeSet<PlacementId>) -> BTreeSet<PlacementId> {
+    /// Those of the other members that respond, have no fewer callers than this one, and are short of processor time
+    /// only if this one is. A hand-over to any other member would be undone.
+    pub(crate) async fn lasting_successors(
+        &self,
+        ids: BTreeSet<PlacementId>,
+    ) -> BTreeSet<PlacementId> {
         let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await.into_iter();
         let own = self.core.network.callers.count();
-        let equal = answers.filter(|(_, answer)| answer.callers() >= own);
-        equal.map(|(id, _)| id).collect()
+        let is_scarce = self.core.network.share.meter.share().is_scarce();
+        let lasting = answers.filter(|(_, answer)| {
+            answer.callers() >= own
+                && (is_scarce || !ProcessorShare(answer.processor_share_micros).is_scarce())
+        });
+        lasting.map(|(id, _)| id).collect()
     }
 
     /// True if another member follows a leader, or is one.

@@ -129,6 +129,8 @@ impl Consensus {
         tasks.run(persist_levels(Arc::clone(&core)));
         let watched = Arc::clone(&core);
         tasks.run(async move { watchdog::run(&watched).await });
+        let share = Arc::clone(&core.network.share);
+        tasks.run(async move { share.meter.run().await });
         tasks.run(slow_disks::run(Arc::clone(&core)));
         let membership_change = tokio::sync::Mutex::new(());
         let stopped = Mutex::new(false);

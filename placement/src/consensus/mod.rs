@@ -37,6 +37,7 @@ pub(crate) mod recovery;
 mod releases;
 mod service;
 mod slow_disks;
+mod starvation;
 mod state_machine;
 mod store;
 mod tuning;

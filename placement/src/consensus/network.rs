@@ -4,6 +4,7 @@ use super::appends::RepeatedAppend;
 use super::callers::{Callers, MEMBER_KEPT};
 use super::contacts::Contacts;
 use super::identity::Identity;
+use super::starvation::OwnShare;
 use super::types::{Member, RaftError, TypeConfig, Vote};
 use super::watchdog::Watchdog;
 use super::write_times::WriteTimes;
@@ -51,6 +52,7 @@ pub(super) struct Network {
     pub(super) callers: Arc<Callers>,
     pub(super) contacts: Arc<Contacts>,
     pub(super) watchdog: Arc<Watchdog>,
+    pub(super) share: Arc<OwnShare>,
     pub(super) write_times: Arc<WriteTimes>,
     pub(super) folder_check: Arc<FolderCheck>,
 }
@@ -70,6 +72,7 @@ impl Network {
             callers: Arc::default(),
             contacts: Arc::default(),
             watchdog: Arc::default(),
+            share: Arc::default(),
             write_times,
             folder_check,
         }

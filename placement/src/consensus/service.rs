@@ -196,6 +196,7 @@ impl ConsensusService for Service {
             callers: Some(self.core.network.callers.count()),
             can_be_elected,
             write_times: Some(self.core.network.write_times.own().into()),
+            processor_share_micros: self.core.network.share.reported().0,
         }))
     }
 

@@ -6,7 +6,6 @@
 //! it.
 
 mod backups;
-mod callers;
 mod control_loop;
 mod drains;
 mod folder_probes;
@@ -23,6 +22,7 @@ mod seats;
 mod sessions;
 mod slow_disks;
 mod state;
+mod successors;
 mod temporary_bounds;
 mod upgrade;
 pub mod view;
@@ -46,6 +46,7 @@ use crate::state::State;
 use rangedb_host::{SystemClock, Tasks};
 use std::sync::Arc;
 use std::time::Duration;
+use successors::Advantage;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -116,7 +117,8 @@ async fn run_loops(leader: Arc<LeaderState>, timestamps: Arc<TimestampService>) 
     tokio::select! {
         () = control_loop::run(&leader) => {}
         () = recovery::run(&leader) => {}
-        () = callers::run(&leader, &timestamps) => {}
+        () = successors::run(&leader, &timestamps, Advantage::Callers) => {}
+        () = successors::run(&leader, &timestamps, Advantage::ProcessorTime) => {}
         () = region::run(&leader, &timestamps) => {}
         () = seats::run(&leader, &timestamps) => {}
     }

@@ -39,12 +39,12 @@ pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
     }
 }
 
-/// The possible successors in the region that as many processes can call as this member; none if it is to stay.
+/// The possible successors in the region that would keep the leadership; none if it is to stay.
 async fn successors(leader: &LeaderState, region: &str) -> BTreeSet<PlacementId> {
     let consensus = &leader.consensus;
     if consensus.region() == region {
         return BTreeSet::new();
     }
     let inside = consensus.members_in(region, leader.possible_successors()).await;
-    consensus.called_as_well(inside).await
+    consensus.lasting_successors(inside).await
 }

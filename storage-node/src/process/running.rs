@@ -317,6 +317,8 @@ impl SharedParts {
             folder,
             capacity,
         );
+        let processor = Arc::clone(&meter.processor);
+        self.background.run(async move { processor.run().await });
         Heartbeat {
             connector: context.connector(opened),
             commands,

@@ -168,6 +168,11 @@ fn times_to_live_and_ages_hold_when_the_leader_of_placement_stops_or_crashes() {
 }
 
 #[test]
+fn starved_leaders_hand_over_unless_all_machines_are_starved() {
+    trace_of("1 --scenario=starved-leaders");
+}
+
+#[test]
 fn idle_ranges_cost_no_messages_and_no_visits() {
     trace_of("1 --scenario=idle");
 }

@@ -7,9 +7,11 @@ mod kernel;
 mod measuring;
 #[cfg(feature = "measuring")]
 mod reading;
+mod share;
 
 #[cfg(feature = "measuring")]
 pub use measuring::start_measuring;
+pub use share::ShareMeter;
 
 use crate::host::{ProcessorUse, current};
 use std::cell::Cell;

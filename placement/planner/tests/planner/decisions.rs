@@ -104,6 +104,15 @@ fn a_node_with_a_much_slower_disk_leads_no_range() {
 }
 
 #[test]
+fn a_starved_node_leads_no_range_unless_all_are_starved() {
+    let starved = |id| NodeView { is_starved: true, ..node(id) };
+    let three = || range(&[(1, Voter), (2, Voter), (3, Voter)], &[1, 2, 3]);
+    let moves = |nodes| matches!(step(nodes, three(), 3), Some(Step::TransferLeader { .. }));
+    assert!(moves(vec![starved(1), node(2), node(3)]));
+    assert!(!moves(vec![starved(1), starved(2), starved(3)]));
+}
+
+#[test]
 fn leaders_move_to_the_nodes_that_most_gateways_can_call() {
     let unreached = |id, gateways| NodeView {
         unreached_by_gateways: gateways,

@@ -135,6 +135,7 @@ impl View {
                     available_bytes: stats.available_bytes,
                     disk_sync: stats.disk_sync,
                     just_slowed: self.has_just_slowed(node.node_id, now),
+                    is_starved: self.is_starved(node.node_id, now),
                     // A replica that rejoins after a power failure refuses a leadership.
                     catching_up: stats.rejoining_replicas > 0,
                     unreached_by_gateways: self.gateway_reach.unreached_by(node.node_id),

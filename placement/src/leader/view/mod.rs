@@ -16,6 +16,7 @@ mod load;
 mod new_leaders;
 mod range_changes;
 mod reachability;
+mod starvation;
 mod usage;
 
 pub use broken_links::ArrivingCalls;
@@ -36,11 +37,13 @@ use rangedb_proto::damage_with_states;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::v1::DamageState;
 use rangedb_types::slow_disk::{MEASURE_INTERVAL, SLOW_SYNC, STALL_MAX};
+use rangedb_types::starvation::ProcessorShare;
 use rangedb_types::{
     DiskState, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId,
     ReplicaRole, Span,
 };
 use reachability::Reachability;
+use starvation::Starvation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use usage::Usage;
@@ -81,6 +84,7 @@ pub struct NodeStats {
     /// Empty if the node has not reported it.
     pub engine: &'static str,
     pub is_encrypted: bool,
+    pub processor_share: ProcessorShare,
     pub load: Option<NodeLoad>,
 }
 
@@ -96,6 +100,7 @@ struct ReportedNode {
     returned_at: Option<MonotonicTime>,
     /// When it last reported that its disk has become slow, or twice as slow as it was.
     slowed_at: Option<MonotonicTime>,
+    starvation: Starvation,
     stats: NodeStats,
     /// The target feature level that the node has persisted, as reported on this stream.
     persisted_level: Option<FeatureLevel>,
@@ -188,6 +193,7 @@ impl View {
             is_reconnected,
             returned_at: was_away.then_some(now),
             slowed_at: self.nodes.get(&node_id).and_then(|node| node.slowed_at),
+            starvation: self.nodes.get(&node_id).map(|node| node.starvation).unwrap_or_default(),
             damaged_spans: self.nodes.remove(&node_id).unwrap_or_default().damaged_spans,
             last_heartbeat_at: now,
             stats,
@@ -241,6 +247,7 @@ impl View {
             rejoining_replicas: heartbeat.rejoining_replicas,
             engine: ENGINES.into_iter().find(|it| *it == heartbeat.engine).unwrap_or_default(),
             is_encrypted: heartbeat.encrypted,
+            processor_share: ProcessorShare(heartbeat.processor_share_micros),
             load: heartbeat.load.map(|it| load::node_load(it, &self.site)),
         };
         if node.stats.disk_sync >= SLOW_SYNC
@@ -262,6 +269,7 @@ impl View {
         let first = !std::mem::replace(&mut node.full_report_received, true);
         let has_old_reports = first && node.is_reconnected;
         self.update_complete_uses();
+        self.compare_processor_share(node_id, now);
         if has_old_reports {
             self.clear_leaderships(node_id);
         }

@@ -284,3 +284,25 @@ fn a_disk_has_just_slowed_until_the_other_nodes_have_measured_theirs() {
     assert!(!has_just_slowed(11, 120) && has_just_slowed(12, 700), "it was slow before");
     assert!(!has_just_slowed(13, 3_000), "it hangs");
 }
+
+#[test]
+fn a_node_is_starved_if_most_others_are_not_for_some_seconds() {
+    let (mut view, nodes) = (View::new(at(0)), [1, 2, 3].map(NodeId));
+    for node in nodes {
+        view.connected(node, SessionId(1), at(0));
+    }
+    let mut is_starved = |second, shares_ms: [u64; 3]| {
+        for (node, ms) in nodes.into_iter().zip(shares_ms).rev() {
+            let report =
+                wire::Heartbeat { processor_share_micros: ms * 1_000, ..Default::default() };
+            view.heartbeat(node, SessionId(1), &report, at(second)).unwrap();
+        }
+        view.is_starved(NODE, at(second))
+    };
+    assert!(!is_starved(1, [20, 900, 900]) && !is_starved(4, [20, 900, 900]), "others may follow");
+    assert!(!is_starved(5, [20, 20, 900]) && !is_starved(20, [20, 20, 900]), "most are starved");
+    assert!(!is_starved(21, [20, 0, 0]) && !is_starved(30, [20, 0, 0]), "others report nothing");
+    assert!(!is_starved(31, [20, 900, 900]) && is_starved(36, [20, 900, 900]));
+    assert!(is_starved(335, [900; 3]), "it may only seem to have recovered");
+    assert!(!is_starved(336, [900; 3]));
+}

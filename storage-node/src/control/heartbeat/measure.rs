@@ -5,6 +5,7 @@ use super::{hot_ranges, metrics};
 use crate::execution::state::{ExecutionStates, Traffic, TrafficTotals, work};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
+use rangedb_host::load::ShareMeter;
 use rangedb_multiraft::store::StoreWork;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_raft_log::RaftLog;
@@ -33,6 +34,8 @@ const REPORTED_WORK_MIN: u64 = 100;
 
 /// Measures the node and its ranges.
 pub struct Meter {
+    /// The owner of the meter runs it.
+    pub processor: Arc<ShareMeter>,
     engine: Arc<dyn Engine>,
     log: Arc<dyn RaftLog>,
     states: Arc<ExecutionStates>,
@@ -144,6 +147,7 @@ impl Meter {
         disk_capacity: u64,
     ) -> Self {
         Self {
+            processor: Arc::default(),
             engine,
             log,
             states,

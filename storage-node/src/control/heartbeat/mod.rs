@@ -207,6 +207,7 @@ impl Heartbeat {
             damage_states: damage.sentences.iter().map(|(state, _)| (*state).into()).collect(),
             damage: damage.sentences.into_iter().map(|(_, text)| text).collect(),
             damaged_spans: damage.spans.into_iter().map(report::damaged_span).collect(),
+            processor_share_micros: self.meter.processor.share().0,
             peers: self.reachability.last_results(),
             snapshots: self.snapshots.report(),
             // Read first: the reports must not be older than the round.

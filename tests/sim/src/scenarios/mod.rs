@@ -26,6 +26,7 @@ mod pieces;
 mod regions;
 mod rest;
 mod setup;
+mod starvation;
 mod stopped_clocks;
 mod time;
 mod trio;
@@ -86,6 +87,7 @@ pub enum Scenario {
     Narrow,
     SlowDisks,
     HungDisk,
+    StarvedLeaders,
     Elections,
     OracleLease,
     StoppedClocks,
@@ -153,6 +155,7 @@ impl Scenario {
     }
 
     /// The process of the machine `driver`. It returns only if the scenario passes.
+    // tidy: long because it is one table: the function of each scenario.
     pub async fn run(self, parameters: &Parameters, distances: &Distances) {
         setup::LEASE_READS.set(parameters.leases || self.needs_leases());
         let has_faults = !matches!(
@@ -217,6 +220,7 @@ impl Scenario {
             Self::StoppedClocks => Box::pin(stopped_clocks::run()).await,
             Self::Founders => Box::pin(founders::run()).await,
             Self::Restarts => Box::pin(founders::restarts::run()).await,
+            Self::StarvedLeaders => Box::pin(starvation::run()).await,
             Self::HungDisk => disks::hung(parameters.layout()).await,
         };
         if let Err(error) = result {

@@ -1,10 +1,12 @@
-//! Hands placement's leadership to a member that more nodes and gateways can call (`docs/internals/broken-links.md`).
+//! Hands placement's leadership to a member that more nodes and gateways can call (`docs/internals/broken-links.md`),
+//! or that gets clearly more processor time (`docs/internals/slow-disks.md`).
 
 use super::state::LeaderState;
 use crate::oracle::TimestampService;
 use crate::state::State;
 use rangedb_host::Backoff;
 use rangedb_types::PlacementId;
+use rangedb_types::starvation::STARVED_AFTER;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -17,20 +19,43 @@ const HAND_OVER_AFTER: Duration = Duration::from_millis(1200);
 const RETRY_PAUSE_FIRST: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
+/// What another member may have more of than the leader.
+#[derive(Clone, Copy)]
+pub(super) enum Advantage {
+    Callers,
+    ProcessorTime,
+}
+
 /// Runs for as long as the leadership term.
-pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
+pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService, advantage: Advantage) {
+    let consensus = &leader.consensus;
     let mut rounds = interval(ROUND_INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
     let mut outdone_since: Option<Instant> = None;
     loop {
         rounds.tick().await;
-        let better = leader.consensus.better_called(leader.possible_successors()).await;
+        let ids = leader.possible_successors();
+        let (better, hand_over_after) = match advantage {
+            Advantage::Callers => (Some(consensus.better_called(ids).await), HAND_OVER_AFTER),
+            Advantage::ProcessorTime => {
+                (consensus.with_more_processor_time(ids).await, STARVED_AFTER)
+            }
+        };
+        let Some(better) = better else { continue };
         if better.is_empty() {
             outdone_since = None;
             backoff.reset();
-        } else if outdone_since.get_or_insert_with(Instant::now).elapsed() >= HAND_OVER_AFTER {
-            tracing::info!(successors = ?better, "more nodes and gateways can call other members; handing over");
+        } else if outdone_since.get_or_insert_with(Instant::now).elapsed() >= hand_over_after {
+            match advantage {
+                Advantage::Callers => {
+                    tracing::info!(successors = ?better, "more nodes and gateways can call other members; handing over");
+                }
+                Advantage::ProcessorTime => {
+                    tracing::info!(successors = ?better, "this member gets too little processor time; handing over");
+                    consensus.keep_processor_share();
+                }
+            }
             timestamps.hand_over(better).await;
             sleep(backoff.pause()).await;
         }
