@@ -13,13 +13,13 @@ TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CARGO_BUILD_TARGET_DIR),target)
 
 # The operator is a workspace of its own, and needs no RocksDB.
 OPERATOR := --manifest-path deploy/operator/Cargo.toml
-RUN_TESTS := tests/run.sh
+WITH_COMMANDS := . tests/support/commands.sh;
 # A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
-.PHONY: help setup setup-test setup-compose run build-quick demo check test test-long sim verify fix bench \
-	cluster clean deny image operator-image up down package release reference crate-test
-# The steps of `test` share the processors and one build.
+.PHONY: help setup run cluster image operator-image up down bench package release verify test test-long test-operator \
+	sim fix reference deny
+# Targets share the processors and one build.
 .NOTPARALLEL:
 
 help: ## Show the targets
@@ -28,47 +28,39 @@ help: ## Show the targets
 setup: ## Install what a build needs and this machine lacks (Debian, Ubuntu), and configure cargo
 	@deploy/setup.sh build
 
-setup-test:
-	@deploy/setup.sh test
-
-setup-compose:
-	@deploy/setup.sh compose
-
 run: ## Build and serve the whole database in one process, data in ./data; ENGINE=btree builds without RocksDB
 	@[[ "$(ENGINE)" =~ ^(rocksdb|btree|memory)$$ ]] || { echo "ENGINE must be rocksdb, btree or memory" >&2; exit 2; }
 	@deploy/setup.sh $(if $(filter rocksdb,$(ENGINE)),build,without-rocksdb)
-	@$(MAKE) --no-print-directory build-quick
-	@exec $(TARGET_DIR)/quick/rangedb-cli dev --data-dir $(DATA_DIR) $(if $(filter-out rocksdb,$(ENGINE)),--engine $(ENGINE))
-
-build-quick:
 	@deploy/build.sh $(if $(filter rocksdb,$(ENGINE)),quick,without-rocksdb)
+	@exec $(TARGET_DIR)/quick/rangedb-cli dev --data-dir $(DATA_DIR) $(if $(filter-out rocksdb,$(ENGINE)),--engine $(ENGINE))
 
 cluster: setup ## Start 3 placement, 3 storage-node and 2 gateway processes on loopback
 	@exec deploy/cluster.sh
 
-image: setup-compose ## Build container images without pulling anything
+image: ## Build container images without pulling anything
+	@deploy/setup.sh compose
 	@exec deploy/image.sh
 
-operator-image: setup-compose ## Build the image of the operator for Kubernetes
+operator-image: ## Build the image of the operator for Kubernetes
+	@deploy/setup.sh compose
 	@exec deploy/image.sh operator
 
-up: setup-compose ## Start a cluster with TLS, login and a load balancer in containers (Docker)
+up: ## Start a cluster with TLS, login and a load balancer in containers (Docker)
+	@deploy/setup.sh compose
 	@exec deploy/compose/cluster.sh up
 
 down: ## Stop it and keep its data; DATA=delete deletes them
 	@exec deploy/compose/cluster.sh down $(DATA)
 
-demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
-	@exec deploy/demo.sh
-
 bench_parts := scale|large|contention|clients|failover|overload|idle|life
-bench: setup-test ## Measure speed, then run the tests that have bounds on it; PART=scale, large, contention, clients, failover, overload, idle, life, distance or bounds
+bench: ## Measure speed, then run the tests that have bounds on it; PART=scale, large, contention, clients, failover, overload, idle, life, distance or bounds
+	@deploy/setup.sh test
 	@[[ "$(PART)" =~ ^(|$(bench_parts)|distance|bounds)$$ ]] || { echo "PART must be one of $(bench_parts)|distance|bounds" >&2; exit 2; }
 	@[[ "$(PART)" =~ distance|bounds ]] || deploy/setup.sh bench
 	@[[ ! "$(PART)" =~ $(bench_parts) ]] || export RANGEDB_BENCH_PARTS=$(PART); \
 		[[ "$(PART)" =~ distance|bounds ]] || deploy/bench.sh
 	@[[ ! "$(PART)" =~ ^(|distance)$$ ]] || deploy/bench.sh distance $(ARGS) || [[ $$? = 77 && -z "$(PART)" ]]
-	@[[ ! "$(PART)" =~ ^(|bounds)$$ ]] || $(RUN_TESTS) speed
+	@[[ ! "$(PART)" =~ ^(|bounds)$$ ]] || tests/run.sh speed
 
 package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package
@@ -79,33 +71,32 @@ release: setup ## Write the packages, the images and the chart to dist/; TAG mus
 	@command -v helm >/dev/null || deploy/setup.sh helm
 	@exec deploy/release.sh "$${TAG:-}"
 
-verify: setup-test ## Check format, lints and types
+verify: ## Check format, lints and types
+	@deploy/setup.sh test
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt --check --manifest-path tests/faults/fuzz/Cargo.toml
 	$(CARGO) fmt --check $(OPERATOR)
 	deploy/lint.sh $(OR_SKIPPED)
 	$(CARGO) clippy --workspace --all-targets --features rangedb-bench-client/postgres --locked -- -D warnings
 
-check: verify ## Lints, house rules, unit tests and simulations of single layers
-	@$(RUN_TESTS) unit
+test: ## Unit tests, fixed seeds of the simulation, and the tests of whole clusters and of the clients
+	@deploy/setup.sh test
+	@tests/run.sh short $(OR_SKIPPED)
 
-test: setup-test ## Unit tests, fixed seeds of the simulation, and the tests of whole clusters and of the clients
-	@$(RUN_TESTS) test $(OR_SKIPPED)
+test-long: ## All long tests, for many hours; PART=name runs one part (tests/run.sh lists them), ONLY=3 its third command
+	@deploy/setup.sh test
+	@tests/run.sh $(if $(PART),$(PART) $(ONLY),--long) $(OR_SKIPPED)
 
-crate-test: ## Build and test one crate, such as CRATE=mvcc; ARGS selects tests by name
-	@deploy/setup.sh nextest
-	@$(RUN_TESTS) crate "$(CRATE)" $(ARGS)
-
-LONG_PARTS := sim model remaining faults load many-ranges queries replication web etcd kubernetes fuzz upgrade packages services
-test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part, or one of its steps
-	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
+test-operator: ## Lints and unit tests of the operator for Kubernetes
+	@deploy/setup.sh without-rocksdb
+	@$(WITH_COMMANDS) check_operator
 
 sim: ## Simulate whole clusters on fresh seeds, then single layers; SEED=N runs one seed, ARGS adds flags or is a command
 ifeq ($(SEED)$(ARGS),)
 	@$(MAKE) --no-print-directory test-long PART=sim
 else
 	@deploy/setup.sh without-rocksdb
-	@$(CARGO) run --locked --profile checked -p rangedb-sim --features planted-bugs -- $(if $(SEED),run $(SEED)) $(ARGS)
+	@$(WITH_COMMANDS) simulate $(if $(SEED),run $(SEED)) $(ARGS)
 endif
 
 fix: setup ## Format, and apply what the linter can mend by itself
@@ -114,13 +105,11 @@ fix: setup ## Format, and apply what the linter can mend by itself
 	$(CARGO) fmt --all
 	$(CARGO) fmt $(OPERATOR)
 
-reference: setup-test ## Rewrite the commands, settings and errors in docs/reference from the code
-	@$(RUN_TESTS) reference --write
+reference: ## Rewrite the commands, settings and errors in docs/reference from the code
+	@deploy/setup.sh test
+	@$(WITH_COMMANDS) reference --write
 
 deny: ## Check licences, bans and sources of all dependencies
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-deny
 	$(CARGO) deny --locked check licenses bans sources
 	$(CARGO) deny --locked $(OPERATOR) --config deny.toml check licenses bans sources
-
-clean: ## Remove build output; data is left alone
-	$(CARGO) clean

@@ -7,7 +7,7 @@ on:
   workflow_dispatch:
     inputs:
       part:
-        description: A part or step of make test-long
+        description: A part of make test-long, such as "faults" or "faults ONLY=3"
         required: true
 
 permissions:
@@ -19,7 +19,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [remaining, sim, model, faults, upgrade]
+        # The first command of a part has its slow Rust tests. The rest of the last three needs more disk or other packages.
+        part: [sim, model, faults, data, backups, security, upgrade, load ONLY=1, clients ONLY=1, etcd ONLY=1]
     uses: ./.github/workflows/make.yml
     with:
       arguments: test-long PART=${{ matrix.part }}

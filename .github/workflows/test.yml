@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        arguments: [verify, test, test-long PART=operator-unit, deny]
+        arguments: [verify, test, test-operator, deny]
     uses: ./.github/workflows/make.yml
     with:
       arguments: ${{ matrix.arguments }}

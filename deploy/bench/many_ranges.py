@@ -1,4 +1,4 @@
-"""The part `many-ranges` of `make test-long`: three nodes with very many ranges serve all keys, survive the kill and
+"""A test of `make test-long PART=load`: three nodes with very many ranges serve all keys, survive the kill and
 the return of one, and stay within their memory limit. Times and rates are printed, and not checked."""
 
 import time

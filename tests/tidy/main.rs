@@ -99,6 +99,11 @@ fn no_test_lies_where_cargo_builds_none() {
 }
 
 #[test]
+fn every_script_of_tests_is_in_a_part() {
+    report(rules::unlisted_scripts::check(&Repository::open().texts()));
+}
+
+#[test]
 fn no_request_path_asks_for_a_level_up_to_the_floor() {
     use rules::old_levels::{DEFINITION, check, names};
     let definition = Repository::open().text(DEFINITION);

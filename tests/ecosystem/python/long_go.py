@@ -1,4 +1,4 @@
-"""Programs in Go outside the checkout, with plain gRPC and with the client. `make test-long PART=go` runs this file."""
+"""Programs in Go outside the checkout, with plain gRPC and with the client. The part `clients` runs this file."""
 
 import os
 import shutil

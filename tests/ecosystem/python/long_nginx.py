@@ -1,6 +1,6 @@
 """All three clients behind a real nginx, with its defaults and with the manual's example.
 
-The command line stands for the Rust client. `make test-long PART=nginx` runs this file.
+The command line stands for the Rust client. The part `clients` runs this file.
 """
 
 import asyncio

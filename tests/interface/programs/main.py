@@ -22,7 +22,7 @@ Checks = Iterator[tuple[str, Callable[[], str]]]
 
 
 def todays_manual() -> Checks:
-    # The step `python` runs the recipes.
+    # The tests of the Python client run the recipes.
     yield "today's manual", partial(run_suites, [it for it in SUITES if it != "recipes"], REPOSITORY)
 
 

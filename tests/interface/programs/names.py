@@ -1,6 +1,6 @@
 """Every name of the released reference and protocol still exists. New ones are welcome.
 
-Today's names come from today's pages and lists, which the step `reference` and the tests of `tests/interface` compare
+Today's names come from today's pages and lists, which the tests of `tests/interface` compare
 with the programs.
 """
 

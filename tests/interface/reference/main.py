@@ -1,6 +1,6 @@
 """Generates the tables of commands, settings and errors in docs/reference, or checks that they are current.
 
-`tests/run.sh reference` checks, and `make reference` writes. Text outside the markers of a page is written by hand.
+`make test` checks, and `make reference` writes. Text outside the markers of a page is written by hand.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 /*
  * The support of node B for node A, and the binding of a follower on B to its leader on A (docs/internals/leases.md).
- * `make test-long PART=model-node-support` checks it with spin. It stands for:
+ * `tests/sim/models/run.sh long node_support` checks it with spin. It stands for:
  *
  *   storage-node/replica/src/support.rs
  *   storage-node/replica/src/core/binding.rs

@@ -1,6 +1,6 @@
 /*
  * The lease of the timestamp oracle (docs/internals/placement.md).
- * `make test-long PART=model-oracle-lease` checks it with spin. It stands for:
+ * `tests/sim/models/run.sh long oracle_lease` checks it with spin. It stands for:
  *
  *   placement/src/consensus/lease.rs
  *   placement/src/consensus/lease_length.rs

@@ -1,6 +1,6 @@
 /*
  * The lease of a range's leader with three replicas (docs/internals/leases.md).
- * `make test-long PART=model-range-lease` checks it with spin. It stands for:
+ * `tests/sim/models/run.sh long range_lease` checks it with spin. It stands for:
  *
  *   storage-node/replica/src/lease.rs
  *   storage-node/replica/src/core/binding.rs

@@ -1,6 +1,6 @@
 /*
  * Deferred syncs and rejoining replicas (docs/internals/durability.md).
- * `make test-long PART=model-rejoining` checks it with spin. It stands for:
+ * `tests/sim/models/run.sh long rejoining` checks it with spin. It stands for:
  *
  *   storage-node/replica/src/core/rejoining.rs
  *

@@ -1,6 +1,6 @@
 /*
  * Splits and merges with epochs (docs/internals/ranges.md).
- * `make test-long PART=model-split-merge` checks it with spin. It stands for:
+ * `tests/sim/models/run.sh long split_merge` checks it with spin. It stands for:
  *
  *   storage-node/replica/src/apply.rs
  *   storage-node/replica/src/split.rs

@@ -1,4 +1,4 @@
-//! Fixed seeds. They run without optimisation, so they are few, and `tests/support/tiers/remaining.txt` keeps the slow
+//! Fixed seeds. They run without optimisation, so they are few, and `tests/support/tiers/slow.txt` keeps the slow
 //! ones out of `make test`. `make sim` runs many.
 
 #![cfg(target_os = "linux")]

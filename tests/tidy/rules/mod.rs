@@ -13,6 +13,7 @@ pub mod retired_names;
 pub mod size;
 pub mod skipped_tests;
 pub mod sleeps;
+pub mod unlisted_scripts;
 pub mod words;
 
 use std::fmt;

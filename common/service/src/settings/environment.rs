@@ -11,8 +11,8 @@ use figment::value::{Dict, Value};
 const FOREIGN_VARIABLES: [&str; 4] =
     ["RANGEDB_API_KEY", "RANGEDB_API_KEY_FILE", "RANGEDB_ENDPOINTS", "RANGEDB_OUTPUT"];
 /// Prefixes of variables that belong to scripts and tests.
-const FOREIGN_PREFIXES: [&str; 5] =
-    ["RANGEDB_TEST_", "RANGEDB_BENCH_", "RANGEDB_DEMO_", "RANGEDB_CLUSTER_", "RANGEDB_COMPOSE_"];
+const FOREIGN_PREFIXES: [&str; 4] =
+    ["RANGEDB_TEST_", "RANGEDB_BENCH_", "RANGEDB_CLUSTER_", "RANGEDB_COMPOSE_"];
 /// Separates the levels of nested settings.
 const LEVEL: &str = "__";
 /// How the names of the settings end that must not be ignored if they are misspelt, besides those of encryption.

@@ -9,7 +9,7 @@
 //! injected bugs (`node`) prove that violations of the protocol are detected.
 //!
 //! By default the scenarios are limited so that they take seconds; `RANGEDB_TEST_ROUNDS` raises the limits.
-//! `make test-long PART=model-transactions` does so, and `docs/internals/models.md` has a part for each search. The model
+//! `make test-long PART=model` does so, and `docs/internals/models.md` shows how to run one search. The model
 //! stands for `gateway/core/src/transaction`, `storage-node/src/execution/txn` and `storage-node/mvcc/src/txn`.
 
 mod admission_tests;
