@@ -89,7 +89,7 @@ if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     has apt-get ||
         die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl, jq, spin, Node with npm and Python with venv (apt is not available)"
     [ "$(id -u)" -eq 0 ] || has sudo ||
-        die "packages are missing (${missing[*]:-libclang}); run 'make setup' as root once"
+        die "packages are missing; ask an administrator to install ${missing[*]:-libclang-dev} with apt"
     echo "setup: installing missing packages with apt" >&2
     apt update -qq
     if [ "$need_clang" = yes ]; then

@@ -1,8 +1,9 @@
 //! Small file systems that tests fill completely.
 //!
-//! They can be used only where mounting is permitted.
+//! Mounting needs root, or `sudo` without a password. Only `mount` and `umount` get that privilege.
 
 use anyhow::{Context as _, Result, ensure};
+use nix::unistd::{getegid, geteuid};
 use rangedb_service::disk::{self, Reserve, is_full};
 use std::fs::File;
 use std::io::Write as _;
@@ -28,12 +29,14 @@ impl SmallDisk {
         let mut disks = Vec::new();
         for folder in folders {
             std::fs::create_dir_all(folder)?;
-            let size = format!("size={size_bytes}");
-            let mut mount = Command::new("mount");
-            mount.args(["-t", "tmpfs", "-o", &size, "rangedb-test"]).arg(folder);
+            // A server restricts the permissions of its data folder, which only the owner may do.
+            let options = format!("size={size_bytes},uid={},gid={}", geteuid(), getegid());
+            let mut mount = as_root("mount");
+            mount.args(["-t", "tmpfs", "-o", &options, "rangedb-test"]).arg(folder);
             let mounted = mount.output();
             if !mounted.as_ref().is_ok_and(|ended| ended.status.success()) {
-                crate::skip(&format!("small file systems cannot be mounted here: {mounted:?}"))?;
+                eprintln!("mount: {mounted:?}");
+                crate::skip("it mounts a small disk, which needs root or sudo without a password")?;
                 return Ok(None);
             }
             disks.push(Self { path: folder.to_owned() });
@@ -70,7 +73,7 @@ impl SmallDisk {
         File::create(self.path.join(OTHER_DATA))?;
         let used = nix::sys::statvfs::statvfs(&self.path).map(|it| it.files() - it.files_free())?;
         let option = format!("remount,nr_inodes={used}");
-        let status = Command::new("mount").args(["-o", &option]).arg(&self.path).status()?;
+        let status = as_root("mount").args(["-o", &option]).arg(&self.path).status()?;
         ensure!(status.success(), "mount -o {option}: {status}");
         Ok(())
     }
@@ -87,6 +90,15 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         // Processes that are being killed may still use it.
-        let _ = Command::new("umount").arg("--lazy").arg(&self.path).status();
+        let _ = as_root("umount").arg("--lazy").arg(&self.path).status();
     }
+}
+
+fn as_root(program: &str) -> Command {
+    if geteuid().is_root() {
+        return Command::new(program);
+    }
+    let mut command = Command::new("sudo");
+    command.args(["--non-interactive", program]);
+    command
 }
