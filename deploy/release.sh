@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # release.sh [TAG]: writes a release to dist/ (or RANGEDB_DIST_DIR): the packages of `package.sh`, the images of the
 # database and the operator, a chart that names them, and checksums. It needs no Docker, and publishes nothing.
+# With a TAG, the programs must run on Debian 12.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -15,6 +16,28 @@ mkdir "$work/out"
 write_image() { # NAME PROGRAM
     require_portable "$2"
     "$repository/deploy/image-archive.sh" "$1:$version" "$2" | gzip -n >"$work/out/image-$1-$version-linux-$(uname -m).tar.gz"
+}
+
+# Prints the versions of glibc and libstdc++ that a program needs, and that Debian 12 does not have.
+versions_beyond_debian_12() { # PROGRAM
+    local needed newest_there newest
+    needed=$(readelf --version-info --wide "$1") || die "readelf cannot read $1"
+    for newest_there in GLIBC_2.36 GLIBCXX_3.4.30 CXXABI_1.3.13; do
+        newest=$(grep -oE "\b${newest_there%_*}_[0-9.]+" <<<"$needed $newest_there" | sort -V | tail -n 1)
+        [ "$newest" = "$newest_there" ] || echo "$newest"
+    done
+}
+
+# Without a tag, the release is for the builder's own machines, which may well be newer. Images bring their libraries.
+check_libraries() { # TAG
+    local program beyond problem
+    for program in rangedb-cli "${servers[@]}"; do
+        beyond=$(versions_beyond_debian_12 "$binaries/$program")
+        [ -n "$beyond" ] || continue
+        problem="$program does not run on Debian 12, because it needs ${beyond//$'\n'/, }"
+        [ -z "$1" ] || die "$problem; build the release of a tag on Debian 12, with its compiler"
+        say "release: $problem"
+    done
 }
 
 write_chart() {
@@ -32,6 +55,7 @@ hash helm dpkg-shlibdeps || die "a release needs Helm and dpkg-dev"
 
 write_chart
 build_portable
+check_libraries "${1:-}"
 [ "$(cli --version)" = "rangedb-cli $version" ] || die "the programs in $binaries do not have version $version"
 write_image rangedb "$binaries/rangedb-cli"
 [ -n "${RANGEDB_BIN_DIR:-}" ] || portable_cargo deploy/operator/Cargo.toml build --release --locked

@@ -7,9 +7,10 @@ on:
       arguments:
         type: string
         required: true
-      keep:
-        description: A folder that is kept with the run
-        type: string
+      as-root:
+        description: For tests that need namespaces, control groups or ptrace, which Ubuntu denies to users
+        type: boolean
+        default: false
 
 jobs:
   make:
@@ -18,32 +19,31 @@ jobs:
       ARGUMENTS: ${{ inputs.arguments }}
       CARGO_INCREMENTAL: "0"
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # Tests take released programs from the history.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         with:
           go-version-file: client/go/go.mod
           cache-dependency-path: client/go/go.sum
       - run: rustup toolchain install
       - name: make ${{ inputs.arguments }}
+        env:
+          AS_ROOT: ${{ inputs.as-root }}
         run: |
-          read -r -a arguments <<<"$ARGUMENTS"
-          make "${arguments[@]}"
-      - if: inputs.keep
-        uses: actions/upload-artifact@v4
-        with:
-          name: ${{ inputs.keep }}
-          path: ${{ inputs.keep }}
-          if-no-files-found: error
+          read -r -a command <<<"make $ARGUMENTS"
+          if [ "$AS_ROOT" = true ]; then
+            command=(sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" "${command[@]}")
+          fi
+          "${command[@]}"

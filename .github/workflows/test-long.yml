@@ -24,8 +24,10 @@ jobs:
     uses: ./.github/workflows/make.yml
     with:
       arguments: test-long PART=${{ matrix.part }}
+      as-root: true
   requested:
     if: github.event_name == 'workflow_dispatch'
     uses: ./.github/workflows/make.yml
     with:
       arguments: test-long PART=${{ inputs.part }}
+      as-root: true
