@@ -1,6 +1,13 @@
 # Values of the chart; values.schema.json checks them. The manual is docs/operate/kubernetes.md.
+# `enabled` and `global` are accepted for a chart that depends on this one, and have no effect here.
 
-# The image that `make image` builds. A tag that is a version names the release; otherwise the chart's appVersion does.
+# The names of all objects begin with the cluster's name, which stands as NAME below. It is that of the Helm release,
+# RELEASE-nameOverride, or fullnameOverride. A name of more than 36 characters is shortened. A cluster keeps its first name.
+nameOverride: ""
+fullnameOverride: ""
+
+# The image that `make image` builds. A tag that is a version names the release; otherwise the chart's appVersion does,
+# which also replaces an empty tag.
 image:
   repository: rangedb
   tag: local
@@ -121,7 +128,7 @@ commonAnnotations: {}
 # The account of servers, and of the jobs that do not call Kubernetes. The other jobs and the operator have their own.
 serviceAccount:
   create: false
-  # Default: with `create` the name of the release, otherwise the namespace's default account.
+  # Default: with `create` the name of the cluster, otherwise the namespace's default account.
   name: ""
   annotations: {}
 
@@ -144,8 +151,8 @@ seLinuxLevel: ""
 tls:
   # chart          jobs of the chart create the certificates, and renew them every month
   # cert-manager   cert-manager does both
-  # secrets        the secrets RELEASE-placement-tls, -storage-tls, -gateway-tls and -admin-tls exist already;
-  #                in the small form RELEASE-server-tls and -admin-tls
+  # secrets        the secrets NAME-placement-tls, -storage-tls, -gateway-tls and -admin-tls exist already;
+  #                in the small form NAME-server-tls and -admin-tls
   # none           no TLS and no logins: every pod that reaches the cluster can change all data
   mode: chart
   # Further names and addresses by which clients reach the gateways.
@@ -157,7 +164,7 @@ tls:
 bootstrap: true
 
 # For docs/operate/kubernetes-recovery.md: names of pods, such as db-server-0. ALL PODS OF THEIR KIND STOP, and a pod
-# NAME-maintenance mounts the volume of each named one.
+# POD-maintenance mounts the volume of each named one.
 maintenance: []
 
 encryption:

@@ -276,6 +276,7 @@ def test_harmful_changes_are_refused_and_change_nothing(bed: Bed) -> None:
         "image.tag=v0.3.9": "needs release 0.4.0",
         "image.tag=2.0.0": "only consecutive releases",
         "form=small": "its data would be left behind",
+        "nameOverride=orders": "set fullnameOverride=db",
         "storage.volume.size=1Ti": "--cascade=orphan",
         "storage.engine=btree": "keeps its first engine",
         "tls.mode=none": "could not connect",

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import subprocess
+import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -55,6 +56,8 @@ REFUSALS = {
     "maintenance={db-server-0}": "such as db-placement-0",
     "maintenance={db-placement-0},operator.enabled=true": "without the operator",
     "serviceAccount.annotations.role=x": "serviceAccount.create",
+    "nameOverride=a.b": "set fullnameOverride",
+    "backup.log=null": "missing property 'log'",
 }
 SERVERS = ("placement", "storage", "gateway")
 GROUPS = (*SERVERS, "jobs", "operator")
@@ -72,7 +75,10 @@ def render(*arguments: str, release: str = "db") -> subprocess.CompletedProcess[
 
 def objects(values: Json, *arguments: str) -> list[Json]:
     """All objects of a release with the operator, and the workloads within its resource."""
-    result = render("--set-json", json.dumps(values), "--set", "operator.enabled=true", *arguments)
+    return parse(render("--set-json", json.dumps(values), "--set", "operator.enabled=true", *arguments))
+
+
+def parse(result: subprocess.CompletedProcess[str]) -> list[Json]:
     assert result.returncode == 0, result.stderr
     to_json = [f"{TOOLS}/kubectl", "patch", "--local", "-f-", "--type=merge", "--patch={}", r'-ojsonpath={@}{"\n"}']
     found = [json.loads(it) for it in subprocess.check_output(to_json, input=result.stdout, text=True).splitlines()]
@@ -271,6 +277,98 @@ class Values(unittest.TestCase):
         volume = named["Pod", "db-placement-1-maintenance"]["volumes"][0]
         self.assertEqual(volume["persistentVolumeClaim"], {"claimName": "data-db-placement-1"})
         self.assertNotIn(("Job", "db-setup"), named)
+
+
+class UsesOfHelm(unittest.TestCase):
+    """What the users of Helm do with any chart."""
+
+    def parent(self, *names: str) -> Path:
+        """A chart that depends on ours once under each name."""
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        ours = {"name": "rangedb", "version": "*", "repository": CHART.as_uri()}
+        dependencies = [ours | {"alias": it, "condition": f"{it}.enabled"} for it in names]
+        chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+        values = {"global": {"team": "a"}} | {it: {"enabled": True} for it in names}
+        (folder / "Chart.yaml").write_text(json.dumps(chart))
+        (folder / "values.yaml").write_text(json.dumps(values))
+        (folder / "templates").mkdir()
+        result = helm("dependency", "update", "--skip-refresh", folder)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return folder
+
+    def test_a_condition_switches_the_dependency_and_an_alias_renames_no_object(self) -> None:
+        def without_owners(result: subprocess.CompletedProcess[str]) -> list[str]:
+            return [re.sub(r'"rangedb/owner": "[^"]*"', "", json.dumps(it)) for it in parse(result)]
+
+        for name in ("rangedb", "orders"):
+            parent = self.parent(name)
+            linted = helm("lint", "--strict", "--with-subcharts", parent)
+            self.assertEqual(linted.returncode, 0, linted.stdout + linted.stderr)
+            values = {"monitoring": {"rules": True, "dashboards": True}}
+            found = without_owners(helm("template", "db", parent, "--set-json", json.dumps({name: values})))
+            self.assertCountEqual(found, without_owners(render("--set-json", json.dumps(values))))
+            off = helm("template", "db", parent, "--set", f"{name}.enabled=false")
+            self.assertEqual((off.returncode, off.stdout.strip()), (0, ""), off.stderr)
+
+    def test_two_clusters_of_one_release_need_two_names_and_then_share_nothing(self) -> None:
+        parent = self.parent("orders", "cache")
+        self.assertIn("two clusters with the name shop: set nameOverride", helm("template", "shop", parent).stderr)
+        found = parse(helm("template", "shop", parent, "--set", "cache.nameOverride=cache"))
+        self.assertEqual(len({(it["kind"], it["metadata"]["name"]) for it in found}), 2 * len(parse(render())))
+        selectors = [json.dumps(it["spec"]["selector"]) for it in found if it["kind"] == "Service"]
+        self.assertEqual(len(set(selectors)), 6)
+
+    def test_an_overridden_name_replaces_that_of_the_release_everywhere(self) -> None:
+        for values in ("operator.enabled=true", "serviceAccount.create=true", f"{EVERYTHING},form=small"):
+            wanted = render("--set", values, release="shop-db").stdout.replace('"shop-db/rangedb"', '"shop/rangedb"')
+            for override in ("nameOverride=db", "fullnameOverride=shop-db,nameOverride=other"):
+                result = render("--set", f"{values},{override}", release="shop")
+                self.assertEqual((result.returncode, result.stdout), (0, wanted), result.stderr)
+        self.assertEqual(render("--set", "fullnameOverride=db", release="1.db").returncode, 0)
+
+    def test_long_release_names_are_shortened_and_stay_distinct(self) -> None:
+        # A CronJob and a StatefulSet add eleven characters to their names.
+        lengths_max, services = {"CronJob": 52, "StatefulSet": 52}, set()
+        for release in ("a" * 36, "a" * 52 + "b", "a" * 52 + "c", "a" * 26 + "-" + "a" * 26):
+            for it in parse(render(release=release)):
+                self.assertLessEqual(len(it["metadata"]["name"]), lengths_max.get(it["kind"], 63))
+                services |= {it["metadata"]["name"]} if it["kind"] == "Service" else set()
+        self.assertEqual(len(services), 12)
+        self.assertIn("a" * 36 + "-storage", services)
+
+    def test_numbers_and_booleans_of_set_become_text_where_kubernetes_needs_it(self) -> None:
+        values = (
+            "image.tag=20260101,commonLabels.team=7,commonAnnotations.paid=true,gateway.service.annotations.idle=3600,"
+            "gateway.podAnnotations.scrape=true,gateway.podLabels.old=false,gateway.nodeSelector.ssd=true,"
+            "gateway.extraEnv[0].name=LIMIT,gateway.extraEnv[0].value=10000000"
+        )
+        self.assertEqual(parse(render("--set", values)), parse(render("--set-string", values)))
+        # The numbers of a file are floats.
+        result = render("--set-json", '{"image": {"tag": 20260101}}')
+        self.assertIn('image: "rangedb:20260101"', result.stdout, result.stderr)
+
+    def test_null_for_an_empty_default_or_an_entry_changes_nothing(self) -> None:
+        keys = (
+            "priorityClassName tls.hosts tls.issuerRef placement.ids storage.drainedTo storage.volume.storageClass "
+            "encryption.keySecret etcd.enabled backup.enabled backup.url monitoring.rules operator.finaliseImage "
+            "operator.paused operator.allowDowntime storage.settings.locality storage.nodeSelector.a "
+            "jobs.affinity.podAffinity gateway.podLabels.a gateway.podAnnotations.a gateway.service.annotations.a "
+            "gateway.resources.limits"
+        )
+        nulls = ",".join(f"{it}=null" for it in keys.split())
+        self.assertEqual(objects({}, "--set", nulls), objects({}))
+        self.assertEqual(parse(render("--set", f"{nulls},operator.enabled=null")), parse(render()))
+
+    def test_null_removes_a_default(self) -> None:
+        keys = ("image.tag", "gateway.cpu", "jobs.resources.limits.memory", "podSecurityContext.fsGroup", "backup.keep")
+        backup = {"backup": {"enabled": True, "claim": "b", "keySecret": "k"}}
+        found = objects(backup, "--set", ",".join(f"{it}=null" for it in keys))
+        named = {name: pod for name, _, pod in pods(found)}
+        (gateway,), job = containers(named["gateway"]), containers(named["setup"])[1]
+        self.assertRegex(gateway["image"], r"^rangedb:\d+\.\d+\.\d+$")
+        self.assertEqual((gateway["resources"]["requests"], job["resources"]["limits"]), ({"memory": "1Gi"}, {}))
+        self.assertNotIn("fsGroup", named["gateway"]["spec"]["securityContext"])
+        self.assertIn("--keep-all", job["args"])
 
 
 if __name__ == "__main__":

@@ -1,12 +1,50 @@
 {{/* Names, labels, addresses and sizes. A template with several arguments takes a list whose first item is the root. */}}
 
+{{/*
+(root): the name of the cluster, with which the names of all objects begin. An alias of the chart is no part of it, because
+claims are found by their names. The longest name of a job or pod leaves it 36 characters.
+*/}}
+{{- define "rangedb.name" -}}
+{{- $name := .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | join "-") }}
+{{- if gt (len $name) 36 }}{{ trunc 27 $name | trimAll "-" }}-{{ sha256sum $name | trunc 8 }}{{ else }}{{ $name }}{{ end }}
+{{- end }}
+
+{{/* (root): tells this use of the chart from others in the namespace, also within one release. */}}
+{{- define "rangedb.owner" -}}
+{{ .Release.Name }}/{{ dir .Template.BasePath }}
+{{- end }}
+
+{{/* (maps): a JSON object with the entries of all. A later entry replaces an earlier one, and null removes it. */}}
+{{- define "rangedb.merged" -}}
+{{- $merged := dict }}
+{{- range $entries := . }}
+  {{- range $name, $value := $entries }}
+    {{- if kindIs "invalid" $value }}{{ $_ := unset $merged $name }}{{ else }}{{ $_ := set $merged $name $value }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- toJson $merged }}
+{{- end }}
+
+{{/* (maps): the same with text as values, because `--set` makes numbers and booleans of what looks like one. */}}
+{{- define "rangedb.texts" -}}
+{{- $texts := include "rangedb.merged" . | fromJson }}
+{{- range $name, $value := $texts }}
+  {{- if not (kindIs "string" $value) }}{{ $_ := set $texts $name (toJson $value) }}{{ end }}
+{{- end }}
+{{- toJson $texts }}
+{{- end }}
+
+{{- define "rangedb.tag" -}}
+{{ (include "rangedb.texts" (list .Values.image) | fromJson).tag | default .Chart.AppVersion }}
+{{- end }}
+
 {{- define "rangedb.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag }}
+{{ .Values.image.repository }}:{{ include "rangedb.tag" . }}
 {{- end }}
 
 {{/* The release of RangeDB that the image holds. */}}
 {{- define "rangedb.release" -}}
-{{ regexFind `^v?\d+\.\d+\.\d+` .Values.image.tag | trimPrefix "v" | default .Chart.AppVersion }}
+{{ regexFind `^v?\d+\.\d+\.\d+` (include "rangedb.tag" .) | trimPrefix "v" | default .Chart.AppVersion }}
 {{- end }}
 
 {{/* (root): empty unless placement creates the user `admin`. */}}
@@ -24,7 +62,7 @@
 {{ if include "rangedb.isSmall" . }}server{{ else }}placement storage gateway{{ end }}
 {{- end }}
 
-{{/* (root): the component behind the service RELEASE-gateway. */}}
+{{/* (root): the component behind the service NAME-gateway. */}}
 {{- define "rangedb.front" -}}
 {{ include "rangedb.components" . | splitList " " | last }}
 {{- end }}
@@ -33,7 +71,7 @@
 {{- define "rangedb.inMaintenance" -}}
 {{- $pods := list }}
 {{- range (first .).Values.maintenance }}
-  {{- if eq (regexReplaceAll `\d+$` . "") (printf "%s-%s-" (first $).Release.Name (last $)) }}{{ $pods = append $pods . }}{{ end }}
+  {{- if eq (regexReplaceAll `\d+$` . "") (printf "%s-%s-" (include "rangedb.name" (first $)) (last $)) }}{{ $pods = append $pods . }}{{ end }}
 {{- end }}
 {{- toJson $pods }}
 {{- end }}
@@ -41,7 +79,7 @@
 {{/* (root, component) */}}
 {{- define "rangedb.selector" -}}
 app.kubernetes.io/name: rangedb
-app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/instance: {{ include "rangedb.name" (first .) | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
@@ -55,33 +93,33 @@ app.kubernetes.io/version: {{ include "rangedb.release" (first .) | quote }}
 {{- define "rangedb.metadata" -}}
 {{- $root := first . }}
 {{- $own := index (append . dict) 3 -}}
-name: {{ $own.name | default (list $root.Release.Name (index . 2) | compact | join "-") | quote }}
+name: {{ $own.name | default (list (include "rangedb.name" $root) (index . 2) | compact | join "-") | quote }}
 namespace: {{ $root.Release.Namespace | quote }}
 labels:
   {{- include "rangedb.labels" (slice . 0 2) | nindent 2 }}
-  {{- with mergeOverwrite dict ($root.Values.commonLabels | default dict) ($own.labels | default dict) }}
+  {{- with include "rangedb.texts" (list $root.Values.commonLabels $own.labels) | fromJson }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-{{- with mergeOverwrite dict ($root.Values.commonAnnotations | default dict) ($own.annotations | default dict) }}
+{{- with include "rangedb.texts" (list $root.Values.commonAnnotations $own.annotations) | fromJson }}
 annotations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
 {{/* (root): the service account of the pods that need no role, or nothing. */}}
 {{- define "rangedb.serviceAccount" -}}
-{{- with .Values.serviceAccount }}{{ .name | default (empty .create | ternary "" $.Release.Name) }}{{ end }}
+{{- with .Values.serviceAccount }}{{ .name | default (empty .create | ternary "" (include "rangedb.name" $)) }}{{ end }}
 {{- end }}
 
 {{/* (root, component): the full name of its service. */}}
 {{- define "rangedb.host" -}}
 {{- $root := first . -}}
-{{ $root.Release.Name }}-{{ last . }}.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}
+{{ include "rangedb.name" $root }}-{{ last . }}.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}
 {{- end }}
 
 {{/* The addresses of all placement members, separated by commas. */}}
 {{- define "rangedb.members" -}}
 {{- range $ordinal := until (int .Values.placement.replicas) }}
-{{- if $ordinal }},{{ end }}{{ $.Release.Name }}-placement-{{ $ordinal }}.{{ include "rangedb.host" (list $ "placement") }}:8281
+{{- if $ordinal }},{{ end }}{{ include "rangedb.name" $ }}-placement-{{ $ordinal }}.{{ include "rangedb.host" (list $ "placement") }}:8281
 {{- end }}
 {{- end }}
 
@@ -91,9 +129,9 @@ annotations: {{ toJson . }}
 {{- $hosts := list (printf "*.%s" (include "rangedb.host" .)) (include "rangedb.host" .) }}
 {{- if eq (last .) "gateway" }}{{ $hosts = list }}{{ end }}
 {{- if eq (last .) (include "rangedb.front" $root) }}
-  {{- $name := printf "%s-gateway" $root.Release.Name }}
+  {{- $name := printf "%s-gateway" (include "rangedb.name" $root) }}
   {{- $qualified := printf "%s.%s" $name $root.Release.Namespace }}
-  {{- $hosts = concat $hosts (list (include "rangedb.host" (list $root "gateway")) (printf "%s.svc" $qualified) $qualified $name) $root.Values.tls.hosts }}
+  {{- $hosts = concat $hosts (list (include "rangedb.host" (list $root "gateway")) (printf "%s.svc" $qualified) $qualified $name) ($root.Values.tls.hosts | default list) }}
 {{- end }}
 {{- concat $hosts (list "localhost" "127.0.0.1") | uniq | toJson }}
 {{- end }}

@@ -9,7 +9,7 @@
 
 {{/* (values of a group): items of `args`, each after a line break. */}}
 {{- define "rangedb.nodeArgs" -}}
-{{- if not (pick (.settings | default dict) "locality" "storage_node.locality") }}
+{{- if not (pick (include "rangedb.merged" (list .settings) | fromJson) "locality" "storage_node.locality") }}
 # One value for region and zone: either label may be missing, and a node refuses an empty value.
 - --locality
 - zone=$(REGION)/$(ZONE),rack=$(MACHINE)

@@ -6,9 +6,7 @@ jobs or operator.
 {{/* (YAML, fields that replace its own) */}}
 {{- define "rangedb.override" -}}
 {{- if last . }}
-  {{- $fields := fromYaml (first .) }}
-  {{- range $name, $value := last . }}{{ $_ := set $fields $name $value }}{{ end }}
-  {{- toJson $fields }}
+  {{- include "rangedb.merged" (list (fromYaml (first .)) (last .)) }}
 {{- else }}
   {{- first . }}
 {{- end }}
@@ -55,10 +53,14 @@ priorityClassName: {{ quote . }}
 
 {{/* (values of a group): the fields of a pod's `spec` that select machines, each after a line break. */}}
 {{- define "rangedb.machines" -}}
-{{- range $name := list "nodeSelector" "tolerations" "affinity" }}
-{{- with get $ $name }}
-{{ $name }}: {{ toJson . }}
+{{- with include "rangedb.texts" (list .nodeSelector) | fromJson }}
+nodeSelector: {{ toJson . }}
 {{- end }}
+{{- with .tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- with include "rangedb.merged" (list .affinity) | fromJson }}
+affinity: {{ toJson . }}
 {{- end }}
 {{- end }}
 
@@ -88,9 +90,14 @@ serviceAccount: {{ quote . }}
 {{- $own := get (first .).Values (last .) | default dict }}
 {{- $text := "requests: {cpu: 10m, memory: 64Mi}\nlimits: {memory: 256Mi}" }}
 {{- with $own.memory }}
-  {{- $text = printf "requests: {cpu: %s, memory: %s}\nlimits: {memory: %s}" (quote $own.cpu) . . }}
+  {{- $text = printf "requests: {cpu: %s, memory: %s}\nlimits: {memory: %s}" (quote $own.cpu | default "null") . . }}
 {{- end }}
-{{- with $own.resources }}{{ mergeOverwrite (fromYaml $text) . | toJson }}{{ else }}{{ $text }}{{ end }}
+{{- $resources := fromYaml $text }}
+{{- range $kind, $amounts := $resources }}
+  {{- $given := dig $kind dict ($own.resources | default dict) }}
+  {{- $_ := set $resources $kind (include "rangedb.merged" (list $amounts $given) | fromJson) }}
+{{- end }}
+{{- toJson $resources }}
 {{- end }}
 
 {{/* (root, group, image): fields of every container. */}}
@@ -116,10 +123,10 @@ resources:
 {{- $own := get $values (last .) | default dict -}}
 labels:
   {{- include (eq (last .) "operator" | ternary "rangedb.selector" "rangedb.labels") (slice . 0 2) | nindent 2 }}
-  {{- with mergeOverwrite dict ($values.commonLabels | default dict) ($own.podLabels | default dict) }}
+  {{- with include "rangedb.texts" (list $values.commonLabels $own.podLabels) | fromJson }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-{{- with $own.podAnnotations }}
+{{- with include "rangedb.texts" (list $own.podAnnotations) | fromJson }}
 annotations: {{ toJson . }}
 {{- end }}
 {{- end }}
@@ -161,6 +168,11 @@ podAntiAffinity:
             {{- include "rangedb.selector" . | nindent 12 }}
 {{- end }}
 
+{{/* (item of `extraEnv`) */}}
+{{- define "rangedb.variable" -}}
+{{ include "rangedb.merged" (list . (include "rangedb.texts" (list (pick . "value")) | fromJson)) }}
+{{- end }}
+
 {{/* (root, component): the beginning of a server's container. It ends within `env`, so that more can follow. */}}
 {{- define "rangedb.server" -}}
 {{- $root := first . }}
@@ -189,12 +201,12 @@ readinessProbe:
 env:
   - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: RANGEDB_MEMORY_LIMIT, value: {{ div (mul (include "rangedb.bytes" $own.memory) 3) 4194304 }}MiB}
-  {{- range $name, $value := $own.settings }}
+  {{- range $name, $value := include "rangedb.texts" (list $own.settings) | fromJson }}
   - name: RANGEDB_{{ upper $name | replace "." "__" }}
-    value: {{ include "rangedb.literal" (kindIs "string" $value | ternary $value (toJson $value)) }}
+    value: {{ include "rangedb.literal" $value }}
   {{- end }}
   {{- range $own.extraEnv }}
-  - {{ toJson . }}
+  - {{ include "rangedb.variable" . }}
   {{- end }}
 {{- end }}
 
@@ -230,20 +242,20 @@ env:
 {{/* A pod starts when the listed keys exist. The mode 288 is 0440. */}}
 {{- define "rangedb.serverVolumes" -}}
 {{- $values := (first .).Values }}
-{{- $release := (first .).Release.Name -}}
+{{- $cluster := include "rangedb.name" (first .) -}}
 {{- if ne $values.tls.mode "none" -}}
 - name: certs
   projected:
     defaultMode: 288
     sources:
       - secret:
-          name: {{ $release }}-{{ last . }}-tls
+          name: {{ $cluster }}-{{ last . }}-tls
           items:
             - {key: ca.crt, path: ca.crt}
       {{- if eq $values.tls.mode "cert-manager" }}
             - {key: tls.crt, path: node.crt}
             - {key: tls.key, path: node.key}
-      - secret: {name: {{ $release }}-admin-tls, items: [{key: ca.crt, path: client-ca.crt}]}
+      - secret: {name: {{ $cluster }}-admin-tls, items: [{key: ca.crt, path: client-ca.crt}]}
       {{- else }}
             - {key: node.crt, path: node.crt}
             - {key: node.key, path: node.key}
@@ -279,9 +291,9 @@ env:
   projected:
     defaultMode: 288
     sources:
-      - secret: {name: {{ .Release.Name }}-{{ include "rangedb.front" . }}-tls, items: [{key: ca.crt, path: ca.crt}]}
+      - secret: {name: {{ include "rangedb.name" . }}-{{ include "rangedb.front" . }}-tls, items: [{key: ca.crt, path: ca.crt}]}
       - secret:
-          name: {{ .Release.Name }}-admin-tls
+          name: {{ include "rangedb.name" . }}-admin-tls
           items: [{key: {{ $key }}.crt, path: client.crt}, {key: {{ $key }}.key, path: client.key}]
 {{- end }}
 {{- end }}
@@ -305,7 +317,8 @@ initContainers:
 {{- define "rangedb.statefulSet" -}}
 {{- $own := get (first .).Values (last .) }}
 {{- $isStopped := include "rangedb.inMaintenance" . | fromJsonArray | empty | not }}
-{{- $installed := $isStopped | ternary (dict "rangedb/replicas" (toString $own.replicas)) dict }}
+{{- $installed := dict "rangedb/owner" (include "rangedb.owner" (first .)) }}
+{{- if $isStopped }}{{ $_ := set $installed "rangedb/replicas" (toString $own.replicas) }}{{ end }}
 {{- with $own.engine }}{{ $_ := merge $installed (dict "rangedb/engine" . "rangedb/tls" (first $).Values.tls.mode) }}{{ end -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -313,7 +326,7 @@ metadata:
   {{- include "rangedb.metadata" (concat . (list (last .) (dict "annotations" $installed))) | nindent 2 }}
 spec:
   replicas: {{ $isStopped | ternary 0 $own.replicas }}
-  serviceName: {{ (first .).Release.Name }}-{{ last . }}
+  serviceName: {{ include "rangedb.name" (first .) }}-{{ last . }}
   # No placement member is ready before a majority runs. An update replaces one pod at a time, from the last one, and
   # waits only for those that it has replaced.
   podManagementPolicy: Parallel

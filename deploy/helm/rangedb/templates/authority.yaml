@@ -2,7 +2,7 @@
 The certificate authorities, before the first installation. Helm's own functions cannot put the kind of a process into
 a certificate, so `rangedb-cli cert` runs in a job. The secret belongs to no release: like the claims, it outlives one.
 */}}
-{{- $name := printf "%s-authority" .Release.Name }}
+{{- $name := printf "%s-authority" (include "rangedb.name" .) }}
 {{- if and (eq .Values.tls.mode "chart") .Values.bootstrap (not (lookup "v1" "Secret" .Release.Namespace $name)) }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $metadata := include "rangedb.metadata" (list . "certificates" "authority" (dict "annotations" $hook)) | nindent 2 }}
@@ -41,7 +41,7 @@ spec:
       initContainers:
         - name: create
           {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 10 }}
-          command: [rangedb-cli, cert, create-ca, --certs-dir, /authority, --cluster, {{ quote .Release.Name }}]
+          command: [rangedb-cli, cert, create-ca, --certs-dir, /authority, --cluster, {{ quote (include "rangedb.name" .) }}]
           volumeMounts: [{name: authority, mountPath: /authority}]
       containers:
         - name: store

@@ -1,6 +1,6 @@
 {{/* The same certificates from cert-manager. Clients have an authority of their own, so that none passes for a server. */}}
 {{- if eq .Values.tls.mode "cert-manager" }}
-{{- $release := .Release.Name }}
+{{- $cluster := include "rangedb.name" . }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -15,19 +15,19 @@ metadata:
   {{- include "rangedb.metadata" (list $ "certificates" $authority) | nindent 2 }}
 spec:
   isCA: true
-  commonName: {{ $release }}-{{ $authority }}
-  secretName: {{ $release }}-{{ $authority }}
+  commonName: {{ $cluster }}-{{ $authority }}
+  secretName: {{ $cluster }}-{{ $authority }}
   duration: 87600h
   # With the same key, a renewed authority accepts the certificates that are in use.
   privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Never}
-  issuerRef: {kind: Issuer, name: {{ $release }}-self-signed}
+  issuerRef: {kind: Issuer, name: {{ $cluster }}-self-signed}
 ---
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   {{- include "rangedb.metadata" (list $ "certificates" $authority) | nindent 2 }}
 spec:
-  ca: {secretName: {{ $release }}-{{ $authority }}}
+  ca: {secretName: {{ $cluster }}-{{ $authority }}}
 {{- end }}
 {{- range $component := append (include "rangedb.components" . | splitList " ") "admin" }}
 ---
@@ -36,15 +36,15 @@ kind: Certificate
 metadata:
   {{- include "rangedb.metadata" (list $ "certificates" $component) | nindent 2 }}
 spec:
-  secretName: {{ $release }}-{{ $component }}-tls
+  secretName: {{ $cluster }}-{{ $component }}-tls
   # The subject must not be empty, and a common name would have to be among the host names.
-  subject: {organizations: [{{ quote $release }}], organizationalUnits: [{{ $component }}]}
+  subject: {organizations: [{{ quote $cluster }}], organizationalUnits: [{{ $component }}]}
   duration: 8760h
   privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}
   {{- if eq $component "admin" }}
-  uris: ["rangedb://{{ $release }}/client/admin"]
+  uris: ["rangedb://{{ $cluster }}/client/admin"]
   usages: [digital signature, client auth]
-  issuerRef: {kind: Issuer, name: {{ $release }}-client-ca}
+  issuerRef: {kind: Issuer, name: {{ $cluster }}-client-ca}
   {{- else }}
   {{- $names := list }}
   {{- $addresses := list }}
@@ -54,12 +54,12 @@ spec:
   {{- end }}
   uris:
     {{- range include "rangedb.certifiedKinds" $component | splitList "," }}
-    - rangedb://{{ $release }}/{{ . }}
+    - rangedb://{{ $cluster }}/{{ . }}
     {{- end }}
   dnsNames: {{ toJson $names }}
   ipAddresses: {{ toJson $addresses }}
   usages: [digital signature, client auth, server auth]
-  issuerRef: {{ $.Values.tls.issuerRef | default (dict "kind" "Issuer" "name" (printf "%s-ca" $release)) | toJson }}
+  issuerRef: {{ $.Values.tls.issuerRef | default (dict "kind" "Issuer" "name" (printf "%s-ca" $cluster)) | toJson }}
   {{- end }}
 {{- end }}
 {{- end }}

@@ -9,7 +9,7 @@ template:
     {{- include "rangedb.podMetadata" (list . "certificates" "jobs") | nindent 4 }}
   spec:
     {{- include "rangedb.jobPod" (list . "jobs") | nindent 4 }}
-    serviceAccountName: {{ .Release.Name }}-certificates
+    serviceAccountName: {{ include "rangedb.name" . }}-certificates
     restartPolicy: Never
     initContainers:
       {{- range $component := append (include "rangedb.components" . | splitList " ") "admin" }}
@@ -31,21 +31,21 @@ template:
         command: [rangedb-cli, cert, store]
         args:
           {{- range append (include "rangedb.components" . | splitList " ") "admin" }}
-          - {{ $.Release.Name }}-{{ . }}-tls=/signed/{{ . }}
+          - {{ include "rangedb.name" $ }}-{{ . }}-tls=/signed/{{ . }}
           {{- end }}
         volumeMounts: [{name: signed, mountPath: /signed}]
     volumes:
-      - {name: authority, secret: {secretName: {{ .Release.Name }}-authority, defaultMode: 288}}
+      - {name: authority, secret: {secretName: {{ include "rangedb.name" . }}-authority, defaultMode: 288}}
       - {name: signed, emptyDir: {medium: Memory}}
 {{- end }}
 
 {{- if eq .Values.tls.mode "chart" }}
-{{- $name := printf "%s-certificates" .Release.Name }}
+{{- $name := printf "%s-certificates" (include "rangedb.name" .) }}
 {{- $metadata := include "rangedb.metadata" (list . "certificates" "certificates") | nindent 2 }}
 {{- $job := include "rangedb.certificatesJob" . }}
 {{- $secrets := list }}
 {{- range $component := append (include "rangedb.components" . | splitList " ") "admin" }}
-{{- $secrets = append $secrets (printf "%s-%s-tls" $.Release.Name $component) }}
+{{- $secrets = append $secrets (printf "%s-%s-tls" (include "rangedb.name" $) $component) }}
 ---
 apiVersion: v1
 kind: Secret

@@ -3,45 +3,61 @@ Refuses values that the schema cannot judge, and changes that would harm the ins
 templates before it changes anything. Without access to the cluster `lookup` finds nothing, and only values are checked.
 */}}
 {{- $values := .Values }}
-{{- $release := .Release.Name }}
+{{- $cluster := include "rangedb.name" . }}
 {{- $namespace := .Release.Namespace }}
 {{- $members := int $values.placement.replicas }}
 {{- $components := include "rangedb.components" . | splitList " " }}
+{{- $hasOperator := $values.operator.enabled | default false }}
 {{- $isSmall := eq $values.form "small" }}
 {{- $nodeGroup := has "server" $components | ternary "server" "storage" }}
 {{- $nodes := int (get $values $nodeGroup).replicas }}
 {{- $lowering := $isSmall | ternary "removedTo" "drainedTo" }}
 {{- $loweredTo := get (get $values $nodeGroup) $lowering | int }}
 
-{{- if not (regexMatch `^[a-z]([a-z0-9-]{0,34}[a-z0-9])?$` $release) }}
-  {{- fail (printf "the release name %q is part of host names: use at most 36 small letters, digits and hyphens, and begin with a letter" $release) }}
+{{- if not (regexMatch `^[a-z]([a-z0-9-]{0,34}[a-z0-9])?$` $cluster) }}
+  {{- fail (printf "the name %q is part of host names: set fullnameOverride to small letters, digits and hyphens that begin with a letter" $cluster) }}
+{{- end }}
+{{- /* All charts of a release share `.Release`. Helm would merge objects with the same name without a word. */}}
+{{- $owner := include "rangedb.owner" . }}
+{{- $mark := printf "rangedb/%s" $cluster }}
+{{- if ne (get .Release $mark | default $owner) $owner }}
+  {{- fail (printf "this release has two clusters with the name %s: set nameOverride or fullnameOverride for the new one" $cluster) }}
+{{- end }}
+{{- $_ := set .Release $mark $owner }}
+{{- range (lookup "apps/v1" "StatefulSet" $namespace "").items }}
+  {{- $labels := .metadata.labels | default dict }}
+  {{- $used := get $labels "app.kubernetes.io/instance" }}
+  {{- $itsOwner := dig "annotations" "rangedb/owner" (printf "%s/rangedb" $used) .metadata }}
+  {{- if and (eq (get $labels "app.kubernetes.io/name") "rangedb") (eq $itsOwner $owner) (ne $used $cluster) }}
+    {{- fail (printf "the cluster's name would change from %s to %s, and its data would be left behind: set fullnameOverride=%s" $used $cluster $used) }}
+  {{- end }}
 {{- end }}
 {{- $claims := list }}
 {{- range (lookup "v1" "PersistentVolumeClaim" $namespace "").items }}
   {{- $claims = append $claims .metadata.name }}
-  {{- if regexMatch (printf `^data-%s-(%s)-\d+$` $release ($isSmall | ternary "placement|storage" "server")) .metadata.name }}
+  {{- if regexMatch (printf `^data-%s-(%s)-\d+$` $cluster ($isSmall | ternary "placement|storage" "server")) .metadata.name }}
     {{- fail (printf "the claim %s belongs to the other form, and its data would be left behind: set form=%s; to change the form, restore a backup into a release with another name" .metadata.name ($isSmall | ternary "separate" "small")) }}
   {{- end }}
 {{- end }}
-{{- if and $isSmall $values.operator.enabled }}
+{{- if and $isSmall $hasOperator }}
   {{- fail "the operator does not manage form=small: set operator.enabled=false, or install form=separate" }}
 {{- end }}
 {{- if semverCompare "<0.4.0" (include "rangedb.release" .) }}
   {{- fail (printf "image.tag is %s: this chart needs release 0.4.0 or later" $values.image.tag) }}
 {{- end }}
 {{- range $pod := $values.maintenance }}
-  {{- if $values.operator.enabled }}
+  {{- if $hasOperator }}
     {{- fail "maintenance stops pods that the operator would start: uninstall the release, which keeps the data, and install it without the operator" }}
   {{- end }}
-  {{- $isOwn := regexMatch (printf `^%s-(%s)-\d+$` $release (without $components "gateway" | join "|")) $pod }}
+  {{- $isOwn := regexMatch (printf `^%s-(%s)-\d+$` $cluster (without $components "gateway" | join "|")) $pod }}
   {{- if or (not $isOwn) (and $claims (not (has (printf "data-%s" $pod) $claims))) }}
-    {{- fail (printf "maintenance has %s: name pods of this release that have a claim, such as %s-%s-0" $pod $release (first $components)) }}
+    {{- fail (printf "maintenance has %s: name pods of this release that have a claim, such as %s-%s-0" $pod $cluster (first $components)) }}
   {{- end }}
 {{- end }}
 {{- if eq (mod $members 2) 0 }}
   {{- fail (printf "placement.replicas is %d: an even number of members survives no more failures than one member less; use 1, 3 or 5" $members) }}
 {{- end }}
-{{- if and $values.operator.enabled (or (gt $members 5) (gt $nodes 100)) }}
+{{- if and $hasOperator (or (gt $members 5) (gt $nodes 100)) }}
   {{- fail (printf "placement.replicas is %d and storage.replicas is %d: the operator manages at most 5 members and 100 nodes" $members $nodes) }}
 {{- end }}
 {{- if and $values.operator.finaliseImage (not (contains ":" $values.operator.finaliseImage)) }}
@@ -77,8 +93,9 @@ templates before it changes anything. Without access to the cluster `lookup` fin
   {{- if lt (include "rangedb.bytes" $own.memory | int64) (include "rangedb.bytes" $memoryMin | int64) }}
     {{- fail (printf "%s.memory is %s: give the process at least %s" $component $own.memory $memoryMin) }}
   {{- end }}
+  {{- $settings := include "rangedb.merged" (list $own.settings) | fromJson }}
   {{- range $name := $ownSettings }}
-    {{- if hasKey ($own.settings | default dict) $name }}
+    {{- if hasKey $settings $name }}
       {{- fail (printf "%s.settings has %s, which the chart derives from its other values: remove it" $component $name) }}
     {{- end }}
     {{- range $own.extraEnv }}
@@ -88,7 +105,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
     {{- end }}
   {{- end }}
   {{- range $amounts := $own.resources }}
-    {{- if hasKey $amounts "memory" }}
+    {{- if hasKey ($amounts | default dict) "memory" }}
       {{- fail (printf "%s.resources has memory: set %s.memory instead, from which the process gets its memory_limit" $component $component) }}
     {{- end }}
   {{- end }}
@@ -118,25 +135,25 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 
 {{- $wanted := include "rangedb.release" . | semver }}
 {{- range $component := without $components "gateway" }}
-  {{- $name := printf "%s-%s" $release $component }}
+  {{- $name := printf "%s-%s" $cluster $component }}
   {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
   {{- $volume := (get $values $component).volume }}
   {{- $bytes := include "rangedb.bytes" $volume.size | int64 }}
 
-  {{- if and $set (ne $values.operator.enabled (dig "metadata" "ownerReferences" list $set | empty | not)) }}
+  {{- if and $set (ne $hasOperator (dig "metadata" "ownerReferences" list $set | empty | not)) }}
     {{- fail "operator.enabled would change, and Helm would delete the pods: uninstall the release, which keeps the data, and install it again" }}
   {{- end }}
 
   {{- /* Claims outlive their StatefulSet, and the operator enlarges them. */}}
   {{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
-  {{- if and $set (not $values.operator.enabled) }}{{ $claim = first $set.spec.volumeClaimTemplates }}{{ end }}
+  {{- if and $set (not $hasOperator) }}{{ $claim = first $set.spec.volumeClaimTemplates }}{{ end }}
   {{- with $claim }}
     {{- $size := .spec.resources.requests.storage }}
     {{- $installed := include "rangedb.bytes" $size | int64 }}
     {{- if lt $bytes $installed }}
       {{- fail (printf "%s.volume.size is %s, but the volumes have %s: a volume cannot shrink" $component $volume.size $size) }}
     {{- end }}
-    {{- if and $set (not $values.operator.enabled) (or (gt $bytes $installed) (ne $volume.storageClass (.spec.storageClassName | default ""))) }}
+    {{- if and $set (not $hasOperator) (or (gt $bytes $installed) (ne ($volume.storageClass | default "") (.spec.storageClassName | default ""))) }}
       {{- fail (printf "%s.volume differs from the StatefulSet, whose claims Kubernetes does not change: enlarge the claims, run `kubectl -n %s delete statefulset %s --cascade=orphan`, which leaves the pods running, and upgrade again" $component $namespace $name) }}
     {{- end }}
   {{- end }}
@@ -147,7 +164,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
   {{- range $ordinal := until $count }}
     {{- $running = append $running (lookup "v1" "Pod" $namespace (printf "%s-%d" $name $ordinal)) }}
   {{- end }}
-  {{- range $object := $values.operator.enabled | ternary list $running }}
+  {{- range $object := $hasOperator | ternary list $running }}
     {{- with dig "metadata" "labels" "app.kubernetes.io/version" "" $object }}
       {{- $pair := lt ($wanted.Compare (semver .)) 0 | ternary (list $wanted (semver .)) (list (semver .) $wanted) }}
       {{- $majors := sub (last $pair).Major (first $pair).Major }}
@@ -163,7 +180,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
     {{- if not (has (printf "data-%s-%d" $name $ordinal) $claims) }}{{ break }}{{ end }}
     {{- $count = add1 $ordinal | int }}
   {{- end }}
-  {{- if and $count (not $values.operator.enabled) }}
+  {{- if and $count (not $hasOperator) }}
     {{- if and (eq $component "storage") (lt $nodes $count) (ne $nodes $loweredTo) }}
       {{- fail (printf "storage.replicas would fall from %d to %d, and the nodes in the last pods may hold replicas: drain them with `admin nodes drain`, then also set storage.drainedTo=%d; or let the operator do it" $count $nodes $nodes) }}
     {{- end }}

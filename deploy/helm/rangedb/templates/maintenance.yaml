@@ -24,7 +24,7 @@ spec:
         - {name: RANGEDB_CERTS_DIR, value: /etc/rangedb/certs}
         {{- end }}
         {{- range $own.extraEnv }}
-        - {{ toJson . }}
+        - {{ include "rangedb.variable" . }}
         {{- end }}
       {{- include "rangedb.backupEnv" $ | nindent 6 }}
       volumeMounts:

@@ -17,12 +17,12 @@ spec:
       {{- if ne $.Values.tls.mode "none" }}
       scheme: https
       tlsConfig:
-        ca: {secret: {name: {{ $.Release.Name }}-{{ $component }}-tls, key: ca.crt}}
+        ca: {secret: {name: {{ include "rangedb.name" $ }}-{{ $component }}-tls, key: ca.crt}}
         serverName: {{ include "rangedb.host" (list $ $component) }}
       {{- end }}
       relabelings:
         - {action: replace, targetLabel: job, replacement: rangedb-{{ include "rangedb.kind" $component }}}
-        - {action: replace, targetLabel: cluster, replacement: {{ $.Release.Namespace }}/{{ $.Release.Name }}}
+        - {action: replace, targetLabel: cluster, replacement: {{ $.Release.Namespace }}/{{ include "rangedb.name" $ }}}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}
 {{- end }}

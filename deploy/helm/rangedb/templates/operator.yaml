@@ -1,6 +1,6 @@
 {{/* The resource, which contains the workloads of this chart, and an operator with rights on these objects only. */}}
 {{- if .Values.operator.enabled }}
-{{- $name := .Release.Name }}
+{{- $name := include "rangedb.name" . }}
 {{- $this := list . "operator" }}
 {{- $metadata := include "rangedb.metadata" (append $this "operator") }}
 apiVersion: rangedb.io/v1alpha1
@@ -9,11 +9,11 @@ metadata:
   {{- include "rangedb.metadata" (append $this "") | nindent 2 }}
 spec:
   image: {{ include "rangedb.image" . | quote }}
-  finaliseImage: {{ .Values.operator.finaliseImage | quote }}
-  firstMemberIds: {{ toJson .Values.placement.ids }}
+  finaliseImage: {{ .Values.operator.finaliseImage | default "" | quote }}
+  firstMemberIds: {{ .Values.placement.ids | default list | toJson }}
   replicationFactor: {{ .Values.replicationFactor }}
-  allowDowntime: {{ .Values.operator.allowDowntime }}
-  paused: {{ .Values.operator.paused }}
+  allowDowntime: {{ .Values.operator.allowDowntime | default false }}
+  paused: {{ .Values.operator.paused | default false }}
   placement: {replicas: {{ .Values.placement.replicas }}, volumeSize: {{ .Values.placement.volume.size }}}
   storage: {replicas: {{ .Values.storage.replicas }}, volumeSize: {{ .Values.storage.volume.size }}}
   gateway: {replicas: {{ .Values.gateway.replicas }}}

@@ -31,7 +31,7 @@
             - {name: members, mountPath: /etc/rangedb/members, readOnly: true}
             {{- include "rangedb.serverMounts" $this | nindent 12 }}
       volumes:
-        - {name: members, configMap: {name: {{ .Release.Name }}-placement-members}}
+        - {name: members, configMap: {name: {{ include "rangedb.name" . }}-placement-members}}
         {{- include "rangedb.serverVolumes" $this | nindent 8 }}
 {{- end }}
 
@@ -50,7 +50,7 @@ metadata:
   {{- include "rangedb.metadata" (list . "placement" "placement-members") | nindent 2 }}
 data:
   {{- range $ordinal, $id := $ids }}
-  {{ $.Release.Name }}-placement-{{ $ordinal }}.json: {{ dict "id" (int $id) "peers" $peers | toJson | quote }}
+  {{ include "rangedb.name" $ }}-placement-{{ $ordinal }}.json: {{ dict "id" (int $id) "peers" $peers | toJson | quote }}
   {{- end }}
 {{- end }}
 {{- if ne (.Values.placement.folder | default "placement") "placement" }}

@@ -7,7 +7,7 @@ restarts none.
 {{- $host := include "rangedb.host" $this }}
 {{- $founders := list }}
 {{- range $ordinal := until 3 }}
-  {{- $founders = append $founders (printf "%s-server-%d.%s:8281" $.Release.Name $ordinal $host) }}
+  {{- $founders = append $founders (printf "%s-server-%d.%s:8281" (include "rangedb.name" $) $ordinal $host) }}
 {{- end }}
 {{ include "rangedb.statefulSet" $this }}
   template:
