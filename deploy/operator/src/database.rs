@@ -56,7 +56,7 @@ impl Database {
         self.channel().map(AdminClient::new)
     }
 
-    /// Of the gateways it has only the one that responds: their certificates do not name single pods.
+    /// Of the gateways it has only the one that responds: their Deployment tells whether the others are ready.
     pub async fn survey(&self) -> Survey {
         let (taken, channel) = (SystemTime::now(), self.channel());
         let gateway = inspect(&channel, Addressee::gateway(&self.address)).await;

@@ -10,6 +10,7 @@ import re
 import socket
 import ssl
 import subprocess
+import tarfile
 import urllib.request
 from collections.abc import Iterator
 from typing import Any
@@ -163,6 +164,27 @@ def test_an_installation_serves_a_put_over_tls(bed: Bed) -> None:
     assert bed.run([*secure, "get", "order"], RANGEDB_API_KEY=key.strip()).strip() == "17"
     follow(bed, "".join(commands("Remove")))
     assert not bed.list("pvc") and not bed.list("secrets")
+
+
+def test_doctor_and_a_bundle_in_a_pod_cover_both_gateways(bed: Bed) -> None:
+    require_installation(bed)
+
+    def is_without_findings() -> bool:
+        doctor = bed.attempt(
+            "kubectl", "exec", "service/db-gateway", "--", "rangedb-cli", "admin", "doctor", "--output=json"
+        )
+        found = json.loads(doctor.stdout)
+        # The machines of the bed share their processors.
+        rules = {it["rule"] for it in found["problems"]} - {"machine_busy"}
+        return not rules and found["servers_responding"] == found["servers"] == 8
+
+    bed.wait("doctor reaches all processes and finds nothing", is_without_findings)
+    follow(bed, "rangedb-cli admin debug bundle - > debug.tar.gz")
+    with tarfile.open(bed.folder / "debug.tar.gz") as bundle:
+        summary = bundle.extractfile("rangedb-debug/summary.json")
+        assert summary and json.load(summary)["missing"] == []
+        logs = [it for it in bundle.getnames() if re.fullmatch(r"rangedb-debug/gateway-.*/log\.jsonl", it)]
+        assert len(logs) == 2, bundle.getnames()
 
 
 def test_an_installation_of_the_previous_release_upgrades_in_place(bed: Bed) -> None:

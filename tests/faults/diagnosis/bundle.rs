@@ -100,6 +100,38 @@ async fn check_admin_only(cluster: &ProcessCluster) -> Result<Cli> {
     Ok(nobody.with("RANGEDB_API_KEY", &token))
 }
 
+/// As with the chart: gateways share a certificate, which names loopback but not the addresses of their pods.
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_and_a_bundle_cover_a_gateway_whose_address_no_certificate_names() -> Result<()> {
+    let mut cluster = ProcessCluster::prepare(&Topology { secure: true, ..Topology::default() })?;
+    let other = &mut cluster.gateways[1];
+    let address = other.grpc.replace("127.0.0.1:", "127.0.0.2:");
+    let listen = other.arguments.iter_mut().find(|it| **it == other.grpc).context("no --listen")?;
+    listen.clone_from(&address);
+    other.grpc.clone_from(&address);
+    let mut cluster = cluster.start_all().await?;
+    let secured = cluster.secured()?;
+    let cli = Cli::at(&cluster.gateways[0].grpc)
+        .with("RANGEDB_CERTS_DIR", &secured.client_folder.display().to_string())
+        .with("RANGEDB_API_KEY", &secured.admin_key());
+    wait::until("all eight processes respond to doctor", LIMIT, async || {
+        let (code, json) = cli.json("admin doctor").await?;
+        ensure!(code == 0 && json["servers"] == 8 && json["servers_responding"] == 8, "{json}");
+        Ok(())
+    })
+    .await?;
+    let whole = Unpacked::collect(&cli, "--timeout 10s").await?;
+    whole.check_contains("summary.json", "\"missing\": []")?;
+    cluster.servers().try_for_each(|server| whole.check_process(server))?;
+
+    // An address that the user gives must still be certified.
+    let both = format!("{},{address}", cluster.gateways[0].grpc);
+    let output = cli.with("RANGEDB_ENDPOINTS", &both).run("admin doctor").await?;
+    let said = format!("{}{}", output.stdout, output.stderr);
+    ensure!(output.code != Some(0) && said.contains("certificate"), "{output:?}");
+    cluster.finish(&[]).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bundle_covers_live_dead_and_frozen_processes_without_keys_or_secrets() -> Result<()> {
     let topology = Topology { placement: 1, secure: true, ..Topology::default() };

@@ -18,7 +18,7 @@ use rangedb_proto::v1::{
     ClusterStatusRequest, ListContendedKeysRequest, ListContendedKeysResponse,
     ListPlacementRequest, ListProcessesRequest,
 };
-use rangedb_service::grpc::ProcessKind;
+use rangedb_service::grpc::{ProcessKind, Security};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -49,6 +49,8 @@ pub enum Scope {
 pub struct Collector {
     endpoints: Vec<String>,
     credentials: Credentials,
+    /// For the gateways that only placement names.
+    discovered_security: Security,
     scope: Scope,
     call_timeout: Duration,
     began: Instant,
@@ -58,10 +60,13 @@ pub struct Collector {
 impl Collector {
     pub fn new(options: &Options, scope: Scope) -> Result<Self, Failure> {
         let endpoints = options.gateways();
-        endpoints.iter().try_for_each(|address| connect::endpoint(address).map(drop))?;
+        let parsed = endpoints.iter().map(|address| connect::endpoint(address));
+        let parsed = parsed.collect::<Result<Vec<_>, _>>()?;
+        let credentials = connect::credentials(options)?;
         Ok(Self {
             endpoints,
-            credentials: connect::credentials(options)?,
+            discovered_security: credentials.security().with_shared_hosts(&parsed),
+            credentials,
             scope,
             call_timeout: options.timeout.unwrap_or(CALL_TIMEOUT).min(CALL_TIMEOUT_MAX),
             began: Instant::now(),
@@ -213,8 +218,10 @@ impl Collector {
     }
 
     fn channel(&self, gateway: &str) -> Result<AuthenticatedChannel, Failure> {
-        let endpoint = connect::endpoint(gateway)?;
-        let endpoint = endpoint.with_security(self.credentials.security(), ProcessKind::Gateway);
+        let is_given = self.endpoints.iter().any(|address| address == gateway);
+        let security =
+            if is_given { self.credentials.security() } else { &self.discovered_security };
+        let endpoint = connect::endpoint(gateway)?.with_security(security, ProcessKind::Gateway);
         Ok(self.credentials.authenticate(endpoint.connect_lazy()))
     }
 

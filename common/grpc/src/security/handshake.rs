@@ -7,6 +7,7 @@ use super::identity::ProcessKinds;
 use super::loaded::Loaded;
 use super::stream::Stream;
 use super::{Security, Shared};
+use crate::Endpoint;
 use rangedb_host::SystemRandom;
 use rangedb_host::net::Socket;
 use rangedb_types::Random as _;
@@ -110,6 +111,15 @@ impl Security {
         Some((Stream::encrypted(io.into(), end), info, common_name))
     }
 
+    /// The same certificates, for calls to further servers behind `endpoints`. Pods share one certificate, which cannot
+    /// name their addresses. So a process that is called by an IP address may be certified for the host of one of these
+    /// endpoints instead. Nobody new is trusted, because the same certificate would be accepted at that endpoint.
+    #[must_use]
+    pub fn with_shared_hosts(&self, endpoints: &[Endpoint]) -> Self {
+        let hosts = endpoints.iter().filter_map(|it| server_name(it.endpoint.uri().host()?).ok());
+        Self(self.0.clone(), hosts.collect())
+    }
+
     /// Completes the handshake with a server, which must be a process of one of these kinds.
     pub(crate) async fn connect(
         &self,
@@ -126,14 +136,12 @@ impl Security {
             // The server would only close the connection.
             own.check_expiry().map_err(io::Error::other)?;
         }
-        // URIs have IPv6 addresses in brackets.
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(in_use.client_settings(servers));
+        let (name, shared_hosts) = (server_name(host)?, self.1.clone());
+        let connector = TlsConnector::from(in_use.client_settings(servers, shared_hosts.clone()));
         let io = connector.connect(name.clone(), io).await?;
         let chain = io.get_ref().1.peer_certificates().map(<[_]>::to_vec).unwrap_or_default();
         let is_trusted = move |loaded: &Loaded| {
-            let verifier = loaded.server_verifier(servers);
+            let verifier = loaded.server_verifier(servers, shared_hosts.clone());
             let now = UnixTime::now();
             chain.split_first().is_some_and(|(certificate, intermediates)| {
                 verifier.verify_server_cert(certificate, intermediates, &name, &[], now).is_ok()
@@ -151,6 +159,12 @@ impl Security {
         };
         Ok(Stream::encrypted(io.into(), Some(Box::pin(end))))
     }
+}
+
+/// URIs have IPv6 addresses in brackets.
+fn server_name(host: &str) -> io::Result<ServerName<'static>> {
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+    ServerName::try_from(host).map_err(io::Error::other)
 }
 
 /// A printable name. `None` for a process.

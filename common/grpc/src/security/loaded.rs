@@ -8,7 +8,7 @@ use super::foreign::ForeignVerifier;
 use super::handshake::Port;
 use super::identity::{CertifiedNames, CommonName, PeerIdentity, ProcessKinds};
 use super::used::CertificateExpiry;
-use super::verifier::{Authorities, PeerVerifier, ServerVerifier, check_length};
+use super::verifier::{Authorities, PeerVerifier, ServerVerifier, SharedHosts, check_length};
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
@@ -260,14 +260,22 @@ impl Loaded {
     }
 
     /// Checks the certificates of servers of these kinds.
-    pub(super) fn server_verifier(&self, expected: ProcessKinds) -> ServerVerifier {
-        ServerVerifier { expected, ..self.client().1.clone() }
+    pub(super) fn server_verifier(
+        &self,
+        expected: ProcessKinds,
+        shared_hosts: SharedHosts,
+    ) -> ServerVerifier {
+        ServerVerifier { expected, shared_hosts, ..self.client().1.clone() }
     }
 
     /// The settings for a connection to a server of one of these kinds.
-    pub(super) fn client_settings(&self, expected: ProcessKinds) -> Arc<ClientConfig> {
+    pub(super) fn client_settings(
+        &self,
+        expected: ProcessKinds,
+        shared_hosts: SharedHosts,
+    ) -> Arc<ClientConfig> {
         let mut settings = self.client().0.clone();
-        let verifier = Arc::new(self.server_verifier(expected));
+        let verifier = Arc::new(self.server_verifier(expected, shared_hosts));
         settings.dangerous().set_certificate_verifier(verifier);
         Arc::new(settings)
     }
@@ -350,7 +358,7 @@ fn server_verifier(
 ) -> ServerVerifier {
     let hosts = WebPkiServerVerifier::builder_with_provider(authorities, Arc::clone(provider));
     let hosts = hosts.build().expect(NOT_EMPTY);
-    ServerVerifier { hosts, own, expected: ProcessKinds::NONE }
+    ServerVerifier { hosts, own, expected: ProcessKinds::NONE, shared_hosts: SharedHosts::new() }
 }
 
 fn client_settings(

@@ -51,6 +51,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio::time::sleep;
 use used::UsedCertificates;
+use verifier::SharedHosts;
 
 /// How often the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,7 +63,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The certificates of a process or client. Clones share them. The default is plain TCP.
 #[derive(Clone, Default)]
-pub struct Security(Option<Arc<Shared>>);
+pub struct Security(Option<Arc<Shared>>, SharedHosts);
 
 struct Shared {
     folder: PathBuf,
@@ -153,7 +154,7 @@ impl Security {
             clients: UsedCertificates::default(),
         };
         shared.warn_about_expiry(&mut shared.checks.lock());
-        Self(Some(Arc::new(shared)))
+        Self(Some(Arc::new(shared)), SharedHosts::new())
     }
 
     /// False for plain TCP.

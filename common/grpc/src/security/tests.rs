@@ -277,6 +277,32 @@ async fn servers_must_be_of_the_expected_kind() {
     server.stop().await;
 }
 
+#[tokio::test]
+async fn a_shared_host_replaces_only_the_ip_address_of_a_process() {
+    let (authority, unknown) = (Authority::new(), Authority::new());
+    let folder = authority.certify(CLIENT, "rangedb://c1/client/ann", &authority, &authority);
+    let client = Security::of_client(folder.path()).unwrap();
+    // Every server is certified for 127.0.0.1 only.
+    for (issuer, uri, called, shared, is_accepted) in [
+        (&authority, GATEWAY, "127.0.0.2", "127.0.0.1:1", true),
+        (&authority, GATEWAY, "127.0.0.1", "localhost:1", true),
+        (&authority, GATEWAY, "127.0.0.2", "localhost:1", false),
+        (&authority, GATEWAY, "localhost", "127.0.0.1:1", false),
+        (&authority, "rangedb://c2/gateway", "127.0.0.2", "127.0.0.1:1", false),
+        (&authority, "rangedb://c1/storage-node", "127.0.0.2", "127.0.0.1:1", false),
+        (&unknown, GATEWAY, "127.0.0.2", "127.0.0.1:1", false),
+    ] {
+        let folder = issuer.certify(NODE, uri, issuer, &authority);
+        let own = Security::of_process(folder.path()).unwrap();
+        let server = Server::start(Port::Applications, &own).await;
+        let client = client.with_shared_hosts(&[endpoint(shared).unwrap()]);
+        let io = Box::new(TcpStream::connect(&server.address).await.unwrap());
+        let outcome = client.connect(io, called, ProcessKind::Gateway.into()).await.map(drop);
+        assert_eq!(outcome.is_ok(), is_accepted, "{uri} as {called} beside {shared}: {outcome:?}");
+        server.stop().await;
+    }
+}
+
 #[test]
 fn long_chains_are_refused_before_they_are_verified() {
     let root = Authority::new();

@@ -137,6 +137,9 @@ impl ClientCertVerifier for PeerVerifier {
     }
 }
 
+/// Hosts that stand for several servers, such as the name of a service (`Security::with_shared_hosts`).
+pub(super) type SharedHosts = Vec<ServerName<'static>>;
+
 /// Checks the certificates of servers.
 #[derive(Clone, Debug)]
 pub(super) struct ServerVerifier {
@@ -146,6 +149,8 @@ pub(super) struct ServerVerifier {
     pub(super) own: Option<CertifiedNames>,
     /// The server must be a process of one of these kinds.
     pub(super) expected: ProcessKinds,
+    /// A process that is called by an IP address may be certified for one of these instead.
+    pub(super) shared_hosts: SharedHosts,
 }
 
 impl ServerVerifier {
@@ -178,14 +183,17 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         check_length(intermediates)?;
-        let verified = self.hosts.verify_server_cert(
-            end_entity,
-            intermediates,
-            server_name,
-            ocsp_response,
-            now,
-        )?;
+        let verify = |host: &ServerName<'_>| {
+            self.hosts.verify_server_cert(end_entity, intermediates, host, ocsp_response, now)
+        };
         let names = CertifiedNames::read(end_entity);
+        let may_share = names.is_some() && matches!(server_name, ServerName::IpAddress(_));
+        let verified = match verify(server_name) {
+            Err(error) if may_share => {
+                self.shared_hosts.iter().find_map(|host| verify(host).ok()).ok_or(error)?
+            }
+            verified => verified?,
+        };
         self.check_names(names.as_ref()).map(|()| verified)
     }
 
