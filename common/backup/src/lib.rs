@@ -18,6 +18,7 @@ mod part;
 mod reader;
 mod records;
 mod s3;
+mod s3_keys;
 mod sliced;
 mod store;
 mod verify;

@@ -3,12 +3,14 @@
 //! `object_store` puts the variables into URLs and headers unchecked, and panics if the result is invalid. Invariant:
 //! no message repeats a value, because it may be a secret.
 
+use crate::s3_keys::{FOLDER_VARIABLE, KeyFiles};
 use object_store::RetryConfig;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::client::ClientConfigKey;
 use reqwest::Url;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::sync::Arc;
 
 /// Few, so that an administrator soon sees the error. Jobs try again by themselves.
 const RETRIES_MAX: usize = 3;
@@ -35,6 +37,11 @@ fn read_variables(
     // By name, so that AWS_ENDPOINT_URL replaces AWS_ENDPOINT in every process.
     for (name, value) in variables.collect::<BTreeMap<_, _>>() {
         let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else { continue };
+        if name == FOLDER_VARIABLE
+            && let Some(files) = KeyFiles::find(value.to_string_lossy().trim())?
+        {
+            builder = builder.with_credentials(Arc::new(files));
+        }
         let Ok(key) = name.to_ascii_lowercase().parse() else { continue };
         // Files of secrets end in a line break, and templates leave variables empty.
         let value = value.to_str().ok_or_else(|| format!("{name} is not UTF-8"))?.trim();

@@ -89,6 +89,30 @@ async fn a_wrong_variable_for_s3_is_named_and_a_line_break_after_a_key_is_ignore
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rotated_keys_for_s3_need_no_restart() -> Result<()> {
+    let (server, keys) = (S3Server::start().await?, tempfile::tempdir()?);
+    let write_keys = |variables: &[(String, String)]| {
+        variables.iter().try_for_each(|(name, value)| std::fs::write(keys.path().join(name), value))
+    };
+    let mut revoked = server.environment.clone();
+    revoked.push(("AWS_SECRET_ACCESS_KEY".into(), "revoked".into()));
+    write_keys(&revoked)?;
+    let mut cluster = ProcessCluster::prepare(&smallest())?;
+    cluster.gateways[0].environment = revoked;
+    cluster.gateways[0]
+        .environment
+        .push(("AWS_KEYS_DIR".into(), keys.path().display().to_string()));
+    let cluster = cluster.start_all().await?;
+    let admin = Administrator::of(&cluster.endpoints());
+    let refused = admin.cli(&format!("admin backup list {}", s3::URL)).await?;
+    ensure!(refused.stderr.contains("403"), "{refused:?}");
+    write_keys(&server.environment)?;
+    cluster.client().await?.put("data/a", "1").await?;
+    admin.run(&format!("backup create {} --wait", s3::URL)).await?;
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_folder_without_hard_links_takes_backups() -> Result<()> {
     let mut cluster = ProcessCluster::prepare(&smallest())?;
     let (source, library) = (cluster.folder().join("links.c"), cluster.folder().join("links.so"));

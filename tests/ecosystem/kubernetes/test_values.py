@@ -244,6 +244,21 @@ class Values(unittest.TestCase):
                 mounts = spec["containers"][0]["volumeMounts"]
                 self.assertEqual([it for it in mounts if it["mountPath"] == "/var/tmp"], [mount])
 
+    def test_keys_for_s3_are_also_files_so_that_rotated_ones_arrive(self) -> None:
+        for values, name in (
+            ("form=separate", "db-gateway"),
+            ("form=small", "db-server"),
+            ("maintenance={db-storage-0}", "db-storage-0-maintenance"),
+        ):
+            found = parse(render("--set", f"backup.url=s3://b/p,backup.envSecret=s3,{values}"))
+            workloads = [it for it in found if it["kind"] in ("Deployment", "StatefulSet", "Pod")]
+            (spec,) = [it["spec"].get("template", it)["spec"] for it in workloads if it["metadata"]["name"] == name]
+            (container,) = spec["containers"]
+            self.assertEqual(container["envFrom"], [{"secretRef": {"name": "s3"}}])
+            (folder,) = [it["value"] for it in container["env"] if it["name"] == "AWS_KEYS_DIR"]
+            (volume,) = [it["name"] for it in container["volumeMounts"] if it["mountPath"] == folder]
+            self.assertEqual([it["secret"]["secretName"] for it in spec["volumes"] if it["name"] == volume], ["s3"])
+
     def test_jobs_need_no_second_image_and_no_claim(self) -> None:
         for name, group, pod in pods(objects({})) + pods(objects({}, SMALL), 5):
             if group == "jobs":

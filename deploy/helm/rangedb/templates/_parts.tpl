@@ -48,9 +48,10 @@
 {{- end }}
 {{- end }}
 
-{{/* (root): a field of a container. */}}
+{{/* (root): the last item of a container's `env`, and a field after it. Kubernetes updates only the files of a secret. */}}
 {{- define "rangedb.backupEnv" -}}
-{{- with .Values.backup.envSecret -}}
+{{- with .Values.backup.envSecret }}
+  - {name: AWS_KEYS_DIR, value: /etc/rangedb/s3}
 envFrom: [{secretRef: {name: {{ quote . }}}}]
 {{- end }}
 {{- end }}
@@ -70,6 +71,9 @@ envFrom: [{secretRef: {name: {{ quote . }}}}]
 {{- if $backup.claim }}
 - {name: backups, mountPath: /backups}
 {{- end }}
+{{- if $backup.envSecret }}
+- {name: backup-env, mountPath: /etc/rangedb/s3, readOnly: true}
+{{- end }}
 {{- if $backup.keySecret }}
 - {name: backup-key, mountPath: /etc/rangedb/backup, readOnly: true}
 {{- end }}
@@ -84,6 +88,9 @@ envFrom: [{secretRef: {name: {{ quote . }}}}]
 {{ include "rangedb.adminVolume" (first .) }}
 {{- with $backup.claim }}
 - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
+{{- end }}
+{{- with $backup.envSecret }}
+- {name: backup-env, secret: {secretName: {{ quote . }}, defaultMode: 288}}
 {{- end }}
 {{- with $backup.keySecret }}
 - {name: backup-key, secret: {secretName: {{ quote . }}, defaultMode: 288}}
