@@ -327,8 +327,7 @@ metadata:
 spec:
   replicas: {{ $isStopped | ternary 0 $own.replicas }}
   serviceName: {{ include "rangedb.name" (first .) }}-{{ last . }}
-  # No placement member is ready before a majority runs. An update replaces one pod at a time, from the last one, and
-  # waits only for those that it has replaced.
+  # No placement member is ready before a majority runs. An update still replaces only one ready pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
