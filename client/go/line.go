@@ -1,6 +1,6 @@
 package rangedb
 
-// The line of the callers that wait for a lock (docs/internals/locks.md#the-line).
+// The line of the callers that wait for a lock (docs/internals/locks.md#the-queue-of-waiters).
 //
 // Each waiter writes a key, its place, and tries only when the lock is free and no place is ahead, or those ahead have
 // missed their turn. Invariant: the line decides only when a caller tries, so exclusion does not depend on it.

@@ -1,6 +1,6 @@
-// The line of the callers that wait for a lock (docs/internals/locks.md#the-line). Each writes a key, its place, and tries
-// only when the lock is free and no place is ahead, or those ahead have missed their turn. Invariant: the line decides only
-// when a caller tries, so exclusion does not depend on it.
+// The line of the callers that wait for a lock (docs/internals/locks.md#the-queue-of-waiters). Each writes a key,
+// its place, and tries only when the lock is free and no place is ahead, or those ahead have missed their turn.
+// Invariant: the line decides only when a caller tries, so exclusion does not depend on it.
 
 import { append, compare, contains, KEY_BYTES_MAX, type Span, toBase64, toKey, toSpan, toText } from "./data.js";
 import { ALLOWANCE_MS_MAX } from "./distance.js";

@@ -1,4 +1,4 @@
-//! The line of the callers that wait for a lock (`docs/internals/locks.md#the-line`).
+//! The line of the callers that wait for a lock (`docs/internals/locks.md#the-queue-of-waiters`).
 //!
 //! If all waiters tried after a release, an acquisition would cost calls of each of them. So each writes a key, its
 //! *place*, and tries only when the lock is free and no place is ahead, or those ahead have missed their turn.
