@@ -62,6 +62,26 @@ impl Object {
         }
     }
 
+    /// The JSON text of a field that the user names. Dots lead into nested objects, as in `Item.pk.S`. A name may also
+    /// contain dots, and such a field is preferred.
+    pub(super) fn selected(&self, path: &str) -> Result<Option<String>, BadRecord> {
+        if let Some(json) = self.raw(path)? {
+            return Ok(Some(json.to_owned()));
+        }
+        for (dot, _) in path.rmatch_indices('.') {
+            let Some(json) = self.raw(&path[..dot])?.filter(|it| it.starts_with('{')) else {
+                continue;
+            };
+            let members = serde_json::Deserializer::from_str(json)
+                .deserialize_map(MembersVisitor)
+                .map_err(|error| BadRecord::Invalid(error.to_string()))?;
+            if let Some(found) = (Self { line: self.line, members }).selected(&path[dot + 1..])? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.members.iter().map(|member| member.0.as_str())
     }
@@ -89,11 +109,7 @@ impl Object {
 
     /// A field that must be a string.
     pub fn text(&self, name: &str) -> Result<Option<String>, BadRecord> {
-        let Some(json) = self.raw(name)? else { return Ok(None) };
-        serde_json::from_str(json).map(Some).map_err(|_| {
-            let (name, found) = (excerpt(name.as_bytes()), excerpt(json.as_bytes()));
-            BadRecord::FieldType { name, expected: "a string of Unicode text", found }
-        })
+        self.raw(name)?.map(|json| decode_text(name, json)).transpose()
     }
 
     /// A field that must be a string in base64.
@@ -159,6 +175,14 @@ pub fn json_string(text: &str) -> Vec<u8> {
 
 pub fn push_string(json: &mut Vec<u8>, text: &str) {
     serde_json::to_writer(json, text).expect("every string has a form in JSON");
+}
+
+/// The text of the field `name`, whose JSON must be a string.
+pub fn decode_text(name: &str, json: &str) -> Result<String, BadRecord> {
+    serde_json::from_str(json).map_err(|_| {
+        let (name, found) = (excerpt(name.as_bytes()), excerpt(json.as_bytes()));
+        BadRecord::FieldType { name, expected: "a string of Unicode text", found }
+    })
 }
 
 pub fn decode_base64(name: &str, text: &[u8]) -> Result<Bytes, BadRecord> {

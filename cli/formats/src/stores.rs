@@ -4,7 +4,7 @@
 //! a record cannot keep is refused, unless an option gives it up.
 
 use super::key::{self, KeyPart};
-use super::object::compact;
+use super::object::{compact, decode_text};
 use super::{
     BadRecord, Format, Lines, Object, Objects, Parsed, ReadError, ReadOptions, Record,
     SAMPLE_BYTES, consul, excerpt,
@@ -211,7 +211,8 @@ fn selected_record(
     options: &ReadOptions,
 ) -> Result<Record, BadRecord> {
     let part = |name: &String| {
-        Ok(KeyPart::new(any_value(object, name)?, object.raw(name)?.unwrap_or_default().as_bytes()))
+        let json = object.selected(name)?.unwrap_or_default();
+        Ok(KeyPart::new(any_value(object, name)?, json.as_bytes()))
     };
     let key = match &options.key_columns[..] {
         [] if options.key_row_number => key::of_row_number(number),
@@ -237,9 +238,9 @@ fn selected_record(
 
 /// The text of a string, or the JSON of anything else.
 fn any_value(object: &Object, name: &str) -> Result<Bytes, BadRecord> {
-    match object.raw(name)? {
+    match object.selected(name)? {
         None => Err(BadRecord::MissingField(excerpt(name.as_bytes()))),
-        Some(json) if json.starts_with('"') => Ok(object.text(name)?.unwrap_or_default().into()),
-        Some(json) => Ok(compact(json).into()),
+        Some(json) if json.starts_with('"') => Ok(decode_text(name, &json)?.into()),
+        Some(json) => Ok(compact(&json).into()),
     }
 }

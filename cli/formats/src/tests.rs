@@ -50,6 +50,25 @@ fn an_object_beyond_the_limit_is_too_long_and_not_malformed() {
     assert!(found.len() == 1 && found[0].contains("longer than 64 MiB"), "{:.200}", found.concat());
 }
 
+#[test]
+fn a_field_of_a_nested_object_is_not_missing() {
+    let item = r#"{"Item":{"pk":{"S":"a\u0031"},"n":{"N":7},"gone":null}}"#;
+    let whole = format!("a1={item}");
+    for (flags, file, expected) in [
+        ("Item.pk.S --row-as-json", item, whole.as_str()),
+        ("item.PK.s --value-column Item.n", item, r#"a1={"N":7}"#),
+        ("Item.pk.S --key-column Item.pk.S --value-column Item.n.N", item, "a1/a1=7"),
+        ("a.b --value-column a.c.d", r#"{"a":{"b":"inner","c.d":1},"a.b":"flat"}"#, "flat=1"),
+        ("a.b.c --value-column v", r#"{"a.b":{"x":1},"a":{"b":{"c":2}},"v":3}"#, "2=3"),
+    ] {
+        assert_eq!(found(&format!("a.jsonl --key-column {flags}"), file), [expected], "{flags}");
+    }
+    for path in ["Item.sk.S", "Item.gone.S", "Item.pk.S.x", "Item."] {
+        let error = found(&format!("a.jsonl --key-column {path} --row-as-json"), item).concat();
+        assert!(error.contains(&format!("`{path}` is missing")), "{error}");
+    }
+}
+
 /// Each has the same two records.
 const USERS: &[(&str, &str)] = &[
     ("a.tsv", "user/1\tAda\nuser/2\tGrace\n"),
