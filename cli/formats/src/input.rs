@@ -11,6 +11,9 @@ use std::io::{self, BufRead, ErrorKind, Read};
 const CHUNK_BYTES: usize = 32 << 10;
 /// Signatures are recognised in this many bytes.
 const HEAD_BYTES: usize = 512;
+/// The window of `zstd --long=31`, 2 GiB, which is the largest that zstd writes. A file's decoder keeps as much of its text
+/// in memory as the file's own window has.
+const ZSTD_WINDOW_LOG_MAX: u32 = 31;
 
 /// Kinds of files that are not text: the offset of the signature, the signature, and what to do.
 const NOT_TEXT: [(usize, &[u8], &str); 9] = [
@@ -156,7 +159,9 @@ fn decompress(mut input: Input) -> io::Result<(Input, Option<&'static str>)> {
         [0x1f, 0x8b, ..] => ("gzip", Box::new(flate2::bufread::MultiGzDecoder::new(input))),
         // The second is a skippable frame, with which the output of pzstd begins.
         [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
-            ("zstd", Box::new(zstd::Decoder::with_buffer(input)?))
+            let mut decoder = zstd::Decoder::with_buffer(input)?;
+            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+            ("zstd", Box::new(decoder))
         }
         _ => return Ok((input, None)),
     };
@@ -173,6 +178,10 @@ impl Read for Decompressed {
     fn read(&mut self, target: &mut [u8]) -> io::Result<usize> {
         self.decoder.read(target).map_err(|error| match error.raw_os_error() {
             Some(_) => error,
+            // zstd gives its errors only as text.
+            None if error.to_string().contains("memory") => invalid(format!(
+                "the zstd data needs more memory than is available, or than 2 GiB; compress it without --long: {error}"
+            )),
             None => invalid(format!("the {} data is damaged or cut off: {error}", self.name)),
         })
     }

@@ -51,6 +51,18 @@ fn an_object_beyond_the_limit_is_too_long_and_not_malformed() {
 }
 
 #[test]
+fn a_file_of_zstd_with_a_long_window_is_not_damaged() {
+    // A frame without a size, as zstd writes into a pipe, whose only block has four plain bytes.
+    let file = |window_log: u8| {
+        let head = [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3, (4 << 3) | 1, 0, 0];
+        [&head[..], b"a\t1\n"].concat()
+    };
+    assert_eq!(found("a --format tsv", file(31)), ["a=1"]);
+    let error = found("a --format tsv", file(32)).concat();
+    assert!(error.contains("2 GiB") && !error.contains("damaged"), "{error}");
+}
+
+#[test]
 fn a_field_of_a_nested_object_is_not_missing() {
     let item = r#"{"Item":{"pk":{"S":"a\u0031"},"n":{"N":7},"gone":null}}"#;
     let whole = format!("a1={item}");
