@@ -4,9 +4,9 @@ use super::SettingsError;
 use crate::grpc::text_file;
 use crate::text::one_line;
 use figment::providers::{Format as _, Json, Toml, Yaml};
-use figment::value::Dict;
+use figment::value::{Dict, Value};
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
@@ -19,7 +19,7 @@ enum FileFormat {
 }
 
 /// Reads TOML, YAML or JSON. The extension determines the format; without one, the content does.
-pub(super) fn read(path: &Path) -> Result<Dict, SettingsError> {
+pub(super) fn read(path: &Path, defaults: &Dict) -> Result<Dict, SettingsError> {
     let named = named_format(path)?;
     let text = text_file::read(path)
         .map_err(|source| SettingsError::FileUnreadable { path: path.to_owned(), source })?;
@@ -30,10 +30,26 @@ pub(super) fn read(path: &Path) -> Result<Dict, SettingsError> {
     let lines = text.lines().map(|line| if line.trim().is_empty() { "" } else { line });
     let text: String = lines.flat_map(|line| [line, "\n"]).collect();
     let format = named.unwrap_or_else(|| detected_format(&text));
-    parse(&text, format).map_err(|why| {
+    let mut settings = parse(&text, format).map_err(|why| {
         let hint = hint(&text).map(|hint| format!(" ({hint})")).unwrap_or_default();
         SettingsError::FileInvalid { path: path.to_owned(), why: one_line(&why) + &hint }
-    })
+    })?;
+    remove_empty_sections(&mut settings, defaults);
+    Ok(settings)
+}
+
+/// In YAML, a section or a list is null if all its lines are comments. Other nulls stay, so that an unknown key or a
+/// forgotten value is refused.
+fn remove_empty_sections(settings: &mut Dict, defaults: &Dict) {
+    settings.retain(|key, value| match (value, defaults.get(key)) {
+        (Value::Empty(..), Some(Value::Dict(..))) => false,
+        (Value::Empty(..), Some(Value::Array(_, default))) => !default.is_empty(),
+        (Value::Dict(_, section), Some(Value::Dict(_, defaults))) => {
+            remove_empty_sections(section, defaults);
+            true
+        }
+        _ => true,
+    });
 }
 
 fn named_format(path: &Path) -> Result<Option<FileFormat>, SettingsError> {
@@ -129,9 +145,9 @@ impl<'de> Visitor<'de> for UniqueKeys {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut table: A) -> Result<Self, A::Error> {
-        let mut keys = BTreeSet::new();
-        while let Some((key, value)) = table.next_entry::<String, Self>()? {
-            if let Some(key) = keys.replace(key).filter(|_| value.is_table) {
+        let mut keys = BTreeMap::new();
+        while let Some((key, Self { is_table })) = table.next_entry::<String, Self>()? {
+            if keys.insert(key.clone(), is_table).is_some_and(|was_table| was_table || is_table) {
                 return Err(de::Error::custom(format!("`{}` is given twice", key.escape_debug())));
             }
         }

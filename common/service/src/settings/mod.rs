@@ -77,10 +77,10 @@ where
 {
     let mut figment = Figment::from(Serialized::defaults(T::default()));
     let mut layers: Vec<(String, Dict)> = Vec::with_capacity(3);
-    if let Some(path) = config_file {
-        layers.push((format!("settings file {}", path.display()), file::read(path)?));
-    }
     let known = sources::table(&T::default())?;
+    if let Some(path) = config_file {
+        layers.push((format!("settings file {}", path.display()), file::read(path, &known)?));
+    }
     let environment::Environment { settings, unknown } = environment::read(environment, &known);
     if let Some(variable) = unknown.into_iter().find(UnknownVariable::is_meant_to_protect) {
         return Err(SettingsError::Misspelt { name: variable.name, nearest: variable.nearest });

@@ -228,6 +228,26 @@ fn a_file_means_the_same_however_it_is_saved_and_named() {
 }
 
 #[test]
+fn an_empty_section_keeps_its_defaults() {
+    let expected = Example { listen: "a:1".to_owned(), ..Example::default() };
+    for (name, text) in [
+        ("s.yaml", "listen: a:1\nlog:\n  # format: json\nplacement:\n  # - b:2\n"),
+        ("s.json", r#"{"listen": "a:1", "log": null, "placement": null}"#),
+        ("s.toml", "listen = \"a:1\"\n[log]\n"),
+    ] {
+        assert_eq!(load_file(name, text.as_bytes()).unwrap(), expected, "{name}");
+    }
+    for (text, cause) in [
+        ("logg:\n", "`logg`"),
+        ("log:\n  format:\n", "log.format"),
+        ("log:\n  format: json\nlog:\n", "`log` is given twice"),
+    ] {
+        let line = refused(load_file("s.yaml", text.as_bytes()));
+        assert!(line.contains(cause), "{line}");
+    }
+}
+
+#[test]
 fn a_refused_file_names_its_cause() {
     for (name, content, cause) in [
         ("s.toml", &b"\nlisten = \"Zo\xeb\""[..], "line 2 is not text in UTF-8"),
