@@ -133,6 +133,21 @@ fn no_file_names_a_place_outside_the_project() {
 }
 
 #[test]
+fn a_checkout_that_prefers_crlf_has_lf() {
+    // A script with CRLF does not start, so the image could not be built.
+    for path in ["Dockerfile", "Makefile", "deploy/setup.sh"] {
+        let checked_out = std::process::Command::new("git")
+            .args(["-c", "safe.directory=*", "-c", "core.autocrlf=true", "cat-file", "--filters"])
+            .arg(format!(":{path}"))
+            .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+            .output()
+            .expect("git is installed")
+            .stdout;
+        assert!(checked_out.contains(&b'\n') && !checked_out.contains(&b'\r'), "{path}");
+    }
+}
+
+#[test]
 fn documents_name_only_files_tests_and_targets_that_exist() {
     use rules::references::{Index, check};
     let repository = Repository::open();
