@@ -198,7 +198,7 @@ async fn limits_of_keys(checker: &mut Checker) {
             Code::InvalidArgument,
         ),
         (v1::PutRequest { ttl_ms: TTL_MS_MAX + 1, ..put.clone() }, Code::InvalidArgument),
-        (v1::PutRequest { value: filled(MESSAGE_BYTES_MAX), ..put }, Code::OutOfRange),
+        (v1::PutRequest { value: filled(MESSAGE_BYTES_MAX), ..put }, Code::ResourceExhausted),
     ] {
         checker.grpc("KeyValue/Put", put, code).await;
     }

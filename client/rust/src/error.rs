@@ -509,6 +509,13 @@ mod tests {
     }
 
     #[test]
+    fn an_oversized_message_is_no_overload() {
+        let kind = Kind::InvalidRequest(wire::InvalidRequest::default());
+        let oversized = status(Code::ResourceExhausted, WireAdvice::Never, Some(kind));
+        assert!(matches!(classify_status(oversized), AttemptError::Final(Error::Invalid { .. })));
+    }
+
+    #[test]
     fn errors_of_full_disks_are_not_retried() {
         let kind = Kind::StorageFull(wire::StorageFull {});
         let full = status(Code::ResourceExhausted, WireAdvice::Never, Some(kind));

@@ -76,6 +76,9 @@ pub enum Error {
     NoStore,
     #[error("rangedb: the record of {of} has an unknown format")]
     Corrupt { of: &'static str },
+    /// A message of gRPC exceeds the limit of the port.
+    #[error("{message}")]
+    OversizedMessage { message: String },
     /// A failure for which etcd has no text.
     #[error("{message}")]
     Other { code: Code, message: String },
@@ -104,7 +107,9 @@ impl Error {
             | Self::VersionTooOld { .. }
             | Self::FutureRevision
             | Self::LeaseTtlTooLarge => Code::OutOfRange,
-            Self::NoSpace | Self::TooManyRequests => Code::ResourceExhausted,
+            Self::NoSpace | Self::TooManyRequests | Self::OversizedMessage { .. } => {
+                Code::ResourceExhausted
+            }
             Self::LeaseNotFound | Self::LeaseRevoking(_) => Code::NotFound,
             Self::LeaseExists | Self::AuthenticationNotEnabled => Code::FailedPrecondition,
             Self::InvalidToken => Code::Unauthenticated,
@@ -120,7 +125,10 @@ impl Error {
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        Self::new(error.code(), error.to_string())
+        match error {
+            Error::OversizedMessage { message } => Failure::OversizedMessage { message }.into(),
+            error => Self::new(error.code(), error.to_string()),
+        }
     }
 }
 

@@ -96,7 +96,7 @@ impl Entrance {
     /// response is sent or dropped.
     pub async fn serve<F: Future<Output = Response>>(
         &self,
-        interface: Interface,
+        mut interface: Interface,
         kind: CallKind,
         mut request: Request,
         held: impl Send + Unpin + 'static,
@@ -106,7 +106,7 @@ impl Entrance {
         self.cluster.admit(request.headers())?;
         let is_open = interface.open_paths.contains(&request.uri().path());
         let admitted = if is_open {
-            Box::pin(self.admit_anonymous(&mut request)).await
+            Box::pin(self.admit_anonymous(&mut request, &mut interface.protocol)).await
         } else {
             self.admit_identified(&mut request)
         };
@@ -151,10 +151,12 @@ impl Entrance {
         Ok(response)
     }
 
-    /// Receives the whole request first: an outsider must not hold memory by a request that never ends.
+    /// Receives the whole request first: an outsider must not hold memory by a request that never ends. Lowers the
+    /// limit of `protocol`, because a compressed message could hold more.
     async fn admit_anonymous(
         &self,
         request: &mut Request,
+        protocol: &mut Protocol,
     ) -> Result<(Requester, Option<CallPlace>), Failure> {
         let requires_login =
             |store: &StoreAccess| store.users().is_ok_and(|it| it.requires_login());
@@ -167,9 +169,17 @@ impl Entrance {
         let body = std::mem::take(request.body_mut());
         let body = timeout(ANONYMOUS_TIMEOUT, to_bytes(body, ANONYMOUS_BYTES_MAX)).await;
         // If the connection has failed instead, the response is not sent.
-        let body = body.map_err(|_| Failure::Overloaded)?.map_err(|_| Failure::TooLarge {
-            message: format!("a request without a login has at most {ANONYMOUS_BYTES_MAX} bytes"),
-        })?;
+        let Ok(body) = body.map_err(|_| Failure::Overloaded)? else {
+            let message =
+                format!("a request without a login has at most {ANONYMOUS_BYTES_MAX} bytes");
+            return Err(match protocol {
+                Protocol::Grpc { .. } => Failure::OversizedMessage { message },
+                Protocol::Http => Failure::TooLarge { message },
+            });
+        };
+        if let Protocol::Grpc { message_bytes_max } = protocol {
+            *message_bytes_max = ANONYMOUS_BYTES_MAX;
+        }
         *request.body_mut() = Body::from(body);
         Ok((Requester::default(), Some(place)))
     }

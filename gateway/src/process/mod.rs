@@ -417,6 +417,7 @@ fn call_limits(memory: CallMemory) -> CallLimits {
             );
             Failure::AtCapacity { message }.into()
         },
+        oversized: |message| Failure::OversizedMessage { message }.into(),
     }
 }
 

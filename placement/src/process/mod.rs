@@ -257,6 +257,8 @@ fn grpc_services(services: Services, consensus: &Consensus, memory: CallMemory) 
         refusal: |exhausted| {
             Status::resource_exhausted(format!("{exhausted}, by placement's memory_limit"))
         },
+        // Its callers repeat a call after RESOURCE_EXHAUSTED.
+        oversized: Status::out_of_range,
     };
     // Messages between members are not limited, so that other calls cannot block them.
     continue_traces(calls::limit(services.routes(), limits))

@@ -3,6 +3,7 @@
 mod endings;
 mod leases;
 mod locks;
+mod messages;
 mod sizes;
 mod watches;
 

@@ -3,9 +3,9 @@
 
 use super::account::CallAccount;
 use super::memory::{CallMemory, CallMemoryExhausted, CallReservation};
-use super::metrics;
 use super::request_body::{RequestBody, RequestReservation};
 use super::response_body::{ResponseBody, ResponseReservation};
+use super::{gzip, metrics};
 use crate::grpc::MESSAGE_BYTES_MAX;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
@@ -21,9 +21,8 @@ const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// Calls of administrators have a part of the memory for themselves.
 pub const ADMINISTRATION: &str = "/rangedb.v1.Admin/";
 
-/// A login needs no identity, so these calls must not reserve much memory.
-const ACCOUNTS: &str = "/rangedb.v1.Auth/";
-const ACCOUNT_CALLS: Protocol = Protocol::Grpc { message_bytes_max: 256 << 10 };
+/// The header that names the compression of a request's messages.
+const ENCODING: &str = "grpc-encoding";
 
 /// The length of an error message before it is percent-encoded, which may triple it.
 const ERROR_BYTES_MAX: usize = 768;
@@ -38,14 +37,15 @@ pub struct CallLimits {
     pub streams: &'static [&'static str],
     /// Builds the status of a call that was refused because memory is exhausted.
     pub refusal: fn(&CallMemoryExhausted) -> Status,
+    /// Builds the status of a call whose message is too long, from its text.
+    pub oversized: fn(String) -> Status,
 }
 
 /// How the body of a request is divided into messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    Grpc {
-        message_bytes_max: usize,
-    },
+    /// The limit applies before and after decompression.
+    Grpc { message_bytes_max: usize },
     /// The body is one message. Its reader limits the length.
     Http,
 }
@@ -60,7 +60,8 @@ pub struct LimitedCall {
 }
 
 impl CallLimits {
-    /// Reserves the memory with which a call starts. The request's body then reserves what its messages need.
+    /// Reserves the memory with which a call starts. The request's body then reserves what its messages need, and
+    /// decompresses them.
     pub fn begin(&self, request: &mut Request, protocol: Protocol) -> Result<LimitedCall, Status> {
         let path = request.uri().path();
         let reservation = match self.memory.start_call(path.starts_with(ADMINISTRATION)) {
@@ -70,12 +71,22 @@ impl CallLimits {
         };
         let reservation = RequestReservation::new(reservation);
         let (is_http, is_stream) = (protocol == Protocol::Http, self.streams.contains(&path));
-        let protocol =
-            if !is_http && path.starts_with(ACCOUNTS) { ACCOUNT_CALLS } else { protocol };
-        let (body, limits, may_pause) =
-            (std::mem::take(request.body_mut()), self.clone(), is_stream && !is_http);
-        *request.body_mut() =
-            Body::new(RequestBody::new(body, reservation.clone(), limits, protocol, may_pause));
+        let limited = |body, may_pause| {
+            Body::new(RequestBody::new(
+                body,
+                reservation.clone(),
+                self.clone(),
+                protocol,
+                may_pause,
+            ))
+        };
+        let mut body = limited(std::mem::take(request.body_mut()), is_stream && !is_http);
+        if !is_http && request.headers().get(ENCODING).is_some_and(|it| it == "gzip") {
+            request.headers_mut().remove(ENCODING);
+            // Only the inner body sees whether the client sends, so the outer one accepts pauses.
+            body = limited(gzip::decompressed(body), true);
+        }
+        *request.body_mut() = body;
         request.extensions_mut().insert(reservation.clone());
         Ok(LimitedCall { reservation, memory: self.memory.clone(), is_stream, is_http })
     }

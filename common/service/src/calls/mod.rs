@@ -12,6 +12,7 @@
 //!   for memory.
 
 mod account;
+mod gzip;
 mod layer;
 mod memory;
 mod metrics;

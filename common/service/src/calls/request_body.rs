@@ -78,6 +78,8 @@ impl RequestReservation {
 struct Framing {
     /// Longer messages are refused because of their length alone and need no memory.
     message_bytes_max: usize,
+    /// The length of such a message, once it has begun.
+    oversized: Option<usize>,
     prefix: [u8; 5],
     filled: usize,
     /// Bytes missing from the current message.
@@ -140,6 +142,8 @@ impl Framing {
                 self.messages += 1;
                 if self.missing <= self.message_bytes_max {
                     begun += self.missing as u64;
+                } else {
+                    self.oversized = Some(self.missing);
                 }
             }
         }
@@ -255,6 +259,12 @@ impl HttpBody for RequestBody {
             let Some(data) = frame.data_ref() else { return Poll::Ready(Some(Ok(frame))) };
             let messages = this.framing.messages;
             let begun = this.framing.read(data);
+            if let Some(length) = this.framing.oversized {
+                // The text of gRPC's library for Go, which Kubernetes recognises on the etcd port.
+                let limit = this.framing.message_bytes_max;
+                let text = format!("grpc: received message larger than max ({length} vs. {limit})");
+                return Poll::Ready(Some(Err(Error::new((this.limits.oversized)(text)))));
+            }
             if this.framing.messages > messages {
                 this.expect_rest();
             }
@@ -292,7 +302,8 @@ mod tests {
             assert_eq!(framing.read(&[0, 0, 9]), 1 << 16);
             assert_eq!(framing.missing, (1 << 16) - 1);
             let mut framing = Framing::new(200);
-            assert_eq!(framing.read(&[0, 0, 0, 0, 201]), 0, "it will be refused");
+            assert_eq!(framing.read(&[0, 0, 0, 0, 201]), 0);
+            assert_eq!(framing.oversized, Some(201));
         }
     }
 

@@ -25,7 +25,13 @@ fn limits() -> CallLimits {
     let memory = CallMemory::new(limit, MemoryUsage::new(limit));
     let refusal =
         |exhausted: &CallMemoryExhausted| Status::resource_exhausted(exhausted.to_string());
-    CallLimits { server: "test", memory, streams: &[STREAM], refusal }
+    CallLimits {
+        server: "test",
+        memory,
+        streams: &[STREAM],
+        refusal,
+        oversized: Status::out_of_range,
+    }
 }
 
 fn used(memory: &CallMemory) -> u64 {
@@ -95,8 +101,68 @@ async fn a_message_without_memory_is_refused_unread() {
     };
     let refused = next(&mut body(1 << 20)).await.unwrap().unwrap_err();
     assert!(refused.contains("bytes of memory"), "{refused}");
-    // The service refuses messages that are too long because of their length alone.
-    assert_eq!(next(&mut body(25 << 20)).await, Some(Ok(105)));
+    let refused = next(&mut body(25 << 20)).await.unwrap().unwrap_err();
+    assert!(refused.contains("larger than max"), "{refused}");
+}
+
+fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
+    [&[flag][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat()
+}
+
+/// A compressed message whose end states `length`, rightly or not.
+fn gzip(plain: &[u8], length: u32) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut encoder, plain).unwrap();
+    let mut message = encoder.finish().unwrap();
+    *message.last_chunk_mut().unwrap() = length.to_le_bytes();
+    framed(1, &message)
+}
+
+/// The body that a service gets for a compressed request, which arrives in frames of three bytes.
+fn decompressed(limits: &CallLimits, sent: &[u8]) -> Body {
+    let frames: Vec<_> = sent.chunks(3).map(|it| Ok::<_, Infallible>(it.to_vec())).collect();
+    let head = Request::post(STREAM).header("grpc-encoding", "gzip");
+    let mut request = head.body(Body::from_stream(stream::iter(frames))).unwrap();
+    limits.begin(&mut request, GRPC).unwrap();
+    assert!(!request.headers().contains_key("grpc-encoding"));
+    request.into_body()
+}
+
+#[tokio::test]
+async fn compressed_and_plain_messages_of_one_request_arrive_plain() {
+    let sent = [gzip(b"one", 3), framed(0, b"two"), gzip(b"", 0), gzip(&[7; 300], 300)].concat();
+    let plain = [&b"one"[..], b"two", b"", &[7; 300]].map(|it| framed(0, it)).concat();
+    assert_eq!(axum::body::to_bytes(decompressed(&limits(), &sent), 1_000).await.unwrap(), plain);
+}
+
+#[tokio::test]
+async fn memory_is_reserved_before_a_message_is_decompressed() {
+    let limits = limits();
+    let mut body = decompressed(&limits, &gzip(&vec![7; 1 << 20], 1 << 20));
+    assert_eq!(next(&mut body).await, Some(Ok(5)));
+    assert!(used(&limits.memory) >= 1 << 20);
+    assert_eq!(next(&mut body).await, Some(Ok(1 << 20)));
+    drop(body);
+    assert_eq!(used(&limits.memory), 0);
+}
+
+#[tokio::test]
+async fn a_compressed_message_that_is_too_long_or_damaged_is_refused() {
+    let mut flipped = gzip(b"one", 3);
+    let checksum = flipped.len() - 8;
+    flipped[checksum] ^= 1;
+    for (sent, why) in [
+        (gzip(b"one", 25 << 20), "larger than max"),
+        (gzip(b"one", 0), "gzip"),
+        (gzip(b"one", 2), "gzip"),
+        (gzip(b"one", 4), "gzip"),
+        (flipped, "gzip"),
+        (framed(1, b""), "gzip"),
+        (gzip(b"one", 3)[..9].to_vec(), "ends within a message"),
+    ] {
+        let error = axum::body::to_bytes(decompressed(&limits(), &sent), 1_000).await.unwrap_err();
+        assert!(error.to_string().contains(why), "{error}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -44,9 +44,9 @@ impl Failure {
             | Self::AtCapacity { .. }
             | Self::QuotaExceeded { .. }
             | Self::WatchTooSlow => (Code::ResourceExhausted, Safe),
-            Self::StorageFull { .. } | Self::KeyspaceFull { .. } => {
-                (Code::ResourceExhausted, Never)
-            }
+            Self::StorageFull { .. }
+            | Self::KeyspaceFull { .. }
+            | Self::OversizedMessage { .. } => (Code::ResourceExhausted, Never),
             Self::Unknown(_) => (Code::Unknown, RetryAdvice::OutcomeUnknown),
             Self::WriteConflict { .. }
             | Self::Aborted
@@ -68,6 +68,8 @@ impl Failure {
             Self::Invalid { field, .. } => {
                 Kind::InvalidRequest(v1::InvalidRequest { field: (*field).to_owned() })
             }
+            // The kind keeps clients from taking the code for overload.
+            Self::OversizedMessage { .. } => Kind::InvalidRequest(v1::InvalidRequest::default()),
             Self::SystemKey(_) => Kind::SystemKeyRefused(v1::SystemKeyRefused {}),
             Self::NotAuthenticated { reason, .. } => {
                 Kind::NotAuthenticated(v1::NotAuthenticated { reason: (*reason).into() })

@@ -103,6 +103,9 @@ pub enum Failure {
     Corrupt { message: String },
     #[error("{message}")]
     TooLarge { message: String },
+    /// A message of gRPC exceeds the limit of its port. It has the code that all libraries of gRPC give for that.
+    #[error("{message}")]
+    OversizedMessage { message: String },
     #[error(
         "this version is older than those that are kept, the oldest of which is {oldest} (gc_retention, a reclaim, a replaced cluster, the copy of a link; for watches also a recovery or a promotion); read the keys at a newer one"
     )]

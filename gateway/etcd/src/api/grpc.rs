@@ -52,7 +52,7 @@ async fn call(port: &Arc<Port>, method: Option<Method>, request: Request) -> Res
         return refuse(refusal(path).unwrap_or_else(|| Error::other(Code::Unimplemented, advice)));
     };
     let (head, body) = request.into_parts();
-    let requests = read_messages(chunks_of(body), port.message_bytes_max);
+    let requests = read_messages(chunks_of(body));
     match port.call(Exchange::new(method, head), requests).await {
         Err(error) => refuse(error),
         Ok(Answer::One { frame, memory, .. }) => {

@@ -33,6 +33,8 @@ use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::metrics::CallSeries;
 use rangedb_gateway_core::watch::Hub;
 use rangedb_host::Tasks;
+use rangedb_proto::error::retry_advice;
+use rangedb_proto::v1::RetryAdvice;
 use rangedb_service::Health;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::PortService;
@@ -198,6 +200,9 @@ fn write_as_bearer(headers: &mut HeaderMap) -> bool {
 fn to_error(status: &Status) -> Error {
     match status.code() {
         Code::Unauthenticated => Error::InvalidToken,
+        Code::ResourceExhausted if retry_advice(status) == RetryAdvice::Never => {
+            Error::OversizedMessage { message: status.message().to_owned() }
+        }
         Code::ResourceExhausted => Error::TooManyRequests,
         Code::OutOfRange => Error::RequestTooLarge,
         Code::Unavailable => Error::NoLeader,

@@ -1,6 +1,4 @@
 //! Divides the body of a request into messages, and frames responses for gRPC.
-//!
-//! Invariant: a message above the limit is refused before it is buffered.
 
 use crate::error::Error;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -27,11 +25,12 @@ pub fn framed(message: &impl Message, length: usize) -> Result<Bytes, Error> {
     Ok(frame.into())
 }
 
-/// The messages in the body of a gRPC call.
-pub fn read_messages(body: Chunks, message_bytes_max: usize) -> Chunks {
+/// The messages in the body of a gRPC call. The body has passed the gateway's admission, which limits their length and
+/// decompresses gzip.
+pub fn read_messages(body: Chunks) -> Chunks {
     let reader = Reader { body, received: Bytes::new() };
-    let next = move |mut reader: Reader| async move {
-        let message = reader.next_message(message_bytes_max).await?;
+    let next = |mut reader: Reader| async move {
+        let message = reader.next_message().await?;
         Ok::<_, Error>(message.map(|message| (message, reader)))
     };
     stream::try_unfold(reader, next).boxed()
@@ -56,22 +55,15 @@ struct Reader {
 }
 
 impl Reader {
-    async fn next_message(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Error> {
+    async fn next_message(&mut self) -> Result<Option<Bytes>, Error> {
         if !self.receive().await? {
             return Ok(None);
         }
         let mut prefix = self.take(PREFIX_BYTES).await?;
         if prefix.get_u8() != 0 {
-            return Err(Error::other(Code::Unimplemented, "compressed messages are not accepted"));
+            return Err(Error::other(Code::Unimplemented, "the only compression is gzip"));
         }
-        let length = prefix.get_u32() as usize;
-        if length > bytes_max {
-            // The text of etcd's gRPC library, which Kubernetes recognises.
-            let message =
-                format!("grpc: received message larger than max ({length} vs. {bytes_max})");
-            return Err(Error::Other { code: Code::ResourceExhausted, message });
-        }
-        self.take(length).await.map(Some)
+        self.take(prefix.get_u32() as usize).await.map(Some)
     }
 
     /// Waits until some bytes are there. False at the end of the body.

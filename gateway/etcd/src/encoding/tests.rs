@@ -134,14 +134,13 @@ fn the_memory_of_a_tree_follows_the_structure_and_not_the_values() {
 async fn messages_are_found_however_the_body_is_divided() {
     let messages = [0, 1, 300].map(|id| wire::LeaseKeepAliveRequest { id });
     let body = messages.map(|it| framed(&it, it.encoded_len()).unwrap()).concat();
-    let read = |body: &[u8], size, bytes_max| {
+    let read = |body: &[u8], size| {
         let chunks: Vec<_> = body.chunks(size).map(|it| Ok(Bytes::copy_from_slice(it))).collect();
-        read_messages(stream::iter(chunks).boxed(), bytes_max).try_collect::<Vec<_>>()
+        read_messages(stream::iter(chunks).boxed()).try_collect::<Vec<_>>()
     };
     for size in 1..=body.len() {
-        assert_eq!(read(&body, size, 3).await.unwrap(), messages.map(|it| it.encode_to_vec()));
+        assert_eq!(read(&body, size).await.unwrap(), messages.map(|it| it.encode_to_vec()));
     }
-    assert_eq!(read(&body, 4, 2).await.unwrap_err().code(), Code::ResourceExhausted);
-    assert_eq!(read(&body[..7], 4, 3).await.unwrap_err().code(), Code::InvalidArgument);
-    assert_eq!(read(&[1, 0, 0, 0, 0], 5, 3).await.unwrap_err().code(), Code::Unimplemented);
+    assert_eq!(read(&body[..7], 4).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(read(&[1, 0, 0, 0, 0], 5).await.unwrap_err().code(), Code::Unimplemented);
 }

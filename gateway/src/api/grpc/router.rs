@@ -22,17 +22,20 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 const KEY_VALUE: &str = "/rangedb.v1.KeyValue/";
+const TRANSACTIONS: &str = "/rangedb.v1.Transactions/";
 const ETCD: &str = "/etcdserverpb.";
 const ETCD_ADVICE: &str = "rangedb: this port serves RangeDB's own API; etcd's is at --etcd-listen";
 
-const GRPC: Interface = Interface {
-    protocol: Protocol::Grpc { message_bytes_max: MESSAGE_BYTES_MAX },
-    open_paths: &[
-        "/grpc.health.v1.Health/Check",
-        "/grpc.health.v1.Health/Watch",
-        "/rangedb.v1.Auth/Login",
-    ],
-};
+const OPEN_PATHS: &[&str] =
+    &["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/rangedb.v1.Auth/Login"];
+/// The limit of the services that take no values. It is tonic's default, which they would enforce with another error.
+const OTHER_MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+fn interface_of(path: &str) -> Interface {
+    let takes_values = path.starts_with(KEY_VALUE) || path.starts_with(TRANSACTIONS);
+    let message_bytes_max = if takes_values { MESSAGE_BYTES_MAX } else { OTHER_MESSAGE_BYTES_MAX };
+    Interface { protocol: Protocol::Grpc { message_bytes_max }, open_paths: OPEN_PATHS }
+}
 
 /// All services of the gRPC port.
 pub struct GrpcRouter {
@@ -86,7 +89,9 @@ impl PortService for GrpcRouter {
         Box::pin(async move {
             let kind = CallKind::of_grpc(request.uri().path()).unwrap_or_default();
             let request = if kind == CallKind::Commit { request.map(fail_if_cut) } else { request };
-            let served = self.entrance.serve(GRPC, kind, request, (), |it| self.call(it)).await;
+            let interface = interface_of(request.uri().path());
+            let served =
+                self.entrance.serve(interface, kind, request, (), |it| self.call(it)).await;
             served.unwrap_or_else(waiting_call::error_response)
         })
     }

@@ -16,7 +16,8 @@ use rangedb_gateway_core::transaction::{
     CommitInput, Isolation, ReadSet, ReservationGuard, RunOptions, Token, Write,
     commit_transaction, write_runs,
 };
-use rangedb_proto::v1::{CommitRequest, CommitResponse};
+use rangedb_proto::error::retry_advice;
+use rangedb_proto::v1::{CommitRequest, CommitResponse, RetryAdvice};
 use rangedb_service::Budget;
 use rangedb_types::Timestamp;
 use tokio::time::{Instant, timeout_at};
@@ -206,8 +207,10 @@ async fn receive_commit(
 
 /// Why a message of a Commit could not be received.
 fn stream_failure(status: &Status) -> Failure {
-    if status.code() == Code::ResourceExhausted {
-        return Failure::Overloaded;
+    let message = status.message().to_owned();
+    match (status.code(), retry_advice(status)) {
+        (Code::ResourceExhausted, RetryAdvice::Never) => Failure::OversizedMessage { message },
+        (Code::ResourceExhausted, _) => Failure::Overloaded,
+        _ => Failure::invalid("writes", format!("the stream of writes broke: {message}")),
     }
-    Failure::invalid("writes", format!("the stream of writes broke: {}", status.message()))
 }
