@@ -88,6 +88,11 @@ impl Archive {
         }
     }
 
+    /// False for an object store.
+    pub const fn is_folder(&self) -> bool {
+        self.store.is_folder
+    }
+
     /// Writes a file with a random name, which other gateways find only if they see the same folder. Returns its name in
     /// the store; `None` if that is no folder, or is full.
     pub async fn write_probe(&self) -> Result<Option<String>> {

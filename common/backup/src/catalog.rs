@@ -57,6 +57,16 @@ impl Catalog {
         });
     }
 
+    /// Adds what the writer of the log from `start` knows: nothing has changed from `files_until` to `until`. The stored
+    /// checkpoint of an idle log is older. Has no effect if that checkpoint names other files.
+    pub fn extend_log(&mut self, start: Timestamp, files_until: Timestamp, until: Timestamp) {
+        if let Some(Ok(checkpoint)) = self.logs.get_mut(&start)
+            && checkpoint.files_until == files_until.0
+        {
+            checkpoint.until = checkpoint.until.max(until.0);
+        }
+    }
+
     /// The versions of the backups whose manifests are intact, and those of their parents, oldest first.
     pub fn usable(&self) -> Vec<Timestamp> {
         self.backups.keys().copied().filter(|version| self.chain(*version).is_ok()).collect()
@@ -93,7 +103,14 @@ impl Catalog {
 
     /// The change log that continues a backup: the last one that began before it.
     pub fn log_after(&self, backup: Timestamp) -> Option<ChangeLog> {
-        self.log_of(backup).map(|(start, _)| ChangeLog::new(&self.archive, *start))
+        self.log_of(backup).map(|(start, _)| self.log(*start))
+    }
+
+    /// The change log from `start`, which reaches as far as this catalog says.
+    pub(crate) fn log(&self, start: Timestamp) -> ChangeLog {
+        let mut log = ChangeLog::new(&self.archive, start);
+        log.known = self.logs.get(&start).and_then(|it| it.as_ref().ok()).copied();
+        log
     }
 
     /// The newest moment that can be restored from a backup.

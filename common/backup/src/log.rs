@@ -21,6 +21,8 @@ const LISTINGS_MAX: usize = 8;
 pub struct ChangeLog {
     archive: Archive,
     start: Timestamp,
+    /// Stands for the stored checkpoint while that is older.
+    pub(crate) known: Option<Checkpoint>,
 }
 
 /// A file with all changes above `after` up to `until`.
@@ -39,7 +41,7 @@ impl LogFile {
 impl ChangeLog {
     /// The log of the changes above `start`.
     pub fn new(archive: &Archive, start: Timestamp) -> Self {
-        Self { archive: archive.clone(), start }
+        Self { archive: archive.clone(), start, known: None }
     }
 
     fn name(&self, file: LogFile) -> String {
@@ -177,7 +179,8 @@ impl ChangeLog {
         if reached >= until {
             return Ok(files);
         }
-        let checkpoint = checkpoint?;
+        let stored = checkpoint?;
+        let checkpoint = self.known.filter(|known| known.until > stored.until).unwrap_or(stored);
         let files_until = Timestamp(checkpoint.files_until);
         if reached < files_until {
             // The missing file begins where another one ends, which may be before `after`.

@@ -5,7 +5,7 @@
 
 use crate::s3_keys::{FOLDER_VARIABLE, KeyFiles};
 use object_store::RetryConfig;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use object_store::client::ClientConfigKey;
 use reqwest::Url;
 use std::collections::BTreeMap;
@@ -33,7 +33,8 @@ pub(crate) fn client(
 fn read_variables(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<AmazonS3Builder, String> {
-    let mut builder = AmazonS3Builder::new();
+    // S3 refuses an upload without a checksum in a bucket that has a default retention.
+    let mut builder = AmazonS3Builder::new().with_checksum_algorithm(Checksum::SHA256);
     // By name, so that AWS_ENDPOINT_URL replaces AWS_ENDPOINT in every process.
     for (name, value) in variables.collect::<BTreeMap<_, _>>() {
         let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else { continue };

@@ -57,7 +57,7 @@ impl<'a> Verifier<'a> {
             }
         }
         for (start, checkpoint) in &catalog.logs {
-            let log = ChangeLog::new(self.archive, *start);
+            let log = catalog.log(*start);
             self.record(log.rewrites().await)?;
             for hour in log.hours().await? {
                 self.check_hour(&log, hour).await?;

@@ -1,7 +1,7 @@
 //! S3 servers on loopback. `deploy/setup.sh test` installs them where that is possible.
 
 use anyhow::{Context as _, Result, ensure};
-use rangedb_tests::child::Child;
+use rangedb_tests::child::{self, Child};
 use rangedb_tests::http::HttpClient;
 use rangedb_tests::processes::READY_LIMIT;
 use rangedb_tests::{ports, wait};
@@ -12,11 +12,15 @@ use tempfile::TempDir;
 pub const URL: &str = "s3://bucket/some/path";
 const USER: &str = "rangedb";
 const PASSWORD: &str = "only-for-this-test";
+const DEFAULT_RETENTION: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>\
+    <Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>\
+    </ObjectLockConfiguration>";
 
 /// Dropping it ends the server and deletes its data.
 pub struct S3Server {
     _process: Child,
     _folder: TempDir,
+    address: String,
     /// The variables of its clients.
     pub environment: Vec<(String, String)>,
 }
@@ -91,6 +95,27 @@ impl S3Server {
             ("AWS_SECRET_ACCESS_KEY", PASSWORD),
             ("NO_PROXY", "127.0.0.1"),
         ]);
-        Self { _process: process, _folder: folder, environment }
+        Self { _process: process, _folder: folder, address: address.to_owned(), environment }
+    }
+
+    /// Creates a bucket with versions, Object Lock and a default retention.
+    pub async fn create_locked_bucket(&self, name: &str) -> Result<()> {
+        self.curl(name, &["-X", "PUT", "-H", "x-amz-bucket-object-lock-enabled: true"]).await?;
+        self.curl(&format!("{name}?object-lock="), &["-X", "PUT", "-d", DEFAULT_RETENTION]).await?;
+        Ok(())
+    }
+
+    /// Sends a signed request, and returns what curl prints.
+    pub async fn curl(&self, path: &str, flags: &[&str]) -> Result<String> {
+        let (url, user) = (format!("http://{}/{path}", self.address), format!("{USER}:{PASSWORD}"));
+        let mut arguments =
+            vec!["-sS", "--fail-with-body", "--noproxy", "*", "--user", &user, &url];
+        arguments.extend(["--aws-sigv4", "aws:amz:us-east-1:s3"]);
+        arguments.extend(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        arguments.extend(flags);
+        let output = child::run_installed("curl", &arguments, READY_LIMIT).await?;
+        let output = output.context("curl is not installed")?;
+        ensure!(output.code == Some(0), "{path}: {output:?}");
+        Ok(output.stdout)
     }
 }

@@ -1,11 +1,13 @@
 //! Stores that refuse writes or lack features, and wrong settings for them.
 
-use super::commands::{Administrator, folder_of, key_option, smallest};
+use super::commands::{Administrator, folder_of, key_option, smallest, version};
 use super::s3::{self, S3Server};
 use super::state::compare;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
+use rangedb_client::Version;
 use rangedb_tests::{ProcessCluster, Topology};
+use rangedb_types::Timestamp;
 use std::collections::HashSet;
 use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -14,6 +16,8 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 const CONFLICT: &[u8] = b"HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+
+const LOCKED: &str = "s3://locked/path";
 
 /// Refuses hard links as the file systems without them do.
 const NO_LINKS: &str = "#include <errno.h>
@@ -148,5 +152,58 @@ async fn a_server_that_ignores_conditions_keeps_its_files() -> Result<()> {
     admin.fails(&other, 1, "key").await?;
     admin.run(&format!("backup restore {place} --prefix data/ --into copy/")).await?;
     ensure!(compare((&client, "data/", moment), (&client, "copy/")).await? == 1);
+    cluster.finish(&[]).await
+}
+
+/// The names of all versions of all files in the bucket `locked`, without the markers of deletions.
+async fn versions(server: &S3Server) -> Result<Vec<String>> {
+    let listing = server.curl("locked?versions=", &[]).await?;
+    let name = |it: &str| Some(it.split_once("<Key>")?.1.split_once("</Key>")?.0.to_owned());
+    Ok(listing.split("<Version>").skip(1).filter_map(name).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bucket_with_object_lock_gets_checksums_and_few_idle_checkpoints() -> Result<()> {
+    let server = S3Server::start().await?;
+    server.create_locked_bucket("locked").await?;
+    let mut cluster = ProcessCluster::prepare(&smallest())?;
+    cluster.gateways[0].environment.clone_from(&server.environment);
+    let cluster = cluster.start_all().await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    client.put("data/a", "in the backup").await?;
+    let pruned = version(&admin.run(&format!("backup create {LOCKED}")).await?["version"])?;
+    // S3 refuses a file without a checksum in such a bucket, but MinIO takes it.
+    for name in versions(&server).await? {
+        let flags = ["--head", "-H", "x-amz-checksum-mode: ENABLED"];
+        let head = server.curl(&format!("locked/{name}"), &flags).await?.to_lowercase();
+        let is_right = head.contains("x-amz-checksum-sha256:") && head.contains("compliance");
+        ensure!(is_right, "{name}: {head}");
+    }
+
+    let schedule = admin.run(&format!("backup schedule {LOCKED} --log")).await?;
+    admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+    let written = client.put("data/b", "in the log").await?;
+    admin.wait_until_restorable(written).await?;
+    let checkpoints = async || {
+        anyhow::Ok(versions(&server).await?.iter().filter(|it| it.ends_with("CHECKPOINT")).count())
+    };
+    let before = checkpoints().await?;
+    // Several rounds of the log later.
+    let idle = Version(Timestamp::new(Timestamp(written.0).physical_ms() + 10_000, 0).0);
+    admin.wait_until_restorable(idle).await?;
+    let after = checkpoints().await?;
+    ensure!(before > 0 && after <= before + 1, "{before} checkpoints became {after}");
+
+    admin.run(&format!("backup delete {LOCKED} {} --yes", pruned.0)).await?;
+    let listed = admin.run(&format!("backup list {LOCKED}")).await?;
+    ensure!(listed.as_array().map(Vec::len) == Some(1), "{listed}");
+    ensure!(version(&listed[0]["restorable_until_version"])? >= idle, "{listed}");
+    let manifests = versions(&server).await?.iter().filter(|it| it.ends_with("MANIFEST")).count();
+    ensure!(manifests == 2, "the bucket keeps the deleted backup");
+    admin.run(&format!("backup verify {LOCKED}")).await?;
+    admin
+        .run(&format!("backup restore {LOCKED} --to {} --prefix data/ --into copy/", idle.0))
+        .await?;
+    ensure!(compare((&client, "data/", written), (&client, "copy/")).await? == 2);
     cluster.finish(&[]).await
 }

@@ -55,11 +55,17 @@ impl Jobs {
         Ok(jobs)
     }
 
-    /// The catalog of an archive, without the backups that jobs are writing.
+    /// The catalog of an archive, without the backups that jobs are writing. Its logs reach as far as this cluster's jobs
+    /// have reported.
     pub(super) async fn catalog(&self, archive: &Archive) -> Result<Catalog, JobError> {
         // Both before and after, because a backup may end or begin while the catalog is read.
-        let mut writers = self.using(archive).await?;
+        let (mut writers, location) = (self.all().await?, location_of(archive));
+        writers.retain(|job| job.task.location() == Some(&location));
         let mut catalog = Catalog::read(archive).await?;
+        for log in writers.iter().filter_map(|job| job.progress.log) {
+            catalog.extend_log(log.start, log.files_until, log.until);
+        }
+        writers.retain(Job::is_running);
         writers.extend(self.using(archive).await?);
         catalog.ignore_unfinished(|version| {
             writers.iter().any(|job| job.progress.backing_up == version)

@@ -15,7 +15,7 @@ use futures::future::join;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, ChangeSet, Entry, EntryKind, LogChanges, Manifest, MetadataChange,
+    Archive, ChangeLog, ChangeSet, Entry, EntryKind, LogChanges, Manifest, MetadataChange,
     Verifier, data_files, read_data,
 };
 use rangedb_gateway_core::dispatch::BULK_BYTES_MIN;
@@ -48,7 +48,7 @@ pub(super) async fn check_empty(jobs: &Jobs, prefix: &[u8]) -> Result<(), JobErr
 
 pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobError> {
     let archive = run.archive(&task.location).await?;
-    let catalog = Catalog::read(&archive).await?;
+    let catalog = run.jobs.catalog(&archive).await?;
     let chain = catalog.chain(task.backup)?;
     let log = match catalog.log_after(task.backup) {
         _ if task.to == task.backup => None,

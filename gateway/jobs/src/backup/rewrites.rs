@@ -51,6 +51,11 @@ impl LoggedRewrites {
         }
     }
 
+    /// The versions at which they have ended.
+    pub(super) fn ends(&self) -> Vec<u64> {
+        self.0.iter().map(|it| it.until).collect()
+    }
+
     /// Stores the rewrites that have begun by now. The log already has the changes up to `logged`.
     pub(super) async fn update(
         &mut self,

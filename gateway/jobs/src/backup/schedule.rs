@@ -1,7 +1,7 @@
 //! Executes the schedule: regular full backups, the change log, and the merging of its files.
 //!
 //! Invariants: no error ends the schedule; a file is written before the checkpoint that covers it, and the checkpoint
-//! before placement learns of it.
+//! before placement learns of it. Placement may know of a longer time without changes than the checkpoint does.
 
 use super::create::back_up;
 use super::destination::review;
@@ -25,7 +25,7 @@ use rangedb_jobs::backup::{JobState, LogPosition, Progress, Schedule};
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_service::calls::{CallMemory, CallReservation};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{FeatureLevel, Span, Timestamp};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +33,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// How often the change log is written.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the checkpoint in an object store is written while nothing changes. A bucket may keep every version of it.
+const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// The log stays this far behind: every replica has closed such a version, so idle ranges stay quiescent.
 const LOG_DELAY: Duration = Duration::from_secs(3);
 /// Size of the changes that all ranges together return at a time.
@@ -242,7 +244,13 @@ async fn write_log(
                 log.append(file, LogChanges { entries, metadata: changes }).await?;
                 position.files_until = position.until;
             }
-            log.set_checkpoint(checkpoint(position, stored, metadata)).await?;
+            let new = checkpoint(position, stored, metadata);
+            // Gateways of 0.4.0 restore only up to the stored checkpoint.
+            let saves_writes = !archive.is_folder() && run.jobs.is_active(FeatureLevel::SIXTH);
+            let milestones = [rewrites.ends(), vec![run.progress().last_backup.0]].concat();
+            if !(saves_writes && stored.is_some_and(|it| may_stay(it, new, &milestones))) {
+                log.set_checkpoint(new).await?;
+            }
             run.update(|progress| progress.log = Some(position));
             run.set_error(Activity::ChangeLog, None);
         }
@@ -294,6 +302,16 @@ fn checkpoint(
     Checkpoint { files_until: position.files_until.0, until: position.until.0, metadata_after }
 }
 
+/// True if `new` adds only a short time without changes to the stored checkpoint.
+///
+/// Another cluster knows only the stored one, so that must pass the `milestones`: the end of a rewrite, before which a
+/// restore is refused, and the last backup, to which the log must lead from the earlier ones.
+fn may_stay(stored: Checkpoint, new: Checkpoint, milestones: &[u64]) -> bool {
+    Checkpoint { until: new.until, ..stored } == new
+        && Timestamp(new.until).since(Timestamp(stored.until)) < IDLE_CHECKPOINT_INTERVAL
+        && !milestones.iter().any(|version| stored.until < *version && *version <= new.until)
+}
+
 /// Adds changes to `entries` up to `until`, or until they fill a file and have a whole version. Returns their memory.
 async fn read_changes(
     history: &mut HistoryReader,
@@ -331,4 +349,21 @@ fn entry(change: NodeChange) -> Entry {
     };
     let NodeChange { key, version, expiry_version, .. } = change;
     Entry { kind: kind.into(), key, value, version, expiry_version }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_checkpoint_stays_until_it_is_old_or_hides_something() {
+        let at = |seconds: u64| Timestamp::new(seconds * 1_000, 0).0;
+        let stored = Checkpoint { files_until: at(5), until: at(10), metadata_after: at(1) };
+        let idle = Checkpoint { until: at(609), ..stored };
+        assert!(may_stay(stored, idle, &[at(10), at(700), u64::MAX]));
+        assert!(!may_stay(stored, idle, &[at(11)]));
+        assert!(!may_stay(stored, Checkpoint { until: at(610), ..stored }, &[]));
+        assert!(!may_stay(stored, Checkpoint { files_until: idle.until, ..idle }, &[]));
+        assert!(!may_stay(Checkpoint { metadata_after: 0, ..stored }, idle, &[]));
+    }
 }
