@@ -154,7 +154,8 @@ impl Parser<'_> {
         }
         self.require(",")?;
         let compared = self.count_copy(value.clone())?;
-        let is_equal = match typing::compare(compared, Comparison::EQUAL, self.expression()?) {
+        let comparison = typing::compare(compared, Comparison::EQUAL, self.expression()?);
+        let is_equal = match self.checked_periods(name, comparison)? {
             Expression::Compare(_, pair) => Expression::IsSame(pair),
             other => other,
         };

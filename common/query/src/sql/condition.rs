@@ -5,6 +5,7 @@ use super::parameters::Parameter;
 use super::parser::{Item, Parsed, Parser};
 use super::typing::{self, StaticType, as_condition, as_number, compare, plain, static_type};
 use super::unsupported;
+use crate::aggregate::{Aggregate, Function};
 use crate::dialect::Dialect;
 use crate::expression::{Comparison, Expression, Source};
 use crate::like::Pattern;
@@ -74,8 +75,17 @@ impl Parser<'_> {
     ) -> Parsed<Expression> {
         match mistake_in(&condition, self.dialect) {
             Some(message) => Err(self.error(first, message)),
-            None => Ok(condition),
+            None => self.checked_periods(first, condition),
         }
+    }
+
+    /// Refuses a comparison of a result of `date_trunc` with text that is not ordered as its time is.
+    pub fn checked_periods(&self, first: Token<'_>, condition: Expression) -> Parsed<Expression> {
+        if !has_other_time(&condition, &self.aggregates) {
+            return Ok(condition);
+        }
+        let message = "date_trunc() is compared as text; write the other value like '2026-03-01T00:00:00Z', or pass it to date_trunc() too";
+        Err(self.error(first, message))
     }
 
     /// The condition that begins with this operand, or else the operand.
@@ -193,23 +203,50 @@ fn among(left: Expression, mut values: Vec<Value<'static>>) -> Expression {
     Expression::In(Box::new(if has_numbers { as_number(left) } else { left }), values)
 }
 
-fn mistake_in(condition: &Expression, dialect: Dialect) -> Option<&'static str> {
-    let (operand, values) = match condition {
+/// The operand that a condition compares with constants, and their sorted values.
+fn compared_constants(condition: &Expression) -> Option<(&Expression, &[Value<'static>])> {
+    match condition {
         Expression::Compare(_, pair) => match &**pair {
             [operand, Expression::Constant(value)] | [Expression::Constant(value), operand] => {
-                (operand, slice::from_ref(value))
+                Some((operand, slice::from_ref(value)))
             }
-            _ => return None,
+            _ => None,
         },
-        Expression::In(operand, values) => (&**operand, &values[..]),
-        Expression::Not(_) | Expression::And(_) => {
-            return condition.operands().iter().find_map(|it| mistake_in(it, dialect));
+        Expression::In(operand, values) => Some((&**operand, &values[..])),
+        _ => None,
+    }
+}
+
+fn has_other_time(condition: &Expression, aggregates: &[Aggregate]) -> bool {
+    if matches!(condition, Expression::Not(_) | Expression::And(_) | Expression::Or(_)) {
+        return condition.operands().iter().any(|it| has_other_time(it, aggregates));
+    }
+    let Some((operand, values)) = compared_constants(condition) else { return false };
+    is_period(operand, aggregates)
+        && values.iter().any(|it| matches!(it, Value::String(text) if !has_result_form(text)))
+}
+
+/// True if each value of the expression is a result of `date_trunc`, or `NULL`. Until the query has its shape, every slot
+/// is that of an aggregate.
+fn is_period(expression: &Expression, aggregates: &[Aggregate]) -> bool {
+    match expression {
+        Expression::Call(Scalar::DateTrunc(_), _) => true,
+        Expression::Slot(slot) => aggregates.get(*slot).is_some_and(|it| {
+            matches!(it.function, Function::Min | Function::Max) && is_period(&it.of, aggregates)
+        }),
+        _ => {
+            expression.alternatives().next().is_some()
+                && expression.alternatives().all(|it| is_period(it, aggregates))
         }
-        _ => return None,
-    };
+    }
+}
+
+fn mistake_in(condition: &Expression, dialect: Dialect) -> Option<&'static str> {
+    if matches!(condition, Expression::Not(_) | Expression::And(_)) {
+        return condition.operands().iter().find_map(|it| mistake_in(it, dialect));
+    }
+    let (operand, values) = compared_constants(condition)?;
     let is_type = |value: &Value<'_>| matches!(value, Value::String(name) if TYPE_NAMES.iter().any(|it| it.0.as_bytes() == &name[..]));
-    let is_other_time =
-        |value: &Value<'_>| matches!(value, Value::String(text) if !has_result_form(text));
     // Strings are the last of sorted values.
     match (operand, values.last()?) {
         // JSON shows versions as strings elsewhere.
@@ -224,9 +261,6 @@ fn mistake_in(condition: &Expression, dialect: Dialect) -> Option<&'static str> 
         (Expression::Call(Scalar::TypeOf, _), _) if !values.iter().all(is_type) => {
             Some("typeof() is 'null', 'boolean', 'number', 'text', 'array' or 'object'")
         }
-        (Expression::Call(Scalar::DateTrunc(_), _), _) if values.iter().any(is_other_time) => Some(
-            "date_trunc() is compared as text; write the other value like '2026-03-01T00:00:00Z', or pass it to date_trunc() too",
-        ),
         _ => None,
     }
 }

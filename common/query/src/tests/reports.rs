@@ -133,6 +133,33 @@ fn mistakes_with_date_trunc_are_refused_before_a_row_is_read() {
 }
 
 #[test]
+fn a_period_is_not_compared_with_a_plain_date_through_other_expressions() {
+    let groups = |having: &str| {
+        let having = having.replace("DAY", "date_trunc('day', t)");
+        let sql = format!("SELECT count(*) FROM '' GROUP BY t HAVING {having}");
+        outcome(Dialect::Sixth, &sql, &[], &[r#"{"t":"2026-03-01"}"#, "{}"])
+    };
+    for having in [
+        "max(DAY) <= '2026-03-01'",
+        "min(DAY) IN ('2026-03-01')",
+        "coalesce(DAY, date_trunc('year', t)) = '2026-03-01'",
+        "CASE WHEN t IS NOT NULL THEN DAY END = '2026-03-01'",
+        "DAY IN ('2026-03-01', date_trunc('year', t))",
+        "nullif(DAY, '2026-03-01') IS NULL",
+    ] {
+        assert!(groups(having).unwrap_err().contains("'2026-03-01T00:00:00Z'"), "{having}");
+    }
+    for having in [
+        "max(DAY) <= '2026-03-01T00:00:00Z'",
+        "max(t) <= '2026-03-01'",
+        "coalesce(DAY, 'never') = 'never'",
+        "substr(DAY, 1, 10) = '2026-03-01'",
+    ] {
+        assert_eq!(groups(having).unwrap(), "1", "{having}");
+    }
+}
+
+#[test]
 fn split_part_counts_from_either_end() {
     let row = [r#"{"s":"a/ü//d","n":2.5}"#];
     for (arguments, expected) in [
