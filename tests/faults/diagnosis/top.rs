@@ -3,9 +3,12 @@
 use super::cli::{Cli, LIMIT};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use futures::TryStreamExt as _;
+use rangedb_client::WatchQuery;
 use rangedb_client::proto::ListCallCostsRequest;
+use rangedb_etcd::wire::WatchCreateRequest;
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, wait};
+use rangedb_tests::{ProcessCluster, Topology, etcd, wait};
 use serde_json::json;
 use tonic::Code;
 
@@ -68,6 +71,49 @@ async fn a_costly_query_is_named_with_its_caller_over_all_gateways() -> Result<(
 
     check_log(&cluster, &caller).await?;
     check_lists(&cluster, &cli).await?;
+    cluster.finish(UNDER_FAULTS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_that_catches_up_counts_for_its_caller() -> Result<()> {
+    // The changes fill several pages, of which only the first is read before the watch has begun.
+    const CHANGES: u64 = 16;
+    let topology = Topology { placement: 1, nodes: 1, gateways: 1, ..Topology::default() };
+    let mut cluster = ProcessCluster::start(topology).await?;
+    let store = etcd::serve(&mut cluster).await?.remove(0);
+    let (client, value) = (cluster.client().await?, "x".repeat(256 << 10));
+    let (version, revision) = (client.put("before", "").await?, store.put("before", "").await?);
+    for number in 0..CHANGES {
+        let key = format!("log/{number}");
+        store.put(&key, &value).await?;
+        client.put(key, value.clone()).await?;
+    }
+
+    let mut changes = client.watch(WatchQuery::prefix("log/").after(version)).await?;
+    for _ in 0..CHANGES {
+        changes.try_next().await?.context("the watch has ended")?;
+    }
+    let (mut watches, mut events) = (store.watches().await?, 0);
+    let watch = WatchCreateRequest { start_revision: revision, ..etcd::watch_of("log/") };
+    ensure!(watches.create(watch).await?.created);
+    while events < CHANGES {
+        events += watches.response().await?.events.len() as u64;
+    }
+
+    let cli = Cli::of(&cluster);
+    wait::until("both watches are reported", LIMIT, async || {
+        let (_, top) = cli.json("admin top").await?;
+        let costs = top["prefixes"].as_array().into_iter().flatten();
+        let of_watches = costs.filter(|it| {
+            it["operation"] == "history"
+                && it["caller"] != "gateway"
+                && it["rows_examined"].as_u64() >= Some(CHANGES)
+        });
+        ensure!(of_watches.count() == 2, "{top:#}");
+        Ok(())
+    })
+    .await?;
+    drop((changes, watches));
     cluster.finish(UNDER_FAULTS).await
 }
 

@@ -10,6 +10,7 @@ use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
 use super::progress::WatchProgress;
 use super::subscriber::{Batch, Interruption, Subscriber};
+use crate::admission::Requester;
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
@@ -25,6 +26,7 @@ use rangedb_service::calls::{CALL_BYTES, CallReservation};
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::VecDeque;
 use std::mem::take;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -86,6 +88,8 @@ pub struct Watcher {
     feed: Arc<FeedHandle>,
     subscriber: Arc<Subscriber>,
     catch_up: Option<(HistoryReader, Timestamp)>,
+    /// For the reads that catch up, most of which follow the call that has begun the watch.
+    requester: Requester,
     /// The memory of `responses`, without the keys and values that other watches share.
     memory: CallReservation,
     /// Those keys and values, which count as queued until they are sent.
@@ -139,6 +143,7 @@ impl Watcher {
                 feed,
                 subscriber,
                 catch_up: None,
+                requester: Requester::current(),
                 memory: CallReservation::default(),
                 is_live: false,
                 is_counted: false,
@@ -279,7 +284,7 @@ impl Watcher {
             policy: ReadPolicy::Leader,
         };
         let page = {
-            let mut read = reader.advance(*until, filter);
+            let mut read = pin!(self.requester.scope(reader.advance(*until, filter)));
             loop {
                 match timeout(TURN_MAX, &mut read).await {
                     Ok(page) => break page?,

@@ -18,6 +18,7 @@ use crate::wire::watch_create_request::FilterType;
 use crate::wire::watch_request::RequestUnion;
 use crate::wire::{WatchCreateRequest, WatchRequest, WatchResponse};
 use futures::stream::{BoxStream, Fuse, StreamExt as _};
+use rangedb_gateway_core::admission::Requester;
 use rangedb_service::calls::{CALL_BYTES, CallReservation, ResponseReservation};
 use rangedb_types::Timestamp;
 use std::collections::HashMap;
@@ -69,6 +70,8 @@ type Step = (i64, Source, Result<Delivery, Error>);
 
 pub(super) struct WatchStream {
     open: OpenCall,
+    /// For the tasks in `steps`, whose watches may read the history.
+    requester: Requester,
     requests: Fuse<BoxStream<'static, WatchRequest>>,
     memory: ResponseReservation,
     outbox: Outbox,
@@ -91,6 +94,7 @@ impl WatchStream {
         Self {
             outbox: Outbox::new(open.store.header(0), fragment_bytes_max),
             open,
+            requester: Requester::current(),
             requests: requests.fuse(),
             memory,
             watches: HashMap::new(),
@@ -127,10 +131,10 @@ impl WatchStream {
         for id in self.outbox.ready.drain(..) {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
             let mut source = watch.source.take().expect("a watch is ready once for each delivery");
-            watch.task = Some(self.steps.spawn(async move {
+            watch.task = Some(self.steps.spawn(self.requester.scope(async move {
                 let delivery = source.next().await;
                 (id, source, delivery)
-            }));
+            })));
         }
     }
 
