@@ -128,7 +128,7 @@ pub(super) fn merge(
         check_settled(right)?;
         if right.start_pinned {
             return Err(Status::failed_precondition(format!(
-                "range {right_id} begins where an etcd store or a key space with a byte limit or a tier begins or ends, or where a node repairs damage, and must stay apart; merge other ranges"
+                "range {right_id} begins where an etcd store or a key space with a byte limit, a tier or a history begins or ends, or where a node repairs damage, and must stay apart; merge other ranges"
             )));
         }
         let mut nodes = left.descriptor.replicas.iter().map(|replica| replica.node_id);
