@@ -1,12 +1,14 @@
-"""The recipes of docs/operate/backup.md put the chosen keys back, and no others."""
+"""The recipes of docs/operate/undo.md put the chosen keys back, and no others."""
 
 import json
 import re
 
 from database import Database
-from documents import blocks, read
+from documents import MANUAL, blocks, read
 
-FROM_HISTORY, FROM_BACKUP = blocks(read("docs/operate/backup.md"), "bash")
+# The manual of 0.4.0 has the recipes on its page about backups.
+PAGE = "docs/operate/undo.md" if (MANUAL / "docs/operate/undo.md").exists() else "docs/operate/backup.md"
+FROM_HISTORY, FROM_BACKUP = blocks(read(PAGE), "bash")
 # Gives calls the time that a busy machine needs.
 PATIENT = 'rangedb-cli() { command rangedb-cli --timeout 60s "$@"; }\n'
 

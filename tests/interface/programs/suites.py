@@ -46,7 +46,7 @@ SUITES = {
         "interface/manual/test_rust.py", "rust|rust,no_run", (GUIDE, "README.md", "client/rust/examples/*.rs")
     ),
     "go": Suite("interface/manual/test_go.py", "go", (GUIDE, "client/go/README.md")),
-    "undo": Suite("interface/manual/test_undo.py", "bash", ("docs/operate/backup.md",)),
+    "undo": Suite("interface/manual/test_undo.py", "bash", ("docs/operate/undo.md", "docs/operate/backup.md")),
     "recipes": Suite("ecosystem/python/test_recipes.py", "python", ("docs/develop/recipes.md",)),
 }
 
