@@ -285,24 +285,40 @@ fn a_disk_has_just_slowed_until_the_other_nodes_have_measured_theirs() {
     assert!(!has_just_slowed(13, 3_000), "it hangs");
 }
 
-#[test]
-fn a_node_is_starved_if_most_others_are_not_for_some_seconds() {
+/// Three nodes. The result reports their shares at a second, and tells whether the first node is starved.
+fn reporting_shares() -> impl FnMut(u64, [u64; 3]) -> bool {
     let (mut view, nodes) = (View::new(at(0)), [1, 2, 3].map(NodeId));
     for node in nodes {
         view.connected(node, SessionId(1), at(0));
     }
-    let mut is_starved = |second, shares_ms: [u64; 3]| {
+    move |second: u64, shares_ms: [u64; 3]| {
         for (node, ms) in nodes.into_iter().zip(shares_ms).rev() {
             let report =
                 wire::Heartbeat { processor_share_micros: ms * 1_000, ..Default::default() };
             view.heartbeat(node, SessionId(1), &report, at(second)).unwrap();
         }
         view.is_starved(NODE, at(second))
-    };
+    }
+}
+
+#[test]
+fn a_node_is_starved_if_most_others_are_not_for_some_seconds() {
+    let mut is_starved = reporting_shares();
     assert!(!is_starved(1, [20, 900, 900]) && !is_starved(4, [20, 900, 900]), "others may follow");
     assert!(!is_starved(5, [20, 20, 900]) && !is_starved(20, [20, 20, 900]), "most are starved");
     assert!(!is_starved(21, [20, 0, 0]) && !is_starved(30, [20, 0, 0]), "others report nothing");
     assert!(!is_starved(31, [20, 900, 900]) && is_starved(36, [20, 900, 900]));
     assert!(is_starved(335, [900; 3]), "it may only seem to have recovered");
     assert!(!is_starved(336, [900; 3]));
+}
+
+/// Regression: it led nothing for five minutes, although all nodes had the same quota by then.
+#[test]
+fn a_node_is_no_longer_starved_when_the_others_get_as_little() {
+    let mut is_starved = reporting_shares();
+    assert!(!is_starved(1, [80, 900, 900]) && is_starved(6, [80, 900, 900]));
+    assert!(is_starved(7, [80, 0, 0]), "the others may be busy with its leaderships");
+    assert!(is_starved(8, [80, 80, 900]), "one of them still gets more");
+    assert!(is_starved(9, [900; 3]), "its present share proves nothing");
+    assert!(!is_starved(10, [80; 3]));
 }
