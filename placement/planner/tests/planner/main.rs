@@ -1,5 +1,6 @@
 //! The planner through its public interface: single plans, and a simulated cluster that executes them.
 
+mod bounds;
 mod changed;
 mod damage;
 mod decisions;
