@@ -40,7 +40,7 @@ fn add_splits(plan: &mut PlanBuilder<'_>, is_meant: fn(&RangeView) -> bool) {
             SplitAt::Size | SplitAt::Pieces(_) => format!("its size is {percent} % of the limit"),
             SplitAt::Load => format!("its load is {percent} % of the limit"),
             SplitAt::Key(_) => {
-                "a damaged span, an etcd store, or a key space with a byte limit or a tier begins or ends there"
+                "a damaged span, an etcd store, or a key space with a byte limit, a tier or a history begins or ends there"
                     .to_owned()
             }
         };

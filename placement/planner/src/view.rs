@@ -122,8 +122,8 @@ pub struct RangeView {
     pub leader_cooldown: bool,
     /// An administrator chose the leader recently: it is not moved for balancing.
     pub leader_pinned: bool,
-    /// A key inside the range at which it must be split, whatever its size: a damaged span, or a key space with a byte limit
-    /// or a tier, begins or ends there.
+    /// A key inside the range at which it must be split, whatever its size: a damaged span, an etcd store, or a key space
+    /// with a byte limit, a tier or a history begins or ends there.
     pub required_split: Option<Vec<u8>>,
     /// A damaged span begins or ends inside the range, so a repair waits for its required splits.
     pub splits_for_damage: bool,
