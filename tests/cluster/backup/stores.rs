@@ -1,8 +1,8 @@
 //! Stores that refuse writes or lack features, and wrong settings for them.
 
-use super::commands::{Administrator, folder_of, key_option, smallest, version};
+use super::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, version};
 use super::s3::{self, S3Server};
-use super::state::compare;
+use super::state::{compare, fill};
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use rangedb_client::Version;
@@ -206,4 +206,33 @@ async fn a_bucket_with_object_lock_gets_checksums_and_few_idle_checkpoints() -> 
         .await?;
     ensure!(compare((&client, "data/", written), (&client, "copy/")).await? == 2);
     cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unfinished_backup_of_an_idle_cluster_blocks_no_restore_in_another() -> Result<()> {
+    const KEYS: usize = 2_000;
+    let server = S3Server::start().await?;
+    let start = async || {
+        let mut cluster = ProcessCluster::prepare(&smallest())?;
+        cluster.gateways[0].environment.clone_from(&server.environment);
+        cluster.start_all().await
+    };
+    let source = start().await?;
+    let (client, admin) = (source.client().await?, Administrator::of(&source.endpoints()));
+    fill(&client, KEYS).await?;
+    let schedule = admin.run(&format!("backup schedule {} --log", s3::URL)).await?;
+    let schedule = admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+    let complete = version(&schedule["version"])?;
+    admin.wait_until_restorable(Version(complete.0 + 1)).await?;
+
+    let slow = admin.run(&format!("backup create {} --bandwidth 100B --no-wait", s3::URL)).await?;
+    admin.wait_for_job(&slow, |job| job["done_bytes"] != 0).await?;
+    admin.wait_until_restorable(version(&slow["version"])?).await?;
+    let target = start().await?;
+    Administrator::of(&target.endpoints()).run(&format!("backup restore {}", s3::URL)).await?;
+    let restored = target.client().await?;
+    ensure!(compare((&client, "bulk/", complete), (&restored, "bulk/")).await? == KEYS);
+    admin.run(&format!("backup cancel {}", slow["job_id"])).await?;
+    target.finish(JOB_ERRORS).await?;
+    source.finish(JOB_ERRORS).await
 }

@@ -245,10 +245,7 @@ async fn write_log(
                 position.files_until = position.until;
             }
             let new = checkpoint(position, stored, metadata);
-            // Gateways of 0.4.0 restore only up to the stored checkpoint.
-            let saves_writes = !archive.is_folder() && run.jobs.is_active(FeatureLevel::SIXTH);
-            let milestones = [rewrites.ends(), vec![run.progress().last_backup.0]].concat();
-            if !(saves_writes && stored.is_some_and(|it| may_stay(it, new, &milestones))) {
+            if needs_checkpoint(run, &archive, &rewrites, stored, new).await? {
                 log.set_checkpoint(new).await?;
             }
             run.update(|progress| progress.log = Some(position));
@@ -302,10 +299,32 @@ fn checkpoint(
     Checkpoint { files_until: position.files_until.0, until: position.until.0, metadata_after }
 }
 
+/// False if the stored checkpoint of an idle log may stay.
+async fn needs_checkpoint(
+    run: &Run,
+    archive: &Archive,
+    rewrites: &LoggedRewrites,
+    stored: Option<Checkpoint>,
+    new: Checkpoint,
+) -> Result<bool, JobError> {
+    // Gateways of 0.4.0 restore only up to the stored checkpoint.
+    let saves_writes = !archive.is_folder() && run.jobs.is_active(FeatureLevel::SIXTH);
+    let Some(stored) = stored.filter(|it| saves_writes && may_stay(*it, new, &rewrites.ends()))
+    else {
+        return Ok(true);
+    };
+    let mut backups = Vec::new();
+    for job in run.jobs.all().await? {
+        backups.extend([job.progress.backing_up.0, job.progress.last_backup.0]);
+    }
+    Ok(!may_stay(stored, new, &backups))
+}
+
 /// True if `new` adds only a short time without changes to the stored checkpoint.
 ///
 /// Another cluster knows only the stored one, so that must pass the `milestones`: the end of a rewrite, before which a
-/// restore is refused, and the last backup, to which the log must lead from the earlier ones.
+/// restore is refused, and every backup that has begun. If that stays incomplete or is damaged, an earlier backup replaces
+/// it only with a log that leads past it.
 fn may_stay(stored: Checkpoint, new: Checkpoint, milestones: &[u64]) -> bool {
     Checkpoint { until: new.until, ..stored } == new
         && Timestamp(new.until).since(Timestamp(stored.until)) < IDLE_CHECKPOINT_INTERVAL
