@@ -4,6 +4,7 @@
 //! message is decompressed only when its reader asks for more. So the reader can refuse the length, or reserve memory
 //! for it. tonic's own decompression would take the memory of a whole message for a request of a few KiB.
 
+use super::request_body::RequestReservation;
 use axum::body::{Body, BodyDataStream, Bytes};
 use flate2::bufread::MultiGzDecoder;
 use futures::{TryStreamExt as _, stream};
@@ -13,9 +14,11 @@ use tonic::Status;
 /// Before each message: a flag that is 1 if it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 
-/// `body` must already limit the length of its messages, and reserve their memory.
-pub(super) fn decompressed(body: Body) -> Body {
-    let reader = Reader { body: body.into_data_stream(), received: Bytes::new(), announced: None };
+/// `body` must already limit the length of its messages, and reserve their memory. The reader of the result reserves that
+/// of the plain messages, in `reservation`.
+pub(super) fn decompressed(body: Body, reservation: RequestReservation) -> Body {
+    let body = body.into_data_stream();
+    let reader = Reader { body, reservation, received: Bytes::new(), announced: None };
     Body::from_stream(stream::try_unfold(reader, |mut reader| async move {
         Ok::<_, Status>(reader.next_part().await?.map(|part| (part, reader)))
     }))
@@ -23,6 +26,7 @@ pub(super) fn decompressed(body: Body) -> Body {
 
 struct Reader {
     body: BodyDataStream,
+    reservation: RequestReservation,
     /// The rest of the last frame.
     received: Bytes,
     /// A compressed message whose prefix was passed on, and its plain length.
@@ -32,7 +36,7 @@ struct Reader {
 impl Reader {
     async fn next_part(&mut self) -> Result<Option<Vec<u8>>, Status> {
         if let Some((message, length)) = self.announced.take() {
-            return decompress(message, length).await.map(Some);
+            return decompress(message, length, self.reservation.clone()).await.map(Some);
         }
         if !self.receive().await? {
             return Ok(None);
@@ -50,7 +54,7 @@ impl Reader {
         let length = u32::from_le_bytes(*message.last_chunk().ok_or_else(damaged)?);
         if length == 0 {
             // The prefix is the whole message, so the check cannot follow it.
-            decompress(message, length).await?;
+            decompress(message, length, self.reservation.clone()).await?;
         } else {
             self.announced = Some((message, length));
         }
@@ -82,8 +86,14 @@ impl Reader {
 }
 
 /// Fails unless the plain message has exactly `length` bytes.
-async fn decompress(message: Vec<u8>, length: u32) -> Result<Vec<u8>, Status> {
+async fn decompress(
+    message: Vec<u8>,
+    length: u32,
+    reservation: RequestReservation,
+) -> Result<Vec<u8>, Status> {
     let work = move || {
+        // The work goes on if the call is cancelled.
+        let _until_done = reservation;
         let mut plain = Vec::with_capacity(length as usize);
         let mut decoder = MultiGzDecoder::new(&message[..]);
         let read = decoder.by_ref().take(length.into()).read_to_end(&mut plain);

@@ -84,7 +84,7 @@ impl CallLimits {
         if !is_http && request.headers().get(ENCODING).is_some_and(|it| it == "gzip") {
             request.headers_mut().remove(ENCODING);
             // Only the inner body sees whether the client sends, so the outer one accepts pauses.
-            body = limited(gzip::decompressed(body), true);
+            body = limited(gzip::decompressed(body, reservation.clone()), true);
         }
         *request.body_mut() = body;
         request.extensions_mut().insert(reservation.clone());

@@ -146,6 +146,25 @@ async fn memory_is_reserved_before_a_message_is_decompressed() {
     assert_eq!(used(&limits.memory), 0);
 }
 
+#[test]
+fn a_cancelled_call_keeps_its_memory_while_its_message_is_decompressed() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_time().max_blocking_threads(1).build().unwrap().block_on(async {
+        let limits = limits();
+        // The only thread is busy until `release` is dropped, and then works in order.
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        drop(rangedb_host::blocking(move || released.recv()));
+        let mut body = decompressed(&limits, &gzip(&vec![7; 1 << 20], 1 << 20));
+        assert_eq!(next(&mut body).await, Some(Ok(5)));
+        assert!(futures::FutureExt::now_or_never(next(&mut body)).is_none());
+        drop(body);
+        assert!(used(&limits.memory) >= 1 << 20);
+        drop(release);
+        rangedb_host::blocking(|| ()).await;
+        assert_eq!(used(&limits.memory), 0);
+    });
+}
+
 #[tokio::test]
 async fn a_compressed_message_that_is_too_long_or_damaged_is_refused() {
     let mut flipped = gzip(b"one", 3);
