@@ -111,8 +111,12 @@ async fn doctor_and_a_bundle_cover_a_gateway_whose_address_no_certificate_names(
     other.grpc.clone_from(&address);
     let mut cluster = cluster.start_all().await?;
     let secured = cluster.secured()?;
+    // As in a pod, the client has a certificate, which names the cluster.
+    let certificates = &secured.certificates;
+    let identity = certificates.clients.issue(&[&certificates.client_uri(ADMIN)])?;
+    let folder = certificates.client_folder("pod", &[&certificates.processes], Some(&identity))?;
     let cli = Cli::at(&cluster.gateways[0].grpc)
-        .with("RANGEDB_CERTS_DIR", &secured.client_folder.display().to_string())
+        .with("RANGEDB_CERTS_DIR", &folder.display().to_string())
         .with("RANGEDB_API_KEY", &secured.admin_key());
     wait::until("all eight processes respond to doctor", LIMIT, async || {
         let (code, json) = cli.json("admin doctor").await?;

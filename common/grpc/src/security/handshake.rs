@@ -113,7 +113,8 @@ impl Security {
 
     /// The same certificates, for calls to further servers behind `endpoints`. Pods share one certificate, which cannot
     /// name their addresses. So a process that is called by an IP address may be certified for the host of one of these
-    /// endpoints instead. Nobody new is trusted, because the same certificate would be accepted at that endpoint.
+    /// endpoints instead. The same certificate would be accepted at that endpoint. A loopback host says nothing about a
+    /// server on another machine, so it counts only for a client whose own certificate names the cluster.
     #[must_use]
     pub fn with_shared_hosts(&self, endpoints: &[Endpoint]) -> Self {
         let hosts = endpoints.iter().filter_map(|it| server_name(it.endpoint.uri().host()?).ok());

@@ -303,6 +303,23 @@ async fn a_shared_host_replaces_only_the_ip_address_of_a_process() {
     }
 }
 
+#[tokio::test]
+async fn a_shared_loopback_host_leads_to_no_gateway_of_another_cluster() {
+    let authority = Authority::new();
+    let folder = authority.certify(NODE, "rangedb://c2/gateway", &authority, &authority);
+    let own = Security::of_process(folder.path()).unwrap();
+    let server = Server::start(Port::Applications, &own).await;
+    // Without a certificate, the client does not know the name of its cluster.
+    let client = Security::of_client_texts(&authority.pem, "", "").unwrap();
+    let client = client.with_shared_hosts(&[endpoint("127.0.0.1:1").unwrap()]);
+    for (called, is_accepted) in [("127.0.0.1", true), ("127.0.0.2", false)] {
+        let io = Box::new(TcpStream::connect(&server.address).await.unwrap());
+        let outcome = client.connect(io, called, ProcessKind::Gateway.into()).await.map(drop);
+        assert_eq!(outcome.is_ok(), is_accepted, "{called}: {outcome:?}");
+    }
+    server.stop().await;
+}
+
 #[test]
 fn long_chains_are_refused_before_they_are_verified() {
     let root = Authority::new();

@@ -4,6 +4,7 @@
 //! connection belong to the same cluster; long chains are refused before any signature is verified.
 
 use super::identity::{CertifiedNames, PeerIdentity, ProcessKinds};
+use std::net::IpAddr;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{
@@ -140,6 +141,12 @@ impl ClientCertVerifier for PeerVerifier {
 /// Hosts that stand for several servers, such as the name of a service (`Security::with_shared_hosts`).
 pub(super) type SharedHosts = Vec<ServerName<'static>>;
 
+fn is_loopback(host: &ServerName<'_>) -> bool {
+    let host = host.to_str();
+    host.eq_ignore_ascii_case("localhost")
+        || host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback())
+}
+
 /// Checks the certificates of servers.
 #[derive(Clone, Debug)]
 pub(super) struct ServerVerifier {
@@ -190,7 +197,12 @@ impl ServerCertVerifier for ServerVerifier {
         let may_share = names.is_some() && matches!(server_name, ServerName::IpAddress(_));
         let verified = match verify(server_name) {
             Err(error) if may_share => {
-                self.shared_hosts.iter().find_map(|host| verify(host).ok()).ok_or(error)?
+                // The servers of any cluster may be certified for loopback. Only an own certificate tells them apart.
+                let mut hosts = self
+                    .shared_hosts
+                    .iter()
+                    .filter(|host| self.own.is_some() || !is_loopback(host));
+                hosts.find_map(|host| verify(host).ok()).ok_or(error)?
             }
             verified => verified?,
         };
