@@ -207,7 +207,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: 'The disk of {{ $labels.instance }} is full'
-          runbook: 'Delete data and run `rangedb-cli admin reclaim`, enlarge the disk, or add nodes. No history of `rangedb-cli admin keyspaces list` is shortened by itself, but a reclaim of its keys removes it.'
+          runbook: 'Delete data and run `rangedb-cli admin reclaim`, enlarge the disk, or add nodes. Key spaces keep their history even on a full disk: `rangedb-cli admin keyspaces list` shows its size, and a reclaim of their keys removes it.'
 
       - alert: RangeDBDamageDetected
         expr: increase(rangedb_node_damage_detected_total[1h]) > 0

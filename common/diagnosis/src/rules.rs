@@ -264,7 +264,7 @@ impl<'a> Diagnoses<'a> {
         let disk = gauge("rangedb_process_disk_state");
         let remedy = match part.kind {
             ServerKind::Node => {
-                "enlarge it, add storage nodes, or delete data and run `admin reclaim PREFIX`; no history of `admin keyspaces list` is shortened by itself"
+                "enlarge it, add storage nodes, or delete data and run `admin reclaim PREFIX`; key spaces keep their history even on a full disk, and `admin keyspaces list` shows its size"
             }
             _ => "enlarge it, or remove files from it that are outside the data folder",
         };

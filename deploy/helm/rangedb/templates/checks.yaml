@@ -185,7 +185,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
       {{- fail (printf "storage.replicas would fall from %d to %d, and the nodes in the last pods may hold replicas: drain them with `admin nodes drain`, then also set storage.drainedTo=%d; or let the operator do it" $count $nodes $nodes) }}
     {{- end }}
     {{- if and (eq $component "server") (lt $nodes $count) (ne $nodes $loweredTo) }}
-      {{- fail (printf "server.replicas would fall from %d to %d, and the last pods may hold replicas and seats: remove them with `admin servers remove`, then also set server.removedTo=%d" $count $nodes $nodes) }}
+      {{- fail (printf "server.replicas would fall from %d to %d, and the last pods may hold replicas and be members of placement: remove them with `admin servers remove`, then also set server.removedTo=%d" $count $nodes $nodes) }}
     {{- end }}
     {{- if and (eq $component "placement") (ne $members $count) (not $values.placement.ids) }}
       {{- fail (printf "placement.replicas would change from %d to %d, which does not change the quorum: use `admin placement add` or `remove`, and name the members in placement.ids" $count $members) }}
