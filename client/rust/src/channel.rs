@@ -10,11 +10,12 @@ use crate::error::{causes, connect_error, is_refused, refusing_cluster};
 use crate::{Client, Error};
 use futures::future::{BoxFuture, poll_fn};
 use http_body_util::{BodyExt as _, Full};
-use rangedb_grpc::CONNECT_TIMEOUT;
+use rangedb_grpc::{CONNECT_TIMEOUT, look_up};
 use rangedb_proto::error::SHORT_ERRORS_METADATA;
 use rangedb_proto::v1::admin_client::AdminClient;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -25,6 +26,8 @@ use tonic::{Code, Status};
 #[derive(Clone, Debug)]
 pub struct FailoverChannel {
     shared: Arc<Shared>,
+    /// For the first lookups of all names together.
+    lookup_timeout: Duration,
 }
 
 impl Client {
@@ -44,11 +47,12 @@ impl Client {
     /// none does, its status is `Unavailable`, with [`Error::NoGateway`] as the source. If the connection breaks, or the
     /// gateway responds late or with `Unavailable`, the call fails, and the next one begins with another gateway.
     ///
-    /// Calls have the timeout of their request, not that of the client. A request is sent when it is complete, so the
-    /// channel does not suit calls with a stream of requests.
+    /// Calls have the timeout of their request, not that of the client, which only limits the first lookup of the
+    /// gateways' names. A request is sent when it is complete, so the channel does not suit calls with a stream of
+    /// requests.
     #[must_use]
     pub fn channel(&self) -> FailoverChannel {
-        FailoverChannel { shared: self.shared() }
+        FailoverChannel { shared: self.shared(), lookup_timeout: self.step_timeout() }
     }
 
     /// The generated client for the administration interface. It fails over as [`Self::channel`] does.
@@ -76,12 +80,13 @@ impl Service<Request<Body>> for FailoverChannel {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        Box::pin(send_to_any(Arc::clone(&self.shared), request))
+        Box::pin(send_to_any(Arc::clone(&self.shared), self.lookup_timeout, request))
     }
 }
 
 async fn send_to_any(
     shared: Arc<Shared>,
+    lookup_timeout: Duration,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let (mut head, body) = request.into_parts();
@@ -91,7 +96,11 @@ async fn send_to_any(
         .or_insert(const { HeaderValue::from_static("false") });
     let body = body.collect().await?.to_bytes();
     let (mut reasons, mut refused) = (Vec::new(), true);
+    let began = Instant::now();
     for gateway in shared.endpoints.in_turn() {
+        if gateway.answered_at().is_none() {
+            look_up(&gateway.address, lookup_timeout.saturating_sub(began.elapsed())).await;
+        }
         let request = || Request::from_parts(head.clone(), Body::new(Full::new(body.clone())));
         let mut sent = send(&gateway, request()).await;
         if let Some(found) = early_status(&sent).as_ref().and_then(refusing_cluster) {

@@ -171,6 +171,10 @@ impl Client {
         let addresses: Vec<String> = endpoints.into_iter().map(Into::into).collect();
         let prefer_first = options.prefer_first;
         let endpoints = Endpoints::new(addresses, prefer_first, credentials, &mut SystemRandom)?;
+        // All at once: with a silent name server, one lookup after the other would outlast a call.
+        for index in 0..endpoints.len() {
+            drop(rangedb_grpc::look_up(&endpoints.at(index).address, Duration::ZERO));
+        }
         let (versions, retry_budget) = (VersionTracker::default(), RetryBudget::default());
         let uses_tls = credentials.security().is_enabled();
         let (allowance, renewal) = (Allowance::default(), RwLock::default());

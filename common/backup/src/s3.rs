@@ -4,16 +4,40 @@
 //! no message repeats a value, because it may be a secret.
 
 use crate::s3_keys::{FOLDER_VARIABLE, KeyFiles};
-use object_store::RetryConfig;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
-use object_store::client::ClientConfigKey;
+use object_store::client::{ClientConfigKey, DnsFuture, DnsResolver};
+use object_store::{ClientOptions, RetryConfig};
+use rangedb_host::{SystemRandom, net};
+use rangedb_types::Random as _;
 use reqwest::Url;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Few, so that an administrator soon sees the error. Jobs try again by themselves.
 const RETRIES_MAX: usize = 3;
+
+/// Keeps the result of a lookup that outlasts the client's time for a connection, so that the next attempt has it.
+#[derive(Debug)]
+struct HostResolver;
+
+impl DnsResolver for HostResolver {
+    fn resolve(&self, host: &str) -> DnsFuture {
+        // The time for a connection limits the wait.
+        let (looked_up, host) = (net::look_up(host, Duration::MAX), host.to_owned());
+        Box::pin(async move {
+            looked_up.await;
+            let found = net::addresses_of(&host).await?;
+            let mut addresses: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
+            // Spreads the connections over the store's servers, as the client's own resolver does.
+            let first = SystemRandom.below(addresses.len() as u64) as usize;
+            addresses.rotate_left(first);
+            Ok(addresses)
+        })
+    }
+}
 
 /// A client for a bucket. The error says which variable to correct.
 pub(crate) fn client(
@@ -33,8 +57,11 @@ pub(crate) fn client(
 fn read_variables(
     variables: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<AmazonS3Builder, String> {
+    let options = ClientOptions::new().with_dns_resolver(Arc::new(HostResolver));
     // S3 refuses an upload without a checksum in a bucket that has a default retention.
-    let mut builder = AmazonS3Builder::new().with_checksum_algorithm(Checksum::SHA256);
+    let mut builder = AmazonS3Builder::new()
+        .with_client_options(options)
+        .with_checksum_algorithm(Checksum::SHA256);
     // By name, so that AWS_ENDPOINT_URL replaces AWS_ENDPOINT in every process.
     for (name, value) in variables.collect::<BTreeMap<_, _>>() {
         let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else { continue };

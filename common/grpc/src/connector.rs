@@ -1,9 +1,11 @@
 //! Connects to servers, over TCP and with TLS if there are certificates.
 
+use crate::LOOKUP_TIMEOUT;
 use crate::corked::Corked;
 use crate::security::{ProcessKinds, Security, Stream};
 use futures::FutureExt as _;
 use hyper_util::rt::TokioIo;
+use rangedb_host::net::{self, Socket};
 use tonic::transport::Uri;
 use tower::{BoxError, Service, service_fn};
 
@@ -25,10 +27,23 @@ pub fn connector(
                 return Err(BoxError::from(NoCertificates));
             }
             let host = uri.host().unwrap_or_default().to_owned();
-            let io = rangedb_host::net::connect(uri).await?;
+            let io = net::connect(uri).await?;
             io.limit_unsent();
             let io = security.connect(io, &host, servers).await?;
             Ok(TokioIo::new(Corked::new(io)))
+        };
+        connect.boxed()
+    })
+}
+
+/// Makes TCP connections, to which tonic may add its own TLS.
+pub fn plain_connector()
+-> impl Service<Uri, Response = TokioIo<Socket>, Error = BoxError, Future: Send> {
+    service_fn(|uri: Uri| {
+        let looked_up = net::look_up(uri.host().unwrap_or_default(), LOOKUP_TIMEOUT);
+        let connect = async move {
+            looked_up.await;
+            net::connect(uri).await.map(TokioIo::new)
         };
         connect.boxed()
     })

@@ -35,6 +35,7 @@ pub use accept::{AcceptedConnection, serve_connections};
 #[cfg(feature = "server")]
 pub use connection::{Connection, LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 use connector::connector;
+use futures::future::BoxFuture;
 pub use peer::PeerChannel;
 pub use security::{
     CertificateError, CertificateExpiry, CommonName, ConnectionInfo, PeerIdentity, Port, PortFiles,
@@ -50,6 +51,9 @@ use tonic::transport::{Channel, Error, Uri};
 
 /// Maximum time for connecting, so that an unreachable machine does not block a caller.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum wait for the first lookup of a name, where a caller has no limit of its own. It allows for two silent name
+/// servers.
+pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// An HTTP/2 ping is sent after this time without traffic …
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// … and the connection is closed if no response arrives within this time.
@@ -101,14 +105,18 @@ impl Endpoint {
         self
     }
 
-    /// Connects now.
+    /// Connects now. [`CONNECT_TIMEOUT`] begins after the first lookup of the name.
     pub async fn connect(&self) -> Result<Channel, Error> {
+        let host = self.endpoint.uri().host().unwrap_or_default();
+        rangedb_host::net::look_up(host, LOOKUP_TIMEOUT).await;
         let connector = connector(self.security.clone(), self.servers, self.is_https);
         self.endpoint.connect_with_connector(connector).await
     }
 
     /// Connects at the first use, and again after the connection has failed. A channel that is kept for another process
     /// of the cluster must be a [`PeerChannel`].
+    ///
+    /// Calls fail while the first lookup of the name is slow. A caller that does not repeat them awaits [`look_up`].
     pub fn connect_lazy(&self) -> Channel {
         let connector = connector(self.security.clone(), self.servers, self.is_https);
         self.endpoint.connect_with_connector_lazy(connector)
@@ -137,6 +145,19 @@ pub fn endpoint(address: &str) -> Result<Endpoint, InvalidAddress> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     let (security, servers) = (Security::default(), ProcessKinds::NONE);
     Ok(Endpoint { endpoint, is_https, security, servers })
+}
+
+/// Begins the first lookup of the name in an address at once, as [`rangedb_host::net::look_up`] does.
+pub fn look_up(address: &str, limit: Duration) -> BoxFuture<'static, ()> {
+    let parsed = endpoint(address).ok();
+    let host = parsed.as_ref().and_then(|it| it.endpoint.uri().host());
+    rangedb_host::net::look_up(host.unwrap_or_default(), limit)
+}
+
+/// A lazy channel to a server that is not RangeDB. The endpoint has its own TLS and timeouts, and its calls wait for the
+/// first lookup of the name.
+pub fn foreign_channel(endpoint: &tonic::transport::Endpoint) -> Channel {
+    endpoint.connect_with_connector_lazy(connector::plain_connector())
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub mod fault_points;
 mod host;
 mod join;
 pub mod load;
+mod names;
 pub mod net;
 mod polling;
 mod random;

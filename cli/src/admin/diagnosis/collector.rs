@@ -18,7 +18,7 @@ use rangedb_proto::v1::{
     ClusterStatusRequest, ListContendedKeysRequest, ListContendedKeysResponse,
     ListPlacementRequest, ListProcessesRequest,
 };
-use rangedb_service::grpc::{ProcessKind, Security};
+use rangedb_service::grpc::{ProcessKind, Security, look_up};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -76,6 +76,7 @@ impl Collector {
 
     /// Fails with `Refused` if the caller is no administrator.
     pub async fn survey(self) -> Result<Survey, Failure> {
+        join_few(self.endpoints.iter().map(|it| look_up(it, 2 * self.call_timeout))).await;
         let taken = wall_time();
         let given = self.endpoints.iter().map(|address| Addressee::gateway(address));
         let mut processes = self.inspect_all(given.collect(), None).await?;

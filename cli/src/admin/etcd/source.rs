@@ -16,7 +16,7 @@ use rangedb_etcd::wire::{
     LeaseTimeToLiveResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
-use rangedb_service::grpc::text_file;
+use rangedb_service::grpc::{foreign_channel, text_file};
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -148,7 +148,7 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) async fn connect(arguments: &Arguments, timeout: Duration) -> Result<Self, Failure> {
-        let channel = arguments.endpoint()?.connect_timeout(timeout).connect_lazy();
+        let channel = foreign_channel(&arguments.endpoint()?.connect_timeout(timeout));
         let login = match arguments.from_user.clone() {
             Some(name) => {
                 Some(AuthenticateRequest { password: password::read(&name).await?, name })

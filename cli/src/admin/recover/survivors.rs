@@ -67,6 +67,7 @@ pub async fn check(
 async fn hello(address: &str, security: &Security) -> Result<HelloResponse, Status> {
     let endpoint =
         grpc::endpoint(address).map_err(|it| Status::invalid_argument(it.to_string()))?;
+    grpc::look_up(address, grpc::LOOKUP_TIMEOUT).await;
     let channel = endpoint.with_security(security, ProcessKind::Placement).connect_lazy();
     let mut client = PlacementClient::new(channel);
     let answer = timeout(HELLO_TIMEOUT, client.hello(HelloRequest::default())).await;

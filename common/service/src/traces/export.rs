@@ -6,7 +6,7 @@ use super::options::TraceOptions;
 use super::sampler::Sampler;
 use crate::{process, text};
 use opentelemetry::KeyValue;
-use opentelemetry_otlp::WithExportConfig as _;
+use opentelemetry_otlp::{WithExportConfig as _, WithTonicConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
@@ -18,6 +18,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::transport::Endpoint;
 
 /// Spans that wait for the export; more are dropped.
 const QUEUED_SPANS_MAX: usize = 4096;
@@ -58,10 +59,12 @@ impl Tracer {
             let why = "it must begin with http:// (for TLS, run a collector on this machine)";
             return Err(why.to_owned());
         }
+        let timeout = export_timeout.unwrap_or(EXPORT_TIMEOUT);
+        let endpoint = Endpoint::from_shared(endpoint).map_err(|error| text::chain(&error))?;
         let otlp = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
-            .with_endpoint(endpoint)
-            .with_timeout(export_timeout.unwrap_or(EXPORT_TIMEOUT))
+            .with_channel(rangedb_grpc::foreign_channel(&endpoint.timeout(timeout)))
+            .with_timeout(timeout)
             .build()
             .map_err(|error| text::chain(&error))?;
         let batches = BatchConfigBuilder::default()

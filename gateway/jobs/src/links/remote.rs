@@ -92,7 +92,9 @@ impl Replication {
                 authorization: authorization.clone(),
                 reader: reader.clone(),
             };
+            let looked_up = grpc::look_up(address, CALL_TIMEOUT);
             asking.push(async move {
+                looked_up.await;
                 sleep(ENDPOINT_DELAY * turn).await;
                 let described = session.try_describe(false).await;
                 (session, described)
