@@ -70,8 +70,8 @@ func (c *Client) connect(g *gateway) *Error {
 	if c.credentials.folder != "" {
 		security = folderTLS{credentials.NewTLS(nil), c.credentials}
 	}
-	// With "passthrough", each attempt to connect resolves the name again.
-	made, err := grpc.NewClient("passthrough:///"+g.address,
+	made, err := grpc.NewClient(dialTarget(g.address),
+		grpc.WithResolvers(nameResolvers{}),
 		grpc.WithTransportCredentials(security),
 		grpc.WithNoProxy(),
 		// By default gRPC waits up to two minutes before it reconnects to a gateway that was restarted.
@@ -315,8 +315,9 @@ func (c *Client) interruption(ctx context.Context, last *Error) *Error {
 
 func (c *Client) timedOut(last *Error) *Error {
 	failed := ended(context.DeadlineExceeded, last)
-	// gRPC reports only in its message that nothing has accepted the connection.
-	if c.credentials.folder == "" && c.session.Load().cluster == unknownCluster && !strings.Contains(failed.Message, "Error while dialing") {
+	// gRPC reports only in its message that nothing has accepted the connection, or that the name has no address.
+	isUnreached := strings.Contains(failed.Message, "Error while dialing") || strings.Contains(failed.Message, "resolver")
+	if c.credentials.folder == "" && c.session.Load().cluster == unknownCluster && !isUnreached {
 		failed.Message += "; if the cluster uses TLS, set CertsDir or RANGEDB_CERTS_DIR to the folder with its ca.crt"
 	}
 	return failed

@@ -3,6 +3,7 @@
 // Invariant: files that cannot be used leave the old credentials in use.
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
+import dns from "node:dns";
 import { existsSync, readFileSync, statSync } from "node:fs";
 import type { IncomingMessage } from "node:http";
 import { Agent, type RequestOptions, request } from "node:https";
@@ -11,6 +12,7 @@ import { env } from "node:process";
 import { createSecureContext } from "node:tls";
 import { checkOptions } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";
+import { lookupWith } from "./names.js";
 import { type ClientOptions, toToken } from "./settings.js";
 import { now } from "./waiting.js";
 import { warn } from "./warnings.js";
@@ -133,7 +135,8 @@ class Connections {
     if (own && texts.key && !own.checkPrivateKey(createPrivateKey(texts.key))) {
       throw new Error(`${resolve(this.#folder, "client.key")} is not the key of client.crt`);
     }
-    const agent = new Agent({ secureContext: createSecureContext(texts), keepAlive: true, timeout: LINGER_MS });
+    const secureContext = createSecureContext(texts);
+    const agent = new Agent({ secureContext, keepAlive: true, timeout: LINGER_MS, lookup: lookupWith(dns) });
     return { texts, agent, validUntil };
   }
 

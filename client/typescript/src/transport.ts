@@ -2,6 +2,7 @@
 // everywhere else through `fetch`.
 // Invariant: both fail in the same way, with the reason as the cause of the error.
 
+import { type Dns, lookupWith } from "./names.js";
 import type { ClientOptions } from "./settings.js";
 
 type Fetch = NonNullable<ClientOptions["fetch"]>;
@@ -187,7 +188,8 @@ function hasOwnDispatcher(): boolean {
 
 function targetOf({ protocol, hostname, port, host, pathname }: URL): Target {
   const http = nodeModule(protocol === "https:" ? "node:https" : "node:http") as HttpModule;
-  const agent = agents.get(protocol) ?? new http.Agent({ keepAlive: true, timeout: IDLE_MS_MAX });
+  const lookup = lookupWith(nodeModule("node:dns") as Dns);
+  const agent = agents.get(protocol) ?? new http.Agent({ keepAlive: true, timeout: IDLE_MS_MAX, lookup });
   agents.set(protocol, agent);
   const pathPrefix = pathname === "/" ? "" : pathname;
   return { http, agent, host: hostname.replace(/^\[|\]$/g, ""), port, authority: host, pathPrefix };
