@@ -56,6 +56,10 @@ _REFRESH_INTERVAL = 1.0
 # The seconds for which a channel with replaced credentials stays open, and the maximum number of such channels.
 _RETIREMENT = 30.0
 _RETIRED_MAX = 256
+# The seconds after which channels are replaced if none connects. A channel that has failed to look up its name pauses
+# for up to two minutes before the next lookup, and no option changes that.
+_UNREACHED_AGE_MAX = 3.0
+_IP_ADDRESS = re.compile(r"([0-9.]+|\[.*\]):[0-9]+")
 
 _OPTIONS = (
     ("grpc.max_receive_message_length", _RESPONSE_BYTES_MAX),
@@ -64,6 +68,8 @@ _OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 2_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
+    # By default gRPC keeps the addresses of a name for 30 seconds, although none of them accepts a connection.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # Detects a gateway that failed without closing its connections.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
@@ -127,7 +133,9 @@ class Gateways:
         # Empty until the first call: a channel of asyncio belongs to the event loop in which it is created.
         self._gateways: list[Gateway] = []
         self._secrets: Optional[Secrets] = None
-        self._refresh_at = 0.0
+        self._refresh_at = self._created_at = 0.0
+        # The latest attempts in a row that have found no connection.
+        self._refusals = 0
         # Earlier gateways, and when their channels are closed.
         self._retired: dict[Gateway, float] = {}
         self._creating = threading.Lock()
@@ -229,7 +237,7 @@ class Gateways:
             wait = _wait_after(failure, pause)
             if not failure.final:
                 # Also after the last attempt, or calls with a short timeout would never leave a gateway that hangs.
-                self._switch_from(position)
+                self._switch_from(position, failure.refused)
             if failure.final or time.monotonic() + wait >= last_attempt:
                 break
             await self.runtime.sleep(wait)
@@ -279,7 +287,7 @@ class Gateways:
         return Unavailable(f"{failure.error}; {advice}") if advice else failure.error
 
     def _record_success(self, started: float) -> None:
-        self._reached, now = True, time.monotonic()
+        self._reached, self._refusals, now = True, 0, time.monotonic()
         self.allowance.record(started, now)
         if now >= self._surveys.due and not self.closed:
             self._survey()
@@ -307,7 +315,7 @@ class Gateways:
                 gateways = [Gateway(self.runtime, it, credentials, self.cluster) for it in self._addresses]
                 end = time.monotonic() + _RETIREMENT
                 self._retired.update({it: math.inf if it.is_lent else end for it in self._gateways})
-                self._gateways, self._secrets = gateways, secrets
+                self._gateways, self._secrets, self._created_at = gateways, secrets, time.monotonic()
             return self._gateways
 
     async def _close_retired(self, now: float) -> None:
@@ -332,7 +340,12 @@ class Gateways:
         self.credentials.reload_certificates()
         return gateway not in self._create_gateways()
 
-    def _switch_from(self, position: int) -> None:
+    def _switch_from(self, position: int, refused: bool = False) -> None:
+        self._refusals = self._refusals + 1 if refused else 0
+        is_stuck = self._refusals >= len(self._addresses) and time.monotonic() - self._created_at > _UNREACHED_AGE_MAX
+        if is_stuck and not all(map(_IP_ADDRESS.fullmatch, self._addresses)):
+            # The next refresh makes new channels.
+            self._secrets, self._refusals = None, 0
         self._surveys.record_failure(position)
         self._move(position, (position + 1) % len(self._gateways))
 
