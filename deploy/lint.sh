@@ -37,7 +37,7 @@ MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silen
     "$repository/tests/interface/reference"
 MYPYPATH=$repository/tests/support:$repository/tests/ecosystem/etcd "$tools/mypy" --strict --follow-imports silent \
     --config-file "$repository/client/python/pyproject.toml" --untyped-calls-exclude launcher \
-    "$repository/tests/ecosystem/distance"
+    "$repository"/tests/ecosystem/{distance,names}
 for folder in programs manual; do
     MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silent --untyped-calls-exclude launcher \
         "$repository/tests/interface/$folder"
