@@ -103,6 +103,7 @@ part_faults() { # kills, power cuts, damaged and slow disks, bad links, other en
     run RANGEDB_TEST_ENCRYPTED=1 \
         nextest -E "$writes | (binary(faults) & test(/^(damage|damage_spans|disk_states|full_disk|ingestion)::/))"
     run tests/ecosystem/distance/run.sh narrow "$programs"
+    run tests/ecosystem/names/run.sh "$programs"
 }
 
 part_load() { # overload, splits and moves, gigabytes of data, and 100,000 ranges
