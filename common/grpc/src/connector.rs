@@ -1,11 +1,13 @@
 //! Connects to servers, over TCP and with TLS if there are certificates.
 
-use crate::LOOKUP_TIMEOUT;
 use crate::corked::Corked;
 use crate::security::{ProcessKinds, Security, Stream};
+use crate::{CONNECT_TIMEOUT, LOOKUP_TIMEOUT};
 use futures::FutureExt as _;
 use hyper_util::rt::TokioIo;
 use rangedb_host::net::{self, Socket};
+use std::io::{self, ErrorKind};
+use tokio::time::timeout;
 use tonic::transport::Uri;
 use tower::{BoxError, Service, service_fn};
 
@@ -15,6 +17,9 @@ use tower::{BoxError, Service, service_fn};
 struct NoCertificates;
 
 /// Makes connections for one endpoint. `servers` are the kinds of process that the server may be.
+///
+/// The timeout is here, because only the errors of a connector become a `ConnectError`. From that, callers know that
+/// their request was not sent.
 pub fn connector(
     security: Security,
     servers: ProcessKinds,
@@ -32,7 +37,8 @@ pub fn connector(
             let io = security.connect(io, &host, servers).await?;
             Ok(TokioIo::new(Corked::new(io)))
         };
-        connect.boxed()
+        let timed_out = |_| Err(io::Error::from(ErrorKind::TimedOut).into());
+        timeout(CONNECT_TIMEOUT, connect).map(move |ended| ended.unwrap_or_else(timed_out)).boxed()
     })
 }
 

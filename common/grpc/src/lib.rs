@@ -137,7 +137,6 @@ pub fn endpoint(address: &str) -> Result<Endpoint, InvalidAddress> {
         return Err(refused());
     }
     let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
@@ -167,9 +166,21 @@ mod tests {
     #[test]
     fn host_and_port_make_an_endpoint() {
         for address in ["127.0.0.1:8081", "node-1.example:1", "http://h:2", "[::1]:8081"] {
-            let Endpoint { endpoint, .. } = endpoint(address).unwrap();
-            assert_eq!(endpoint.get_connect_timeout(), Some(CONNECT_TIMEOUT), "{address}");
+            assert!(endpoint(address).is_ok(), "{address}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_silent_server_gives_an_error_of_connecting() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let address = listener.local_addr().unwrap();
+        // This fills the listener's queue, so the kernel ignores further connections.
+        let _queued = tokio::net::TcpStream::connect(address).await.unwrap();
+        let error = endpoint(&address.to_string()).unwrap().connect().await.unwrap_err();
+        let mut causes = std::iter::successors(std::error::Error::source(&error), |it| it.source());
+        assert!(causes.any(<dyn std::error::Error>::is::<tonic::ConnectError>), "{error:?}");
     }
 
     #[test]
