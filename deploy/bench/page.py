@@ -13,14 +13,12 @@ BEGIN, END = "<!-- `deploy/bench.sh docs` writes `{}` from here -->", "<!-- to h
 def write(results: Results) -> None:
     comparison = tables.Comparison(results)
     page = {part: tables.of_part(results, part) for part in PARTS}
-    readme = {"scale": tables.scale_rates(results), "contention": comparison.table(tables.README_ROWS, comparison.rate)}
-    readme["clients"] = tables.ClientTables(results).headline()
     large = tables.LargeTables(results)
-    readme["large"] = large.rates()
+    readme = {"large": large.headline() if large.is_complete() else ""}
     if not large.is_complete():
-        page["large"] = readme["large"] = ""
+        page["large"] = ""
     if not comparison.is_complete():
-        page["contention"] = readme["contention"] = ""
+        page["contention"] = ""
     replace_sections(PAGE, page)
     replace_sections(README, readme)
 

@@ -15,9 +15,19 @@ from results import Record, Results, median, select, uncertainty
 
 NOTHING = "-"
 ROWS = {row.name: row for row in contention.ROWS}
-README_ROWS = ("plain-get", "plain-put", "plain-batch", "plain-scan", "transfer-64", "transfer-1")
-RATE_ROWS = (*README_ROWS, "hot-64", "hot-16", "hot-1", "queue")
+MAIN_ROWS = ("plain-get", "plain-put", "plain-batch", "plain-scan", "transfer-64", "transfer-1")
+RATE_ROWS = (*MAIN_ROWS, "hot-64", "hot-16", "hot-1", "queue")
 LATENCY_ROWS = ("plain-get", "plain-put", "transfer-1", "hot-64")
+# Rows of the part `large`, with titles that need no further explanation.
+README_ROWS = {
+    "get-uniform": "get a key",
+    "put-uniform": "put a key",
+    "batch-uniform": "put ten keys atomically",
+    "scan-uniform": "scan 100 neighbouring keys",
+    "transfer-uniform": "read and write two keys in a transaction",
+    "transfer-zipfian": "the same, with frequent conflicts on hot keys",
+    large.IMPORT: "import a sorted file (keys a second)",
+}
 
 
 def table(head: list[str], rows: list[list[str]]) -> str:
@@ -162,7 +172,7 @@ class Comparison:
             {
                 f"{rates}, and the standard error of their ratios:": self.table(RATE_ROWS, self.rate, True),
                 latencies: self.table(LATENCY_ROWS, self.latency),
-                "Processor time of all servers for an operation, in µs:": self.table(README_ROWS, self.processor_time),
+                "Processor time of all servers for an operation, in µs:": self.table(MAIN_ROWS, self.processor_time),
             }
         )
 
@@ -214,6 +224,17 @@ class LargeTables:
         lines = [[*line, self.ratio(row)] for row, line in self.lines(self.rate).items()]
         return table([corner, *self.headings, "RangeDB / PostgreSQL"], lines)
 
+    def headline(self) -> str:
+        """The table of the README. The results must be complete."""
+        lines = []
+        for row, title in README_ROWS.items():
+            rates = {it: self.median(row, it, "ops_per_second") for it in self.runs}
+            ratio = f"**{self.ratio(row)}, slower**" if rates["server"] < rates["postgres"] else self.ratio(row)
+            lines.append([title, *(f"{it:,.0f}" for it in rates.values()), ratio])
+        caption = "Operations a second of {callers} callers, on {keys:,} keys with values of {value_bytes:,} bytes:"
+        head = ["operation", *self.headings, "RangeDB / PostgreSQL"]
+        return with_captions({caption.format(**self.sizes): table(head, lines)})
+
     def markdown(self) -> str:
         if not self.runs:
             return ""
@@ -261,18 +282,6 @@ class ClientTables:
             for name, language in LANGUAGES.items()
         ]
         return table(["program", "callers", *languages.WORKS], [it for it in lines if set(it[2:]) != {NOTHING}])
-
-    def headline(self) -> str:
-        """The rates of the most callers on the most keys."""
-        if not self.records:
-            return ""
-        keys, callers = (max(it[name] for it in self.records) for name in ("keys", "callers"))
-        works = languages.WORKS[:3]
-        lines = [
-            [f"{language.title} · {language.driver}", *(self.rate(keys, name, callers, work) for work in works)]
-            for name, language in LANGUAGES.items()
-        ]
-        return table([f"{callers} callers on {keys:,} keys", *works], lines)
 
     def previous(self) -> str:
         lines = []
