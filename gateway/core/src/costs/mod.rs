@@ -59,14 +59,14 @@ struct Tally {
     callers: Summary,
     prefixes: Summary,
     /// Includes what the summaries have dropped.
-    total_cost: u64,
+    total: Usage,
 }
 
 impl Tally {
     fn take_from(&mut self, other: &mut Self) {
         self.callers.take_from(&mut other.callers);
         self.prefixes.take_from(&mut other.prefixes);
-        self.total_cost += std::mem::take(&mut other.total_cost);
+        self.total += std::mem::take(&mut other.total);
     }
 }
 
@@ -76,7 +76,7 @@ impl CallCosts {
         let mut tally = self.free_shard();
         tally.callers.add(&Subject::of_caller(subject.caller), usage);
         tally.prefixes.add(subject, usage);
-        tally.total_cost += usage.cost();
+        tally.total += usage;
     }
 
     fn free_shard(&self) -> MutexGuard<'_, Tally> {
@@ -104,10 +104,14 @@ impl CallCosts {
         let tallies = || periods.iter().map(|(_, tally)| tally);
         let callers = summary::costliest(tallies().map(|it| &it.callers), REPORTED_CALLERS_MAX);
         let prefixes = summary::costliest(tallies().map(|it| &it.prefixes), REPORTED_PREFIXES_MAX);
+        let mut total = Usage::default();
+        for tally in tallies() {
+            total += tally.total;
+        }
         GatewayCosts {
             callers: callers.iter().map(|(subject, usage)| self.named(subject, *usage)).collect(),
             prefixes: prefixes.iter().map(|(subject, usage)| self.named(subject, *usage)).collect(),
-            total_cost: tallies().map(|it| it.total_cost).sum(),
+            total_cost: total.cost(),
         }
     }
 

@@ -68,7 +68,7 @@ async fn a_get_waits_for_no_lock_and_allocates_nothing() {
     costs.names.add(7, || panic!("a listed caller is not named again"));
     costs.record(&get, GET);
     assert_eq!(buffer(), before);
-    assert_eq!(costs.shards[0].0.lock().total_cost, GET.cost());
+    assert_eq!(costs.shards[0].0.lock().total, GET);
 }
 
 #[test]
@@ -126,4 +126,14 @@ async fn a_cancelled_call_has_its_examined_rows() {
     assert!(counting_examined(&mut rows, work).now_or_never().is_none());
     count_examined(1);
     assert_eq!(rows, 5);
+}
+
+#[tokio::test]
+async fn the_total_includes_the_bytes_of_small_requests() {
+    let costs = CallCosts::default();
+    for _ in 0..100 {
+        costs.record(&subject(7, "get", "orders/1"), GET);
+    }
+    let report = costs.take_report();
+    assert_eq!(report.callers[0].cost, report.total_cost);
 }
