@@ -29,9 +29,11 @@ async fn select(client: &Client, what: &str, filter: &str) -> Result<Answer> {
     Ok(query(client, &format!("{what} FROM \"orders/\" WHERE {filter}"), 0, false).await?)
 }
 
-/// Checks that all ranges have one plan, which contains these words.
+/// Checks that all ranges have one plan, which contains these words. A large load splits further ranges off. Those without
+/// a matching row may use any index that has no candidates there.
 async fn check_plan(client: &Client, filter: &str, words: &str) -> Result<()> {
-    let plans = select(client, "EXPLAIN SELECT _key", filter).await?.rows;
+    let mut plans = select(client, "EXPLAIN SELECT _key", filter).await?.rows;
+    plans.retain(|plan| plan.contains(words) || !plan.ends_with(" 0"));
     ensure!(plans.len() == 1 && plans[0].contains(words), "{filter}: {plans:?}");
     Ok(())
 }
