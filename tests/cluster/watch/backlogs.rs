@@ -81,7 +81,7 @@ async fn catch_up(changes: usize) -> Result<Vec<Work>> {
 
     write_backlog(&client, &port, changes).await?;
     let last = client.put("events/last", "").await?;
-    advance_feed_of_store(&port).await?;
+    port.advance_feed().await?;
     let mut samples = vec![Work::so_far(&cluster).await?];
     watch(&client, version, changes).await?;
     samples.push(Work::so_far(&cluster).await?);
@@ -115,16 +115,6 @@ async fn write_backlog(client: &Client, port: &EtcdClient, changes: usize) -> Re
             .await?;
         port.write(keys.iter().map(|key| put_op(key, &value, 0)).collect()).await?;
     }
-    Ok(())
-}
-
-/// The port's own watches keep a feed of the store open, which is some seconds behind while they get no changes. It would
-/// read the end of the backlog for a new watch, with up to two scans of its own.
-async fn advance_feed_of_store(port: &EtcdClient) -> Result<()> {
-    let mut watches = port.watches().await?;
-    watches.create(watch_of("other")).await?;
-    port.put("other", "").await?;
-    ensure!(watches.response().await?.events.len() == 1);
     Ok(())
 }
 

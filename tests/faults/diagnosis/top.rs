@@ -88,6 +88,7 @@ async fn a_watch_that_catches_up_counts_for_its_caller() -> Result<()> {
         store.put(&key, &value).await?;
         client.put(key, value.clone()).await?;
     }
+    store.advance_feed().await?;
 
     let mut changes = client.watch(WatchQuery::prefix("log/").after(version)).await?;
     for _ in 0..CHANGES {

@@ -162,6 +162,16 @@ impl EtcdClient {
         let responses = client.watch(self.request(UnboundedReceiverStream::new(sent))).await?;
         Ok(Watches { requests: Some(requests), responses: responses.into_inner() })
     }
+
+    /// Waits until the gateway's feed of the store has passed all writes. The port's own watches keep that feed open, and it
+    /// is some seconds behind while they get no changes. It would read the newest changes for a watch that catches up.
+    pub async fn advance_feed(&self) -> Result<()> {
+        let mut watches = self.watches().await?;
+        watches.create(watch_of("advance")).await?;
+        self.put("advance", "").await?;
+        while watches.response().await?.events.is_empty() {}
+        Ok(())
+    }
 }
 
 /// A stream of watches.
