@@ -159,6 +159,14 @@ def is_same(ours, theirs):
     return ours == theirs
 
 
+def compares_a_period_with_other_text(db, query) -> bool:
+    """RangeDB refuses that, as in `nullif(date_trunc(…), 'a')`."""
+    if "date_trunc" not in query.ours:
+        return False
+    status, text = db.post(json.dumps({"sql": query.ours, "parameters": query.parameters}))
+    return status == 400 and "date_trunc() is compared as text" in text
+
+
 def check(db, query, expected, no_index):
     """Returns the statistics of the query."""
     status, text = db.post(json.dumps({"sql": query.ours, "parameters": query.parameters, "no_index": no_index}))
@@ -200,11 +208,15 @@ def compare(db, data, count, seed):
     add_functions(sqlite)
     needs_all_forms = isinstance(data, Generated) and count >= FULL_RUN_QUERIES
     seen, used, missing = Counter(), set(), FORMS if needs_all_forms else []
+    refused = 0
     # A rare form may not occur among the first `count` random queries.
     for number in range(5 * count):
         if number >= count and not missing:
             break
         query = generators[number % 2].query()
+        if compares_a_period_with_other_text(db, query):
+            refused += 1
+            continue
         expected = sqlite.execute(query.theirs).fetchall()
         statistics = check(db, query, expected, no_index=False)
         check(db, query, expected, no_index=True)
@@ -216,7 +228,8 @@ def compare(db, data, count, seed):
         if expected and indexes and statistics["ranges"] > 1:
             missing = [it for it in missing if not re.search(it, query.ours, re.DOTALL)]
     assert not missing, f"never with an index over several ranges: {missing}"
-    print(f"{count} queries are equal to SQLite {sqlite3.sqlite_version}: {dict(seen)}")
+    assert refused <= count // 100, f"{refused} queries were refused"
+    print(f"{count - refused} queries are equal to SQLite {sqlite3.sqlite_version}: {dict(seen)}")
     assert min(seen.values()) >= count // 40 and len(used) > len(data.indexes) // 2, f"too few cases; used {used}"
 
 
