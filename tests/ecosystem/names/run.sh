@@ -40,5 +40,5 @@ copy_python_source "$work/source"
 export RANGEDB_BIN_DIR PYTHONPATH=$work/client:$repository/tests/support TMPDIR=$work NODE_CLIENT=$work/client.mjs
 export PATH=$go_tools:$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio/bin
 unset RES_OPTIONS LOCALDOMAIN HOSTALIASES
-"${isolate[@]}" "$tools/python" -uB -m pytest -q -rs -p no:cacheprovider "$suite" "${@:2}" &
+"${isolate[@]}" "$tools/python" -uB -m pytest -q -rs -p no:cacheprovider "$suite/test_names.py" "${@:2}" &
 wait $!
