@@ -1,6 +1,7 @@
 //! Background work follows changes: placement's plans, and garbage collection after a restart.
 
 use anyhow::{Result, ensure};
+use futures::future::try_join_all;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{ProcessCluster, ServerProcess, Topology, admin, http, wait};
 use std::time::Duration;
@@ -34,7 +35,8 @@ async fn an_unchanged_range_is_not_planned_and_not_read_again_after_a_restart() 
     let mut cluster = ProcessCluster::start(Topology::default()).await?;
     cluster.wait_until_replicated().await?;
     let client = cluster.client().await?;
-    client.batch((0..KEYS).map(|it| (format!("key-{it}").into(), Some("old".into())))).await?;
+    // Not one large batch: the record of its transaction would be rewritten seconds later, which changes the range.
+    try_join_all((0..KEYS).map(|it| client.put(format!("key-{it}"), "old"))).await?;
     for name in ["gc_retention", "transaction_lifetime_max"] {
         admin::set_config(&client, name, RETENTION).await?;
     }
