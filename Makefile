@@ -18,7 +18,7 @@ WITH_COMMANDS := . tests/support/commands.sh;
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
 .PHONY: help setup run cluster image operator-image up down bench package release verify test test-long test-operator \
-	sim fix reference deny
+	count-functions sim fix reference deny
 # Targets share the processors and one build.
 .NOTPARALLEL:
 
@@ -90,6 +90,10 @@ test-long: ## All long tests, for many hours; PART=name runs one part (tests/run
 test-operator: ## Lints and unit tests of the operator for Kubernetes
 	@deploy/setup.sh without-rocksdb
 	@$(WITH_COMMANDS) check_operator
+
+count-functions: ## Count the functions that our crates emit, and fail if they are too many
+	@deploy/setup.sh test
+	@deploy/count-functions.sh
 
 sim: ## Simulate whole clusters on fresh seeds, then single layers; SEED=N runs one seed, ARGS adds flags or is a command
 ifeq ($(SEED)$(ARGS),)

@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        arguments: [verify, test, test-operator, deny]
+        arguments: [verify, test, count-functions, test-operator, deny]
     uses: ./.github/workflows/make.yml
     with:
       arguments: ${{ matrix.arguments }}
