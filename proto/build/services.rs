@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 const PUBLIC_PACKAGE: &str = "rangedb.v1";
+/// Streaming methods that carry reads and writes. Their clients keep tonic's code, which does not box the request.
+const FREQUENT_STREAMS: [&str; 5] = ["range", "share", "query", "execute", "forward"];
 
 /// What is generated beside the modules of the packages.
 #[derive(Default)]
@@ -31,12 +33,15 @@ impl ServiceGenerator for Generator {
             .codec_path("crate::stubs::StubCodec")
             .service_generator()
             .generate(service.clone(), &mut generated);
-        for method in service.methods.iter().filter(|method| kind(method) == "unary") {
+        for method in service.methods.iter().filter(|method| has_shared_client(method)) {
             // A later tonic may write the method in another way. It then stays as it is, and works as well.
             if let Some(body) = body_of(&generated, &format!("pub async fn {}(", method.name)) {
-                let path = path(&service, method);
-                let call = format!("call(&mut self.inner, {path:?}, request.into_request())");
-                generated.replace_range(body, &format!("crate::stubs::client::{call}.await"));
+                let (kind, path) = (kind(method), path(&service, method));
+                let [_, response] = messages(method);
+                let arguments = format!(
+                    "{kind}, &mut self.inner, {path:?}, request.into_request(), {response}"
+                );
+                generated.replace_range(body, &format!("crate::stubs::client::call!({arguments})"));
             }
         }
         code.push_str(&generated);
@@ -45,6 +50,11 @@ impl ServiceGenerator for Generator {
         let messages = service.methods.iter().flat_map(messages);
         shared.messages.extend(messages.map(|message| format!("message!({message});\n")));
     }
+}
+
+fn has_shared_client(method: &Method) -> bool {
+    let is_frequent = method.server_streaming && FREQUENT_STREAMS.contains(&method.name.as_str());
+    !method.client_streaming && !is_frequent
 }
 
 /// The name of the function of `Call` that serves the method.
@@ -85,10 +95,14 @@ fn server(service: &Service) -> String {
     let module = heck::AsSnakeCase(name);
     let methods = service.methods.iter();
     let declarations: String = methods.clone().map(declaration).collect();
+    let with_one_request = methods.clone().filter(|method| !method.client_streaming);
+    let handlers: String = with_one_request.map(|method| handler(service, method)).collect();
     let routes: String = methods.map(|method| route(service, method)).collect();
     format!(
         r#"pub mod {module}_server {{
-            use crate::stubs::server::{{Call, RequestBody, Router, Served, Server}};
+            use crate::stubs::server::{{Call, Reply, RequestBody, Router, Served, Server}};
+            use crate::stubs::{{AnyMessage, Wire, map_request, map_response}};
+            use std::sync::Arc;
             use tonic::{{Request, Response, Status}};
 
             pub trait {name}: Send + Sync + 'static {{ {declarations} }}
@@ -100,10 +114,12 @@ fn server(service: &Service) -> String {
             impl<T: {name}> Router<T> for Routes {{
                 const NAME: &'static str = "{package}.{proto_name}";
 
-                fn route(service: std::sync::Arc<T>, call: Call<impl RequestBody>) -> Served {{
+                fn route(service: Arc<T>, call: Call<impl RequestBody>) -> Served {{
                     match call.path() {{ {routes} _ => call.unimplemented() }}
                 }}
             }}
+
+            {handlers}
         }}
         "#
     )
@@ -126,9 +142,31 @@ fn declaration(method: &Method) -> String {
     format!("{stream} fn {name}(&self, request: Request<{request}>) -> {answer};\n")
 }
 
-fn route(service: &Service, method: &Method) -> String {
-    let (path, kind, name) = (path(service, method), kind(method), &method.name);
+/// A function that restores the type of a method's request, and erases that of its response.
+fn handler(service: &Service, method: &Method) -> String {
+    let (service, name, [request, _]) = (&service.name, &method.name, messages(method));
+    let (response, erase) = if method.server_streaming {
+        ("crate::stubs::server::AnyStream", "crate::stubs::server::erase_all(it)")
+    } else {
+        ("AnyMessage", "AnyMessage(Box::new(it))")
+    };
     format!(
-        "{path:?} => call.{kind}(|request| async move {{ T::{name}(&service, request).await }}),\n"
+        "fn serve_{name}<T: {service}>(service: Arc<T>, request: Request<AnyMessage>) -> Reply<{response}> {{
+            Box::pin(async move {{
+                let request = map_request!(request, |it| <{request} as Wire>::restore(it));
+                let result = T::{name}(&service, request).await;
+                map_response!(result, |it| {erase})
+            }})
+        }}\n"
     )
+}
+
+fn route(service: &Service, method: &Method) -> String {
+    let (name, [request, _]) = (&method.name, messages(method));
+    let arguments = if method.client_streaming {
+        format!("|request| async move {{ T::{name}(&service, request).await }}")
+    } else {
+        format!("service, <{request} as Wire>::decode_from, serve_{name}::<T>")
+    };
+    format!("{:?} => call.{}({arguments}),\n", path(service, method), kind(method))
 }

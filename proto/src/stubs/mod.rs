@@ -2,8 +2,9 @@
 //! with [`BoundedCodec`](crate::codec::BoundedCodec), but far less is compiled:
 //!
 //! * tonic is generic over the messages of a call, and takes some 300 functions for each side of each method. So calls
-//!   share one instance, which carries boxed messages. Only clients of streaming methods, and servers that receive a
-//!   stream, have their own.
+//!   share one instance, which carries boxed messages. Only calls with a stream of requests, and clients that receive
+//!   a stream, have their own.
+//! * What remains for each method is a macro, because a generic function or closure would be compiled for each.
 //! * prost is generic over its buffer, so each crate would compile the encoders and decoders that it uses. Those behind
 //!   `Wire` are compiled here, once.
 //! * The traits of the servers have native `async fn`. With `#[async_trait]` the compiler proves again for each method
@@ -46,7 +47,7 @@ macro_rules! message {
 
             #[inline(never)]
             fn decode_from(encoded: Bytes) -> Result<AnyMessage, Status> {
-                Ok(erase(crate::codec::decode::<Self>(encoded)?))
+                Ok(AnyMessage(Box::new(crate::codec::decode::<Self>(encoded)?)))
             }
 
             #[inline(never)]
@@ -61,11 +62,30 @@ macro_rules! message {
 include!(concat!(env!("OUT_DIR"), "/messages.rs"));
 
 /// Not an alias: the compiler cannot prove that tonic's futures are `Send` if one of their parameters is a `dyn`.
-pub(crate) struct AnyMessage(Box<dyn Wire>);
+pub(crate) struct AnyMessage(pub(crate) Box<dyn Wire>);
 
-fn erase(message: impl Wire) -> AnyMessage {
-    AnyMessage(Box::new(message))
+/// Replaces the message of a request.
+macro_rules! map_request {
+    ($request:expr, |$message:ident| $replacement:expr) => {{
+        let (metadata, extensions, $message) = $request.into_parts();
+        tonic::Request::from_parts(metadata, extensions, $replacement)
+    }};
 }
+pub(crate) use map_request;
+
+/// Replaces the message in the result of a call.
+macro_rules! map_response {
+    ($result:expr, |$message:ident| $replacement:expr) => {
+        match $result {
+            Ok(response) => {
+                let (metadata, $message, extensions) = response.into_parts();
+                Ok(tonic::Response::from_parts(metadata, $replacement, extensions))
+            }
+            Err(status) => Err(status),
+        }
+    };
+}
+pub(crate) use map_response;
 
 /// Sends `E` and receives `D`.
 pub(crate) struct StubCodec<E, D> {
@@ -75,14 +95,22 @@ pub(crate) struct StubCodec<E, D> {
 
 type Decode = fn(Bytes) -> Result<AnyMessage, Status>;
 
+fn encode_any(message: &AnyMessage, buffer: &mut EncodeBuf<'_>) {
+    message.0.encode_to(buffer);
+}
+
+fn decode_as<D: Wire>(encoded: Bytes) -> Result<D, Status> {
+    Ok(D::restore(D::decode_from(encoded)?))
+}
+
 /// The codec of the shared instance.
 fn shared_codec(decode: Decode) -> StubCodec<AnyMessage, AnyMessage> {
-    StubCodec { encode: |message: &AnyMessage, buffer| message.0.encode_to(buffer), decode }
+    StubCodec { encode: encode_any, decode }
 }
 
 impl<E: Wire, D: Wire> Default for StubCodec<E, D> {
     fn default() -> Self {
-        Self { encode: E::encode_to, decode: |encoded| Ok(D::restore(D::decode_from(encoded)?)) }
+        Self { encode: E::encode_to, decode: decode_as::<D> }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The server of a generated service.
 
-use super::{AnyMessage, Decode, StubCodec, Wire, erase, shared_codec};
+use super::{AnyMessage, Decode, StubCodec, Wire, shared_codec};
 use bytes::Bytes;
 use std::convert::Infallible;
 use std::marker::PhantomData;
@@ -15,10 +15,13 @@ use tonic::server::{Grpc, NamedService};
 use tonic::{Request, Response, Status, Streaming};
 
 pub type Served = BoxFuture<http::Response<Body>, Infallible>;
-type Handler<R> = Box<dyn FnOnce(Request<AnyMessage>) -> BoxFuture<Response<R>, Status> + Send>;
-type AnyStream = Pin<Box<dyn Stream<Item = Result<AnyMessage, Status>> + Send>>;
+pub(crate) type Reply<R> = BoxFuture<Response<R>, Status>;
+pub(crate) type AnyStream = Pin<Box<dyn Stream<Item = Result<AnyMessage, Status>> + Send>>;
+/// A method of the service `T` that takes one request.
+type Method<T, R> = fn(Arc<T>, Request<AnyMessage>) -> Reply<R>;
+type Handler<R> = Box<dyn FnOnce(Request<AnyMessage>) -> Reply<R> + Send>;
 
-/// The future of a method.
+/// The future of a method that takes a stream.
 pub(crate) trait Answer<R>:
     Future<Output = Result<Response<R>, Status>> + Send + 'static
 {
@@ -127,11 +130,13 @@ impl<B: RequestBody> Call<B> {
         Box::pin(async { Ok(Status::unimplemented("").into_http()) })
     }
 
-    pub(crate) fn unary<Q: Wire, R: Wire, A: Answer<R>>(
+    pub(crate) fn unary<T: Send + Sync + 'static>(
         self,
-        method: impl FnOnce(Request<Q>) -> A + Send + 'static,
+        service: Arc<T>,
+        decode: Decode,
+        method: Method<T, AnyMessage>,
     ) -> Served {
-        self.shared_unary(Q::decode_from, handler(method, erase))
+        self.shared_unary(decode, Box::new(move |request| method(service, request)))
     }
 
     fn shared_unary(self, decode: Decode, handler: Handler<AnyMessage>) -> Served {
@@ -139,15 +144,13 @@ impl<B: RequestBody> Call<B> {
         Box::pin(async move { Ok(grpc.unary(Once(Some(handler)), self.request).await) })
     }
 
-    pub(crate) fn server_streaming<Q: Wire, R: Wire, S, A: Answer<S>>(
+    pub(crate) fn server_streaming<T: Send + Sync + 'static>(
         self,
-        method: impl FnOnce(Request<Q>) -> A + Send + 'static,
-    ) -> Served
-    where
-        S: Stream<Item = Result<R, Status>> + Send + 'static,
-    {
-        let erase_all = |messages: S| Box::pin(messages.map(|it| it.map(erase))) as AnyStream;
-        self.shared_server_streaming(Q::decode_from, handler(method, erase_all))
+        service: Arc<T>,
+        decode: Decode,
+        method: Method<T, AnyStream>,
+    ) -> Served {
+        self.shared_server_streaming(decode, Box::new(move |request| method(service, request)))
     }
 
     fn shared_server_streaming(self, decode: Decode, handler: Handler<AnyStream>) -> Served {
@@ -176,22 +179,13 @@ impl<B: RequestBody> Call<B> {
     }
 }
 
-/// Restores the type of a method's request, and erases that of its response.
-fn handler<Q: Wire, R: 'static, E: 'static, A: Answer<R>>(
-    method: impl FnOnce(Request<Q>) -> A + Send + 'static,
-    erase: fn(R) -> E,
-) -> Handler<E> {
-    Box::new(move |request| {
-        Box::pin(async move {
-            let (metadata, extensions, message) = request.into_parts();
-            let request = Request::from_parts(metadata, extensions, Q::restore(message));
-            // A `?` would be two more functions for each method.
-            match method(request).await {
-                Ok(response) => Ok(response.map(erase)),
-                Err(status) => Err(status),
-            }
-        })
-    })
+pub(crate) fn erase_all<R: Wire>(
+    messages: impl Stream<Item = Result<R, Status>> + Send + 'static,
+) -> AnyStream {
+    Box::pin(messages.map(|message: Result<R, Status>| match message {
+        Ok(message) => Ok(AnyMessage(Box::new(message))),
+        Err(status) => Err(status),
+    }))
 }
 
 /// The handler of one call, in the form that tonic takes.

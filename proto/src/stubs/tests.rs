@@ -1,5 +1,6 @@
-use super::StubCodec;
-use super::server::{Call, RequestBody, Router, Served, Server};
+use super::client::call;
+use super::server::{Call, RequestBody, Router, Served, Server, erase_all};
+use super::{AnyMessage, StubCodec, Wire};
 use crate::codec::BoundedCodec;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::{ListNodesRequest, SplitAtKeysRequest};
@@ -35,11 +36,14 @@ async fn echo<M>(request: Request<M>) -> Result<Response<M>, Status> {
 impl Router<()> for Echo {
     const NAME: &'static str = "test";
 
-    fn route(_: Arc<()>, call: Call<impl RequestBody>) -> Served {
+    fn route(service: Arc<()>, call: Call<impl RequestBody>) -> Served {
         match call.path() {
-            UNARY => call.unary(echo::<Keys>),
+            UNARY => call.unary(service, Keys::decode_from, |_, it| Box::pin(echo(it))),
             "/test/ServerStreaming" => {
-                call.server_streaming(|it: Request<Keys>| echo(it.map(|keys| once(Ok(keys)))))
+                call.server_streaming(service, Keys::decode_from, |_, it| {
+                    let stream = |keys: AnyMessage| erase_all(once(Ok(Keys::restore(keys))));
+                    Box::pin(echo(it.map(stream)))
+                })
             }
             "/test/ClientStreaming" => {
                 call.client_streaming(|mut it: Request<Streaming<Keys>>| async move {
@@ -72,11 +76,15 @@ fn every_kind_of_call_carries_messages_and_metadata() {
     for path in PATHS {
         let codec = BoundedCodec::<_, SplitAtKeysRequest>::default();
         let typed = block_on(grpc.unary(request(), PathAndQuery::from_static(path), codec));
-        let shared = block_on(super::client::call(&mut grpc, path, request()));
+        let shared = block_on(async { call!(unary, &mut grpc, path, request(), Keys) });
         for response in [typed.unwrap(), shared.unwrap()] {
             assert_eq!(response.metadata().get("colour").unwrap(), "blue");
             assert_eq!(response.into_inner(), keys(3, 1000));
         }
+        let opened = block_on(async { call!(server_streaming, &mut grpc, path, request(), Keys) });
+        let mut response = opened.unwrap();
+        assert_eq!(response.metadata().get("colour").unwrap(), "blue");
+        assert_eq!(block_on(response.get_mut().message()).unwrap(), Some(keys(3, 1000)));
     }
 }
 
@@ -125,6 +133,6 @@ fn an_interceptor_sees_the_method_and_an_unknown_one_is_unimplemented() {
 fn no_generated_unary_call_has_its_own_instance_of_tonic() {
     let code = include_str!(concat!(env!("OUT_DIR"), "/rangedb.v1.rs"));
     let code: String = code.split_whitespace().collect();
-    assert!(code.contains("stubs::client::call("));
+    assert!(code.contains("stubs::client::call!(unary,"));
     assert!(!code.contains("self.inner.unary("));
 }
