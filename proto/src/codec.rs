@@ -132,13 +132,16 @@ pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) {
 }
 
 #[inline]
-pub(crate) fn decode<U: Name + Default>(encoded: Bytes) -> Result<U, Status> {
+pub(crate) fn decode<U: Name + Default>(mut encoded: Bytes) -> Result<U, Status> {
     #[inline(never)]
     fn malformed(error: DecodeError) -> Status {
         Status::internal(error.to_string())
     }
     check_lists(U::NAME, &encoded)?;
-    U::decode(encoded).map_err(malformed)
+    // `Message::decode` does the same, as one more function for each type.
+    let mut message = U::default();
+    message.merge(&mut encoded).map_err(malformed)?;
+    Ok(message)
 }
 
 fn check_lists(name: &str, message: &[u8]) -> Result<(), Status> {
