@@ -13,7 +13,10 @@ macro_rules! metrics {
         $(
             $(#[$doc])*
             $visibility static $metric: std::sync::LazyLock<prometheus::$kind> = std::sync::LazyLock::new(|| {
-                $crate::metrics!(@$kind $name, $help $(, $argument)*).expect("every metric has a unique name")
+                // prometheus's macros do the same, with three more functions for each metric.
+                let metric = $crate::metrics!(@$kind $name, $help $(, $argument)*).expect("every metric is valid");
+                prometheus::register(Box::new(metric.clone())).expect("every metric has a unique name");
+                metric
             });
         )+
 
@@ -22,18 +25,20 @@ macro_rules! metrics {
         pub fn register() {
             $(
                 std::sync::LazyLock::force(&$metric);
-                $($values.into_iter().for_each(|value| drop($metric.with_label_values(&[value])));)?
+                $(for value in $values {
+                    drop($metric.with_label_values(&[value]));
+                })?
             )+
         }
     };
-    (@IntCounter $($argument:expr),+) => { prometheus::register_int_counter!($($argument),+) };
-    (@IntCounterVec $($argument:expr),+) => { prometheus::register_int_counter_vec!($($argument),+) };
-    (@IntGauge $($argument:expr),+) => { prometheus::register_int_gauge!($($argument),+) };
-    (@IntGaugeVec $($argument:expr),+) => { prometheus::register_int_gauge_vec!($($argument),+) };
-    (@Counter $($argument:expr),+) => { prometheus::register_counter!($($argument),+) };
-    (@CounterVec $($argument:expr),+) => { prometheus::register_counter_vec!($($argument),+) };
-    (@Gauge $($argument:expr),+) => { prometheus::register_gauge!($($argument),+) };
-    (@GaugeVec $($argument:expr),+) => { prometheus::register_gauge_vec!($($argument),+) };
-    (@Histogram $($argument:expr),+) => { prometheus::register_histogram!($($argument),+) };
-    (@HistogramVec $($argument:expr),+) => { prometheus::register_histogram_vec!($($argument),+) };
+    (@Histogram $name:expr, $help:expr, $buckets:expr) => {
+        prometheus::Histogram::with_opts(prometheus::HistogramOpts::new($name, $help).buckets($buckets))
+    };
+    (@HistogramVec $name:expr, $help:expr, $labels:expr, $buckets:expr) => {
+        prometheus::HistogramVec::new(prometheus::HistogramOpts::new($name, $help).buckets($buckets), $labels)
+    };
+    (@$kind:ident $name:expr, $help:expr) => { prometheus::$kind::new($name, $help) };
+    (@$kind:ident $name:expr, $help:expr, $labels:expr) => {
+        prometheus::$kind::new(prometheus::Opts::new($name, $help), $labels)
+    };
 }
