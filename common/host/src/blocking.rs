@@ -30,7 +30,10 @@ pub struct Blocking<T>(BoxFuture<'static, Erased>, PhantomData<fn() -> T>);
 impl<T: 'static> Blocking<T> {
     /// As [`catch_panic`], which is then compiled once for all results.
     pub async fn catch_panic(self) -> Result<T, Panicked> {
-        catch_panic(self.0).await.map(Erased::restore)
+        match catch_panic(self.0).await {
+            Ok(result) => Ok(result.restore()),
+            Err(panicked) => Err(panicked),
+        }
     }
 }
 

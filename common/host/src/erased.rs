@@ -22,8 +22,11 @@ impl Erased {
 
     /// Panics unless `T` is the type that was erased.
     pub fn restore<T: 'static>(self) -> T {
-        let Ok(value) = self.0.downcast() else { unreachable!("another type was erased") };
-        *value
+        // With both variants moved, no destructor of the `Result` is compiled for each `T`.
+        match self.0.downcast() {
+            Ok(value) => *value,
+            Err(_other) => unreachable!("another type was erased"),
+        }
     }
 }
 
