@@ -47,13 +47,9 @@ pub(super) struct Environment {
 }
 
 /// Reads the variables. `RANGEDB_LOG__FORMAT=json`, for example, sets `log.format`. `known` contains every setting.
-pub(super) fn read(
-    variables: impl IntoIterator<Item = (String, String)>,
-    known: &Dict,
-) -> Environment {
+pub(super) fn read(mut variables: Vec<(String, String)>, known: &Dict) -> Environment {
     let (mut environment, known) = (Environment::default(), keys(known, ""));
     // Sorted for a deterministic result.
-    let mut variables: Vec<_> = variables.into_iter().collect();
     variables.sort();
     for (name, value) in variables {
         let Some(key) = name.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
@@ -143,7 +139,7 @@ mod tests {
 
     fn of(variables: &[(&str, &str)]) -> Environment {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-        read(variables.iter().map(owned), &known())
+        read(variables.iter().map(owned).collect(), &known())
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub use units::{Bytes, Period, UnitError, comma_list};
 
 use figment::Figment;
 use figment::providers::Serialized;
-use figment::value::Dict;
+use figment::value::{Dict, Value};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::Path;
@@ -45,9 +45,10 @@ where
 }
 
 /// The environment of the process. Variables that are not valid Unicode are skipped; they cannot be settings.
-fn variables() -> impl Iterator<Item = (String, String)> {
+fn variables() -> Vec<(String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
 }
 
 /// Logs the variables that look like settings of `T` but are not. Call it after logging is set up.
@@ -63,7 +64,7 @@ pub fn unknown_variables<T: Default + Serialize>(
 ) -> Vec<UnknownVariable> {
     // `load` reports defaults that are not a table.
     let known = sources::table(&T::default()).unwrap_or_default();
-    environment::read(environment, &known).unknown
+    environment::read(environment.into_iter().collect(), &known).unknown
 }
 
 /// Like `load`, with the given environment.
@@ -75,9 +76,27 @@ pub fn load_from<T>(
 where
     T: Default + Serialize + DeserializeOwned,
 {
-    let mut figment = Figment::from(Serialized::defaults(T::default()));
+    // `Figment::extract` would compile the decoder of every struct six times, for special types that we do not use.
+    let merged = merge(
+        sources::table(&T::default())?,
+        config_file,
+        environment.into_iter().collect(),
+        sources::flags(&flag_overrides),
+        |values| T::deserialize(values).map(drop),
+    )?;
+    T::deserialize(&merged)
+        .map_err(|error| SettingsError::invalid("built-in defaults".to_owned(), error))
+}
+
+/// Applies the sources to the defaults `known`. `check` decodes the result after each source.
+fn merge(
+    known: Dict,
+    config_file: Option<&Path>,
+    environment: Vec<(String, String)>,
+    flags: Result<Dict, SettingsError>,
+    check: fn(&Value) -> Result<(), figment::Error>,
+) -> Result<Value, SettingsError> {
     let mut layers: Vec<(String, Dict)> = Vec::with_capacity(3);
-    let known = sources::table(&T::default())?;
     if let Some(path) = config_file {
         layers.push((format!("settings file {}", path.display()), file::read(path, &known)?));
     }
@@ -86,19 +105,17 @@ where
         return Err(SettingsError::Misspelt { name: variable.name, nearest: variable.nearest });
     }
     layers.push(("environment".to_owned(), settings));
-    layers.push(("command line".to_owned(), sources::flags(&flag_overrides)?));
+    layers.push(("command line".to_owned(), flags?));
 
     // The sources are applied one at a time, so that an error can name the responsible source.
+    let mut figment = Figment::from(Serialized::defaults(known));
+    let mut merged = Value::from(Dict::new());
     for (source, values) in layers {
         figment = figment.merge(Serialized::defaults(values));
-        decode::<T>(&figment).map_err(|error| SettingsError::invalid(source, error))?;
+        let checked = figment.find_value("").and_then(|values| check(&values).map(|()| values));
+        merged = checked.map_err(|error| SettingsError::invalid(source, error))?;
     }
-    decode(&figment).map_err(|error| SettingsError::invalid("built-in defaults".to_owned(), error))
-}
-
-/// As `Figment::extract`, which compiles the decoder of every struct six times, for special types that we do not use.
-fn decode<T: DeserializeOwned>(figment: &Figment) -> Result<T, figment::Error> {
-    T::deserialize(&figment.find_value("")?)
+    Ok(merged)
 }
 
 #[cfg(test)]

@@ -8,13 +8,17 @@ use serde::Serialize;
 
 /// The values given on the command line.
 pub(super) fn flags(overrides: &impl Serialize) -> Result<Dict, SettingsError> {
-    Ok(table(overrides)?.into_iter().filter_map(given).collect())
+    table(overrides).map(only_given)
 }
 
 /// Serializes a struct or map to a nested table, with `None` as an empty value.
 pub(super) fn table(values: &impl Serialize) -> Result<Dict, SettingsError> {
+    into_table(Value::serialize(values))
+}
+
+fn into_table(serialized: Result<Value, figment::Error>) -> Result<Dict, SettingsError> {
     let refused = |why: String| SettingsError::Flags { why: one_line(&why) };
-    match Value::serialize(values).map_err(|error| refused(error.to_string()))? {
+    match serialized.map_err(|error| refused(error.to_string()))? {
         Value::Dict(_, table) => Ok(table),
         Value::Empty(..) => Ok(Dict::new()),
         other => Err(refused(format!("expected a table, found {}", other.to_actual()))),
@@ -22,12 +26,16 @@ pub(super) fn table(values: &impl Serialize) -> Result<Dict, SettingsError> {
 }
 
 /// Removes `None`, empty lists, and tables that contain nothing else.
+fn only_given(table: Dict) -> Dict {
+    table.into_iter().filter_map(given).collect()
+}
+
 fn given((key, value): (String, Value)) -> Option<(String, Value)> {
     match value {
         Value::Empty(..) => None,
         Value::Array(_, list) if list.is_empty() => None,
         Value::Dict(tag, table) => {
-            let table: Dict = table.into_iter().filter_map(given).collect();
+            let table = only_given(table);
             (!table.is_empty()).then_some((key, Value::Dict(tag, table)))
         }
         value => Some((key, value)),
