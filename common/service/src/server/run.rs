@@ -7,6 +7,7 @@
 use crate::logging::{self, LogSettings, LoggingError};
 use crate::settings::{self, SettingsError};
 use crate::{process, process_metrics, shutdown};
+use futures::future::LocalBoxFuture;
 use rangedb_host::boxed;
 use serde::Serialize;
 use std::error::Error;
@@ -80,12 +81,21 @@ pub fn run<S: ProcessSettings, R: Running, E>(
     settings: S,
     start: impl AsyncFnOnce(S) -> Result<R, E>,
 ) -> Result<(), RunError<E>> {
-    let runtime = process::runtime(settings.async_threads()).map_err(RunError::Runtime)?;
-    rangedb_host::load::start_measuring(process_metrics::set_use).map_err(RunError::Runtime)?;
-    let result = runtime.block_on(serve(settings, start));
+    let mut result = Ok(());
+    let async_threads = settings.async_threads();
+    block_on(async_threads, Box::pin(async { result = serve(settings, start).await }))
+        .map_err(RunError::Runtime)?;
+    result
+}
+
+/// Not generic, so that the runtime is compiled once for all servers.
+fn block_on(async_threads: usize, work: LocalBoxFuture<'_, ()>) -> std::io::Result<()> {
+    let runtime = process::runtime(async_threads)?;
+    rangedb_host::load::start_measuring(process_metrics::set_use)?;
+    runtime.block_on(work);
     // A thread that blocks in a system call must not keep the process alive.
     runtime.shutdown_background();
-    result
+    Ok(())
 }
 
 async fn serve<S: ProcessSettings, R: Running, E>(
