@@ -48,7 +48,8 @@ impl Tasks {
     pub fn every(&self, pause: Duration, mut work: impl Periodic) -> JoinHandle<()> {
         self.run(async move {
             loop {
-                let _logged = AssertUnwindSafe(async { work.round().await }).catch_unwind().await;
+                let round: BoxFuture<'_, ()> = Box::pin(async { work.round().await });
+                let _logged = AssertUnwindSafe(round).catch_unwind().await;
                 poll_pause(pause).await;
             }
         })
@@ -57,7 +58,7 @@ impl Tasks {
     /// Starts a task that cancellation drops at any `await`. It ends after the [`blocking`](crate::blocking()) work that
     /// it has begun, so that no store is in use when [`Self::stop`] returns.
     pub fn run(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        self.run_boxed(task.boxed())
+        self.run_boxed(Box::pin(task))
     }
 
     fn run_boxed(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
