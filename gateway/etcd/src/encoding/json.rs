@@ -9,6 +9,8 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 use rangedb_types::text::{excerpt, shortened};
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{self, Deserializer, IntoDeserializer, Unexpected, Visitor};
 use serde::ser::{Error as _, Serialize, SerializeMap as _, Serializer};
 use serde_json::Value;
 use std::io;
@@ -75,17 +77,20 @@ impl Shape {
             return Err(invalid("the request is in UTF-16; send it in UTF-8"));
         }
         let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
-        let encode = |(count, json): (usize, serde_json::Result<Value>)| {
+        let encode = |count: usize, json: serde_json::Result<Value>| {
             if count == MESSAGES_MAX {
                 return Err(format!("a body has at most {MESSAGES_MAX} requests"));
             }
             let mut json = json.map_err(|error| error.to_string())?;
             standardise(&mut json, &Kind::Message(self.0.clone()), "")?;
-            let message = DynamicMessage::deserialize(self.0.clone(), json);
+            let message = DynamicMessage::deserialize(self.0.clone(), Standardised(json));
             Ok(Bytes::from(message.map_err(|error| error.to_string())?.encode_to_vec()))
         };
-        let objects = serde_json::Deserializer::from_slice(text).into_iter();
-        objects.enumerate().map(encode).collect::<Result<_, _>>().map_err(|why| invalid(&why))
+        let mut messages = Vec::new();
+        for json in serde_json::Deserializer::from_slice(text).into_iter() {
+            messages.push(encode(messages.len(), json).map_err(|why| invalid(&why))?);
+        }
+        Ok(messages)
     }
 
     /// Writes an encoded response.
@@ -149,6 +154,60 @@ fn standardise(json: &mut Value, kind: &Kind, name: &str) -> Result<(), String> 
         _ => {}
     }
     Ok(())
+}
+
+/// The result of [`standardise`]. Unlike a `Value`, it offers an object only as a message. etcd has no maps and no
+/// `google.protobuf.Any`, whose decoder would otherwise be compiled, with well over a thousand functions.
+struct Standardised(Value);
+
+impl Standardised {
+    fn member((name, value): (String, Value)) -> (String, Self) {
+        (name, Self(value))
+    }
+}
+
+impl<'de> Deserializer<'de> for Standardised {
+    type Error = serde_json::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> serde_json::Result<V::Value> {
+        match self.0 {
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(value) => visitor.visit_bool(value),
+            Value::Number(number) => number.deserialize_any(visitor),
+            Value::String(text) => visitor.visit_str(&text),
+            Value::Array(list) => {
+                visitor.visit_seq(SeqDeserializer::new(list.into_iter().map(Self)))
+            }
+            Value::Object(_) => Err(de::Error::invalid_type(Unexpected::Map, &visitor)),
+        }
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> serde_json::Result<V::Value> {
+        match self.0 {
+            Value::Object(members) => {
+                visitor.visit_map(MapDeserializer::new(members.into_iter().map(Self::member)))
+            }
+            other => Self(other).deserialize_any(visitor),
+        }
+    }
+
+    /// No member is null.
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> serde_json::Result<V::Value> {
+        visitor.visit_some(self)
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct
+        newtype_struct seq tuple tuple_struct struct enum identifier ignored_any
+    }
+}
+
+impl IntoDeserializer<'_, serde_json::Error> for Standardised {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
 }
 
 /// A message that is decoded part by part while it is written. The tree of a whole list of small keys would be twenty
