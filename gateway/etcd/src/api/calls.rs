@@ -4,7 +4,7 @@
 //! gateway stops. The store checks permissions, because they depend on what it reads.
 
 use super::{Client, Port};
-use crate::encoding::{Chunks, Method, decode, framed};
+use crate::encoding::{Chunks, Encodable, Method, decode, erase, framed};
 use crate::forwarding::may_write;
 use crate::{Access, Call, Error, StreamOptions, wire};
 use axum::http::Extensions;
@@ -151,37 +151,33 @@ impl Port {
         call: &Call,
         request: Bytes,
     ) -> Result<Answer, Error> {
-        let (store, writes) = (&self.store, method.writes());
-        macro_rules! answer {
-            ($response:expr) => {
-                self.encode(writes, $response, Some(call)).await
-            };
-        }
-        match method {
-            Method::LeaseGrant => answer!(store.lease_grant(call, decode(request)?).await?),
-            Method::LeaseRevoke => answer!(store.lease_revoke(call, decode(request)?).await?),
+        let store = &self.store;
+        let response = match method {
+            Method::LeaseGrant => erase(store.lease_grant(call, decode(request)?).await?),
+            Method::LeaseRevoke => erase(store.lease_revoke(call, decode(request)?).await?),
             // One renewal of a stream that another gateway serves.
-            Method::LeaseKeepAlive => answer!(store.renew_lease(call, decode(request)?).await?),
+            Method::LeaseKeepAlive => erase(store.renew_lease(call, decode(request)?).await?),
             Method::LeaseTimeToLive => {
-                answer!(store.lease_time_to_live(call, decode(request)?).await?)
+                erase(store.lease_time_to_live(call, decode(request)?).await?)
             }
-            Method::LeaseLeases => answer!(store.lease_leases(call, decode(request)?).await?),
-            Method::Lock => answer!(self.until_stop(store.lock(call, decode(request)?)).await?),
-            Method::Unlock => answer!(store.unlock(call, decode(request)?).await?),
+            Method::LeaseLeases => erase(store.lease_leases(call, decode(request)?).await?),
+            Method::Lock => erase(self.until_stop(store.lock(call, decode(request)?)).await?),
+            Method::Unlock => erase(store.unlock(call, decode(request)?).await?),
             Method::Campaign => {
-                answer!(self.until_stop(store.campaign(call, decode(request)?)).await?)
+                erase(self.until_stop(store.campaign(call, decode(request)?)).await?)
             }
-            Method::Proclaim => answer!(store.proclaim(call, decode(request)?).await?),
-            Method::Leader => answer!(store.leader(call, decode(request)?).await?),
-            Method::Resign => answer!(store.resign(call, decode(request)?).await?),
-            Method::Status => answer!(self.status(call).await?),
-            Method::HashKV => {
-                answer!(self.until_stop(store.hash_kv(call, decode(request)?)).await?)
+            Method::Proclaim => erase(store.proclaim(call, decode(request)?).await?),
+            Method::Leader => erase(store.leader(call, decode(request)?).await?),
+            Method::Resign => erase(store.resign(call, decode(request)?).await?),
+            Method::Status => erase(self.status(call).await?),
+            Method::HashKV => erase(self.until_stop(store.hash_kv(call, decode(request)?)).await?),
+            Method::Alarm => erase(self.alarm(decode(request)?)?),
+            Method::Defragment => erase(wire::DefragmentResponse { header: None }),
+            _ => {
+                return Err(Error::other(Code::Internal, "the call has reached the wrong handler"));
             }
-            Method::Alarm => answer!(self.alarm(decode(request)?)?),
-            Method::Defragment => answer!(wire::DefragmentResponse { header: None }),
-            _ => Err(Error::other(Code::Internal, "the call has reached the wrong handler")),
-        }
+        };
+        self.encode(method.writes(), response, Some(call)).await
     }
 
     async fn answer_about_users(
@@ -190,21 +186,15 @@ impl Port {
         (caller, call): (&dyn Client, &Call),
         request: Bytes,
     ) -> Result<Answer, Error> {
-        match exchange.method {
-            Method::AuthStatus => self.encode(false, self.auth_status(exchange)?, None).await,
-            Method::UserList => self.encode(false, self.user_list(caller)?, None).await,
-            Method::RoleList => self.encode(false, self.role_list(caller)?, None).await,
-            Method::UserGet => {
-                self.encode(false, self.user_get(caller, decode(request)?)?, None).await
-            }
-            Method::RoleGet => {
-                self.encode(false, self.role_get(caller, decode(request)?)?, None).await
-            }
-            method => {
-                self.encode(true, self.change_users(method, (caller, call), request).await?, None)
-                    .await
-            }
-        }
+        let (writes, response) = match exchange.method {
+            Method::AuthStatus => (false, erase(self.auth_status(exchange)?)),
+            Method::UserList => (false, erase(self.user_list(caller)?)),
+            Method::RoleList => (false, erase(self.role_list(caller)?)),
+            Method::UserGet => (false, erase(self.user_get(caller, decode(request)?)?)),
+            Method::RoleGet => (false, erase(self.role_get(caller, decode(request)?)?)),
+            method => (true, erase(self.change_users(method, (caller, call), request).await?)),
+        };
+        self.encode(writes, response, None).await
     }
 
     /// A compaction takes the history away from all users of the store, so it is audited like a change of the cluster.
@@ -219,20 +209,17 @@ impl Port {
         let target =
             format!("{} revision {}", store.keys().prefix().escape_ascii(), request.revision);
         caller.record_change(Method::Compact.audited_name(), target).await?;
-        self.encode(true, store.compact(call, request).await?, Some(call)).await
+        self.encode(true, erase(store.compact(call, request).await?), Some(call)).await
     }
 
     /// The calls that need no identity.
     async fn answer_anonymous(&self, exchange: &Exchange, request: Bytes) -> Result<Answer, Error> {
-        let (method, writes) = (exchange.method, false);
-        match method {
-            Method::MemberList => self.encode(writes, self.member_list()?, None).await,
-            Method::Authenticate => {
-                let response = self.authenticate(exchange, decode(request)?).await?;
-                self.encode(writes, response, None).await
-            }
-            _ => Err(Error::other(Code::Internal, "the caller was not checked")),
-        }
+        let response = match exchange.method {
+            Method::MemberList => erase(self.member_list()?),
+            Method::Authenticate => erase(self.authenticate(exchange, decode(request)?).await?),
+            _ => return Err(Error::other(Code::Internal, "the caller was not checked")),
+        };
+        self.encode(false, response, None).await
     }
 
     /// `requests` are those of a stream from the client; otherwise `request` is the only one.
@@ -302,7 +289,7 @@ impl Port {
     async fn encode(
         &self,
         writes: bool,
-        response: impl Message,
+        response: impl Encodable,
         call: Option<&Call>,
     ) -> Result<Answer, Error> {
         self.encode_in_steps(0, writes, response, call).await
@@ -313,12 +300,12 @@ impl Port {
         &self,
         steps: usize,
         writes: bool,
-        response: impl Message,
+        response: impl Encodable,
         call: Option<&Call>,
     ) -> Result<Answer, Error> {
         let (computations, held) = (&self.store.computations, call.map_or(0, Call::held_bytes));
         let steps = steps + (held / RESPONSE_STEP_BYTES) as usize;
-        let length = computations.run(steps, || response.encoded_len()).await;
+        let length = computations.run(steps, || response.length()).await;
         // The response is dropped as soon as it is encoded. Many that waited for a short copy would wait for each other.
         let is_brief = length <= PAGE_BYTES_MAX && length as u64 <= held + CALL_BYTES;
         let reserved =

@@ -3,7 +3,7 @@
 use crate::error::Error;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
-use prost::Message;
+use prost::{DecodeError, Message};
 use tonic::Code;
 
 /// Before each message of gRPC: a flag for compression, and the length.
@@ -12,16 +12,49 @@ pub const PREFIX_BYTES: usize = 5;
 /// The parts of a body, or encoded messages. Nothing is read after an error.
 pub type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
+/// What a response needs of [`Message`], in a form that can be erased.
+pub trait Encodable: Send + Sync {
+    fn length(&self) -> usize;
+    fn append_to(&self, frame: &mut Vec<u8>);
+}
+
+impl<T: Message> Encodable for T {
+    fn length(&self) -> usize {
+        self.encoded_len()
+    }
+
+    fn append_to(&self, frame: &mut Vec<u8>) {
+        self.encode_raw(frame);
+    }
+}
+
+/// A response of any type, so that the code that sends it is compiled once.
+pub struct AnyResponse(Box<dyn Encodable>);
+
+pub fn erase(response: impl Message + 'static) -> AnyResponse {
+    AnyResponse(Box::new(response))
+}
+
+impl Encodable for AnyResponse {
+    fn length(&self) -> usize {
+        self.0.length()
+    }
+
+    fn append_to(&self, frame: &mut Vec<u8>) {
+        self.0.append_to(frame);
+    }
+}
+
 /// A message with its prefix. `length` is its `encoded_len`.
 /// Fails if the message is larger than clients can receive.
-pub fn framed(message: &impl Message, length: usize) -> Result<Bytes, Error> {
+pub fn framed(message: &impl Encodable, length: usize) -> Result<Bytes, Error> {
     let advice = "an answer has at most 2 GiB; ask for fewer keys at a time";
     let prefix =
         i32::try_from(length).map_err(|_| Error::other(Code::ResourceExhausted, advice))?;
     let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
     frame.put_u8(0);
     frame.put_i32(prefix);
-    message.encode_raw(&mut frame);
+    message.append_to(&mut frame);
     Ok(frame.into())
 }
 
@@ -95,6 +128,12 @@ impl Reader {
 }
 
 /// Decodes a request without its prefix.
-pub fn decode<T: Message + Default>(request: Bytes) -> Result<T, Error> {
-    T::decode(request).map_err(|error| Error::other(Code::InvalidArgument, error))
+pub fn decode<T: Message + Default>(mut request: Bytes) -> Result<T, Error> {
+    let mut message = T::default();
+    message.merge(&mut request).map_err(malformed)?;
+    Ok(message)
+}
+
+fn malformed(error: DecodeError) -> Error {
+    Error::other(Code::InvalidArgument, error)
 }

@@ -4,7 +4,9 @@ mod framing;
 mod json;
 mod methods;
 
-pub use framing::{Chunks, PREFIX_BYTES, decode, framed, read_body, read_messages};
+pub use framing::{
+    Chunks, Encodable, PREFIX_BYTES, decode, erase, framed, read_body, read_messages,
+};
 pub use json::{Schema, Shape, next_field, tree_bytes};
 pub use methods::{Method, ROUTES, Route, refusal};
 
