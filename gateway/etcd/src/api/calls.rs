@@ -10,6 +10,7 @@ use crate::{Access, Call, Error, StreamOptions, wire};
 use axum::http::Extensions;
 use axum::http::request::Parts;
 use bytes::Bytes;
+use futures::channel::oneshot;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use rangedb_gateway_core::admission::request_units;
@@ -20,7 +21,6 @@ use rangedb_service::calls::{
 };
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use std::sync::Arc;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -233,7 +233,7 @@ impl Port {
         let (store, memory) = (&self.store, ResponseReservation::of_stream());
         let options =
             StreamOptions { requires_leader: exchange.requires_leader(), memory: memory.clone() };
-        let (failed, failure) = mpsc::channel(1);
+        let (failed, failure) = oneshot::channel();
         let requests = requests.map(|requests| StreamedRequests {
             requests,
             caller: caller.clone(),
@@ -381,7 +381,7 @@ struct StreamedRequests {
     units: u32,
     memory: Option<RequestReservation>,
     /// Gets the error that ends the requests.
-    failed: mpsc::Sender<Error>,
+    failed: oneshot::Sender<Error>,
 }
 
 impl StreamedRequests {
@@ -391,7 +391,7 @@ impl StreamedRequests {
                 Ok(request) => request.map(|request| (request, requests)),
                 Err(error) => {
                     // The call may have ended.
-                    let _sent = requests.failed.try_send(error);
+                    let _sent = requests.failed.send(error);
                     None
                 }
             }
@@ -411,20 +411,20 @@ impl StreamedRequests {
 /// Ends the responses of a stream with the failure of its requests, or when the gateway stops.
 fn until_failure(
     frames: Chunks,
-    failure: mpsc::Receiver<Error>,
+    failure: oneshot::Receiver<Error>,
     stop: CancellationToken,
 ) -> Chunks {
-    type State = (Chunks, mpsc::Receiver<Error>, CancellationToken);
+    type State = (Chunks, oneshot::Receiver<Error>, CancellationToken);
     let next = |(mut frames, mut failure, stop): State| async move {
         let frame = tokio::select! {
             biased;
             () = stop.cancelled() => Err(Error::Stopped),
-            Some(error) = failure.recv() => Err(error),
+            Ok(error) = &mut failure => Err(error),
             frame = frames.try_next() => frame,
         };
         match frame? {
             Some(frame) => Ok(Some((frame, (frames, failure, stop)))),
-            None => failure.try_recv().map_or(Ok(None), Err::<_, Error>),
+            None => failure.try_recv().unwrap_or_default().map_or(Ok(None), Err::<_, Error>),
         }
     };
     stream::try_unfold((frames, failure, stop), next).boxed()

@@ -7,7 +7,7 @@ use super::{Port, chunks_of};
 use crate::encoding::{Chunks, Method, PREFIX_BYTES, read_body, refusal, tree_bytes};
 use crate::{Call, Error};
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{Method as HttpMethod, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
@@ -32,7 +32,7 @@ static OPEN_PATHS: [&str; 4] = [
     "/v3beta/cluster/member/list",
 ];
 
-pub async fn serve(State(port): State<Arc<Port>>, request: Request) -> Response {
+pub async fn serve(port: Arc<Port>, request: Request) -> Response {
     let path = request.uri().path();
     let Some(method) = Method::of_json_path(path) else {
         let path = path.to_owned();

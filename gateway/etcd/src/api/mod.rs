@@ -99,7 +99,10 @@ impl EtcdPort {
             store,
             members,
         });
-        let json = Router::new().fallback(json::serve).with_state(Arc::clone(&port));
+        // A router with a state of its own would be compiled again.
+        let served = Arc::clone(&port);
+        let serve = move |request: Request| json::serve(Arc::clone(&served), request);
+        let json = Router::new().fallback(serve).with_state(());
         Self { json: port.parts.access.protect(json, is_loopback), port }
     }
 }

@@ -12,7 +12,7 @@ use crate::keys::LeaseId;
 use crate::open_call::OpenCall;
 use crate::store::Store;
 use futures::StreamExt as _;
-use rangedb_host::SystemRandom;
+use rangedb_host::{Erased, SystemRandom, boxed};
 use rangedb_types::Random as _;
 use rangedb_types::Timestamp;
 use rangedb_types::key::next_key;
@@ -62,6 +62,8 @@ impl Store {
     }
 }
 
+type Revocation = (LeaseId, Result<(), Error>);
+
 struct Reaper {
     open: OpenCall,
     deadlines: Deadlines,
@@ -71,7 +73,8 @@ struct Reaper {
     reached: Timestamp,
     /// The start of the last complete probe. `deadlines` has all renewals that were committed before.
     probed_at: Instant,
-    revocations: JoinSet<(LeaseId, Result<(), Error>)>,
+    /// Each returns a [`Revocation`].
+    revocations: JoinSet<Erased>,
     revoking: HashSet<LeaseId>,
 }
 
@@ -150,7 +153,8 @@ impl Reaper {
                 return Ok(true);
             }
             Some(revoked) = self.revocations.join_next() => {
-                let (id, revoked) = revoked.map_err(|error| Error::other(Code::Internal, error))?;
+                let revoked = revoked.map_err(|error| Error::other(Code::Internal, error))?;
+                let (id, revoked): Revocation = revoked.restore();
                 if let Err(error) = revoked {
                     tracing::debug!(%error, "could not revoke an expired lease");
                 }
@@ -186,10 +190,11 @@ impl Reaper {
                 continue;
             }
             let store = Arc::clone(&self.open.store);
-            self.revocations.spawn(async move {
-                let expired = store.expire_lease(lease.id, lease.version).await;
-                (lease.id, expired)
-            });
+            self.revocations.spawn(boxed(async move {
+                let ended: Revocation =
+                    (lease.id, store.expire_lease(lease.id, lease.version).await);
+                Erased::new(ended)
+            }));
         }
     }
 }

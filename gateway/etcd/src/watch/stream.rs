@@ -19,6 +19,7 @@ use crate::wire::watch_request::RequestUnion;
 use crate::wire::{WatchCreateRequest, WatchRequest, WatchResponse};
 use futures::stream::{BoxStream, Fuse, StreamExt as _};
 use rangedb_gateway_core::admission::Requester;
+use rangedb_host::{Erased, boxed};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, ResponseReservation};
 use rangedb_types::Timestamp;
 use std::collections::HashMap;
@@ -76,7 +77,8 @@ pub(super) struct WatchStream {
     memory: ResponseReservation,
     outbox: Outbox,
     watches: HashMap<i64, Watch>,
-    steps: JoinSet<Step>,
+    /// Each returns a [`Step`].
+    steps: JoinSet<Erased>,
     /// The version that all sources are asked to reach.
     wanted: watch::Sender<Timestamp>,
     checks: Interval,
@@ -131,10 +133,12 @@ impl WatchStream {
         for id in self.outbox.ready.drain(..) {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
             let mut source = watch.source.take().expect("a watch is ready once for each delivery");
-            watch.task = Some(self.steps.spawn(self.requester.scope(async move {
+            let next = self.requester.scope(async move {
                 let delivery = source.next().await;
-                (id, source, delivery)
-            })));
+                let step: Step = (id, source, delivery);
+                Erased::new(step)
+            });
+            watch.task = Some(self.steps.spawn(boxed(next)));
         }
     }
 
@@ -263,9 +267,9 @@ impl WatchStream {
         Ok(())
     }
 
-    fn receive(&mut self, step: Result<(Id, Step), JoinError>) -> Result<(), Error> {
+    fn receive(&mut self, step: Result<(Id, Erased), JoinError>) -> Result<(), Error> {
         let (task, (id, source, delivery)) = match step {
-            Ok(step) => step,
+            Ok((task, step)) => (task, step.restore::<Step>()),
             Err(error) if error.is_cancelled() => return Ok(()),
             Err(error) => return Err(Error::other(Code::Internal, error)),
         };
