@@ -109,16 +109,23 @@ struct InlineBuckets {
 impl InlineBuckets {
     /// etcd continues at the compacted revision, since no key has a higher one.
     fn new(revision: i64, logins: Option<&Logins>) -> Self {
-        let roles = logins.iter().flat_map(|it| &it.roles);
-        let users = logins.iter().flat_map(|it| &it.users);
+        let (mut roles, mut users) = (Vec::new(), Vec::new());
+        if let Some(logins) = logins {
+            for role in &logins.roles {
+                roles.push((role.name.as_bytes(), role.encode_to_vec()));
+            }
+            for user in &logins.users {
+                users.push((user.name.as_bytes(), user.encode_to_vec()));
+            }
+        }
         Self {
-            auth: inline_bucket([
+            auth: inline_bucket(&[
                 (AUTH_ENABLED, vec![u8::from(logins.is_some())]),
                 (AUTH_REVISION, 1_u64.to_be_bytes().to_vec()),
             ]),
-            roles: inline_bucket(roles.map(|it| (it.name.as_bytes(), it.encode_to_vec()))),
-            users: inline_bucket(users.map(|it| (it.name.as_bytes(), it.encode_to_vec()))),
-            meta: inline_bucket(COMPACTIONS.map(|key| (key, encode_revision(revision, 0)))),
+            roles: inline_bucket(&roles),
+            users: inline_bucket(&users),
+            meta: inline_bucket(&COMPACTIONS.map(|key| (key, encode_revision(revision, 0)))),
         }
     }
 
@@ -137,8 +144,7 @@ impl InlineBuckets {
 }
 
 /// The records are ordered by their keys.
-fn inline_bucket<'a>(records: impl IntoIterator<Item = (&'a [u8], Vec<u8>)>) -> Vec<u8> {
-    let records: Vec<_> = records.into_iter().collect();
+fn inline_bucket(records: &[(&[u8], Vec<u8>)]) -> Vec<u8> {
     let elements =
         records.iter().map(|(key, value)| Element { key, payload: Payload::Value(value) });
     encode_inline_bucket(&elements.collect::<Vec<_>>())

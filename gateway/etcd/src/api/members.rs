@@ -39,8 +39,9 @@ impl Members {
 
     /// By id. Placement's list is empty for a moment after its election, so the own gateway is added.
     fn list(&self, store: Option<&EtcdStore>) -> Vec<Member> {
-        let gateways = store.iter().flat_map(|store| &store.gateways).chain([&self.own]);
-        let mut members: Vec<Member> = gateways.map(member).collect();
+        let gateways = store.map_or(&[][..], |store| &store.gateways[..]);
+        let mut members: Vec<Member> = gateways.iter().map(member).collect();
+        members.push(member(&self.own));
         members.sort_by_key(|member| member.id);
         members.dedup_by_key(|member| member.id);
         members

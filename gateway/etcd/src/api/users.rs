@@ -7,7 +7,6 @@ use crate::{Call, Error, wire};
 use bytes::Bytes;
 use rangedb_auth::{
     GrantedKeys, PASSWORD_BYTES_MAX, ROOT, Secret, StoreChange, StoreGrant, StoreRejection,
-    UserRecord,
 };
 use rangedb_etcd_snapshot::{Logins, Permission, Role, User, UserOptions};
 use rangedb_gateway_core::errors::Failure;
@@ -99,21 +98,24 @@ impl Port {
             return Ok(None);
         }
         let gets_hashes = caller.administers();
-        let mut records = store.records().users.clone();
-        // A closed store has no root, without which nobody could administer the etcd.
-        let root = UserRecord {
-            password_hash: Secret("unknown".to_owned()),
-            etcd_hash: None,
-            roles: vec![ROOT.to_owned()],
-            generation: 0,
-            rate_limit: 0,
-        };
-        records.entry(ROOT.to_owned()).or_insert(root);
-        let users = records.into_iter().map(|(name, user)| {
+        let mut users = Vec::new();
+        for (name, user) in &store.records().users {
             let options = UserOptions { no_password: user.password_hash.0.is_empty() };
-            let password_hash = user.etcd_hash.filter(|_| gets_hashes).unwrap_or_default().0;
-            User { name, password_hash, roles: user.roles, options }
-        });
+            let password_hash =
+                user.etcd_hash.clone().filter(|_| gets_hashes).unwrap_or_default().0;
+            users.push(User {
+                name: name.clone(),
+                password_hash,
+                roles: user.roles.clone(),
+                options,
+            });
+        }
+        // A closed store has no root, without which nobody could administer the etcd.
+        if let Err(place) = users.binary_search_by(|user| user.name.as_str().cmp(ROOT)) {
+            let (name, options) = (ROOT.to_owned(), UserOptions { no_password: false });
+            let roles = vec![name.clone()];
+            users.insert(place, User { name, password_hash: String::new(), roles, options });
+        }
         let roles = store.records().roles.iter().map(|(name, grants)| {
             let permissions = grants.iter().map(from_grant).map(|it| Permission {
                 perm_type: it.perm_type,
@@ -122,7 +124,7 @@ impl Port {
             });
             Role { name: name.clone(), permissions: permissions.collect() }
         });
-        Ok(Some(Logins { users: users.collect(), roles: roles.collect() }))
+        Ok(Some(Logins { users, roles: roles.collect() }))
     }
 
     /// Users may ask about themselves.

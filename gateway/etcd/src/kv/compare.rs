@@ -15,6 +15,7 @@ use std::ops::Range;
 
 /// So many comparisons of spans visit their keys, which is faster than sorting them.
 const VISITS_MAX: usize = 8;
+const TARGETS: usize = CompareTarget::Lease as usize + 1;
 
 pub(super) struct Comparer<'a> {
     keys: &'a BTreeMap<Bytes, KeyValue>,
@@ -22,13 +23,13 @@ pub(super) struct Comparer<'a> {
     visits: usize,
     /// `keys` as a list; empty until the first index is made.
     listed: Vec<(&'a Bytes, &'a KeyValue)>,
-    /// By target; `None` stands for all unknown ones.
-    indexes: BTreeMap<Option<CompareTarget>, FieldIndex>,
+    /// By the number of the target. The last one is for all unknown targets.
+    indexes: [Option<FieldIndex>; TARGETS + 1],
 }
 
 impl<'a> Comparer<'a> {
     pub const fn new(keys: &'a BTreeMap<Bytes, KeyValue>, steps: &'a Steps) -> Self {
-        Self { keys, steps, visits: 0, listed: Vec::new(), indexes: BTreeMap::new() }
+        Self { keys, steps, visits: 0, listed: Vec::new(), indexes: [const { None }; TARGETS + 1] }
     }
 
     /// A span without keys compares as zeros, and fails every comparison of values.
@@ -55,10 +56,11 @@ impl<'a> Comparer<'a> {
             self.listed.extend(self.keys);
         }
         let (listed, target) = (&self.listed, CompareTarget::try_from(compare.target).ok());
-        let index = self.indexes.entry(target).or_insert_with(|| {
-            self.steps.add(listed.len());
-            FieldIndex::new(listed.len(), |a, b| by_field(target, listed[a].1, listed[b].1))
-        });
+        let index =
+            self.indexes[target.map_or(TARGETS, |it| it as usize)].get_or_insert_with(|| {
+                self.steps.add(listed.len());
+                FieldIndex::new(listed.len(), |a, b| by_field(target, listed[a].1, listed[b].1))
+            });
         let position = |bound: &Bytes| listed.partition_point(|(key, _)| *key < bound);
         let positions = position(&span.start)..position(&span.end);
         let ordering = |position: usize| to_operand(compare, listed[position].1);

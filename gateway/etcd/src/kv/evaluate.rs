@@ -20,7 +20,7 @@ use crate::work::Steps;
 use bytes::Bytes;
 use rangedb_service::calls::CallMemoryExhausted;
 use rangedb_types::SpanSet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// So many Ranges may read keys again that earlier ones of their Txn have read. For further ones the spans are read
 /// into the state, once.
@@ -134,14 +134,19 @@ impl<'a> Path<'a> {
     }
 
     /// The leases to which the puts attach keys. For a single Put, etcd also counts a lease that has the key already.
-    pub fn joined_leases(&self, state: &State, is_single_call: bool) -> BTreeSet<LeaseId> {
-        let joined = |operation: &&Operation| {
-            let Operation::Put(span, put) = operation else { return None };
+    pub fn joined_leases(&self, state: &State, is_single_call: bool) -> Vec<LeaseId> {
+        let mut joined = Vec::new();
+        for operation in &self.operations {
+            let Operation::Put(span, put) = operation else { continue };
             let is_attached =
                 || state.keys.get(&span.start).is_some_and(|it| it.lease == put.lease);
-            (put.lease != 0 && (is_single_call || !is_attached())).then_some(LeaseId(put.lease))
-        };
-        self.operations.iter().filter_map(joined).collect()
+            if put.lease != 0 && (is_single_call || !is_attached()) {
+                joined.push(LeaseId(put.lease));
+            }
+        }
+        joined.sort_unstable();
+        joined.dedup();
+        joined
     }
 
     /// The native writes, sorted and empty if the Txn changes nothing, and the memory for the Ranges that are answered

@@ -49,10 +49,13 @@ impl<'a> Overlay<'a> {
         revision: i64,
         steps: &'a Steps,
     ) -> Self {
-        let old = state.iter().map(|(key, before)| (key, Some(before)));
-        let all = old.chain(put_keys.map(|key| (key, None)));
-        let mut slots: Vec<_> =
-            all.map(|(key, before)| Slot { key, before, is_written: false, after: None }).collect();
+        let mut slots = Vec::with_capacity(state.len());
+        for (key, before) in state {
+            slots.push(Slot { key, before: Some(before), is_written: false, after: None });
+        }
+        for key in put_keys {
+            slots.push(Slot { key, before: None, is_written: false, after: None });
+        }
         steps.add(slots.len());
         // The sort is stable, so the slot from the state stays.
         slots.sort_by_key(|slot| slot.key);

@@ -170,8 +170,10 @@ impl Store {
         let now = self.backend.timestamp(call).await?;
         let records = self.backend.scan(call, Scan::all(self.keys.all_leases(), now)).await?;
         let list = || {
-            let mut leases: Vec<Lease> =
-                records.iter().map(|it| self.decode_lease(it)).collect::<Result<_, _>>()?;
+            let mut leases = Vec::with_capacity(records.len());
+            for record in &records {
+                leases.push(self.decode_lease(record)?);
+            }
             leases.sort_by_key(|lease| (lease.time_left(now), lease.version));
             Ok(leases.iter().map(|lease| LeaseStatus { id: lease.id.0 }).collect())
         };
