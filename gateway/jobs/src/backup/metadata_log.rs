@@ -96,7 +96,7 @@ impl MetadataLog {
         Ok(())
     }
 
-    pub(super) async fn follow(self, jobs: Jobs) -> Infallible {
+    pub(super) async fn follow(self, jobs: Jobs) {
         loop {
             let Followed { epoch, revision, with_secrets, .. } = *self.0.borrow();
             // Placement answers when the metadata has changed after the revision, or after a second. Its limits for users,

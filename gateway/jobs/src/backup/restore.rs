@@ -192,9 +192,9 @@ impl Restorer<'_> {
         let each = (ALL_CONCURRENT_FILES_MAX / group.len()).clamp(1, CONCURRENT_FILES_MAX);
         let writes: Vec<_> = group
             .iter()
-            .map(|it| self.write_files(backup, &it.span, it.files.start, each))
+            .map(|it| self.write_files(backup, &it.span, it.files.start, each).boxed())
             .collect();
-        let mut written = stream::iter(writes).buffered(ALL_CONCURRENT_FILES_MAX).boxed();
+        let mut written = stream::iter(writes).boxed().buffered(ALL_CONCURRENT_FILES_MAX).boxed();
         while let Some(number) = written.try_next().await? {
             self.run.update(|it| it.restored_files = it.restored_files.max(number));
         }
@@ -210,14 +210,18 @@ impl Restorer<'_> {
         concurrent: usize,
     ) -> Result<u64, JobError> {
         let files = data_files(&self.archive, backup, span).zip(stream::iter(files_before + 1..));
-        let written = files.map(|(file, number)| async move {
-            let file = file?;
-            if number > self.run.progress().restored_files {
-                self.write(read_data(&self.archive, &file, &self.source).await?).await?;
-            }
-            Ok::<_, JobError>(number)
+        // Boxed as in `write_group`, so that the queue is compiled once.
+        let written = files.map(|(file, number)| {
+            let write = async move {
+                let file = file?;
+                if number > self.run.progress().restored_files {
+                    self.write(read_data(&self.archive, &file, &self.source).await?).await?;
+                }
+                Ok::<_, JobError>(number)
+            };
+            write.boxed()
         });
-        let (mut written, mut last) = (written.buffered(concurrent).boxed(), files_before);
+        let (mut written, mut last) = (written.boxed().buffered(concurrent).boxed(), files_before);
         while let Some(number) = written.try_next().await? {
             // The progress must not pass an unfinished file of an earlier slice.
             self.run.update(|progress| {

@@ -2,7 +2,7 @@
 
 use super::error::{LinkError, LostHistory};
 use super::registry::Replication;
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::future::select_all;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_jobs::links::{Credentials, Link, Position, Source};
@@ -83,7 +83,7 @@ impl Replication {
         let authorization = authorization(credentials)?;
         let first = SystemRandom.next_u64() as usize % endpoints.len();
         let (before, after) = endpoints.split_at(first);
-        let mut asking = FuturesUnordered::new();
+        let mut asking = Vec::new();
         for ((address, endpoint), turn) in after.iter().chain(before).zip(0_u32..) {
             let client = ReplicationSourceClient::new(endpoint.connect_lazy());
             let session = Session {
@@ -93,15 +93,17 @@ impl Replication {
                 reader: reader.clone(),
             };
             let looked_up = grpc::look_up(address, CALL_TIMEOUT);
-            asking.push(async move {
+            asking.push(Box::pin(async move {
                 looked_up.await;
                 sleep(ENDPOINT_DELAY * turn).await;
                 let described = session.try_describe(false).await;
                 (session, described)
-            });
+            }));
         }
         let mut failed: Option<(Session, Status)> = None;
-        while let Some((session, described)) = asking.next().await {
+        while !asking.is_empty() {
+            let ((session, described), _, others) = select_all(asking).await;
+            asking = others;
             match described {
                 Ok(described) => return Ok((session, described)),
                 // A refusal says more than a gateway that is down.

@@ -3,7 +3,7 @@
 use super::error::LinkError;
 use super::position::Cursor;
 use super::registry::Replication;
-use futures::future::join_all;
+use rangedb_host::join_few;
 use rangedb_jobs::links::{Direction, Export, Link, LinkState, Records, warnings};
 use rangedb_proto::v1::replication_link::State;
 use rangedb_proto::v1::{ReplicationExport, ReplicationLink, ReplicationStatus};
@@ -68,7 +68,7 @@ pub(super) fn export_to_wire(export: &Export, now: Timestamp) -> ReplicationExpo
 impl Replication {
     pub async fn status(&self) -> Result<ReplicationStatus, LinkError> {
         let Records { links, exports } = self.stored().await?.records;
-        let links = join_all(links.into_iter().map(|link| self.with_position(link))).await;
+        let links = join_few(links.into_iter().map(|link| self.with_position(link))).await;
         let (cluster_id, now) = (self.cluster_id().await?, self.now().await?);
         Ok(ReplicationStatus {
             cluster_id,
