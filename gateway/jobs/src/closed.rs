@@ -15,13 +15,22 @@ pub async fn publish(cluster: LocalCluster) {
     let closed = &cluster.dispatcher.cluster.closed;
     let replace = |Listing { jobs, links, removed_links, stores, .. }| {
         let own_id = cluster.dispatcher.routes.cluster_id().map(|id| id.to_string());
-        let restores = jobs.iter().filter_map(|job| restored(job, own_id.as_deref()?));
-        let promotions = links.iter().chain(&removed_links).filter_map(promoted);
-        let takeovers = promotions.chain(restores).collect();
+        let (mut takeovers, mut copies) = (Vec::new(), Vec::new());
+        for link in links.iter().chain(&removed_links) {
+            takeovers.extend(promoted(link));
+        }
+        for link in &links {
+            for copy in &link.copies {
+                let time = CopyTime { began: copy.began, ended: copy.ended };
+                copies.push((Span::of_prefix(&link.prefix), time));
+            }
+        }
+        for job in &jobs {
+            takeovers.extend(own_id.as_deref().and_then(|own_id| restored(job, own_id)));
+            copies.extend(written(job));
+        }
         cluster.dispatcher.cluster.history_start.replace_takeovers(takeovers);
-        closed.replace_copies(
-            links.iter().flat_map(copies).chain(jobs.iter().filter_map(written)).collect(),
-        );
+        closed.replace_copies(copies);
         closed.replace(closed_prefixes(&jobs, &links), stores);
     };
     cluster.follow_listings(replace).await;
@@ -45,11 +54,6 @@ fn restored(job: &Job, own_id: &str) -> Option<Takeover> {
         received: restore.to,
         at: job.started,
     })
-}
-
-fn copies(link: &Link) -> impl Iterator<Item = (Span, CopyTime)> {
-    let times = link.copies.iter().map(|copy| CopyTime { began: copy.began, ended: copy.ended });
-    times.map(|time| (Span::of_prefix(&link.prefix), time))
 }
 
 /// The target that a restore or a rewind has written and opened again.

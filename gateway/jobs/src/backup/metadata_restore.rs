@@ -137,9 +137,11 @@ pub(super) async fn restore(
     let name = |it: &Keyspace| format!("added the key space `{}`", it.prefix.escape_ascii());
     lines.extend(imported.keyspaces.iter().map(name).chain(imported.report));
     let added = stream::iter(imported.keyspaces).map(|it| add_keyspace(run, it, had_these_keys));
-    let refused: Vec<_> = added.buffered(CONCURRENT_KEYSPACES_MAX).boxed().try_collect().await?;
-    let skipped: Vec<_> =
-        imported.skipped.into_iter().chain(refused.into_iter().flatten()).collect();
+    let (mut added, mut skipped) =
+        (added.buffered(CONCURRENT_KEYSPACES_MAX).boxed(), imported.skipped);
+    while let Some(refused) = added.try_next().await? {
+        skipped.extend(refused);
+    }
     if !skipped.is_empty() {
         let skipped = skipped.join("\n");
         return Err(JobError::Refused(format!(

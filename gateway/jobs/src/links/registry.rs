@@ -1,7 +1,7 @@
 //! The links and exports in placement.
 
 use super::error::LinkError;
-use crate::runner::LocalCluster;
+use crate::runner::{LocalCluster, decode_all};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::links::{Change, Credentials, Records};
 use rangedb_proto::internal::v1 as wire;
@@ -40,8 +40,8 @@ fn decode<T: FromStr>(json: &str) -> Result<T, Failure> {
 
 impl Stored {
     fn decode(listed: wire::ReplicationRecords) -> Result<Self, LinkError> {
-        let links = listed.links.iter().map(|it| decode(it)).collect::<Result<_, _>>()?;
-        let exports = listed.exports.iter().map(|it| decode(it)).collect::<Result<_, _>>()?;
+        let links = decode_all(&listed.links, decode)?;
+        let exports = decode_all(&listed.exports, decode)?;
         let credentials = match listed.credentials.as_str() {
             "" => Credentials::default(),
             json => decode(json)?,

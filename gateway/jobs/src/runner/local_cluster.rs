@@ -49,12 +49,8 @@ pub struct Listing {
 
 impl Listing {
     fn decode(listed: &ListJobsResponse) -> Result<Self, Failure> {
-        let mut jobs =
-            listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
+        let mut jobs: Vec<Job> = decode_all(&listed.jobs, decode)?;
         jobs.sort_by_key(|job| job.id);
-        let links = |all: &[String]| -> Result<Vec<Link>, Failure> {
-            all.iter().map(|json| decode(json)).collect()
-        };
         Ok(Self {
             jobs,
             encrypted_job_ids: listed.encrypted_job_ids.clone(),
@@ -62,8 +58,8 @@ impl Listing {
             probed_gateways: listed.probed_gateways,
             has_users: listed.has_users,
             stores: listed.etcd_stores.clone(),
-            links: links(&listed.links)?,
-            removed_links: links(&listed.removed_links)?,
+            links: decode_all(&listed.links, decode)?,
+            removed_links: decode_all(&listed.removed_links, decode)?,
         })
     }
 }
@@ -71,6 +67,17 @@ impl Listing {
 pub fn decode<T: std::str::FromStr<Err = serde_json::Error>>(json: &str) -> Result<T, Failure> {
     let unknown = |error| Failure::Internal { message: format!("a job cannot be read: {error}") };
     json.parse().map_err(unknown)
+}
+
+pub fn decode_all<T>(
+    records: &[String],
+    decode: fn(&str) -> Result<T, Failure>,
+) -> Result<Vec<T>, Failure> {
+    let mut decoded = Vec::with_capacity(records.len());
+    for json in records {
+        decoded.push(decode(json)?);
+    }
+    Ok(decoded)
 }
 
 impl LocalCluster {

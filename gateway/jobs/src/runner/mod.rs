@@ -8,13 +8,12 @@ mod local_cluster;
 pub mod scan;
 
 pub use error::{ErrorStreak, JobError, Retries};
-pub use local_cluster::{Listing, LocalCluster, deadline, decode};
+pub use local_cluster::{Listing, LocalCluster, deadline, decode, decode_all};
 
 use futures::future::BoxFuture;
-use rangedb_host::{SystemRandom, boxed};
+use rangedb_host::SystemRandom;
 use rangedb_jobs::lease::Lease;
 use rangedb_types::{Random as _, Timestamp};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -24,7 +23,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The record of a job that one gateway at a time executes.
 pub trait Leased {
     /// An execution is aborted when no record has its key any more.
-    type Key: Ord;
+    type Key: PartialEq;
 
     fn key(&self) -> Self::Key;
     /// `None` if no gateway is to execute the job.
@@ -33,13 +32,13 @@ pub trait Leased {
 
 /// The tasks that execute the jobs of one kind. Dropping it aborts them, and other gateways continue the jobs.
 pub struct Runner<Job: Leased> {
-    running: BTreeMap<Job::Key, AbortOnDropHandle<()>>,
+    running: Vec<(Job::Key, AbortOnDropHandle<()>)>,
     tasks: TaskTracker,
 }
 
 impl<Job: Leased> Runner<Job> {
     pub const fn new(tasks: TaskTracker) -> Self {
-        Self { running: BTreeMap::new(), tasks }
+        Self { running: Vec::new(), tasks }
     }
 
     /// Aborts the tasks of the jobs that have stopped, and starts one for each job whose lease has expired.
@@ -50,11 +49,14 @@ impl<Job: Leased> Runner<Job> {
         claim_and_execute: impl Fn(&Job) -> BoxFuture<'static, ()>,
     ) {
         let wanted = || jobs.iter().filter_map(|job| Some((job, job.running_lease()?)));
-        self.running
-            .retain(|key, task| !task.is_finished() && wanted().any(|(job, _)| job.key() == *key));
+        self.running.retain(|(key, task)| {
+            !task.is_finished() && wanted().any(|(job, _)| job.key() == *key)
+        });
         for (job, _) in wanted().filter(|(_, lease)| lease.expires <= now) {
-            let start = || AbortOnDropHandle::new(self.tasks.spawn(boxed(claim_and_execute(job))));
-            self.running.entry(job.key()).or_insert_with(start);
+            if !self.running.iter().any(|(key, _)| *key == job.key()) {
+                let task = self.tasks.spawn(claim_and_execute(job));
+                self.running.push((job.key(), AbortOnDropHandle::new(task)));
+            }
         }
     }
 }

@@ -125,20 +125,21 @@ impl Records {
 
     /// The claims of these links and exports, followed by `others`.
     pub fn claims_with(&self, others: &[Claim]) -> Vec<Claim> {
-        let links = self.links.iter().filter(|link| !link.is_promoted());
-        let links = links.map(|it| (ClaimKind::Link, &it.prefix, it.id, &it.name));
-        let exports = self.exports.iter().flat_map(|it| {
-            let kinds =
-                std::iter::once(ClaimKind::Export).chain(it.frozen.map(|_| ClaimKind::Switch));
-            kinds.map(move |kind| (kind, &it.prefix, it.id, &it.name))
-        });
-        let own = links.chain(exports).map(|(kind, prefix, id, name)| Claim {
-            kind,
-            prefix: prefix.clone(),
-            id,
-            name: name.clone(),
-        });
-        own.chain(others.iter().cloned()).collect()
+        let mut claims = Vec::new();
+        let mut add = |kind, prefix: &[u8], id, name: &str| {
+            claims.push(Claim { kind, prefix: prefix.to_vec(), id, name: name.to_owned() });
+        };
+        for link in self.links.iter().filter(|link| !link.is_promoted()) {
+            add(ClaimKind::Link, &link.prefix, link.id, &link.name);
+        }
+        for export in &self.exports {
+            add(ClaimKind::Export, &export.prefix, export.id, &export.name);
+            if export.frozen.is_some() {
+                add(ClaimKind::Switch, &export.prefix, export.id, &export.name);
+            }
+        }
+        claims.extend_from_slice(others);
+        claims
     }
 
     /// Refuses a new claim that one of these links and exports forbids.
