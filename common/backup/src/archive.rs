@@ -6,10 +6,14 @@ use crate::layout;
 use crate::records::Record;
 use crate::store::Store;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use object_store::PutMode;
 use prost::Message;
 use rangedb_host::blocking;
 use rangedb_types::{ClusterId, Timestamp};
+
+/// Returns the format and the content of a file; `None` if it would be too large.
+type Encode = Box<dyn FnOnce() -> Option<(u8, Vec<u8>)> + Send>;
 
 /// The backups and change logs of one cluster.
 #[derive(Clone)]
@@ -154,25 +158,41 @@ impl Archive {
     }
 
     /// Writes a record, and returns the size of its file.
-    pub(crate) async fn write<M: Record>(
-        &self,
-        name: &str,
-        record: M,
+    pub(crate) fn write<'a>(
+        &'a self,
+        name: &'a str,
+        record: impl Record,
         mode: PutMode,
-    ) -> Result<u64> {
-        let (path, key) = (self.path(name), self.key.clone());
+    ) -> BoxFuture<'a, Result<u64>> {
         let encode = move || {
             // Half of the limit, because compression can make a file longer.
-            let fits = record.encoded_len() as u64 <= CONTENT_BYTES_MAX / 2;
-            fits.then(|| {
-                envelope::seal(&path, record.format(), &record.encode_to_vec(), key.as_ref())
-            })
+            if record.encoded_len() as u64 > CONTENT_BYTES_MAX / 2 {
+                return None;
+            }
+            Some((record.format(), record.encode_to_vec()))
         };
-        let too_large = || Error::Refused(format!("{} would be too large", self.store.shown(name)));
-        let bytes = blocking(encode).await.ok_or_else(too_large)?;
-        let size_bytes = bytes.len() as u64;
-        self.store.write(name, bytes, mode).await?;
-        Ok(size_bytes)
+        self.write_encoded(name, Box::new(encode), mode)
+    }
+
+    fn write_encoded<'a>(
+        &'a self,
+        name: &'a str,
+        encode: Encode,
+        mode: PutMode,
+    ) -> BoxFuture<'a, Result<u64>> {
+        let (path, key) = (self.path(name), self.key.clone());
+        let seal = move || {
+            let (format, content) = encode()?;
+            Some(envelope::seal(&path, format, &content, key.as_ref()))
+        };
+        Box::pin(async move {
+            let too_large =
+                || Error::Refused(format!("{} would be too large", self.store.shown(name)));
+            let bytes = blocking(seal).await.ok_or_else(too_large)?;
+            let size_bytes = bytes.len() as u64;
+            self.store.write(name, bytes, mode).await?;
+            Ok(size_bytes)
+        })
     }
 
     /// The versions of all backups that have a folder, even an empty one.

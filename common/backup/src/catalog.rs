@@ -8,7 +8,7 @@ use crate::log::ChangeLog;
 use crate::records::{Checkpoint, Manifest};
 use object_store::PutMode;
 use rangedb_types::Timestamp;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Maximum number of incremental backups on one full backup. The next one keeps a file of each in memory.
 pub const INCREMENTALS_MAX: usize = 32;
@@ -21,8 +21,9 @@ pub struct Catalog {
     pub backups: BTreeMap<Timestamp, Result<Manifest>>,
     /// By the version above which they begin.
     pub logs: BTreeMap<Timestamp, Result<Checkpoint>>,
-    /// By the start of a log: it does not continue the backups below this version, because their changes were deleted.
-    trimmed: BTreeMap<Timestamp, Timestamp>,
+    /// The start of a log, and a version: it does not continue the backups below, because their changes were deleted.
+    /// The last entry of a log counts.
+    trimmed: Vec<(Timestamp, Timestamp)>,
 }
 
 impl Catalog {
@@ -36,12 +37,12 @@ impl Catalog {
                 manifest => (version, manifest),
             }));
         }
-        let mut trimmed = BTreeMap::new();
+        let mut trimmed = Vec::new();
         for start in archive.store.numbers(layout::LOGS).await?.into_iter().map(Timestamp) {
             let read = read_in(archive, layout::log(start), layout::checkpoint(start)).await?;
             logs.extend(read.map(|checkpoint| (start, checkpoint)));
             match archive.read(&layout::trimmed(start)).await {
-                Ok(version) => trimmed.extend([(start, Timestamp(version))]),
+                Ok(version) => trimmed.push((start, Timestamp(version))),
                 Err(error) if error.is_retryable() => return Err(error),
                 // Without it, the deleted changes are reported as missing.
                 Err(_) => {}
@@ -93,7 +94,7 @@ impl Catalog {
 
     /// The oldest version from which the log that began at `start` continues backups.
     pub(crate) fn first_version(&self, start: Timestamp) -> Timestamp {
-        self.trimmed.get(&start).copied().unwrap_or(start)
+        self.trimmed.iter().rfind(|(log, _)| *log == start).map_or(start, |(_, first)| *first)
     }
 
     fn log_of(&self, backup: Timestamp) -> Option<(&Timestamp, &Result<Checkpoint>)> {
@@ -168,10 +169,12 @@ impl Catalog {
     /// The scheduled backups that no moment from `oldest` on needs, and no manual backup builds on, newest first.
     pub fn obsolete(&self, oldest: Timestamp) -> Vec<Timestamp> {
         let first = self.first_needed(oldest).unwrap_or_default();
-        let (mut parents, mut obsolete) = (BTreeSet::new(), Vec::new());
+        let (mut parents, mut obsolete) = (Vec::new(), Vec::new());
         for (version, manifest) in self.backups.iter().rev() {
             if *version >= first || self.is_manual(*version) || parents.contains(&version.0) {
-                parents.extend(manifest.as_ref().map(|it| it.parent));
+                if let Ok(manifest) = manifest {
+                    parents.push(manifest.parent);
+                }
             } else {
                 obsolete.push(*version);
             }
@@ -208,7 +211,7 @@ impl Catalog {
             let continued = self.first_version(*start)..oldest;
             if stays && self.backups.keys().any(|version| continued.contains(version)) {
                 self.archive.write(&layout::trimmed(*start), oldest.0, PutMode::Overwrite).await?;
-                self.trimmed.insert(*start, oldest);
+                self.trimmed.push((*start, oldest));
             }
             ChangeLog::new(&self.archive, *start).delete_until(oldest).await?;
             if !stays {

@@ -99,7 +99,10 @@ impl Store {
         }
         let (url, path) = (format!("s3://{rest}"), Path::parse(path).map_err(invalid)?);
         match s3::client(bucket, std::env::vars_os()) {
-            Ok(client) => Ok(Self::of_objects(&url, Arc::new(PrefixStore::new(client, path)))),
+            Ok(client) => {
+                let bucket: Arc<dyn ObjectStore> = Arc::new(client);
+                Ok(Self::of_objects(&url, Arc::new(PrefixStore::new(bucket, path))))
+            }
             Err(why) => Err(Error::Unavailable { file: url, why }),
         }
     }
