@@ -51,7 +51,8 @@ pub(super) fn check(write_op: &mut WriteOp) {
 
 /// The increments in the span of a range read.
 pub(super) struct OwnIncrements {
-    deltas: BTreeMap<Bytes, i64>,
+    /// In key order.
+    deltas: Vec<(Bytes, i64)>,
     keys_only: bool,
 }
 
@@ -68,21 +69,30 @@ impl OwnIncrements {
         self.deltas.is_empty()
     }
 
+    fn position(&self, key: &Bytes) -> Option<usize> {
+        self.deltas.binary_search_by(|(own, _)| own.cmp(key)).ok()
+    }
+
     /// Adds a 0 for each incremented key that was not found. If a limit was the reason, the same limit cuts it off.
     pub(super) fn with_absent(&self, mut found: Vec<Entry>) -> Vec<Entry> {
-        let mut absent = self.deltas.clone();
-        for entry in &found {
-            absent.remove(&entry.key);
+        let mut is_found = vec![false; self.deltas.len()];
+        for position in found.iter().filter_map(|entry| self.position(&entry.key)) {
+            is_found[position] = true;
         }
-        let zero = |key| Entry { key, value: "0".into(), version: Version::ZERO, expires_in: None };
-        found.extend(absent.into_keys().map(zero));
+        for ((key, _), is_found) in self.deltas.iter().zip(is_found) {
+            if !is_found {
+                let (key, value) = (key.clone(), "0".into());
+                found.push(Entry { key, value, version: Version::ZERO, expires_in: None });
+            }
+        }
         found
     }
 
     pub(super) fn add_to(&self, mut entries: Vec<Entry>) -> Result<Vec<Entry>, Error> {
         for Entry { key, value, version, .. } in &mut entries {
-            let Some(delta) = self.deltas.get(key) else { continue };
-            *value = if self.keys_only { Bytes::new() } else { sum(key, Some(value), *delta)? };
+            let Some(position) = self.position(key) else { continue };
+            let (_, delta) = self.deltas[position];
+            *value = if self.keys_only { Bytes::new() } else { sum(key, Some(value), delta)? };
             *version = Version::ZERO;
         }
         Ok(entries)

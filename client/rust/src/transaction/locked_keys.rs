@@ -17,8 +17,8 @@ pub(super) struct LockedKeys {
     is_saved: bool,
     /// The locked keys, until the transaction is saved.
     writable: BTreeSet<Bytes>,
-    /// The writes that the Commit carries.
-    unsent: BTreeMap<Bytes, TransactionWrite>,
+    /// The writes that the Commit carries, in key order. There are at most `LOCKED_WRITES_MAX`.
+    unsent: Vec<TransactionWrite>,
     /// The committed values of locked keys.
     values: BTreeMap<Bytes, Option<Bytes>>,
     values_bytes: usize,
@@ -31,7 +31,6 @@ fn size(write: &TransactionWrite) -> usize {
 impl LockedKeys {
     /// Continues with the result of [`Self::unsent`]. Further writes are sent at once.
     pub(super) fn resume(unsent: Vec<TransactionWrite>) -> Self {
-        let unsent = unsent.into_iter().map(|write| (write.key.clone(), write)).collect();
         Self { is_saved: true, unsent, ..Self::default() }
     }
 
@@ -42,7 +41,7 @@ impl LockedKeys {
     }
 
     pub(super) fn unsent(&self) -> Vec<TransactionWrite> {
-        self.unsent.values().cloned().collect()
+        self.unsent.clone()
     }
 
     /// The committed value of a locked key, if it is known.
@@ -65,7 +64,7 @@ impl LockedKeys {
     pub(super) fn record_write(&mut self, key: &Bytes) {
         self.add(key);
         if !planted!("commit-carries-replaced-write") {
-            self.unsent.remove(key);
+            self.unsent.retain(|write| write.key != *key);
         }
     }
 
@@ -77,13 +76,16 @@ impl LockedKeys {
 
     /// Keeps a write for the Commit. False if it needs an Acquire.
     pub(super) fn try_defer(&mut self, write: &TransactionWrite) -> bool {
-        let others = self.unsent.values().filter(|other| other.key != write.key);
+        let others = self.unsent.iter().filter(|other| other.key != write.key);
         let fits = self.writable.contains(&write.key)
             && write.ttl_ms <= TTL_MS_MAX
             && others.clone().count() < LOCKED_WRITES_MAX
             && others.map(size).sum::<usize>() + size(write) <= LOCKED_WRITES_BYTES_MAX;
         if fits {
-            self.unsent.insert(write.key.clone(), write.clone());
+            match self.unsent.binary_search_by(|other| other.key.cmp(&write.key)) {
+                Ok(place) => self.unsent[place] = write.clone(),
+                Err(place) => self.unsent.insert(place, write.clone()),
+            }
         }
         fits
     }

@@ -4,7 +4,6 @@ use crate::Version;
 use crate::range::{Entry, RangeQuery};
 use bytes::Bytes;
 use rangedb_types::planted;
-use std::collections::BTreeMap;
 
 /// Whether the commit of a serializable transaction checks a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -19,7 +18,7 @@ impl Read {
     }
 }
 
-/// The writes of a transaction in a span of keys; `None` is a delete.
+/// The writes of a transaction in a span of keys, in key order; `None` is a delete.
 pub(crate) type OwnWrites = Vec<(Bytes, Option<Bytes>)>;
 
 /// Increases the limit of a query: each own write can hide one entry.
@@ -30,25 +29,23 @@ pub(crate) fn widen_limit(query: RangeQuery, limit: usize, own: &OwnWrites) -> R
 
 /// Applies the transaction's own writes to the entries that were read.
 pub(crate) fn overlay(
-    found: Vec<Entry>,
+    mut entries: Vec<Entry>,
     own: OwnWrites,
     limit: usize,
     reverse: bool,
 ) -> Vec<Entry> {
-    let found = found.into_iter().map(|entry| (entry.key.clone(), entry));
-    let mut entries: BTreeMap<Bytes, Entry> = found.collect();
+    entries.retain(|entry| own.binary_search_by(|(key, _)| key.cmp(&entry.key)).is_err());
     for (key, value) in own {
-        match value {
-            Some(value) => {
-                let entry =
-                    Entry { key: key.clone(), value, version: Version::ZERO, expires_in: None };
-                entries.insert(key, entry);
-            }
-            None => drop(entries.remove(&key)),
+        if let Some(value) = value {
+            entries.push(Entry { key, value, version: Version::ZERO, expires_in: None });
         }
     }
-    let entries = entries.into_values();
-    if reverse { entries.rev().take(limit).collect() } else { entries.take(limit).collect() }
+    entries.sort_by(|a, b| a.key.cmp(&b.key));
+    if reverse {
+        entries.reverse();
+    }
+    entries.truncate(limit);
+    entries
 }
 
 /// The span that a range read depends on. If a read without a delimiter reached its limit, the span ends at the last

@@ -173,19 +173,18 @@ impl Client {
             TransactionWrite::decode(first).into_iter().chain(others).collect()
         });
         let (token, unsent) = unpack_token(saved.token);
-        let state = State {
+        let mut state = State {
             token,
             locked: LockedKeys::resume(unsent),
             has_snapshot,
             primary_key,
-            writes: saved.writes.into_iter().collect(),
-            keys_read: saved.keys_read.into_iter().collect(),
             spans_read: saved.spans_read,
             unfinished,
-            committing: false,
             may_be_committed: true,
-            closed: false,
+            ..State::default()
         };
+        state.writes.extend(saved.writes);
+        state.keys_read.extend(saved.keys_read);
         self.pessimistic(saved.id, (saved.isolation, wait), state)
     }
 
@@ -272,7 +271,9 @@ impl PessimisticTransaction {
         if let Some(values) = known {
             return Ok(values);
         }
-        let sorted: BTreeSet<_> = keys.iter().cloned().collect();
+        let mut sorted = keys.clone();
+        sorted.sort_unstable();
+        sorted.dedup();
         let checks = sorted.iter().map(check).collect();
         let values = self.acquire(checks, true).await?;
         let mut state = self.shared.lock();

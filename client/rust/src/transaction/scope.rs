@@ -94,7 +94,8 @@ impl TransactionScope {
         let (token, packed) = unpack_token(saved.token);
         let start = Start::completed(BeginResponse { token, id: saved.id.0, reserved: false });
         let scope = Self::new(client, Arc::new(start), saved.isolation);
-        let mut ttls: BTreeMap<_, _> = saved.ttls.into_iter().collect();
+        let mut ttls = BTreeMap::<Bytes, Duration>::new();
+        ttls.extend(saved.ttls);
         for (key, value) in saved.writes {
             let ttl = ttls.remove(&key);
             match value {
@@ -112,7 +113,7 @@ impl TransactionScope {
             state.ttls.extend(ttls.remove_entry(&key));
             state.writes.extend(write_op.map(|write_op| (key, write_op)));
         }
-        state.keys_read = saved.keys_read.into_iter().collect();
+        state.keys_read.extend(saved.keys_read);
         state.spans_read = saved.spans_read;
         state.resumed = true;
         drop(state);
