@@ -328,12 +328,9 @@ impl Client {
     {
         if !attempts.is_begin
             && let Some(begin) = self.begin_enclosing()
+            && let Err(error) = begin.await
         {
-            begin.await.map_err(|error| CallFailure {
-                error,
-                maybe_applied: false,
-                breakage: None,
-            })?;
+            return Err(CallFailure { error, maybe_applied: false, breakage: None });
         }
         let endpoints = &self.shared.endpoints;
         let _open = self.shared.retry_budget.begin_call();
@@ -344,18 +341,19 @@ impl Client {
             let time = attempts.attempt_time(endpoints.len());
             let sent = pin!(attempt(gateway, time, attempts.maybe_applied()));
             let ended = await_attempt(sent, attempt_limit(time), gateway, allowance).await;
-            match ended.unwrap_or_else(|| Err(AttemptError::lost("no complete response in time"))) {
-                Ok(response) => {
+            let attempt_error = match ended {
+                Some(Ok(response)) => {
                     self.record_success(gateway, began);
                     attempts.accepted(&self.shared.retry_budget);
                     return Ok(response);
                 }
-                Err(attempt_error) => {
-                    let moved = self.handle_failure(gateway, &mut attempts, attempt_error).await;
-                    // A definite error may refer to the last attempt only.
-                    let (maybe_applied, breakage) = (attempts.maybe_applied(), attempts.breakage());
-                    moved.map_err(|error| CallFailure { error, maybe_applied, breakage })?;
-                }
+                Some(Err(attempt_error)) => attempt_error,
+                None => AttemptError::lost("no complete response in time"),
+            };
+            if let Err(error) = self.handle_failure(gateway, &mut attempts, attempt_error).await {
+                // A definite error may refer to the last attempt only.
+                let (maybe_applied, breakage) = (attempts.maybe_applied(), attempts.breakage());
+                return Err(CallFailure { error, maybe_applied, breakage });
             }
         }
     }

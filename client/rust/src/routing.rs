@@ -8,13 +8,15 @@ use crate::error::{AttemptError, Error};
 use crate::locator::{Locator, POLL_INTERVAL, PollAnswer, Target};
 use crate::survey::cluster_of;
 use bytes::Bytes;
-use futures::future::{BoxFuture, Either, FutureExt as _, join_all, select};
+use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
-use rangedb_host::boxed;
+use rangedb_host::{boxed, detached};
 use rangedb_proto::v1::LocateRequest;
 use rangedb_proto::v1::locations_client::LocationsClient;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -69,8 +71,13 @@ async fn poll(
     tracing::debug!(keys = keys.len(), "polling the gateways");
     let mut requests = vec![LocateRequest::default(); gateways.len()];
     requests[current].keys = keys;
-    let asked = gateways.into_iter().zip(requests).map(|(gateway, request)| ask(gateway, request));
-    let answers = join_all(asked).await;
+    let (mut asked, mut answers) = (Vec::new(), Vec::new());
+    for (gateway, request) in gateways.into_iter().zip(requests) {
+        asked.push(detached(ask(gateway, request)));
+    }
+    for answer in asked {
+        answers.push(answer.await.unwrap_or(PollAnswer::Failed));
+    }
     locator.lock().end_poll(current, answers, Instant::now());
 }
 
@@ -94,10 +101,13 @@ pub async fn await_attempt<A: Future>(
     if let Ok(ended) = timeout(first, &mut attempt).await {
         return Some(ended);
     }
-    match select(attempt, until_abandoned(gateway, limit.saturating_sub(first), allowance?)).await {
-        Either::Left((ended, _)) => Some(ended),
-        Either::Right(_) => None,
-    }
+    let mut abandoned = until_abandoned(gateway, limit.saturating_sub(first), allowance?);
+    poll_fn(|context| match attempt.as_mut().poll(context) {
+        Poll::Ready(ended) => Poll::Ready(Some(ended)),
+        Poll::Pending if abandoned.as_mut().poll(context).is_ready() => Poll::Ready(None),
+        Poll::Pending => Poll::Pending,
+    })
+    .await
 }
 
 /// Boxed, because the future of every call would otherwise have room for a check.

@@ -7,9 +7,8 @@ use crate::choice::{Choice, MARGIN};
 use crate::credentials::{EXPECTED_CLUSTER_METADATA, UNKNOWN_CLUSTER};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::refusing_cluster;
-use futures::future::join_all;
 use parking_lot::Mutex;
-use rangedb_host::{SystemRandom, boxed};
+use rangedb_host::{SystemRandom, boxed, detached};
 use rangedb_proto::v1::BatchGetRequest;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
 use std::sync::Arc;
@@ -52,17 +51,20 @@ async fn survey(choice: Arc<Mutex<Choice>>, current: Gateway, others: Vec<Gatewa
         return;
     }
     // A gateway that is less than half as far answers two calls in this time.
-    let (cluster, deadline) = (&cluster, Instant::now() + first + MARGIN);
-    let mut measuring = Vec::new();
-    for other in &others {
-        measuring.push(async move {
-            timeout_at(deadline, is_ready(other, cluster)).await.ok()?.then_some(())?;
-            Some((other.index, round_trip(other, cluster, deadline).await?))
-        });
+    let (deadline, mut measuring) = (Instant::now() + first + MARGIN, Vec::new());
+    for other in others {
+        let cluster = cluster.clone();
+        measuring.push(detached(async move {
+            timeout_at(deadline, is_ready(&other, &cluster)).await.ok()?.then_some(())?;
+            Some((other.index, round_trip(&other, &cluster, deadline).await?))
+        }));
     }
-    let (own, measured) =
-        tokio::join!(round_trip(&current, cluster, deadline), join_all(measuring));
-    let mut round_trips: Vec<_> = measured.into_iter().flatten().collect();
+    let (own, mut round_trips) = (round_trip(&current, &cluster, deadline).await, Vec::new());
+    for measured in measuring {
+        if let Ok(Some(measured)) = measured.await {
+            round_trips.push(measured);
+        }
+    }
     round_trips.push((current.index, own.unwrap_or(first).min(first)));
     choice.lock().end_survey(current.index, &round_trips, &mut SystemRandom);
 }
