@@ -3,8 +3,9 @@
 
 use crate::client::{Leader, PlacementClient, member_channel, placement_client};
 use crate::cluster_selection::{MemberAnswer, select_cluster};
-use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use rangedb_host::SystemRandom;
 use rangedb_proto::destination::refusing_cluster;
 use rangedb_proto::internal::v1::{CallerReport, HelloRequest, HelloResponse};
@@ -46,8 +47,7 @@ impl PlacementClient {
             None => self.first_contact(&asked).await?,
         };
         let failed = self.failed_address();
-        let mut requests: FuturesUnordered<_> =
-            asked.iter().cloned().map(|address| self.check_member(address, own)).collect();
+        let mut requests = self.check_each(&asked, Some(own));
         let mut fallback: Option<(String, PeerChannel)> = None;
         let mut limit = Instant::now() + 2 * HELLO_TIMEOUT;
         let (mut reasons, mut is_silent) = (Vec::new(), true);
@@ -72,7 +72,7 @@ impl PlacementClient {
                 ));
                 if !asked.contains(&hello.leader_address) {
                     asked.push(hello.leader_address.clone());
-                    requests.push(self.check_member(hello.leader_address, own));
+                    requests.push(self.check_member(hello.leader_address, Some(own)).boxed());
                 }
             } else if failed.as_ref() == Some(&address) && !requests.is_empty() {
                 // The member may not have noticed yet that it was deposed: another one that claims leadership is
@@ -100,9 +100,8 @@ impl PlacementClient {
         others.retain(|address| !asked.contains(address));
         // Each search asks another sample.
         others.sort_by_cached_key(|_| SystemRandom.next_u64());
-        let sample = others.into_iter().take(OTHER_SERVERS_MAX);
-        let mut requests: FuturesUnordered<_> =
-            sample.map(|address| self.check_member(address, own)).collect();
+        others.truncate(OTHER_SERVERS_MAX);
+        let mut requests = self.check_each(&others, Some(own));
         while let Some((_, answer)) = requests.next().await {
             let members = answer.iter().flat_map(|(_, hello)| &hello.members);
             members.for_each(|member| self.add_member(&member.address));
@@ -111,8 +110,7 @@ impl PlacementClient {
 
     /// Determines the cluster of the addresses, and binds the client to it.
     async fn first_contact(&self, addresses: &[String]) -> Result<ClusterId, String> {
-        let mut requests: FuturesUnordered<_> =
-            addresses.iter().cloned().map(|address| self.send_hello(address, None, None)).collect();
+        let mut requests = self.check_each(addresses, None);
         let limit = Instant::now() + FIRST_CONTACT_TIMEOUT;
         let mut answers = Vec::new();
         let mut failures = Vec::new();
@@ -126,7 +124,7 @@ impl PlacementClient {
                     cluster_id: cluster_of(&hello),
                     members: hello.members.into_iter().map(|member| member.address).collect(),
                 }),
-                Err(refusal) => failures.push(format!("{address}: {}", root_cause(&refusal))),
+                Err(why) => failures.push(why),
             }
         }
         if answers.is_empty() {
@@ -151,28 +149,41 @@ impl PlacementClient {
         }
     }
 
-    /// Asks a member for the leader. Fails if the member belongs to another cluster.
-    async fn check_member(&self, address: String, own: ClusterId) -> Answer<String> {
-        let (address, answer) = self.send_hello(address, Some(own), None).await;
+    fn check_each(
+        &self,
+        addresses: &[String],
+        own: Option<ClusterId>,
+    ) -> FuturesUnordered<BoxFuture<'_, Answer<String>>> {
+        let requests = FuturesUnordered::new();
+        for address in addresses {
+            requests.push(self.check_member(address.clone(), own).boxed());
+        }
+        requests
+    }
+
+    /// Asks a member for the leader. Fails if the member belongs to another cluster than `own`, if that is known.
+    async fn check_member(&self, address: String, own: Option<ClusterId>) -> Answer<String> {
+        let (address, answer) = self.send_hello(address, own, None).await;
         let other = match &answer {
             Ok((_, hello)) => cluster_of(hello),
             Err(refusal) => refusing_cluster(refusal),
         };
-        let result = match (answer, other) {
-            (_, Some(other)) if other != own => {
+        let result = match (answer, own, other) {
+            (Ok(answered), None, _) => Ok(answered),
+            (_, Some(own), Some(other)) if other != own => {
                 self.add_foreign_address(&address, own, other);
                 Err(format!("{address} belongs to cluster {other}, not to {own}"))
             }
-            (Ok(_), None) => Err(format!("{address} belongs to no cluster yet")),
-            (Ok((_, hello)), Some(_)) if hello.generation < self.placement_generation() => {
+            (Ok(_), _, None) => Err(format!("{address} belongs to no cluster yet")),
+            (Ok((_, hello)), ..) if hello.generation < self.placement_generation() => {
                 Err(format!("{address} has the state from before a recovery of placement"))
             }
-            (Ok(answered), Some(_)) => {
+            (Ok(answered), ..) => {
                 self.raise_placement_generation(answered.1.generation);
                 self.remove_foreign_address(&address);
                 Ok(answered)
             }
-            (Err(refusal), _) => Err(format!("{address}: {}", root_cause(&refusal))),
+            (Err(refusal), ..) => Err(format!("{address}: {}", root_cause(&refusal))),
         };
         (address, result)
     }
