@@ -43,11 +43,11 @@ impl ClusterFacts {
         bound_bytes_max: usize,
     ) -> Option<ListRangesRequest> {
         let cut = |key: &[u8]| key[..key.len().min(bound_bytes_max)].to_vec();
-        self.ranges.extend(page.ranges.into_iter().map(|mut range| {
+        for mut range in page.ranges {
             let (start, end) = (cut(&range.start).into(), cut(&range.end).into());
             range.load_quantiles.iter_mut().for_each(|it| it.key = cut(&it.key).into());
-            RangeStatus { start, end, ..range }
-        }));
+            self.ranges.push(RangeStatus { start, end, ..range });
+        }
         page.more.then(|| ListRangesRequest { start: page.next_start, ..Default::default() })
     }
 }

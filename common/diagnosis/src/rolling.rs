@@ -228,11 +228,15 @@ fn member_blocker(cluster: &ClusterFacts, member: &SurveyedProcess) -> Option<St
 }
 
 fn node_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String> {
-    let others = cluster.status.nodes.iter().filter(|it| it.node_id != node.id && is_live(it));
-    // A node with a critical disk may be unable to append to its logs.
-    // Replicas that rejoin after a power failure do not vote.
-    let able = others.filter(|it| it.disk != "critical" && it.rejoining_replicas == 0);
-    let left: BTreeSet<_> = able.map(|it| it.node_id).collect();
+    let mut left = BTreeSet::new();
+    for it in &cluster.status.nodes {
+        // A node with a critical disk may be unable to append to its logs.
+        // Replicas that rejoin after a power failure do not vote.
+        let is_able = it.disk != "critical" && it.rejoining_replicas == 0;
+        if it.node_id != node.id && is_live(it) && is_able {
+            left.insert(it.node_id);
+        }
+    }
     let ranges = range_list(cluster.ranges.iter().filter(|range| {
         range.replicas.iter().any(|replica| replica.node_id == node.id)
             && !has_majority(range, |id| {

@@ -143,8 +143,20 @@ impl<'a> Diagnoses<'a> {
 
     fn check_ranges(&mut self, cluster: &ClusterFacts) {
         let (lost, absent) = (self.survey.lost_nodes(), self.absent_nodes());
-        let (working, stopped): (Vec<_>, Vec<_>) =
-            cluster.ranges.iter().partition(|range| has_majority(range, |id| !lost.contains(&id)));
+        let (mut stopped, mut leaderless, mut lagging) = (Vec::new(), Vec::new(), Vec::new());
+        for range in &cluster.ranges {
+            let is_away = |id| lost.contains(id) || absent.contains(id);
+            let mut voters = range.replicas.iter().filter(|it| it.role != "learner");
+            if !has_majority(range, |id| !lost.contains(&id)) {
+                stopped.push(range);
+            } else if range.leader_node_id == 0 {
+                leaderless.push(range);
+            } else if voters
+                .any(|it| range.lagging_node_ids.contains(&it.node_id) && !is_away(&it.node_id))
+            {
+                lagging.push(range);
+            }
+        }
         if let Some(ranges) = range_list(stopped) {
             let ids = lost.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
             let problem = format!(
@@ -158,8 +170,6 @@ impl<'a> Diagnoses<'a> {
             );
             self.add(Critical, "range_no_majority", problem, &remedy);
         }
-        let (leaderless, led): (Vec<_>, Vec<_>) =
-            working.into_iter().partition(|range| range.leader_node_id == 0);
         if let Some(ranges) = range_list(leaderless) {
             let remedy = "an election takes seconds, so ask again. If it stays so, check the disks of the nodes in \
                 `admin ranges show ID`, and their connections to each other and to placement";
@@ -170,11 +180,6 @@ impl<'a> Diagnoses<'a> {
                 remedy,
             );
         }
-        let lagging = led.into_iter().filter(|range| {
-            let mut voters = range.replicas.iter().filter(|it| it.role != "learner");
-            let is_away = |id| lost.contains(id) || absent.contains(id);
-            voters.any(|it| range.lagging_node_ids.contains(&it.node_id) && !is_away(&it.node_id))
-        });
         if let Some(ranges) = range_list(lagging) {
             let remedy = "this is normal shortly after a restart. Otherwise look for a slow disk or network; stop no \
                 node meanwhile";
@@ -205,8 +210,12 @@ impl<'a> Diagnoses<'a> {
     fn check_reported_problems(&mut self, cluster: &ClusterFacts) {
         // The finding of an absent server covers the sentences about its node and its ranges.
         let absent = self.absent_nodes();
-        let ranges = cluster.ranges.iter().filter(|it| absent.iter().any(|id| is_on(it, *id)));
-        let ranges: BTreeSet<_> = ranges.map(|range| range.range_id).collect();
+        let mut ranges = BTreeSet::new();
+        for range in &cluster.ranges {
+            if absent.iter().any(|id| is_on(range, *id)) {
+                ranges.insert(range.range_id);
+            }
+        }
         let is_covered = |reason: &String| match reason.splitn(3, ' ').collect::<Vec<_>>()[..] {
             ["node", id, _] => id.parse().is_ok_and(|id| absent.contains(&id)),
             ["range", id, _] => id.parse().is_ok_and(|id| ranges.contains(&id)),
@@ -231,9 +240,10 @@ impl<'a> Diagnoses<'a> {
             let remedy = "if they met an unknown command, start the newest release on this node (docs/operate/upgrades.md)";
             self.add(Warning, "replica_halted", problem, remedy);
         }
-        let known = upgrade.processes.iter().filter(|process| process.level_max != 0);
-        let releases: BTreeSet<_> = known.map(release_order).collect();
-        if releases.len() > 1 || upgrade.newest_level > upgrade.active_level {
+        let mut known = upgrade.processes.iter().filter(|process| process.level_max != 0);
+        let first = known.next().map(release_order);
+        let is_mixed = known.any(|process| Some(release_order(process)) != first);
+        if is_mixed || upgrade.newest_level > upgrade.active_level {
             let (problem, remedy) =
                 ("an upgrade is not finished", "`admin upgrade check` names the next step");
             self.add(Note, "upgrade_unfinished", problem.to_owned(), remedy);

@@ -123,8 +123,8 @@ fn add_part<'a>(
     let Some(server) = at.map(|at| &mut servers[at]) else {
         return servers.push(SurveyedServer { parts: vec![process], is_combined: false });
     };
-    server.parts.push(process);
-    server.parts.sort_by_key(|part| part.kind);
+    let later = server.parts.iter().position(|part| part.kind > process.kind);
+    server.parts.insert(later.unwrap_or(server.parts.len()), process);
     server.is_combined = true;
 }
 

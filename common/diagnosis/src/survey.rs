@@ -5,7 +5,7 @@ use rangedb_proto::v1::{
     UpgradeStatus, VersionHold,
 };
 use rangedb_report::ProcessReport;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -118,14 +118,18 @@ impl Survey {
 
     /// A sentence if the gateways belong to more than one cluster.
     pub fn mixed_clusters(&self) -> Option<String> {
-        let mut clusters = BTreeMap::<&str, Vec<&str>>::new();
+        let (mut ids, mut gateways) = (BTreeSet::new(), Vec::new());
         for gateway in self.of_kind(ServerKind::Gateway) {
-            if let Some(id) = gateway.report.as_ref().ok().and_then(|it| it.cluster_id.as_deref()) {
-                clusters.entry(id).or_default().push(&gateway.address);
+            if let Ok(ProcessReport { cluster_id: Some(id), .. }) = &gateway.report {
+                ids.insert(id.clone());
+                gateways.push((id, gateway.address.as_str()));
             }
         }
-        let listed = clusters.iter().map(|(id, all)| format!("{} to cluster {id}", all.join(", ")));
-        let listed: Vec<_> = listed.collect();
+        let mut listed = Vec::new();
+        for id in &ids {
+            let all: Vec<_> = gateways.iter().filter(|it| it.0 == id).map(|it| it.1).collect();
+            listed.push(format!("{} to cluster {id}", all.join(", ")));
+        }
         (listed.len() > 1)
             .then(|| format!("the endpoints belong to different clusters: {}", listed.join("; ")))
     }
@@ -134,8 +138,9 @@ impl Survey {
     /// links placement lists: that one reaches the leader, and the fault may be at the other end.
     pub fn unreached_by(&self, process: &SurveyedProcess) -> Vec<String> {
         let address = process.report.as_ref().map_or(&process.address, |report| &report.address);
-        let mut links = self.cluster.iter().flat_map(|cluster| &cluster.status.broken_links);
-        if links.any(|link| link.from_address == *address) {
+        if let Ok(cluster) = &self.cluster
+            && cluster.status.broken_links.iter().any(|link| link.from_address == *address)
+        {
             return Vec::new();
         }
         let is_own =
@@ -148,8 +153,13 @@ impl Survey {
         let Ok(cluster) = &self.cluster else { return BTreeSet::new() };
         let has_heartbeats =
             |id| cluster.node(id).is_some_and(|it| is_live(it) || it.state == "unreachable");
-        let nodes = self.of_kind(ServerKind::Node).filter(|node| node.report.is_err());
-        nodes.map(|node| node.id).filter(|id| !has_heartbeats(*id)).collect()
+        let mut lost = BTreeSet::new();
+        for node in self.of_kind(ServerKind::Node) {
+            if node.report.is_err() && !has_heartbeats(node.id) {
+                lost.insert(node.id);
+            }
+        }
+        lost
     }
 }
 
@@ -188,15 +198,25 @@ pub fn is_live(node: &NodeStatus) -> bool {
 
 /// True if the nodes that count have a majority of the voters; in a joint configuration, of both sets.
 pub fn has_majority(range: &RangeStatus, counts: impl Fn(u64) -> bool) -> bool {
-    ["incoming_voter", "demoting_voter"].into_iter().all(|joint_role| {
-        let voters = range.replicas.iter().filter(|it| it.role == "voter" || it.role == joint_role);
-        2 * voters.clone().filter(|voter| counts(voter.node_id)).count() > voters.count()
-    })
+    let has_it = |joint_role: &str| {
+        let (mut voters, mut counted) = (0_usize, 0_usize);
+        for replica in &range.replicas {
+            if replica.role == "voter" || replica.role == joint_role {
+                voters += 1;
+                counted += usize::from(counts(replica.node_id));
+            }
+        }
+        2 * counted > voters
+    };
+    has_it("incoming_voter") && has_it("demoting_voter")
 }
 
 /// For example `ranges 1, 2`; `None` if there are none.
 pub fn range_list<'a>(ranges: impl IntoIterator<Item = &'a RangeStatus>) -> Option<String> {
-    let ids: Vec<_> = ranges.into_iter().map(|range| range.range_id.to_string()).collect();
+    let mut ids = Vec::new();
+    for range in ranges {
+        ids.push(range.range_id.to_string());
+    }
     let listed = ids[..ids.len().min(LISTED_IDS_MAX)].join(", ");
     match ids.len() {
         0 => None,

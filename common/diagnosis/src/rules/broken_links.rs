@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Diagnoses<'_> {
     pub(super) fn check_slow_links(&mut self) {
-        let describe = |([one, other], ms): ([String; 2], u64)| {
-            format!("{one} and {other} reach each other, but a round trip takes {ms} ms")
-        };
-        let sentences: Vec<_> = self.slow_links().into_iter().map(describe).collect();
+        let mut sentences = Vec::new();
+        for (ends, ms) in &self.slow_links() {
+            sentences.push(format!("{ends} reach each other, but a round trip takes {ms} ms"));
+        }
         let remedy = format!(
             "check whether the link is overloaded, or move a server. Calls may time out above {} ms",
             ROUND_TRIP_MAX.as_millis()
@@ -24,16 +24,18 @@ impl Diagnoses<'_> {
 
     /// The round trips that are too long, by the ordered names of both ends. Measuring one takes a connection in each
     /// direction, so both ports are open.
-    fn slow_links(&self) -> BTreeMap<[String; 2], u64> {
+    fn slow_links(&self) -> BTreeMap<String, u64> {
         let (nodes, mut links) = (|| self.survey.of_kind(ServerKind::Node), BTreeMap::new());
         for node in nodes() {
-            let all = node.report.iter().flat_map(|report| &report.round_trips_ms);
-            for (id, ms) in all.filter(|(_, ms)| is_slow(**ms)) {
+            let Ok(report) = &node.report else { continue };
+            for (id, ms) in report.round_trips_ms.iter().filter(|(_, ms)| is_slow(**ms)) {
                 let other =
                     nodes().find(|it| it.id == *id).and_then(|it| self.name_at(&it.address));
-                let names =
-                    self.name_at(&node.address).zip(other).filter(|(one, other)| one != other);
-                links.extend(names.map(|(one, other)| (ordered(&one, &other), *ms)));
+                if let Some((one, other)) = self.name_at(&node.address).zip(other)
+                    && one != other
+                {
+                    links.insert(ordered(&one, &other), *ms);
+                }
             }
         }
         links
@@ -45,12 +47,19 @@ impl Diagnoses<'_> {
         let nodes = || self.survey.of_kind(ServerKind::Node);
         let local: Vec<_> =
             nodes().filter(|it| host(&it.address) == host(address)).map(|it| it.id).collect();
-        let links = nodes().flat_map(|node| {
-            let all = node.report.iter().flat_map(|report| &report.round_trips_ms);
-            all.map(move |(id, ms)| ([node.id, *id], *ms))
-        });
-        let own = links.filter(|(ends, _)| ends.iter().any(|id| local.contains(id)));
-        own.map(|(_, ms)| ms).min().is_some_and(is_slow)
+        let mut is_measured = false;
+        for node in nodes() {
+            let Ok(report) = &node.report else { continue };
+            for (id, ms) in &report.round_trips_ms {
+                if local.contains(&node.id) || local.contains(id) {
+                    if !is_slow(*ms) {
+                        return false;
+                    }
+                    is_measured = true;
+                }
+            }
+        }
+        is_measured
     }
 
     pub(super) fn check_links(&mut self, cluster: &ClusterFacts) {
@@ -99,6 +108,6 @@ fn is_slow(round_trip_ms: u64) -> bool {
     u128::from(round_trip_ms) > ANSWER_TIMEOUT_MIN.as_millis()
 }
 
-fn ordered(one: &str, other: &str) -> [String; 2] {
-    [one.min(other), one.max(other)].map(str::to_owned)
+fn ordered(one: &str, other: &str) -> String {
+    format!("{} and {}", one.min(other), one.max(other))
 }

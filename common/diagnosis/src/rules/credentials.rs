@@ -4,7 +4,6 @@ use super::Severity::{Critical, Warning};
 use super::{DAY_SECONDS, Diagnoses};
 use crate::servers::SurveyedServer;
 use rangedb_report::{CredentialExpiry, CredentialKind, ProcessReport};
-use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Credentials that expire earlier are reported.
@@ -49,11 +48,14 @@ impl Diagnoses<'_> {
 
     /// Names each credential once, however many gateways have seen it.
     pub(super) fn check_used_credentials(&mut self) {
-        let (survey, mut expiring) = (self.survey, BTreeSet::<&CredentialExpiry>::new());
-        for report in survey.processes.iter().flat_map(|process| &process.report) {
+        let (survey, mut expiring) = (self.survey, Vec::<&CredentialExpiry>::new());
+        for process in &survey.processes {
+            let Ok(report) = &process.report else { continue };
             let all = report.expiries.iter();
             expiring.extend(all.filter(|it| days_left(it.expires_at, report) < DAYS_MIN));
         }
+        expiring.sort_unstable();
+        expiring.dedup();
         for (kind, what, remedy) in KINDS {
             let sentences = expiring.iter().filter(|it| it.kind == kind).map(|it| {
                 format!("{what} {} is valid only until {}", it.name, date(it.expires_at))

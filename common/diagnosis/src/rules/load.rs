@@ -3,8 +3,7 @@
 use super::Diagnoses;
 use super::Severity::{Note, Warning};
 use crate::servers::SurveyedServer;
-use rangedb_report::{BusyRange, LoadReport};
-use std::collections::BTreeMap;
+use rangedb_report::{BusyRange, LoadReport, ProcessReport};
 
 /// A shorter burst is no finding.
 const LIMITED_SECONDS_MIN: u64 = 30;
@@ -16,7 +15,7 @@ const HOT_KEY_PERMILLE: u32 = 500;
 const CROSSING_PERMILLE: u32 = 300;
 
 /// What limits a server.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy)]
 enum Bottleneck {
     Key,
     Transactions,
@@ -28,6 +27,17 @@ enum Bottleneck {
 }
 
 impl Bottleneck {
+    /// In the order of their findings.
+    const ALL: [Self; 7] = [
+        Self::Key,
+        Self::Transactions,
+        Self::Oracle,
+        Self::Gateway,
+        Self::Balance,
+        Self::Servers,
+        Self::Machine,
+    ];
+
     fn of(server: &SurveyedServer, load: &LoadReport, others_have_room: bool) -> Self {
         let is_most = |permille: u32| permille > load.used_permille / 2;
         match main_range(load) {
@@ -74,32 +84,32 @@ impl Bottleneck {
 
 impl Diagnoses<'_> {
     pub(super) fn check_load(&mut self) {
-        let loads = self.servers.iter().filter_map(|server| {
+        let (mut busy, mut has_room) = (Vec::new(), false);
+        for server in self.servers {
             let part = server.node().unwrap_or(server.parts[0]);
-            Some((server, part.report.as_ref().ok()?.load.as_ref()?))
-        });
-        let (with_room, busy): (Vec<_>, Vec<_>) =
-            loads.partition(|(_, load)| load.used_permille < ROOM_PERMILLE);
-        let has_room = with_room.iter().any(|(it, load)| it.node().is_some() && !load.is_contended);
-        let mut found = BTreeMap::<Bottleneck, Vec<String>>::new();
-        for (server, load) in
-            busy.into_iter().filter(|it| it.1.limited_seconds >= LIMITED_SECONDS_MIN)
-        {
-            let sentences = found.entry(Bottleneck::of(server, load, has_room)).or_default();
-            sentences.push(format!("{server} {}", describe(load)));
+            let Ok(ProcessReport { load: Some(load), .. }) = &part.report else { continue };
+            if load.used_permille < ROOM_PERMILLE {
+                has_room |= server.node().is_some() && !load.is_contended;
+            } else if load.limited_seconds >= LIMITED_SECONDS_MIN {
+                busy.push((server, load));
+            }
+        }
+        let mut found: [Vec<String>; Bottleneck::ALL.len()] = Default::default();
+        for &(server, load) in &busy {
+            let bottleneck = Bottleneck::of(server, load, has_room);
+            found[bottleneck as usize].push(format!("{server} {}", describe(load)));
         }
         // The followers of a range that no split relieves may be saturated too, and more servers would not help them.
-        if found.contains_key(&Bottleneck::Key) || found.contains_key(&Bottleneck::Transactions) {
-            found.remove(&Bottleneck::Servers);
-            found.remove(&Bottleneck::Balance);
-        }
-        for (bottleneck, sentences) in found {
+        let has = |bottleneck: Bottleneck| !found[bottleneck as usize].is_empty();
+        let is_unsplittable = has(Bottleneck::Key) || has(Bottleneck::Transactions);
+        for bottleneck in Bottleneck::ALL {
             let (severity, rule) = match bottleneck {
+                Bottleneck::Servers | Bottleneck::Balance if is_unsplittable => continue,
                 Bottleneck::Machine => (Note, "machine_busy"),
                 Bottleneck::Key => (Warning, "hot_key"),
                 _ => (Warning, "saturated"),
             };
-            self.add_sentences(severity, rule, &sentences, bottleneck.remedy());
+            self.add_sentences(severity, rule, &found[bottleneck as usize], bottleneck.remedy());
         }
     }
 }

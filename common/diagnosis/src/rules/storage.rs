@@ -82,7 +82,7 @@ impl Diagnoses<'_> {
                 plain.insert(name);
                 continue;
             };
-            master_keys.insert(&encryption.master_key);
+            master_keys.insert(encryption.master_key.clone());
             if let Some(error) = &encryption.last_error
                 && failing.insert(name.clone())
             {
@@ -92,8 +92,8 @@ impl Diagnoses<'_> {
             }
         }
         if !master_keys.is_empty() && !plain.is_empty() {
-            let problem =
-                format!("data is encrypted, but not that of {}", named(&Vec::from_iter(plain)));
+            let plain = named(&Vec::from_iter(plain.iter().cloned()));
+            let problem = format!("data is encrypted, but not that of {plain}");
             let remedy = "one by one, add a process with a key, and then remove one of these; a server with `admin \
                 servers remove` (docs/operate/encryption.md)";
             self.add(Warning, "partly_encrypted", problem, remedy);
