@@ -60,12 +60,10 @@ impl DataFolder {
         }
         let mut taken = HashSet::new();
         let placement = choose(before.as_ref().map(|before| before.placement), &mut taken)?;
-        let saved = before.iter().flat_map(|before| before.nodes.iter().copied().map(Some));
-        let nodes = saved
-            .chain(std::iter::repeat(None))
-            .take(wanted)
-            .map(|ports| choose(ports, &mut taken))
-            .collect::<Result<_, _>>()?;
+        let (saved, mut nodes) = (before.map_or_else(Vec::new, |before| before.nodes), Vec::new());
+        for at in 0..wanted {
+            nodes.push(choose(saved.get(at).copied(), &mut taken)?);
+        }
         let addresses = Addresses { placement, nodes };
         self.save(&addresses)?;
         Ok(addresses)

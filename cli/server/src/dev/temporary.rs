@@ -54,6 +54,9 @@ pub fn open_ports(nodes: u32) -> Result<(Addresses, Vec<Ports>), ServerError> {
         Ok::<_, ServerError>(data_folder::Ports { grpc, http })
     };
     let placement = open(ProcessKind::Placement)?;
-    let nodes = (0..nodes).map(|_| open(ProcessKind::StorageNode)).collect::<Result<_, _>>()?;
-    Ok((Addresses { placement, nodes }, opened))
+    let mut addresses = Addresses { placement, nodes: Vec::new() };
+    for _ in 0..nodes {
+        addresses.nodes.push(open(ProcessKind::StorageNode)?);
+    }
+    Ok((addresses, opened))
 }

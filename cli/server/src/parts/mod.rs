@@ -8,7 +8,6 @@ pub mod settings;
 
 use crate::error::ServerError;
 use futures::future::{FutureExt as _, LocalBoxFuture, select_all};
-use futures::stream::{FuturesUnordered, StreamExt as _};
 use memory_shares::MemoryShares;
 use rangedb_host::join_few;
 use rangedb_service::data_dir::{DataDirError, StorageFormat};
@@ -17,8 +16,10 @@ use rangedb_service::shutdown::STOP_LIMIT;
 use rangedb_service::{Bytes, Health};
 use rangedb_types::ClusterId;
 use std::fs::File;
+use std::future::poll_fn;
 use std::io::Write as _;
 use std::os::fd::AsFd as _;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -119,8 +120,12 @@ impl Parts {
     /// Prints a line on stdout once the process is ready. Resolves with the reason when a part must stop.
     pub async fn serve(&self) -> String {
         let mut endings: Vec<LocalBoxFuture<'_, String>> = Vec::new();
-        endings.extend(self.placement.iter().map(|it| failure("placement".to_owned(), it)));
-        endings.extend(self.nodes.iter().enumerate().map(|(at, it)| failure(node_name(at), it)));
+        if let Some(member) = &self.placement {
+            endings.push(failure("placement".to_owned(), member));
+        }
+        for (at, node) in self.nodes.iter().enumerate() {
+            endings.push(failure(node_name(at), node));
+        }
         if let Some(gateway) = &self.gateway {
             endings.push(failure("the gateway".to_owned(), gateway));
             endings.push(self.announce(gateway).then(|()| std::future::pending()).boxed_local());
@@ -190,25 +195,26 @@ impl Parts {
 type Stop = (&'static str, LocalBoxFuture<'static, ()>);
 
 fn stop_all<R: Running + 'static>(name: &'static str, parts: impl IntoIterator<Item = R>) -> Stop {
-    let stops = join_few(parts.into_iter().map(|part| stop_part(name, part)));
-    (name, stops.map(drop).boxed_local())
+    let mut stops = Vec::new();
+    for part in parts {
+        stops.push(stop_part(name, part).boxed_local());
+    }
+    (name, join_few(stops).map(drop).boxed_local())
 }
 
 /// Each stop has a time at which the next one begins, if not all before it have ended by then. What has not ended at the
 /// last of these times is aborted.
 async fn stop_in_order(stops: impl IntoIterator<Item = (Stop, Instant)>) {
-    let (mut running, mut unfinished) = (FuturesUnordered::new(), Vec::new());
-    for ((name, stop), next_at) in stops {
-        running.push(async move {
-            stop.await;
-            name
+    let mut running: Vec<Stop> = Vec::new();
+    for (stop, next_at) in stops {
+        running.push(stop);
+        let all_ended = poll_fn(|context| {
+            running.retain_mut(|(_, stop)| stop.as_mut().poll(context).is_pending());
+            if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         });
-        unfinished.push(name);
-        while let Ok(Some(ended)) = timeout_at(next_at, running.next()).await {
-            unfinished.retain(|name| *name != ended);
-        }
+        let _ = timeout_at(next_at, all_ended).await;
     }
-    for part in unfinished {
+    for &(part, _) in &running {
         tracing::warn!(part, error = "it did not stop in time", "unclean shutdown");
     }
 }

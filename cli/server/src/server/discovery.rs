@@ -1,6 +1,6 @@
 //! Asks the other servers for placement's members, until the role of this one is known.
 
-use super::role::{Applicant, MemberReply, NoRole, Role};
+use super::role::{Applicant, MemberReply, NoRole, Role, members_of};
 use crate::error::ServerError;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_host::join_few;
@@ -11,7 +11,6 @@ use rangedb_service::grpc::{self, PortService, ProcessKind, Security};
 use rangedb_service::server::SharedPort;
 use rangedb_service::{Health, error_chain};
 use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
-use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,16 +63,16 @@ pub async fn find_role(
     security: &Security,
     health: &Health,
 ) -> Result<Role, ServerError> {
-    let known = own.stored.iter().flat_map(|stored| stored.members.values());
-    let addresses: BTreeSet<_> = known.chain(own.others).filter(|it| *it != own.address).collect();
+    let mut addresses = own.others.to_vec();
+    if let Some(stored) = own.stored {
+        addresses.extend(stored.members.values().cloned());
+    }
+    let addresses = distinct_others(addresses, own);
     let unconfirmed = if own.stored.is_none() { own.others } else { &[] };
     let mut logged = (String::new(), Instant::now());
     loop {
-        let ask_all = async |addresses: &BTreeSet<&String>| {
-            join_few(addresses.iter().map(|address| ask(address, unconfirmed, security))).await
-        };
         let (mut replies, mut silent) = (Vec::new(), Vec::new());
-        for answer in ask_all(&addresses).await {
+        for answer in ask_all(&addresses, unconfirmed, security).await {
             match answer {
                 Ok(reply) => replies.push(reply),
                 Err(no_reply) => silent.push(no_reply),
@@ -84,14 +83,19 @@ pub async fn find_role(
             reply.cluster_id.is_some_and(|id| own.stored.is_none_or(|it| it.cluster_id == id))
         };
         if !replies.iter().filter(is_own).any(|reply| reply.is_leader) {
-            let named = replies.iter().filter(is_own).flat_map(|reply| reply.members.values());
-            let further =
-                named.filter(|it| *it != own.address && !addresses.contains(it)).collect();
-            let answers = ask_all(&further).await.into_iter().flatten();
-            let is_same =
-                |it: &MemberReply| replies.iter().any(|one| one.cluster_id == it.cluster_id);
-            let leaders: Vec<_> = answers.filter(|it| it.is_leader && is_same(it)).collect();
-            replies.extend(leaders);
+            let mut named = Vec::new();
+            for reply in replies.iter().filter(is_own) {
+                named.extend(reply.members.values().cloned());
+            }
+            named.retain(|it| !addresses.contains(it));
+            for answer in ask_all(&distinct_others(named, own), unconfirmed, security).await {
+                if let Ok(reply) = answer
+                    && reply.is_leader
+                    && replies.iter().any(|it| it.cluster_id == reply.cluster_id)
+                {
+                    replies.push(reply);
+                }
+            }
         }
         let replies = without_replaced_quorums(&replies, own, generation);
         let starting: Vec<_> = silent.iter().filter_map(|it| it.starting.clone()).collect();
@@ -124,10 +128,26 @@ pub async fn find_role(
     }
 }
 
+/// The addresses without the own one, each once, in order.
+fn distinct_others(mut addresses: Vec<String>, own: &Applicant<'_>) -> Vec<String> {
+    addresses.retain(|it| it != own.address);
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
+}
+
+async fn ask_all(
+    addresses: &[String],
+    unconfirmed: &[String],
+    security: &Security,
+) -> Vec<Result<MemberReply, NoReply>> {
+    join_few(addresses.iter().map(|address| ask(address, unconfirmed, security))).await
+}
+
 /// True if a member of a quorum answers at one of the addresses.
 pub async fn has_quorum_formed(addresses: &[String], security: &Security) -> bool {
-    let answers = join_few(addresses.iter().map(|address| ask(address, &[], security))).await;
-    answers.iter().flatten().any(|reply| reply.cluster_id.is_some())
+    let answers = ask_all(addresses, &[], security).await;
+    answers.iter().any(|answer| matches!(answer, Ok(MemberReply { cluster_id: Some(_), .. })))
 }
 
 /// Leaves out members from before a recovery of placement, which do not list the recovered member.
@@ -204,6 +224,6 @@ async fn ask(
         generation: hello.generation,
         recognised,
         is_leader: own.is_some_and(|own| own.address == hello.leader_address),
-        members: hello.members.into_iter().map(|member| (member.id, member.address)).collect(),
+        members: members_of(&hello.members),
     })
 }

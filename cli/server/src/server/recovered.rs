@@ -4,7 +4,7 @@
 //! on, the next process that locks the folder completes the exchange.
 
 use super::folder::{FORMER_PLACEMENT_DIR, NODE_DIR, PLACEMENT_DIR, ServerFolder, has_cluster};
-use super::role::Membership;
+use super::role::{Members, Membership};
 use crate::error::ServerError;
 use rangedb_service::atomic_file::replace_json;
 use rangedb_service::data_dir::{DataDir, IDENTITY_FILE};
@@ -116,7 +116,8 @@ impl StoppedServer {
         address: &str,
         generation: u64,
     ) -> Result<(), ServerError> {
-        let members = [(id, address.to_owned())].into();
+        let mut members = Members::new();
+        members.insert(id, address.to_owned());
         let membership = Membership { cluster_id: self.cluster_id(), member_id: Some(id), members };
         replace_json(&self.folder.path, EXCHANGE_FILE, &Exchange { generation, membership })?;
         complete(&self.folder)

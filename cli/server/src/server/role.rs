@@ -7,6 +7,7 @@
 //! Invariants: without a founder no cluster is formed, because only the member with the lowest id forms a quorum; a
 //! folder that belongs to a cluster never founds or joins another one; an empty folder never takes a member's place.
 
+use rangedb_proto::v1::PlacementMember;
 use rangedb_types::ClusterId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -15,6 +16,23 @@ use std::collections::BTreeMap;
 pub type Members = BTreeMap<u64, String>;
 
 pub const FOUNDER_ID: u64 = 1;
+
+pub fn members_of(listed: &[PlacementMember]) -> Members {
+    let mut members = Members::new();
+    for member in listed {
+        members.insert(member.id, member.address.clone());
+    }
+    members
+}
+
+/// The members with the ids that a founding gives them.
+fn numbered(addresses: &[String]) -> Members {
+    let mut members = Members::new();
+    for (at, address) in addresses.iter().enumerate() {
+        members.insert(FOUNDER_ID + at as u64, address.clone());
+    }
+    members
+}
 
 /// The place of a server in a cluster that exists. It is stored in the data folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,7 +137,7 @@ impl Applicant<'_> {
         }
         if let Some(member_id) = self.bound_id {
             // It has stopped during the founding. The first member may be lost, so that the quorum needs this one.
-            let members: Members = (FOUNDER_ID..).zip(self.founders.iter().cloned()).collect();
+            let members = numbered(self.founders);
             if members.get(&member_id).is_some_and(|it| it == self.address) {
                 return Ok(Role::Candidate { member_id, members, cluster_id: None });
             }
@@ -135,8 +153,9 @@ impl Applicant<'_> {
     }
 
     fn first_member(&self) -> Role {
-        let addresses = std::iter::once(self.address.to_owned()).chain(self.others.iter().cloned());
-        let members = (FOUNDER_ID..).zip(addresses).collect();
+        let mut addresses = self.others.to_vec();
+        addresses.insert(0, self.address.to_owned());
+        let members = numbered(&addresses);
         Role::Candidate { member_id: FOUNDER_ID, members, cluster_id: None }
     }
 

@@ -6,7 +6,7 @@
 
 use super::folder::{PLACEMENT_DIR, ServerFolder};
 use super::listeners::InternalPorts;
-use super::role::{Members, Membership};
+use super::role::{Members, Membership, members_of};
 use super::settings::Settings;
 use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
@@ -217,8 +217,7 @@ impl Seat {
         stored: &mut Membership,
         accepts_seat: bool,
     ) -> Result<(), ServerError> {
-        let mut members: Members =
-            answer.members.iter().map(|member| (member.id, member.address.clone())).collect();
+        let mut members = members_of(&answer.members);
         if let Some(member_id) = self.member_id().filter(|_| !answer.keeps_member) {
             tracing::info!(member_id, "this server no longer has a seat in placement");
             self.stop_member().await;

@@ -112,7 +112,9 @@ impl Settings {
 
     /// The addresses in `--peers` and `--join` without the own one, each once, in their order.
     pub fn others(&self) -> Vec<String> {
-        distinct(self.peers.iter().chain(&self.join).filter(|it| *it != self.peer_address()))
+        let mut others = distinct(&[&self.peers[..], &self.join[..]].concat());
+        others.retain(|it| it != self.peer_address());
+        others
     }
 
     /// The founding servers, each once, in their order. Empty without `--cluster-init`.
@@ -120,7 +122,7 @@ impl Settings {
         match (self.cluster_init, self.peers.is_empty()) {
             (false, _) => Vec::new(),
             (true, true) => vec![self.peer_address().to_owned()],
-            (true, false) => distinct(self.peers.iter()),
+            (true, false) => distinct(&self.peers),
         }
     }
 
@@ -130,13 +132,11 @@ impl Settings {
 
     /// Refuses flags that contradict each other, and invalid addresses.
     pub fn check(&self) -> Result<(), ServerError> {
-        let lists = [("--peers", &self.peers), ("--join", &self.join)];
-        let listed =
-            lists.into_iter().flat_map(|(flag, list)| list.iter().map(move |it| (flag, it)));
-        for (flag, address) in
-            listed.chain(self.peer_address.iter().map(|it| ("--peer-address", it)))
+        let own = self.peer_address.as_slice();
+        for (flag, list) in
+            [("--peers", &self.peers[..]), ("--join", &self.join[..]), ("--peer-address", own)]
         {
-            check_reachable(flag, address)?;
+            list.iter().try_for_each(|address| check_reachable(flag, address))?;
         }
         let (own, has_list) =
             (self.peer_address(), !self.peers.is_empty() || !self.join.is_empty());
@@ -164,9 +164,14 @@ impl Settings {
     }
 }
 
-fn distinct<'a>(addresses: impl Iterator<Item = &'a String>) -> Vec<String> {
-    let mut seen = std::collections::BTreeSet::new();
-    addresses.filter(|it| seen.insert(*it)).cloned().collect()
+fn distinct(addresses: &[String]) -> Vec<String> {
+    let mut distinct = Vec::new();
+    for address in addresses {
+        if !distinct.contains(address) {
+            distinct.push(address.clone());
+        }
+    }
+    distinct
 }
 
 pub fn default_data_dir(peer_address: Option<&str>) -> PathBuf {

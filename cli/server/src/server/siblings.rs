@@ -39,12 +39,15 @@ pub fn check(settings: &Settings) -> Result<(), ServerError> {
 fn unlisted_folders(settings: &Settings) -> Vec<PathBuf> {
     let listed: Vec<_> = settings.others().iter().map(|it| default_data_dir(Some(it))).collect();
     // The parent is absent at the first start.
-    let entries = std::fs::read_dir(DEFAULT_PARENT).into_iter().flatten().flatten();
-    let mut folders: Vec<_> = entries
-        .filter(|it| it.file_name().to_string_lossy().split('-').next() == Some(DEFAULT_FOLDER))
-        .map(|entry| entry.path())
-        .filter(|folder| has_cluster(folder) && !listed.contains(folder))
-        .collect();
+    let Ok(entries) = std::fs::read_dir(DEFAULT_PARENT) else { return Vec::new() };
+    let mut folders = Vec::new();
+    for entry in entries.flatten() {
+        let (name, folder) = (entry.file_name(), entry.path());
+        let is_default = name.to_string_lossy().split('-').next() == Some(DEFAULT_FOLDER);
+        if is_default && has_cluster(&folder) && !listed.contains(&folder) {
+            folders.push(folder);
+        }
+    }
     folders.sort();
     folders
 }
