@@ -20,6 +20,7 @@ pub use support::exit;
 use arguments::TopCommand;
 use clap::CommandFactory as _;
 use rangedb_cli_server::{dev, server};
+use support::calls::Call;
 use support::completions;
 use support::exit::Failure;
 
@@ -31,13 +32,13 @@ pub fn run(Arguments { options, command }: Arguments) -> Result<(), Failure> {
         TopCommand::Dev(dev) => Ok(dev::run(&dev, options.certs_dir())?),
         TopCommand::Completions(shell) => completions::print(&shell, Arguments::command()),
         TopCommand::ManPages(pages) => completions::write_man_pages(&pages, Arguments::command()),
-        TopCommand::Shell(arguments) => block_on(shell::run(arguments, &options)),
-        TopCommand::Lock(arguments) => block_on(data::lock::run(arguments, &options)),
-        TopCommand::Client(command) => block_on(command::run(*command, &options)),
+        TopCommand::Shell(arguments) => block_on(Box::pin(shell::run(arguments, &options))),
+        TopCommand::Lock(arguments) => block_on(Box::pin(data::lock::run(arguments, &options))),
+        TopCommand::Client(command) => block_on(Box::pin(command::run(*command, &options))),
     }
 }
 
-fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+fn block_on(work: Call<'_>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .global_queue_interval(rangedb_service::process::GLOBAL_QUEUE_INTERVAL)
         .enable_all()

@@ -152,8 +152,11 @@ fn name_candidates(mut names: Vec<String>, typed: &Word, follows_case: bool) -> 
 /// only what all of them have in common.
 async fn search(client: &Client, prefix: &[u8]) -> Result<Vec<Bytes>, Error> {
     let query = RangeQuery::prefix(prefix.to_vec()).keys_only();
-    let first = client.range(query.clone().limit(KEYS_MAX as u32 + 1)).await?;
-    let mut keys: Vec<Bytes> = first.map_ok(|entry| entry.key).try_collect().await?;
+    let mut first = client.range(query.clone().limit(KEYS_MAX as u32 + 1)).await?;
+    let mut keys = Vec::new();
+    while let Some(entry) = first.try_next().await? {
+        keys.push(entry.key);
+    }
     if keys.len() > KEYS_MAX
         && let Some(last) = client.range(query.reverse().limit(1)).await?.try_next().await?
     {

@@ -1,5 +1,6 @@
 //! What all commands share: options, connections, output, exit codes, and the user's files and terminal.
 
+pub mod calls;
 pub mod clock;
 pub mod completions;
 pub mod confirm;

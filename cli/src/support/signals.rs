@@ -19,10 +19,12 @@ const ENDING: [SignalKind; 4] =
 const RESET: &[u8] = b"\x1b[?2004l\n";
 
 /// The signals that would end this process at once. Without `/proc`, none is known to.
-pub fn fatal() -> impl Iterator<Item = SignalKind> {
+pub fn fatal() -> Vec<SignalKind> {
     let status = Status::from_file("/proc/self/status");
     let taken = status.map_or(u64::MAX, |it| it.sigign | it.sigcgt);
-    ENDING.into_iter().filter(move |kind| taken & (1 << (kind.as_raw_value() - 1)) == 0)
+    let mut fatal = ENDING.to_vec();
+    fatal.retain(|kind| taken & (1 << (kind.as_raw_value() - 1)) == 0);
+    fatal
 }
 
 /// From now on, a fatal signal first gives the terminal of stdin its present mode again. Call it before a library

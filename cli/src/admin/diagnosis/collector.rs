@@ -1,12 +1,13 @@
 //! Takes a survey: asks the gateways, and through one of them placement and every other process. What that gateway does
 //! not reach is asked through others.
 
+use crate::support::calls::run_all;
 use crate::support::connect;
 use crate::support::connect::{RESPONSE_BYTES_MAX, read};
 use crate::support::exit::{ENDPOINTS_HINT, Exit, Failure};
 use crate::support::options::Options;
+use futures::FutureExt as _;
 use futures::future::select_ok;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::{AuthenticatedChannel, Credentials};
 use rangedb_diagnosis::{
     Addressee, ClusterFacts, CutOff, ServerKind, Survey, SurveyedProcess, cluster_facts,
@@ -19,6 +20,7 @@ use rangedb_proto::v1::{
     ListPlacementRequest, ListProcessesRequest,
 };
 use rangedb_service::grpc::{ProcessKind, Security, look_up};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -179,38 +181,51 @@ impl Collector {
         main: &str,
         cut_off: &[CutOff],
     ) -> Result<Vec<CutOff>, Failure> {
-        let is_cut_off = |address: &str| cut_off.iter().any(|it| it.gateway == address);
-        let mut others: Vec<_> = processes
-            .iter()
-            .filter(|it| it.kind == ServerKind::Gateway && it.report.is_ok() && it.address != main)
-            .map(|it| Ok((is_cut_off(&it.address), self.channel(&it.address)?)))
-            .collect::<Result<_, Failure>>()?;
-        others.sort_by_key(|(is_cut_off, _)| !is_cut_off);
+        let mut others: Vec<(bool, AuthenticatedChannel)> = Vec::new();
+        let mut connected = Vec::new();
+        for it in &*processes {
+            if it.kind == ServerKind::Gateway && it.report.is_ok() && it.address != main {
+                let is_cut_off = cut_off.iter().any(|one| one.gateway == it.address);
+                let list = if is_cut_off { &mut others } else { &mut connected };
+                list.push((is_cut_off, self.channel(&it.address)?));
+            }
+        }
+        others.append(&mut connected);
         others.truncate(DETOURS_MAX);
         if others.is_empty() {
             return Ok(Vec::new());
         }
         let (others, main_channel) = (&others, &self.channel(main)?);
-        let silent = processes.iter_mut();
-        let silent = silent.filter(|it| it.kind != ServerKind::Gateway && it.report.is_err());
-        let calls = silent.map(|process| async move {
-            let addressee = &Addressee::new(process.kind, process.id, &process.address);
-            let through = |channel| async move {
-                let asked = self.inspect(addressee.clone(), Some(channel)).await;
-                asked.ok().filter(|it| it.report.is_ok()).ok_or(())
+        let mut unreached = vec![false; processes.len()];
+        let mut calls = Vec::new();
+        for (process, is_unreached) in processes.iter_mut().zip(&mut unreached) {
+            if process.kind == ServerKind::Gateway || process.report.is_ok() {
+                continue;
+            }
+            let call = async move {
+                let addressee = &Addressee::new(process.kind, process.id, &process.address);
+                let through = |channel| async move {
+                    let asked = self.inspect(addressee.clone(), Some(channel)).await;
+                    asked.ok().filter(|it| it.report.is_ok()).ok_or(())
+                };
+                let detours = others.iter().map(|(is_cut_off, channel)| {
+                    Box::pin(async move { Ok::<_, ()>((*is_cut_off, through(channel).await?)) })
+                });
+                let Ok(((is_behind_cut, answered), _)) = select_ok(detours).await else {
+                    return Ok(());
+                };
+                *process = answered;
+                // It may have started since it was first asked.
+                *is_unreached = !is_behind_cut && through(main_channel).await.is_err();
+                Ok::<_, Failure>(())
             };
-            let detours = others.iter().map(|(is_cut_off, channel)| {
-                Box::pin(async move { Ok::<_, ()>((*is_cut_off, through(channel).await?)) })
-            });
-            let ((is_behind_cut, answered), _) = select_ok(detours).await.ok()?;
-            *process = answered;
-            // It may have started since it was first asked.
-            let is_unreached = !is_behind_cut && through(main_channel).await.is_err();
-            is_unreached.then(|| CutOff { gateway: main.to_owned(), target: process.to_string() })
-        });
-        let calls: Vec<_> = calls.collect();
-        let unreached: Vec<_> = stream::iter(calls).buffered(CALLS_MAX).collect().await;
-        Ok(unreached.into_iter().flatten().collect())
+            calls.push(call.boxed_local());
+        }
+        run_all(&mut calls.into_iter(), CALLS_MAX).await?;
+        let unreached = processes.iter().zip(&unreached).filter(|(_, is_unreached)| **is_unreached);
+        Ok(unreached
+            .map(|(it, _)| CutOff { gateway: main.to_owned(), target: it.to_string() })
+            .collect())
     }
 
     async fn cluster_in_time(&self, gateway: &str) -> Result<ClusterFacts, Failure> {
@@ -263,8 +278,14 @@ impl Collector {
         addressees: Vec<Addressee>,
         through: Option<&AuthenticatedChannel>,
     ) -> Result<Vec<SurveyedProcess>, Failure> {
-        let calls = stream::iter(addressees).map(|addressee| self.inspect(addressee, through));
-        let mut processes: Vec<_> = calls.buffer_unordered(CALLS_MAX).try_collect().await?;
+        let processes = RefCell::new(Vec::<SurveyedProcess>::new());
+        let ask = async |addressee: Addressee| -> Result<(), Failure> {
+            let process = self.inspect(addressee, through).await?;
+            processes.borrow_mut().push(process);
+            Ok(())
+        };
+        run_all(&mut addressees.into_iter().map(|it| ask(it).boxed_local()), CALLS_MAX).await?;
+        let mut processes = processes.take();
         processes.sort_by(|one, other| one.address.cmp(&other.address));
         Ok(processes)
     }

@@ -7,18 +7,20 @@
 use super::source::{self, Source, UNBOUNDED};
 use super::target::{Changed, Copied, ImportTarget, Writes};
 use super::{Admin, StoreOptions, read, snapshot};
+use crate::support::calls::run_all;
 use crate::support::exit::Failure;
 use crate::support::output::escape;
 use crate::support::progress::Progress;
 use crate::support::{confirm, output};
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::FutureExt as _;
 use rangedb_etcd::wire::event::EventType;
 use rangedb_etcd::wire::{LeaseTimeToLiveResponse, RangeRequest};
 use rangedb_etcd::{KeySpan, Keys, LeaseId};
 use rangedb_proto::v1::{CreateEtcdStoreRequest, ListKeyspacesRequest};
 use rangedb_types::key::next_key;
 use serde::Serialize;
+use std::cell::RefCell;
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -245,10 +247,7 @@ impl Import {
             keys = self.target.count().await?;
         }
         self.progress.set("copying leases");
-        let ids = stream::iter(self.source.lease_ids().await?);
-        let leases = ids.map(|id| self.source.lease(id)).buffered(CONCURRENT_LEASES_MAX);
-        let leases: Vec<_> = leases.try_collect().await?;
-        let leases: Vec<_> = leases.into_iter().flatten().collect();
+        let leases = self.leases().await?;
         sleep(PAUSE).await;
         let changed = self.catch_up().await?;
         if changed.has_puts {
@@ -258,6 +257,19 @@ impl Import {
         }
         self.write_leases(&leases, &changed.deleted).await?;
         Ok((keys.saturating_sub(changed.deleted.len() as u64), leases.len()))
+    }
+
+    /// The leases that have not ended, in any order.
+    async fn leases(&self) -> Result<Vec<LeaseTimeToLiveResponse>, Failure> {
+        let (ids, leases) = (self.source.lease_ids().await?, RefCell::new(Vec::new()));
+        let ask = async |id: i64| -> Result<(), Failure> {
+            if let Some(lease) = self.source.lease(id).await? {
+                leases.borrow_mut().push(lease);
+            }
+            Ok(())
+        };
+        run_all(&mut ids.iter().map(|id| ask(*id).boxed_local()), CONCURRENT_LEASES_MAX).await?;
+        Ok(leases.take())
     }
 
     async fn write_leases(

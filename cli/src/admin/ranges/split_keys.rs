@@ -3,17 +3,19 @@
 use crate::admin::shared::plans::ExecutionArgs;
 use crate::admin::shared::wait::{PAUSE, RANGE_LIMIT};
 use crate::admin::{Admin, read};
+use crate::support::calls::run_all;
 use crate::support::exit::{Exit, Failure};
 use crate::support::progress::Progress;
 use crate::support::{connect, output, user_file};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::FutureExt as _;
 use rangedb_cli_formats::printable;
 use rangedb_proto::v1::{GetRangeRequest, SplitAtKeysRequest};
 use rangedb_service::grpc::text_file;
 use rangedb_types::is_before_end;
 use rangedb_types::limits::{LimitError, SPLIT_KEYS_MAX, check_key};
 use serde::Serialize;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -67,22 +69,22 @@ pub(super) async fn run(
     check_before_start(range_id, &keys, &mut admin).await?;
     let deadline = admin.options.timeout.map(|timeout| Instant::now() + timeout);
     let progress = Progress::spinner("splitting ranges");
-    let (mut done, mut new_ranges) = (0, 0);
-    for calls in passes(&keys) {
-        let calls = calls.into_iter().map(|keys| {
-            let request = SplitAtKeysRequest { keys, dry_run: execution.dry_run, temporary: false };
-            split_at(&admin, request, deadline)
-        });
-        let mut results = stream::iter(calls).buffer_unordered(CALLS_MAX);
-        while let Some(result) = results.next().await {
-            let (count, created) = result?;
-            (done, new_ranges) = (done + count, new_ranges + created);
-            progress.set_count(done, keys.len());
-        }
+    let (done, new_ranges) = (Cell::new(0_usize), Cell::new(0_usize));
+    let split = async |part: Vec<Bytes>| -> Result<(), Failure> {
+        let request =
+            SplitAtKeysRequest { keys: part, dry_run: execution.dry_run, temporary: false };
+        let (count, created) = split_at(&admin, request, deadline).await?;
+        done.set(done.get() + count);
+        new_ranges.set(new_ranges.get() + created);
+        progress.set_count(done.get(), keys.len());
+        Ok(())
+    };
+    for parts in passes(&keys) {
+        run_all(&mut parts.into_iter().map(|part| split(part).boxed_local()), CALLS_MAX).await?;
     }
     drop(progress);
     let state = if execution.dry_run { "planned" } else { "done" };
-    let json = SplitsJson { state, keys: keys.len(), new_ranges };
+    let json = SplitsJson { state, keys: keys.len(), new_ranges: new_ranges.get() };
     output::print(admin.output, &json, SplitsJson::text)
 }
 

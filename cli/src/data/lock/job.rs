@@ -120,7 +120,9 @@ fn catch_signals() -> io::Result<SelectAll<BoxStream<'static, Signal>>> {
     use Signal::{SIGCHLD, SIGTSTP, SIGTTIN, SIGUSR1, SIGUSR2};
     let others = [SIGCHLD, SIGTSTP, SIGTTIN, SIGUSR1, SIGUSR2];
     let mut all = SelectAll::new();
-    for kind in signals::fatal().chain(others.map(|it| SignalKind::from_raw(it as i32))) {
+    let mut kinds = signals::fatal();
+    kinds.extend_from_slice(&others.map(|it| SignalKind::from_raw(it as i32)));
+    for kind in kinds {
         let (name, mut caught) = (Signal::try_from(kind.as_raw_value())?, signal(kind)?);
         all.push(stream::poll_fn(move |task| caught.poll_recv(task)).map(move |()| name).boxed());
     }

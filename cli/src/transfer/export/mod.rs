@@ -15,14 +15,17 @@ use crate::support::output::print_if_json;
 use crate::support::user_file::try_blocking;
 use crate::support::{signals, user_file};
 use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
 use indicatif::{ProgressBar, ProgressStyle};
 use rangedb_cli_formats::{Compression, Format, yes_or_no};
 use rangedb_client::{Client, Error, HeldVersion, Version};
 use read::Scan;
 use serde::Serialize;
 use std::ffi::OsString;
+use std::future::poll_fn;
 use std::path::PathBuf;
 use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 use target::ExportTarget;
 use tokio::signal::unix::{SignalKind, signal};
@@ -162,19 +165,20 @@ async fn has_histories(client: &Client) -> bool {
 }
 
 /// Catches what ends a command, a signal or its session, so that the partial file and the hold are removed.
-fn stop_request(options: &Options) -> Result<impl Future<Output = Failure>, Failure> {
-    let stopped = if let Some(session) = &options.session {
-        session.cancel.cancelled().left_future()
-    } else {
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate()].into_iter();
-        let mut signals =
-            kinds.chain(signals::fatal()).map(signal).collect::<Result<Vec<_>, _>>()?;
-        let received = async move {
-            futures::future::select_all(signals.iter_mut().map(|it| Box::pin(it.recv()))).await;
-        };
-        received.right_future()
-    };
-    Ok(stopped.map(|()| Failure::other("the export was interrupted")))
+fn stop_request(options: &Options) -> Result<LocalBoxFuture<'_, ()>, Failure> {
+    if let Some(session) = &options.session {
+        return Ok(session.cancel.cancelled().boxed_local());
+    }
+    let fatal = signals::fatal();
+    let mut caught = vec![signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
+    for kind in fatal {
+        caught.push(signal(kind)?);
+    }
+    let received = poll_fn(move |context| {
+        let has_arrived = caught.iter_mut().any(|it| it.poll_recv(context).is_ready());
+        if has_arrived { Poll::Ready(()) } else { Poll::Pending }
+    });
+    Ok(received.boxed_local())
 }
 
 /// Reads all records while a thread writes them.
@@ -183,22 +187,22 @@ async fn copy(
     scan: &mut Scan,
     target: ExportTarget,
     bar: &ProgressBar,
-    stopped: impl Future<Output = Failure>,
+    mut stopped: LocalBoxFuture<'_, ()>,
 ) -> Result<(), Failure> {
-    let mut stopped = pin!(stopped);
+    let interrupted = || Err(Failure::other("the export was interrupted"));
     let (opened, partial) = tokio::select! {
         opened = try_blocking(move || target.open()) => opened?,
-        failure = &mut stopped => return Err(failure),
+        () = &mut stopped => return interrupted(),
     };
     let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
     let read = async move { scan.read_all(client, &sender, bar).await };
     let mut write = pin!(try_blocking(move || opened.write_all(receiver)).fuse());
     tokio::select! {
         (read, written) = futures::future::join(read, &mut write) => read.and(written)?,
-        failure = stopped => {
+        () = stopped => {
             // The writer marks the output as incomplete, unless the pipe is not read.
             let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, write).await;
-            return Err(failure);
+            return interrupted();
         }
     }
     if let Some(partial) = partial {

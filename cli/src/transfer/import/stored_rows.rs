@@ -5,15 +5,15 @@
 
 use super::checked::CheckedFile;
 use super::resume::{Progress, StateFile};
+use super::verify::{Values, read_back};
 use crate::support::exit::Failure;
 use crate::support::user_file::try_blocking;
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::{Record, excerpt, of_row_number, row_number};
 use rangedb_client::{Client, Conditional, Error, Operations, RangeQuery};
 use std::pin::pin;
 
-const CONCURRENT_READS_MAX: usize = 4;
 /// The keys of one read, and of one deletion.
 const PAGE_KEYS_MAX: u32 = 10_000;
 /// Each attempt but the last has lost its numbers to another import.
@@ -105,13 +105,15 @@ pub async fn check_none_is_replaced(database: &Client, file: &CheckedFile) -> Re
     if is_unused(database, first, last).await {
         return Ok(());
     }
-    let mut batches = file.source().await?.read();
-    let reads = stream::poll_fn(move |context| batches.poll_recv(context))
-        .map(|batch| replaced_key(database, batch))
-        .buffered(CONCURRENT_READS_MAX);
-    let mut reads = pin!(reads);
-    while let Some(found) = reads.try_next().await? {
-        let Some(key) = found else { continue };
+    let read = |keys: Vec<Bytes>| stored_values(database, keys).boxed_local();
+    let mut reads = pin!(read_back(file.source().await?.read(), &read));
+    while let Some((records, values)) = reads.try_next().await? {
+        let differs = |(record, stored): &(&Record, &Option<Bytes>)| {
+            stored.as_ref().is_some_and(|value| *value != record.value)
+        };
+        let Some((Record { key, .. }, _)) = records.iter().zip(&values).find(differs) else {
+            continue;
+        };
         let remedy = match file.kind.are_numbered {
             true => NUMBERED_REMEDY,
             false => {
@@ -120,7 +122,7 @@ pub async fn check_none_is_replaced(database: &Client, file: &CheckedFile) -> Re
         };
         return Err(Failure::usage(format!(
             "the key `{}` is stored with another value; {remedy}, or another --prefix",
-            excerpt(&key)
+            excerpt(key)
         )));
     }
     Ok(())
@@ -133,18 +135,9 @@ async fn is_unused(database: &Client, first: Bytes, last: Bytes) -> bool {
     entries.next().await.is_none()
 }
 
-async fn replaced_key(
-    database: &Client,
-    batch: Result<Vec<Record>, Failure>,
-) -> Result<Option<Bytes>, Failure> {
-    let records = batch?;
-    let keys: Vec<_> = records.iter().map(|record| record.key.clone()).collect();
+async fn stored_values(database: &Client, keys: Vec<Bytes>) -> Result<Values, Failure> {
     let stored = database.batch_get(keys).await.map_err(read_failure)?;
-    let differs = |(record, stored): (Record, Option<Bytes>)| {
-        stored.is_some_and(|value| value != record.value).then_some(record.key)
-    };
-    let values = stored.into_iter().map(|found| found.map(|it| it.value));
-    Ok(records.into_iter().zip(values).find_map(differs))
+    Ok(stored.into_iter().map(|found| found.map(|it| it.value)).collect())
 }
 
 fn read_failure(error: Error) -> Failure {
@@ -181,8 +174,10 @@ pub async fn delete_after(database: &Client, prefix: &[u8], number: u64) -> Resu
     let (mut start, end) = rows_after(prefix, number);
     loop {
         let page = RangeQuery::between(start, end.clone()).keys_only().limit(PAGE_KEYS_MAX);
-        let entries = database.range(page).await?;
-        let mut keys: Vec<Bytes> = entries.map_ok(|entry| entry.key).try_collect().await?;
+        let (mut entries, mut keys) = (database.range(page).await?, Vec::<Bytes>::new());
+        while let Some(entry) = entries.try_next().await? {
+            keys.push(entry.key);
+        }
         let Some(last) = keys.last() else { return Ok(()) };
         start = [&last[..], &[0]].concat().into();
         keys.retain(|key| row_number(&key[prefix.len()..]).is_some());

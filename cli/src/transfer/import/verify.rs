@@ -5,7 +5,8 @@
 use super::source::Batches;
 use crate::support::exit::Failure;
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_cli_formats::{Record, excerpt};
 use serde::Serialize;
 use std::collections::HashMap;
@@ -33,22 +34,33 @@ const EXAMPLES_MAX: usize = 5;
 /// The keys whose last record so far does not match, and whether they exist.
 type Suspects = HashMap<Bytes, bool>;
 
-/// Compares a file with the database. `read` returns a value for each key, in order.
-pub async fn compare<R, F>(mut batches: Batches, read: R) -> Result<Comparison, Failure>
-where
-    R: Fn(Vec<Bytes>) -> F,
-    F: Future<Output = Result<Vec<Option<Bytes>>, Failure>>,
-{
-    let mut comparison = Comparison::default();
-    let mut suspects = Suspects::new();
-    let read = &read;
+/// The stored value of each key, in order.
+pub type Values = Vec<Option<Bytes>>;
+
+/// The batches of a file in their order, each with the values that `read` returns for its keys.
+pub fn read_back<'a>(
+    mut batches: Batches,
+    read: &'a dyn Fn(Vec<Bytes>) -> LocalBoxFuture<'a, Result<Values, Failure>>,
+) -> impl Stream<Item = Result<(Vec<Record>, Values), Failure>> {
     let reads =
-        stream::poll_fn(move |context| batches.poll_recv(context)).map(|batch| async move {
+        stream::poll_fn(move |context| batches.poll_recv(context)).map(move |batch| async move {
             let batch = batch?;
             let values = read(batch.iter().map(|record| record.key.clone()).collect()).await?;
             Ok::<_, Failure>((batch, values))
         });
-    let mut reads = pin!(reads.buffered(BATCHES_MAX));
+    reads.buffered(BATCHES_MAX)
+}
+
+/// Compares a file with the database. `read` returns a value for each key, in order.
+pub async fn compare<R, F>(batches: Batches, read: R) -> Result<Comparison, Failure>
+where
+    R: Fn(Vec<Bytes>) -> F,
+    F: Future<Output = Result<Values, Failure>>,
+{
+    let mut comparison = Comparison::default();
+    let mut suspects = Suspects::new();
+    let read = |keys: Vec<Bytes>| read(keys).boxed_local();
+    let mut reads = pin!(read_back(batches, &read));
     while let Some((batch, values)) = reads.try_next().await? {
         check(&batch, &values, &mut comparison, &mut suspects)?;
     }

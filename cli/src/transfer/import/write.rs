@@ -1,10 +1,12 @@
 //! Writes the records of a window to the cluster.
 
+use crate::support::calls::Call;
 use crate::support::exit::Failure;
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
 use rangedb_client::{Client, Error, Pipeline};
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -75,17 +77,21 @@ impl RunWriter {
         if in_flight.is_some() || records.len() < RUN_RECORDS_MIN {
             return self.write_singly(records, in_flight.unwrap_or(IN_FLIGHT)).await;
         }
-        let has_failed = &AtomicBool::new(false);
-        let mut unsent = runs(records, RUN_BYTES_MAX).map(|run| async move {
-            let began = Instant::now();
-            self.write_run(run, has_failed).await.map(|()| began.elapsed())
-        });
-        let mut sent = FuturesUnordered::new();
+        let (has_failed, last_time) = (&AtomicBool::new(false), &Cell::new(Duration::ZERO));
+        let mut unsent = runs(records, RUN_BYTES_MAX);
+        let mut sent = FuturesUnordered::<Call<'_>>::new();
         loop {
             let limit = concurrent_runs.load(Ordering::Relaxed);
-            sent.extend(unsent.by_ref().take(limit.saturating_sub(sent.len())));
-            let Some(time) = sent.try_next().await? else { return Ok(()) };
-            concurrent_runs.store(concurrency_after(limit, time), Ordering::Relaxed);
+            while sent.len() < limit
+                && let Some(run) = unsent.next()
+            {
+                sent.push(Box::pin(async move {
+                    let began = Instant::now();
+                    self.write_run(run, has_failed).await.map(|()| last_time.set(began.elapsed()))
+                }));
+            }
+            let Some(()) = sent.try_next().await? else { return Ok(()) };
+            concurrent_runs.store(concurrency_after(limit, last_time.get()), Ordering::Relaxed);
         }
     }
 
