@@ -90,16 +90,19 @@ impl ProcessJson {
 impl KeysJson {
     fn new(processes: Vec<ProcessJson>, is_listed: bool) -> Self {
         let complete = is_listed && processes.iter().all(|it| it.state != NO_RESPONSE);
-        let encrypted = processes.iter().map(|it| &it.keys).filter(|keys| keys.data_keys > 0);
-        let fingerprints: BTreeSet<&String> = encrypted
-            .flat_map(|keys| keys.offered_master_keys.iter().chain([&keys.master_key]))
-            .collect();
+        let mut fingerprints = BTreeSet::new();
+        for ProcessJson { keys, .. } in &processes {
+            if keys.data_keys > 0 {
+                fingerprints.insert(keys.master_key.clone());
+                fingerprints.extend(keys.offered_master_keys.iter().cloned());
+            }
+        }
         let describe = |fingerprint: &String| {
             let needed_by = processes.iter().filter(|it| it.needs(fingerprint)).count();
             let may_be_removed = complete && needed_by == 0;
             MasterKeyJson { fingerprint: fingerprint.clone(), needed_by, may_be_removed }
         };
-        let master_keys = fingerprints.into_iter().map(describe).collect();
+        let master_keys = fingerprints.iter().map(describe).collect();
         Self { complete, processes, master_keys }
     }
 
@@ -109,7 +112,7 @@ impl KeysJson {
         let mut lines =
             vec![output::table(&head, self.processes.iter().map(ProcessJson::row)), String::new()];
         for ProcessJson { kind, id, keys, .. } in &self.processes {
-            lines.extend(keys.last_error.iter().map(|error| format!("{kind} {id}: {error}")));
+            lines.extend(keys.last_error.as_ref().map(|error| format!("{kind} {id}: {error}")));
         }
         for MasterKeyJson { fingerprint, needed_by, may_be_removed } in &self.master_keys {
             lines.push(match (needed_by, may_be_removed) {

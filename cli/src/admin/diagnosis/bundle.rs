@@ -16,6 +16,7 @@ use crate::support::{clock, files, output, user_file};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::join;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_diagnosis::{ClusterFacts, Survey, SurveyedProcess};
 use rangedb_host::{blocking, join_few};
 use rangedb_proto::v1::RangeStatus;
@@ -206,46 +207,49 @@ impl Bundle {
 
 fn cluster_json(cluster: &ClusterFacts) -> Value {
     let ClusterFacts { status, upgrade, settings, holds, .. } = cluster;
-    let operators = status.operators.iter().map(
+    let operators = status.operators.iter().map_to_vec(
         |it| json!({ "range_id": it.range_id, "description": it.description, "reason": it.reason }),
     );
-    let releases = upgrade.processes.iter().map(|it| {
+    let releases = upgrade.processes.iter().map_to_vec(|it| {
         json!({
             "kind": it.kind, "id": it.id, "address": it.address, "software_version": it.software_version,
             "level_min": it.level_min, "level_max": it.level_max, "halted": it.halted,
         })
     });
-    let holds = holds.iter().map(|it| {
+    let holds = holds.iter().map_to_vec(|it| {
         json!({ "hold_id": it.hold_id, "version": it.version.to_string(), "expires_ms": it.expires_ms })
     });
+    let mut values = json!({});
+    for it in settings {
+        values[it.name.as_str()] = it.value.as_str().into();
+    }
     let mut json = json!({
         "cluster_id": status.cluster_id,
         "placement": status.placement.iter().map(MemberJson::new).collect::<Vec<_>>(),
         "nodes": status.nodes.iter().map(NodeJson::new).collect::<Vec<_>>(),
         "under_replicated": status.under_replicated,
-        "operators": operators.collect::<Value>(),
-        "pending": status.pending.iter().map(|it| &*it.reason).collect::<Value>(),
+        "operators": operators,
+        "pending": status.pending.iter().map_to_vec(|it| it.reason.clone()),
         "active_level": upgrade.active_level,
         "target_level": upgrade.target_level,
-        "releases": releases.collect::<Value>(),
-        "settings": settings.iter().map(|it| (&*it.name, &*it.value)).collect::<Value>(),
-        "holds": holds.collect::<Value>(),
+        "releases": releases,
+        "settings": values,
+        "holds": holds,
     });
     redact_json("", &mut json);
     json
 }
 
 fn range_line(range: &RangeStatus) -> String {
-    let replicas = range
-        .replicas
-        .iter()
-        .map(|it| json!({ "node_id": it.node_id, "replica_id": it.replica_id, "role": it.role }));
+    let replicas = range.replicas.iter().map_to_vec(
+        |it| json!({ "node_id": it.node_id, "replica_id": it.replica_id, "role": it.role }),
+    );
     let json = json!({
         "range_id": range.range_id,
         "version": range.version,
         "conf_version": range.conf_version,
         "leader_node_id": range.leader_node_id,
-        "replicas": replicas.collect::<Value>(),
+        "replicas": replicas,
         "lagging_node_ids": range.lagging_node_ids,
         "size_bytes": range.size_bytes,
         "reads_per_second": range.reads_per_second,

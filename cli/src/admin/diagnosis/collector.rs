@@ -62,8 +62,10 @@ pub struct Collector {
 impl Collector {
     pub fn new(options: &Options, scope: Scope) -> Result<Self, Failure> {
         let endpoints = options.gateways();
-        let parsed = endpoints.iter().map(|address| connect::endpoint(address));
-        let parsed = parsed.collect::<Result<Vec<_>, _>>()?;
+        let mut parsed = Vec::new();
+        for address in &endpoints {
+            parsed.push(connect::endpoint(address)?);
+        }
         let credentials = connect::credentials(options)?;
         Ok(Self {
             endpoints,
@@ -363,6 +365,9 @@ fn listed_by_placement(cluster: &ClusterFacts, asked: &[SurveyedProcess]) -> Vec
             gateways.remove(index);
         }
     }
-    let gateways = gateways.into_iter().map(|it| Addressee::gateway(&it.address));
-    Addressee::listed_by_placement(cluster).into_iter().chain(gateways).collect()
+    let mut listed = Addressee::listed_by_placement(cluster);
+    for gateway in &gateways {
+        listed.push(Addressee::gateway(&gateway.address));
+    }
+    listed
 }

@@ -222,8 +222,11 @@ impl Import {
             let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
             let all = copied + page.count.unsigned_abs();
             copied += page.kvs.len() as u64;
-            let record = |kv| self.target.record_of(kv).map(|(key, record)| (key, Some(record)));
-            let wanted = page.kvs.into_iter().map(record).collect::<Result<Writes, Failure>>()?;
+            let mut wanted = Writes::new();
+            for kv in page.kvs {
+                let (key, record) = self.target.record_of(kv)?;
+                wanted.insert(key, Some(record));
+            }
             self.target.replace(KeySpan { start, end }, wanted).await?;
             self.progress.set(&format!("copied {copied} of {}", confirm::keys(all)));
             let Some(next) = next else { return Ok(true) };
@@ -281,10 +284,13 @@ impl Import {
         let mut attachments = Writes::new();
         for lease in leases {
             let id = LeaseId(lease.id);
-            let attached = lease.keys.iter().filter(|key| !deleted.contains(&keys.key(key)));
-            attachments.extend(attached.map(|key| (keys.attachment(id, key), Some(Bytes::new()))));
+            for key in &lease.keys {
+                if !deleted.contains(&keys.key(key)) {
+                    attachments.insert(keys.attachment(id, key), Some(Bytes::new()));
+                }
+            }
         }
-        let ttls = leases.iter().map(|lease| (LeaseId(lease.id), lease.granted_ttl)).collect();
+        let ttls = leases.iter().map(|lease| (lease.id, lease.granted_ttl)).collect::<Vec<_>>();
         self.target.replace_leases(&ttls, attachments, self.target.revision()).await
     }
 }

@@ -9,7 +9,7 @@ use rangedb_client::Client;
 use rangedb_etcd::{KeySpan, Keys, LeaseId, Revisions, wire};
 use rangedb_etcd_snapshot::{KeyValue, Snapshot};
 use rangedb_types::Timestamp;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,11 @@ pub(super) async fn copy(path: PathBuf, database: Client, keys: Keys) -> Result<
     let mut file = progress::during("checking the file", checked).await?;
     let snapshot = &file.snapshot;
     let (revision, count) = (snapshot.revision(), snapshot.value_sizes().len());
-    let leases: BTreeMap<_, _> =
-        snapshot.leases().iter().map(|it| (LeaseId(it.id), it.ttl_seconds)).collect();
+    let ttls = snapshot.leases().iter().map(|it| (it.id, it.ttl_seconds)).collect::<Vec<_>>();
+    let mut leases = BTreeSet::new();
+    for &(id, _) in &ttls {
+        leases.insert(id.cast_unsigned());
+    }
     let id = u64::from_be_bytes(*snapshot.hash().first_chunk().expect("a hash has 32 bytes"));
     let mut target = ImportTarget::claim(database, keys.clone(), id).await?;
     let (mut rest, mut attachments) = (keys.all_keys(), Writes::new());
@@ -38,7 +41,7 @@ pub(super) async fn copy(path: PathBuf, database: Client, keys: Keys) -> Result<
         let end = page.last().map_or(rest.end.clone(), |last| keys.span(&last.key, &[]).end);
         let mut wanted = Writes::new();
         for key in page {
-            if leases.contains_key(&LeaseId(key.lease)) {
+            if leases.contains(&key.lease.cast_unsigned()) {
                 attachments
                     .insert(keys.attachment(LeaseId(key.lease), &key.key), Some(Bytes::new()));
             }
@@ -50,7 +53,7 @@ pub(super) async fn copy(path: PathBuf, database: Client, keys: Keys) -> Result<
         progress
             .set(&format!("copied {} of {count} keys", count - file.snapshot.value_sizes().len()));
     }
-    target.replace_leases(&leases, attachments, revision).await?;
+    target.replace_leases(&ttls, attachments, revision).await?;
     let source_requires_login = file.snapshot.requires_login();
     Ok(Copied { target, keys: count as u64, leases: leases.len(), source_requires_login })
 }

@@ -114,7 +114,7 @@ impl ImportTarget {
     /// Makes these the leases of the prefix. Each begins its time to live anew, as after an election in etcd.
     pub(super) async fn replace_leases(
         &mut self,
-        ttls_seconds: &BTreeMap<LeaseId, i64>,
+        ttls_seconds: &[(i64, i64)],
         attachments: Writes,
         revision: i64,
     ) -> Result<(), Failure> {
@@ -122,8 +122,10 @@ impl ImportTarget {
         // An earlier attempt may have written equal records, whose time to live has begun then.
         self.replace(self.keys.all_leases(), Writes::new()).await?;
         let record = |ttl_seconds| Some(LeaseRecord { ttl_seconds, revoking: false }.encode());
-        let records =
-            ttls_seconds.iter().map(|(id, ttl)| (self.keys.lease(*id), record(*ttl))).collect();
+        let mut records = Writes::new();
+        for &(id, ttl) in ttls_seconds {
+            records.insert(self.keys.lease(LeaseId(id)), record(ttl));
+        }
         self.write(records, revision).await
     }
 

@@ -15,7 +15,7 @@ use rangedb_proto::v1::{
     GetRangeRequest, GetRangeResponse, ListRangesRequest, RangeStatus, range_job_status,
 };
 use serde::Serialize;
-use std::cmp::Reverse;
+use std::cmp::Ordering;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -60,15 +60,15 @@ const fn operations(range: &RangeStatus) -> u64 {
 }
 
 fn sort(ranges: &mut [RangeStatus], sort: Sort) {
-    match sort {
+    ranges.sort_by(|a, b| match sort {
         // The server lists ranges in key order.
-        Sort::Key => {}
-        Sort::Id => ranges.sort_by_key(|range| range.range_id),
-        Sort::Size => ranges.sort_by_key(|range| Reverse(range.size_bytes)),
-        Sort::Load => {
-            ranges.sort_by_key(|it| Reverse((operations(it), it.bytes_written_per_second)));
-        }
-    }
+        Sort::Key => Ordering::Equal,
+        Sort::Id => a.range_id.cmp(&b.range_id),
+        Sort::Size => b.size_bytes.cmp(&a.size_bytes),
+        Sort::Load => operations(b)
+            .cmp(&operations(a))
+            .then(b.bytes_written_per_second.cmp(&a.bytes_written_per_second)),
+    });
 }
 
 #[derive(Debug, Serialize)]

@@ -13,6 +13,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use rangedb_client::{SavedLocks, SavedTransaction, Version};
 use serde::{Deserialize, Serialize};
+use std::fs::DirEntry;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -73,8 +74,7 @@ impl Store {
 
     /// Stores a new transaction, which may last for `timeout`.
     pub fn begin(&self, saved: &SavedTransaction, timeout: Duration) -> Result<(), Failure> {
-        let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
-        for entry in entries {
+        for entry in entries(&self.folder) {
             let modified = entry.metadata().and_then(|data| data.modified()).ok();
             if modified
                 .and_then(|at| rangedb_host::wall_time().duration_since(at).ok())
@@ -139,12 +139,12 @@ impl Store {
     }
 
     fn path_of(&self, id: Version) -> Result<PathBuf, Failure> {
-        let find = |folder: &Path| files(folder).find(|file| file.id == id.0);
+        let find = |folder: &Path| files(folder).into_iter().find(|file| file.id == id.0);
         if let Some(file) = find(&self.folder) {
             return Ok(file.path);
         }
-        let mut clusters = std::fs::read_dir(&self.all).into_iter().flatten().flatten();
-        Err(Failure::usage(if clusters.any(|folder| find(&folder.path()).is_some()) {
+        let clusters = entries(&self.all);
+        Err(Failure::usage(if clusters.iter().any(|folder| find(&folder.path()).is_some()) {
             format!(
                 "transaction {id} belongs to another cluster; set the gateways of that cluster with --endpoints"
             )
@@ -155,7 +155,8 @@ impl Store {
 
     /// The last transaction begun in this shell, unless another one was still open then. Ids increase.
     fn only(&self) -> Result<Version, Failure> {
-        let mut own: Vec<_> = files(&self.folder).filter(|file| file.shell == self.shell).collect();
+        let mut own = files(&self.folder);
+        own.retain(|file| file.shell == self.shell);
         own.sort_unstable_by_key(|file| file.id);
         if let Some(last) = own.pop().map(|file| Version(file.id)) {
             let Some(other) = own.iter().find(|it| last.since(Version(it.id)) <= it.timeout) else {
@@ -167,9 +168,7 @@ impl Store {
                 other.id
             )));
         }
-        let mut elsewhere: Vec<_> = files(&self.folder).map(|file| file.id).collect();
-        elsewhere.sort_unstable();
-        Err(Failure::usage(match elsewhere.last() {
+        Err(Failure::usage(match files(&self.folder).iter().map(|file| file.id).max() {
             None => "no transaction is open on this cluster; start one with `txn begin`".to_owned(),
             Some(id) => format!(
                 "no transaction is open in this shell; start one with `txn begin`, or use one of another shell with \
@@ -186,16 +185,21 @@ struct File {
     path: PathBuf,
 }
 
+/// None if the folder cannot be read.
+fn entries(folder: &Path) -> Vec<DirEntry> {
+    std::fs::read_dir(folder).map(|entries| entries.flatten().collect()).unwrap_or_default()
+}
+
 /// The files of all transactions on one cluster.
-fn files(folder: &Path) -> impl Iterator<Item = File> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.filter_map(|entry| {
+fn files(folder: &Path) -> Vec<File> {
+    let file = |entry: &DirEntry| {
         let path = entry.path();
         let (id, rest) = path.file_name()?.to_str()?.strip_suffix(".json")?.split_once('.')?;
         let (timeout_ms, shell) = rest.split_once('.')?;
         let timeout = Duration::from_millis(timeout_ms.parse().ok()?);
         Some(File { id: id.parse().ok()?, timeout, shell: shell.to_owned(), path })
-    })
+    };
+    entries(folder).iter().filter_map(file).collect()
 }
 
 fn text(bytes: &Bytes) -> String {
