@@ -6,7 +6,7 @@ use super::key::{self, KeyPart};
 use super::object::{TTL_NAMES, decode_base64, json_string, push_string, ttl};
 use super::rows::{Cell, Row};
 use super::sheet::{self, MARKS};
-use super::{BadRecord, ColumnType, ReadOptions, Record, excerpt};
+use super::{BadRecord, ColumnType, MapToVec as _, ReadOptions, Record, excerpt};
 use bytes::Bytes;
 use std::collections::{HashMap, HashSet};
 
@@ -112,8 +112,7 @@ fn is_same_name(one: &str, other: &str) -> bool {
 
 /// The first few texts, for a message.
 pub fn list<'a>(texts: impl Iterator<Item = &'a [u8]>) -> String {
-    let mut shown: Vec<_> =
-        texts.take(LISTED_MAX + 1).map(|text| format!("`{}`", excerpt(text))).collect();
+    let mut shown = texts.take(LISTED_MAX + 1).map_to_vec(|text| format!("`{}`", excerpt(text)));
     if let Some(more) = shown.get_mut(LISTED_MAX) {
         "…".clone_into(more);
     }
@@ -129,11 +128,11 @@ impl Columns {
             false if options.selects_columns() => first.cells.len().max(2),
             false => first.width().max(2),
         };
-        let header = first.cells.iter().take(if is_header { width } else { 0 }).map(name_of);
-        let mut header: Vec<_> = header.collect();
+        let mut header =
+            first.cells.iter().take(if is_header { width } else { 0 }).map_to_vec(name_of);
         let marks = header.iter().position(|name| is_same_name(name, MARKS));
         if marks.is_some() {
-            header = header.iter().map(|name| sheet::without_apostrophes(name)).collect();
+            header = header.iter().map_to_vec(|name| sheet::without_apostrophes(name));
         }
         let mut columns = Self { names: header.clone(), header, width, marks, ..Self::default() };
         if options.stores_rows() {
@@ -184,7 +183,7 @@ impl Columns {
     fn set_types(&mut self, options: &ReadOptions) -> Result<(), BadRecord> {
         let for_all = options.types.iter().rfind(|(column, _)| column == "*").map(|it| it.1);
         let inferred = |at: usize| options.inferred.as_ref()?.types.get(at).copied();
-        self.types = (0..self.names.len()).map(|at| for_all.or_else(|| inferred(at))).collect();
+        self.types = (0..self.names.len()).map_to_vec(|at| for_all.or_else(|| inferred(at)));
         for (column, given) in options.types.iter().filter(|(column, _)| column != "*") {
             let at = self.selected_position(column)?;
             self.types[at] = Some(*given);
@@ -245,7 +244,7 @@ impl Columns {
                 *name = format!("{stem}_{number}");
             }
         }
-        self.members = self.names.iter().map(|it| [json_string(it), vec![b':']].concat()).collect();
+        self.members = self.names.iter().map_to_vec(|it| [json_string(it), vec![b':']].concat());
         Ok(())
     }
 
@@ -303,7 +302,7 @@ impl Columns {
 
     pub fn form(&self) -> String {
         let number = |field: Field| field.columns().next().unwrap_or_default() + 1;
-        let keys: Vec<_> = self.keys.iter().map(|key| number(*key).to_string()).collect();
+        let keys = self.keys.iter().map_to_vec(|key| number(*key).to_string());
         let mut form = match &keys[..] {
             [] => "row numbers as keys, ".to_owned(),
             [only] => format!("keys in column {only}, "),

@@ -6,7 +6,7 @@
 use super::amount::is_unit;
 use super::columns::list;
 use super::rows::{Cell, Row};
-use super::{ReadError, ReadOptions, names};
+use super::{MapToVec as _, ReadError, ReadOptions, names};
 
 /// Cells that stand for a missing value, in lower case.
 const MISSING: [&str; 8] = ["-", "?", "na", "n/a", "nan", "none", "null", "unknown"];
@@ -31,7 +31,7 @@ pub struct Head<'a> {
 
 impl<'a> Head<'a> {
     pub fn new(rows: &'a [Row], options: &'a ReadOptions) -> Self {
-        let widths: Vec<_> = rows.iter().filter(|it| !it.is_comment()).map(Row::width).collect();
+        let widths = rows.iter().filter(|it| !it.is_comment()).map_to_vec(Row::width);
         let count = |width: &usize| (widths.iter().filter(|it| *it == width).count(), *width);
         Self { rows, options, width: widths.iter().copied().max_by_key(count).unwrap_or(0) }
     }
@@ -361,7 +361,7 @@ fn shape(text: &[u8]) -> Vec<u8> {
         _ if byte.is_ascii_alphabetic() || !byte.is_ascii() => b'a',
         _ => *byte,
     };
-    let mut shape: Vec<u8> = text.iter().map(class).collect();
+    let mut shape = text.iter().map_to_vec(class);
     shape.dedup();
     shape
 }

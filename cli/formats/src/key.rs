@@ -3,6 +3,7 @@
 //! Invariants: different texts or numbers in a column give different keys; numbers sort by their size; the key does not
 //! depend on the size of other rows' numbers. Users store these keys, so their form never changes.
 
+use super::MapToVec as _;
 use bytes::Bytes;
 
 /// Numbers are padded to this many digits.
@@ -43,12 +44,12 @@ pub fn of_parts(parts: &[KeyPart]) -> Bytes {
         b'%' => b"%25".to_vec(),
         other => vec![*other],
     };
-    let written = parts.iter().enumerate().map(|(at, part)| match part {
+    let written = parts.iter().enumerate().map_to_vec(|(at, part)| match part {
         KeyPart::Number(json) => sortable(json).into_bytes(),
         KeyPart::Text(text) if at + 1 == parts.len() => text.to_vec(),
         KeyPart::Text(text) => text.iter().flat_map(escaped).collect(),
     });
-    written.collect::<Vec<_>>().join(&b'/').into()
+    written.join(&b'/').into()
 }
 
 /// A number of JSON as text that sorts, also before a slash.

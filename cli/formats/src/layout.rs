@@ -9,7 +9,7 @@ use super::lines::NOT_UTF_8;
 use super::options::ExtraRows;
 use super::rows::{Cell, Dialect, Row, Rows};
 use super::tab_dialect::{self, BackslashEvidence, Backslashes};
-use super::{Charset, Format, Lines, ReadError, ReadOptions, SAMPLE_BYTES, excerpt};
+use super::{Charset, Format, Lines, MapToVec as _, ReadError, ReadOptions, SAMPLE_BYTES, excerpt};
 
 /// The separators that are detected. A tab comes first, because it wins a tie.
 const SEPARATORS: [u8; 4] = *b"\t,;|";
@@ -149,7 +149,7 @@ impl Sample<'_> {
         if !options.header.unwrap_or(!is_literal) {
             return Ok(None);
         }
-        let mut dialects: Vec<_> = separators.iter().map(|&it| self.dialect(it)).collect();
+        let mut dialects = separators.iter().map_to_vec(|&it| self.dialect(it));
         if options.quoting.is_none() && !dialects[0].quoting {
             dialects.push(Dialect { quoting: true, ..dialects[0] });
         }
@@ -210,9 +210,9 @@ impl Sample<'_> {
         if let [only] = *separators {
             return Ok(only);
         }
-        let scores: Vec<_> = separators.iter().map(|&it| (score(it), it)).collect();
+        let scores = separators.iter().map_to_vec(|&it| (score(it), it));
         let best = scores.iter().map(|it| it.0).max().unwrap_or_default();
-        let tied: Vec<_> = scores.iter().filter(|it| it.0 == best).map(|it| it.1).collect();
+        let tied = scores.iter().filter(|it| it.0 == best).map_to_vec(|it| it.1);
         match tied[..] {
             [one, other, ..] if one != b'\t' && best.0 > 0 => Err(ReadError::Form(format!(
                 "the separator is ambiguous: both `{}` and `{}` split the rows; give --separator",

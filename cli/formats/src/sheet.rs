@@ -5,7 +5,7 @@
 
 use super::formula::{begins_formula, is_negative_number, is_number};
 use super::rows::Cell;
-use super::{BadRecord, escape, escape_except, excerpt, tsv};
+use super::{BadRecord, MapToVec as _, escape, escape_except, excerpt, tsv};
 use rangedb_types::text::is_control;
 
 /// The column in which `export` says how it changed the other cells: words like `key:base64` and `value:apostrophe`.
@@ -48,7 +48,7 @@ impl SheetFormat {
     /// The row for the JSON texts of its cells.
     pub fn row(self, cells: &[String]) -> SheetRow {
         let mut marks = Vec::new();
-        let cells = (1..).zip(cells).map(|(column, json): (usize, _)| {
+        let cells = (1..).zip(cells).map_to_vec(|(column, json): (usize, _)| {
             let mut text = match serde_json::from_str::<Option<String>>(json) {
                 Ok(Some(text)) => text,
                 Ok(None) => return String::new(),
@@ -63,7 +63,7 @@ impl SheetFormat {
             marks.extend(has_escapes.then(|| format!("{column}:escapes")));
             cell
         });
-        let line = self.line(cells.collect());
+        let line = self.line(cells);
         SheetRow { line, marks: marks.join(" ") }
     }
 

@@ -5,6 +5,7 @@ use super::placement::MemberJson;
 use super::{Admin, read};
 use crate::support::exit::Failure;
 use crate::support::output::{self, section};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{ClusterStatusRequest, ClusterStatusResponse};
 use serde::Serialize;
 
@@ -58,7 +59,7 @@ impl StatusJson {
         };
         Self {
             cluster_id: status.cluster_id.clone(),
-            placement: status.placement.iter().map(MemberJson::new).collect(),
+            placement: status.placement.iter().map_to_vec(MemberJson::new),
             nodes: status.nodes.len(),
             nodes_up: status.nodes.iter().filter(|node| node.state == "up").count(),
             ranges: status.ranges,
@@ -70,12 +71,11 @@ impl StatusJson {
             leader_region: status.leader_region.clone(),
             leader_region_notes: status.leader_region_notes.clone(),
             slow_disks: status.slow_disks.clone(),
-            operators: status.operators.iter().map(operator).collect(),
+            operators: status.operators.iter().map_to_vec(operator),
             pending: status
                 .pending
                 .iter()
-                .map(|work| PendingJson { reason: work.reason.clone() })
-                .collect(),
+                .map_to_vec(|work| PendingJson { reason: work.reason.clone() }),
         }
     }
 }
@@ -87,7 +87,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 }
 
 fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
-    let nodes: Vec<_> = status.nodes.iter().map(NodeJson::new).collect();
+    let nodes = status.nodes.iter().map_to_vec(NodeJson::new);
     let mut parts = vec![
         format!("cluster    {}", json.cluster_id),
         format!("nodes      {} ({} up)", json.nodes, json.nodes_up),
@@ -109,7 +109,7 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
     parts.extend(section("BACKUPS", &status.backup_warnings));
     parts.extend(section("REPLICATION", &status.replication_warnings));
     if !json.operators.is_empty() {
-        let rows = json.operators.iter().map(|operator| {
+        let rows = json.operators.iter().map_to_vec(|operator| {
             vec![
                 operator.range_id.to_string(),
                 operator.description.clone(),
@@ -121,7 +121,7 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
     parts.extend(section("SLOW DISKS", &json.slow_disks));
     parts.extend(section("DAMAGE", &json.damage));
     parts.extend(section("POWER FAILURES", &json.power_failures));
-    let reasons: Vec<_> = json.pending.iter().map(|work| work.reason.clone()).collect();
+    let reasons = json.pending.iter().map_to_vec(|work| work.reason.clone());
     parts.extend(section("BLOCKED CHANGES", &reasons));
     parts.join("\n")
 }

@@ -3,6 +3,7 @@
 use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::output;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{ConfigEntry, GetConfigRequest, ListConfigRequest, SetConfigRequest};
 use serde::Serialize;
 
@@ -85,7 +86,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 async fn list(prefix: &str, mut admin: Admin) -> Result<(), Failure> {
     let response = read(admin.client.list_config(ListConfigRequest {}).await)?;
     let wanted = response.settings.iter().filter(|setting| setting.name.starts_with(prefix));
-    let settings: Vec<_> = wanted.map(SettingJson::new).collect();
+    let settings = wanted.map_to_vec(SettingJson::new);
     let row = |setting: &SettingJson| {
         vec![
             setting.name.clone(),
@@ -95,7 +96,7 @@ async fn list(prefix: &str, mut admin: Admin) -> Result<(), Failure> {
         ]
     };
     output::print(admin.output, &settings, |settings| {
-        output::table(&["NAME", "VALUE", "DEFAULT", "DESCRIPTION"], settings.iter().map(row))
+        output::table(&["NAME", "VALUE", "DEFAULT", "DESCRIPTION"], settings.iter().map_to_vec(row))
     })
 }
 

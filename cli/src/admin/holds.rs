@@ -5,6 +5,7 @@ use crate::support::exit::Failure;
 use crate::support::moment::{Moment, version_of};
 use crate::support::options::timeout;
 use crate::support::output::{self, milliseconds};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{HoldVersionRequest, ListHoldsRequest, ReleaseVersionRequest, VersionHold};
 use serde::Serialize;
 use std::time::Duration;
@@ -69,7 +70,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let request = match command {
         Command::List => {
             let holds = read(admin.client.list_holds(ListHoldsRequest {}).await)?.holds;
-            let holds: Vec<_> = holds.iter().map(HoldJson::new).collect();
+            let holds = holds.iter().map_to_vec(HoldJson::new);
             return output::print(admin.output, &holds, |holds| table(holds));
         }
         Command::Release { hold } => {
@@ -94,7 +95,10 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 }
 
 fn table(holds: &[HoldJson]) -> String {
-    output::table(&["HOLD", "VERSION", "EXPIRES", "PURPOSE"], holds.iter().map(HoldJson::row))
+    output::table(
+        &["HOLD", "VERSION", "EXPIRES", "PURPOSE"],
+        holds.iter().map_to_vec(HoldJson::row),
+    )
 }
 
 #[cfg(test)]

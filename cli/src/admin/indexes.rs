@@ -7,6 +7,7 @@ use crate::support::exit::Failure;
 use crate::support::output::BytesJson;
 use crate::support::{confirm, output};
 use indicatif::HumanCount;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{CreateIndexRequest, DropIndexRequest, IndexStatus, ListIndexesRequest};
 use serde::Serialize;
 use std::ffi::OsString;
@@ -104,7 +105,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         }
         Command::List => {
             let indexes = read(admin.client.list_indexes(ListIndexesRequest {}).await)?.indexes;
-            let json: Vec<_> = indexes.iter().map(IndexJson::new).collect();
+            let json = indexes.iter().map_to_vec(IndexJson::new);
             output::print(admin.output, &json, |all| table(all))
         }
         Command::Drop { name, confirmation } => {
@@ -151,7 +152,7 @@ fn table(indexes: &[IndexJson]) -> String {
         ]
     };
     let head = ["NAME", "PREFIX", "FIELDS", "STATE", "REPLICAS", "ENTRIES"];
-    let mut lines = vec![output::table(&head, indexes.iter().map(row))];
+    let mut lines = vec![output::table(&head, indexes.iter().map_to_vec(row))];
     for IndexJson { name, problems, .. } in indexes {
         lines.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
     }

@@ -5,6 +5,7 @@ use super::{Collector, Scope, require_gateway};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::{output, progress};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_diagnosis::{ServerKind, SurveyedProcess};
 use rangedb_service::encryption::EncryptionStatus;
 use serde::Serialize;
@@ -102,15 +103,17 @@ impl KeysJson {
             let may_be_removed = complete && needed_by == 0;
             MasterKeyJson { fingerprint: fingerprint.clone(), needed_by, may_be_removed }
         };
-        let master_keys = fingerprints.iter().map(describe).collect();
+        let master_keys = fingerprints.iter().map_to_vec(describe);
         Self { complete, processes, master_keys }
     }
 
     fn text(&self) -> String {
         let head =
             ["PROCESS", "ADDRESS", "STATE", "MASTER KEY", "OFFERED", "DATA KEYS", "NEWEST AGE"];
-        let mut lines =
-            vec![output::table(&head, self.processes.iter().map(ProcessJson::row)), String::new()];
+        let mut lines = vec![
+            output::table(&head, self.processes.iter().map_to_vec(ProcessJson::row)),
+            String::new(),
+        ];
         for ProcessJson { kind, id, keys, .. } in &self.processes {
             lines.extend(keys.last_error.as_ref().map(|error| format!("{kind} {id}: {error}")));
         }
@@ -136,7 +139,7 @@ pub async fn status(options: &Options) -> Result<(), Failure> {
     let survey = progress::during("asking all processes", surveying).await?;
     require_gateway(&survey)?;
     let servers = survey.processes.into_iter().filter(|it| it.kind != ServerKind::Gateway);
-    let json = KeysJson::new(servers.map(ProcessJson::new).collect(), survey.cluster.is_ok());
+    let json = KeysJson::new(servers.map_to_vec(ProcessJson::new), survey.cluster.is_ok());
     output::print(options.output, &json, KeysJson::text)?;
     match survey.cluster {
         Err(why) => Err(Failure::not_met(format!("processes may be missing from the list: {why}"))),

@@ -6,6 +6,7 @@ use crate::support::exit::Failure;
 use crate::support::options::ttl;
 use crate::support::output::{BytesJson, milliseconds};
 use crate::support::{confirm, output};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::RangeQuery;
 use rangedb_proto::v1::{
     Eviction, Keyspace, KeyspaceStatus, ListKeyspacesRequest, RemoveKeyspaceRequest,
@@ -128,7 +129,7 @@ impl KeyspaceJson {
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     match command {
         Command::List => {
-            let json: Vec<_> = list(&mut admin).await?.iter().map(KeyspaceJson::new).collect();
+            let json = list(&mut admin).await?.iter().map_to_vec(KeyspaceJson::new);
             output::print(admin.output, &json, |all| table(all))
         }
         Command::Remove { prefix } => {
@@ -224,7 +225,7 @@ fn table(keyspaces: &[KeyspaceJson]) -> String {
         ]
     };
     let head = ["PREFIX", "LIMIT", "LIVE", "DISK", "EVICTION", "DEFAULT TTL", "TIER", "HISTORY"];
-    output::table(&head, keyspaces.iter().map(row))
+    output::table(&head, keyspaces.iter().map_to_vec(row))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use super::{Admin, read};
 use crate::support::exit::{Effect, Failure};
 use crate::support::output::{self, BytesJson, Output, OutputFormat, escape};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{GetMetaRequest, ListMetaRequest, MetaEntry, MetaEvent, WatchMetaRequest};
 use serde::Serialize;
 
@@ -82,12 +83,12 @@ async fn list(prefix: String, mut admin: Admin) -> Result<(), Failure> {
             break;
         }
     }
-    let json: Vec<_> = entries.iter().map(MetaJson::new).collect();
+    let json = entries.iter().map_to_vec(MetaJson::new);
     let row = |entry: &MetaEntry| {
         vec![entry.key.clone(), entry.revision.to_string(), escape(&entry.value)]
     };
     output::print(admin.output, &json, |_| {
-        output::table(&["KEY", "REVISION", "VALUE"], entries.iter().map(row))
+        output::table(&["KEY", "REVISION", "VALUE"], entries.iter().map_to_vec(row))
     })
 }
 

@@ -5,6 +5,7 @@ use super::shared::wait;
 use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::output;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{
     DrainNodeRequest, ListNodesRequest, NodeStatus, RemoveNodeRequest, UndrainNodeRequest,
 };
@@ -93,7 +94,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let (plan, state) = match command {
         Command::List => {
             let listed = read(admin.client.list_nodes(ListNodesRequest {}).await)?;
-            let nodes: Vec<_> = listed.nodes.iter().map(NodeJson::new).collect();
+            let nodes = listed.nodes.iter().map_to_vec(NodeJson::new);
             return output::print(admin.output, &nodes, |nodes| text(nodes));
         }
         Command::Drain(Arguments { node_id, execution }) => {
@@ -146,7 +147,7 @@ pub fn text(nodes: &[NodeJson]) -> String {
             node.http_address.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     };
-    let mut text = output::table(&head, nodes.iter().map(row));
+    let mut text = output::table(&head, nodes.iter().map_to_vec(row));
     for node in nodes.iter().filter(|node| !node.problem.is_empty()) {
         text.push_str(&format!("\nnode {} {}", node.node_id, node.problem));
     }

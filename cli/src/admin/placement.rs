@@ -5,6 +5,7 @@ use super::shared::wait;
 use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::{output, progress};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::MEMBER_SILENT_METADATA;
 use rangedb_proto::v1::{
     AddPlacementRequest, GrowPlacementRequest, ListPlacementRequest, ListPlacementResponse,
@@ -92,7 +93,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             )?
         }
     };
-    let members: Vec<_> = response.members.iter().map(MemberJson::new).collect();
+    let members = response.members.iter().map_to_vec(MemberJson::new);
     output::print(admin.output, &members, |members| text(members))
 }
 
@@ -138,7 +139,10 @@ pub fn text(members: &[MemberJson]) -> String {
             lag,
         ]
     };
-    output::table(&["PLACEMENT", "ADDRESS", "ROLE", "LAST CONTACT", "LAG"], members.iter().map(row))
+    output::table(
+        &["PLACEMENT", "ADDRESS", "ROLE", "LAST CONTACT", "LAG"],
+        members.iter().map_to_vec(row),
+    )
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use super::{Admin, read};
 use crate::support::confirm::Confirmation;
 use crate::support::exit::Failure;
 use crate::support::{confirm, connect, output, progress};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{ReclaimRequest, ReclaimResponse};
 use serde::Serialize;
 use std::ffi::OsString;
@@ -49,9 +50,10 @@ impl ReclaimedJson {
             ranges: response.ranges,
             versions: response.versions,
             bytes: response.bytes,
-            holds: holds
-                .map(|hold| HoldJson { hold_id: hold.hold_id, purpose: hold.purpose.clone() })
-                .collect(),
+            holds: holds.map_to_vec(|hold| HoldJson {
+                hold_id: hold.hold_id,
+                purpose: hold.purpose.clone(),
+            }),
             unreachable_node_ids: response.unreachable_node_ids.clone(),
             erased: response.erased,
         }

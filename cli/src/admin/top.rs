@@ -4,6 +4,7 @@ use super::{Admin, read};
 use crate::support::exit::Failure;
 use crate::support::output::{self, BytesJson};
 use indicatif::{BinaryBytes, HumanCount};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{CallCost, ListCallCostsRequest, ListCallCostsResponse};
 use serde::Serialize;
 use tonic::Code;
@@ -53,8 +54,8 @@ impl TopJson {
             cost: cost(it),
         };
         Self {
-            callers: listed.callers.iter().map(cost).collect(),
-            prefixes: listed.prefixes.iter().map(prefix).collect(),
+            callers: listed.callers.iter().map_to_vec(cost),
+            prefixes: listed.prefixes.iter().map_to_vec(prefix),
             gateways: listed.gateways,
             missing_gateways: listed.missing_gateways,
         }
@@ -62,14 +63,14 @@ impl TopJson {
 
     fn text(&self) -> String {
         let without = |address: &String| format!(", without {address}, whose release is older");
-        let without: String = self.missing_gateways.iter().map(without).collect();
+        let without = self.missing_gateways.iter().map_to_vec(without).concat();
         let scope = format!("in the last minute (gateways: {}{without})", self.gateways);
         if self.callers.is_empty() {
             return format!("no calls {scope}");
         }
         let head = ["PREFIX", "OPERATION", "CALLER", "COST", "REQUESTS", "ROWS", "SIZE"];
-        let callers = output::table(&head[2..], self.callers.iter().map(CostJson::row));
-        let prefixes = output::table(&head, self.prefixes.iter().map(PrefixJson::row));
+        let callers = output::table(&head[2..], self.callers.iter().map_to_vec(CostJson::row));
+        let prefixes = output::table(&head, self.prefixes.iter().map_to_vec(PrefixJson::row));
         format!("the greatest costs {scope}:\n{callers}\n\n{prefixes}")
     }
 }

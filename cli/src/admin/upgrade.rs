@@ -6,6 +6,7 @@ use crate::support::exit::{Exit, Failure};
 use crate::support::options::Options;
 use crate::support::progress::Progress;
 use crate::support::{moment, output};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_diagnosis::rolling::{self, ProcessName, RollingAction, RollingGoal, RollingStep};
 use rangedb_proto::v1::{FinaliseUpgradeRequest, GetUpgradeRequest, ProcessStatus, UpgradeStatus};
 use serde::Serialize;
@@ -116,7 +117,7 @@ impl UpgradeJson {
             active_level: status.active_level,
             target_level: status.target_level,
             newest_level: status.newest_level,
-            processes: status.processes.iter().map(ProcessJson::new).collect(),
+            processes: status.processes.iter().map_to_vec(ProcessJson::new),
             blockers: status.blockers.clone(),
         }
     }
@@ -139,7 +140,10 @@ impl UpgradeJson {
         let head = ["PROCESS", "ID", "ADDRESS", "RELEASE", "LEVELS", "STATE"];
         let mut lines = vec![
             format!("feature level {active_level}: {state}"),
-            format!("\n{}", output::table(&head, self.processes.iter().map(ProcessJson::row))),
+            format!(
+                "\n{}",
+                output::table(&head, self.processes.iter().map_to_vec(ProcessJson::row))
+            ),
         ];
         lines.extend(output::section("BLOCKERS", &self.blockers));
         let halted = self.processes.iter().flat_map(|process| &process.halted);

@@ -64,7 +64,7 @@ pub async fn run(arguments: CountedArguments, options: &Options) -> Result<(), F
     output::print(options.output, &json, |json| {
         let [first, last] = [0, keys - 1].map(|number| output::escape(&workload.keys.name(number)));
         let head = ["operation", "count", "time", "per second", "p50", "p95", "p99", "max"];
-        let table = output::table(&head, [json.put.row("put"), json.get.row("get")]);
+        let table = output::table(&head, vec![json.put.row("put"), json.get.row("get")]);
         format!(
             "{keys} keys from {first} to {last}, {value_size} B values, {clients} clients\n{table}"
         )

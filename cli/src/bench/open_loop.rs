@@ -9,6 +9,7 @@ use super::target::BenchTarget;
 use super::workload::Caller;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
+use rangedb_cli_formats::MapToVec as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -27,7 +28,7 @@ const SENT_IN_A_ROW: usize = 64;
 /// from its start on are measured.
 pub(super) async fn run(rate: u32, load: Arc<Load>) {
     let unanswered = Arc::new(Semaphore::new(UNANSWERED_MAX as usize));
-    let connections: Vec<_> = load.workload.targets.iter().map(places).collect();
+    let connections = load.workload.targets.iter().map_to_vec(places);
     let mut random = rand::make_rng::<SmallRng>();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -6,6 +6,7 @@ use super::workload::{Mixture, Operation};
 use super::{LoadArguments, TargetSystem};
 use crate::support::output::duration_text;
 use hdrhistogram::Histogram;
+use rangedb_cli_formats::MapToVec as _;
 use serde::Serialize;
 use std::time::Duration;
 
@@ -115,18 +116,19 @@ impl LatencyJson {
 impl Results {
     pub fn new(measured: &Measured, time: Duration) -> Self {
         let (operations, seconds) = (measured.operations(), time.as_secs_f64());
-        let by_operation = measured.latencies.iter().map(|(operation, latency)| OperationJson {
-            operation: operation.into(),
-            operations: latency.len(),
-            latency_us: LatencyJson::new(latency),
-        });
+        let by_operation =
+            measured.latencies.iter().map_to_vec(|(operation, latency)| OperationJson {
+                operation: operation.into(),
+                operations: latency.len(),
+                latency_us: LatencyJson::new(latency),
+            });
         Self {
             ops_per_second: (((operations - measured.late) as f64 / seconds) * 10.0).round() / 10.0,
             errors: measured.errors,
             latency_us: LatencyJson::new(&measured.latency()),
             operations,
             seconds,
-            by_operation: by_operation.collect(),
+            by_operation,
         }
     }
 
@@ -143,7 +145,7 @@ impl Results {
     }
 
     pub fn table(&self) -> String {
-        let rows = self.by_operation.iter().map(|row| {
+        let rows = self.by_operation.iter().map_to_vec(|row| {
             let LatencyJson { p50, p95, p99, p999, max, .. } = row.latency_us;
             let numbers = [row.operations, p50, p95, p99, p999, max].map(|it| it.to_string());
             [row.operation.to_owned()].into_iter().chain(numbers).collect::<Vec<_>>()

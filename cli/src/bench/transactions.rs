@@ -6,6 +6,7 @@ use crate::support::exit::{Exit, Failure};
 use bytes::Bytes;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::TransactionScope;
 use std::time::UNIX_EPOCH;
 
@@ -27,13 +28,13 @@ impl Transfer {
         } else {
             keys.choose_different(2, random)
         };
-        let accounts = numbers.into_iter().map(|it| keys.name(it)).collect();
+        let accounts = numbers.into_iter().map_to_vec(|it| keys.name(it));
         Self { accounts, amount: random.random_range(1..=AMOUNT_MAX) }
     }
 
     pub async fn attempt(&self, target: &BenchTarget, value_bytes: usize) -> Answer<bool> {
         let attempt = target.begin_with_keys(self.accounts.clone()).await?;
-        let found: Vec<_> = attempt.found.iter().map(|it| it.value.clone()).collect();
+        let found = attempt.found.iter().map_to_vec(|it| it.value.clone());
         let balances = self.new_balances(&found, value_bytes)?.map(Some);
         let writes = attempt.found.iter().map(|it| it.key.clone()).zip(balances).collect();
         target.commit(attempt, writes).await

@@ -8,6 +8,7 @@ use super::grammar::{Grammar, is_operation};
 use super::words::{self, Quoting, Word};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::{Client, Error, RangeQuery};
 use rangedb_types::text::shortened;
 use rustyline::completion::{Completer, Pair};
@@ -111,7 +112,7 @@ fn expected(grammar: &Grammar, line: &str, before: &[Word], typed: &Word) -> Exp
             return Expected::Key;
         }
         let choices = option.get_possible_values();
-        return Expected::Names(choices.iter().map(|it| it.get_name().to_owned()).collect());
+        return Expected::Names(choices.iter().map_to_vec(|it| it.get_name().to_owned()));
     }
     if typed.quoting == Quoting::Plain && typed.bytes.starts_with(b"-") {
         let options = arranged.command.get_arguments().filter(|it| !it.is_hide_set());
@@ -121,9 +122,12 @@ fn expected(grammar: &Grammar, line: &str, before: &[Word], typed: &Word) -> Exp
     }
     if is_help || arranged.command.has_subcommands() {
         let commands = arranged.command.get_subcommands().filter(|it| !it.is_hide_set());
-        let names =
-            commands.flat_map(|it| [it.get_name()].into_iter().chain(it.get_visible_aliases()));
-        return Expected::Names(names.map(str::to_owned).collect());
+        let mut names = Vec::new();
+        for command in commands {
+            names.push(command.get_name().to_owned());
+            names.append(&mut command.get_visible_aliases().map_to_vec(str::to_owned));
+        }
+        return Expected::Names(names);
     }
     let follows_operation = before.last().is_some_and(is_operation);
     let path = arranged.path.strip_prefix(&["txn"]).unwrap_or(&arranged.path);
@@ -145,7 +149,7 @@ fn name_candidates(mut names: Vec<String>, typed: &Word, follows_case: bool) -> 
     names.retain(|name| name.to_ascii_lowercase().as_bytes().starts_with(&begun));
     names.sort_unstable();
     let cased = names.into_iter().map(|name| if is_upper { name.to_uppercase() } else { name });
-    cased.map(|name| Pair { replacement: format!("{name} "), display: name }).collect()
+    cased.map_to_vec(|name| Pair { replacement: format!("{name} "), display: name })
 }
 
 /// The first keys with a prefix. If there are more than [`KEYS_MAX`], also the last one, so that the editor inserts
@@ -168,13 +172,12 @@ async fn search(client: &Client, prefix: &[u8]) -> Result<Vec<Bytes>, Error> {
 fn key_candidates(keys: &[Bytes], is_quoted: bool) -> Vec<Pair> {
     // All have the same form, or they would have no common start.
     let is_quoted = is_quoted || keys.iter().any(|key| words::needs_quotes(key));
-    let candidates = keys.iter().enumerate().map(|(at, key)| {
+    keys.iter().enumerate().map_to_vec(|(at, key)| {
         let word = if is_quoted { words::quoted(key) } else { words::written(key) };
         let gap = if at == KEYS_MAX { "... " } else { "" };
         let display = format!("{gap}{}", shortened(&words::written(key), LISTED_BYTES_MAX));
         Pair { display, replacement: word + " " }
-    });
-    candidates.collect()
+    })
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use crate::support::files::Access;
 use crate::support::{files, user_file};
 use rangedb_auth::API_KEY_PREFIX;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_types::text::is_control;
 use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -81,7 +82,7 @@ fn load(path: &Path) -> io::Result<Vec<String>> {
         files::write(path, (last.join("\n") + "\n").as_bytes(), Access::Owner)
             .map_err(io::Error::other)?;
     }
-    Ok(last.iter().map(|&line| line.to_owned()).collect())
+    Ok(last.iter().map_to_vec(|&line| line.to_owned()))
 }
 
 fn is_kept(line: &str) -> bool {

@@ -10,6 +10,7 @@ use crate::support::output::duration_text;
 use crate::support::progress::Progress;
 use crate::support::{connect, output};
 use indicatif::HumanBytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::RangeQuery;
 use rangedb_diagnosis::{ServerKind, Survey, SurveyedProcess};
 use rangedb_service::inspection::{ProcessReport, RequestCounts};
@@ -154,7 +155,7 @@ impl Stats {
             figures.map(|(name, it)| format!("{name:<13}{}", it.as_deref().unwrap_or("not known")));
         let mut parts = vec![figures.join("\n")];
         if !self.nodes.is_empty() {
-            let rows = self.nodes.iter().map(|node| {
+            let rows = self.nodes.iter().map_to_vec(|node| {
                 let [id, leaders, replicas] =
                     [node.id, node.leaders, node.replicas].map(|it| it.to_string());
                 vec![
@@ -170,7 +171,7 @@ impl Stats {
         if !self.requests.is_empty() {
             let head =
                 ["request", "per second", "total", "errors", "p50", "p95", "p99", "percentiles of"];
-            parts.push(output::table(&head, self.requests.iter().map(RequestsJson::row)));
+            parts.push(output::table(&head, self.requests.iter().map_to_vec(RequestsJson::row)));
         }
         parts.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
         parts.join("\n\n")
@@ -262,16 +263,15 @@ fn requests(before: &Survey, gateways: &[&ProcessReport]) -> Vec<RequestsJson> {
             }
         }
     }
-    let kinds = kinds.into_iter().map(|(kind, sums)| {
+    kinds.iter().map_to_vec(|(kind, sums)| {
         let recent = sums.recent.count >= RECENT_REQUESTS_MIN;
         let latencies = if recent { &sums.recent } else { &sums.total };
         let [p50_us, p95_us, p99_us] =
             [0.5, 0.95, 0.99].map(|quantile| latencies.quantile_us(quantile));
-        let (kind, total, errors) = (kind.to_owned(), sums.total.count, sums.errors);
+        let (kind, total, errors) = ((*kind).to_owned(), sums.total.count, sums.errors);
         let per_second = (sums.per_second * 10.0).round() / 10.0;
         RequestsJson { kind, per_second, total, errors, p50_us, p95_us, p99_us, recent }
-    });
-    kinds.collect()
+    })
 }
 
 #[cfg(test)]

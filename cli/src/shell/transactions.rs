@@ -7,6 +7,7 @@ use crate::data::txn::{BeginArguments, OpenTransaction, may_repeat_commit};
 use crate::support::exit::{Exit, Failure};
 use crate::support::options::Options;
 use crate::support::output;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::{Client, Error, Version};
 use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 use rangedb_types::text::excerpt;
@@ -62,7 +63,7 @@ impl Transactions {
     }
 
     pub fn names(&self) -> Vec<String> {
-        self.open.iter().map(|named| named.name.clone()).collect()
+        self.open.iter().map_to_vec(|named| named.name.clone())
     }
 
     pub fn prompt(&self) -> String {
@@ -249,7 +250,7 @@ impl Transactions {
     }
 
     pub fn print(&self, options: &Options) -> Result<(), Failure> {
-        let transactions = self.open.iter().enumerate().map(|(at, named)| {
+        let transactions = self.open.iter().enumerate().map_to_vec(|(at, named)| {
             let saved = named.transaction.save();
             let left = named.ends.saturating_duration_since(Instant::now());
             TransactionJson {
@@ -260,8 +261,8 @@ impl Transactions {
                 expires_in_ms: output::milliseconds(left),
             }
         });
-        output::print(options.output, &ListJson { transactions: transactions.collect() }, |json| {
-            let rows = json.transactions.iter().map(|it| {
+        output::print(options.output, &ListJson { transactions }, |json| {
+            let rows = json.transactions.iter().map_to_vec(|it| {
                 let (current, left) =
                     (if it.current { "yes" } else { "" }, it.expires_in_ms / 1000);
                 let (name, id) = (it.name.clone(), it.id.clone());

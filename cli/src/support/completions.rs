@@ -5,6 +5,7 @@ use crate::support::output::Output;
 use crate::support::user_file::shown;
 use clap::Command;
 use clap_complete::{Shell, generate};
+use rangedb_cli_formats::MapToVec as _;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -79,7 +80,7 @@ fn omitted_for_fish(command: &Command, words: &[&str]) -> Vec<String> {
         let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
         let help = help.replace('\\', "\\\\").replace('\'', "\\'");
         let values = flag.get_possible_values();
-        let values: Vec<&str> = values.iter().map(|value| value.get_name()).collect();
+        let values: Vec<&str> = values.iter().map_to_vec(|value| value.get_name());
         let value = match (flag.get_action().takes_values(), values.is_empty()) {
             (false, _) => String::new(),
             (true, true) => " -r".to_owned(),

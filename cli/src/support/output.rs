@@ -5,7 +5,7 @@
 
 use crate::support::exit::Failure;
 use bytes::Bytes;
-use rangedb_cli_formats::escape_except;
+use rangedb_cli_formats::{MapToVec as _, escape_except};
 use rangedb_types::text::{printable, printable_json, printable_lines};
 use serde::{Serialize, Serializer};
 use std::fmt;
@@ -146,17 +146,13 @@ pub fn duration_text(duration: Duration) -> String {
 }
 
 /// Formats aligned columns below a header line. Each row is one line.
-pub fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    format_table(head, &mut rows.into_iter())
-}
-
-fn format_table(head: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
+pub fn table(head: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_style(comfy_table::presets::NOTHING).set_header(head.iter().copied());
     for row in rows {
         table.add_row(row.iter().map(|cell| printable(cell)));
     }
-    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+    table.lines().map_to_vec(|line| line.trim_end().to_owned()).join("\n")
 }
 
 #[cfg(test)]
@@ -165,7 +161,7 @@ mod tests {
 
     #[test]
     fn tables_have_no_trailing_blanks() {
-        let text = table(&["a", "long name"], [vec!["1".into(), "2".into()]]);
+        let text = table(&["a", "long name"], vec![vec!["1".into(), "2".into()]]);
         assert_eq!(text.lines().count(), 2);
         assert!(text.lines().all(|line| line == line.trim_end()));
     }

@@ -83,7 +83,7 @@ pub async fn find_role(
             reply.cluster_id.is_some_and(|id| own.stored.is_none_or(|it| it.cluster_id == id))
         };
         if !replies.iter().filter(is_own).any(|reply| reply.is_leader) {
-            let mut named = Vec::new();
+            let mut named: Vec<String> = Vec::new();
             for reply in replies.iter().filter(is_own) {
                 named.extend(reply.members.values().cloned());
             }

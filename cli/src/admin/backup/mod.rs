@@ -16,6 +16,7 @@ use crate::support::progress::{Progress, during};
 use crate::support::{confirm, connect, files, output};
 use arguments::RestoreArguments;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, MetadataFile, Store, read_metadata};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::{Client, FailoverChannel, Version};
 use rangedb_proto::v1::backup_job::State;
 use rangedb_proto::v1::backups_client::BackupsClient;
@@ -204,8 +205,9 @@ impl<'a> Backups<'a> {
                 listed.cluster_id
             );
         }
-        let backups = listed.backups.into_iter().map(|it| BackupJson::new(&listed.cluster_id, it));
-        output::print(self.options.output, &backups.collect::<Vec<_>>(), |it| BackupJson::table(it))
+        let backups =
+            listed.backups.into_iter().map_to_vec(|it| BackupJson::new(&listed.cluster_id, it));
+        output::print(self.options.output, &backups, |it| BackupJson::table(it))
     }
 
     /// Prints a job; with `waits`, after it has ended.

@@ -3,6 +3,7 @@
 use crate::support::moment::{time_of, version_text};
 use crate::support::output::{self, escape};
 use indicatif::HumanBytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::Version;
 use rangedb_proto::v1::{BackupJob, BackupStatus, StoredBackup};
 use serde::Serialize;
@@ -86,7 +87,7 @@ impl BackupStatusJson {
             restorable_version: version_text(version),
             restorable_time: time(version),
             restorable_age_ms: (version > 0).then_some(status.restorable_age_ms),
-            jobs: status.jobs.into_iter().map(JobJson::new).collect(),
+            jobs: status.jobs.into_iter().map_to_vec(JobJson::new),
             warnings: status.warnings,
         }
     }
@@ -103,7 +104,7 @@ impl BackupStatusJson {
                     .to_owned(),
             };
         if !self.jobs.is_empty() {
-            let rows = self.jobs.iter().map(|job| {
+            let rows = self.jobs.iter().map_to_vec(|job| {
                 vec![
                     job.job_id.to_string(),
                     job.kind.clone(),
@@ -158,7 +159,7 @@ impl BackupJson {
     }
 
     pub fn table(backups: &[Self]) -> String {
-        let rows = backups.iter().map(|backup| {
+        let rows = backups.iter().map_to_vec(|backup| {
             let has_log = backup.restorable_until_version != backup.version;
             let until = backup.restorable_until_time.clone().filter(|_| has_log);
             let cells = [

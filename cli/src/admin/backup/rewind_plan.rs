@@ -8,6 +8,7 @@ use crate::support::output::{self, BytesJson, EntryJson, Output, OutputFormat};
 use crate::support::progress::Progress;
 use crate::support::{connect, moment};
 use futures::TryStreamExt as _;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::{Client, Entry, RangeQuery, Version};
 use rangedb_proto::v1::{Eviction, ListKeyspacesRequest};
 use rangedb_types::Span;
@@ -182,7 +183,7 @@ impl RewindPlan {
 
     pub fn text(&self) -> String {
         let line = |it: &DifferenceJson| format!("{:<8}{}", it.action, it.key);
-        let mut lines: Vec<String> = self.examples.iter().map(line).collect();
+        let mut lines = self.examples.iter().map_to_vec(line);
         let unnamed = self.differences() - self.examples.len() as u64;
         if unnamed > 0 {
             lines.push(format!("and {} more; --list names all", keys(unnamed)));
@@ -231,7 +232,7 @@ async fn caches(client: &Client) -> Result<Vec<Span>, Failure> {
         connect::read(connect::admin(client).list_keyspaces(ListKeyspacesRequest {}).await)?;
     let keyspaces = listed.keyspaces.into_iter().filter_map(|status| status.keyspace);
     let caches = keyspaces.filter(|keyspace| keyspace.eviction() != Eviction::None);
-    Ok(caches.map(|cache| Span::of_prefix(&cache.prefix)).collect())
+    Ok(caches.map_to_vec(|cache| Span::of_prefix(&cache.prefix)))
 }
 
 /// Reads a span at one version, part by part.

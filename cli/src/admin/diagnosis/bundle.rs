@@ -185,7 +185,7 @@ impl Bundle {
         let summary = json!({
             "time": clock::date(now),
             "cli_version": env!("CARGO_PKG_VERSION"),
-            "folders": folders.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>(),
+            "folders": folders.iter().map_to_vec(|it| it.to_string_lossy()),
             "missing": self.missing,
         });
         let summary = ("summary.json".to_owned(), format!("{summary:#}\n"));
@@ -225,8 +225,8 @@ fn cluster_json(cluster: &ClusterFacts) -> Value {
     }
     let mut json = json!({
         "cluster_id": status.cluster_id,
-        "placement": status.placement.iter().map(MemberJson::new).collect::<Vec<_>>(),
-        "nodes": status.nodes.iter().map(NodeJson::new).collect::<Vec<_>>(),
+        "placement": status.placement.iter().map_to_vec(MemberJson::new),
+        "nodes": status.nodes.iter().map_to_vec(NodeJson::new),
         "under_replicated": status.under_replicated,
         "operators": operators,
         "pending": status.pending.iter().map_to_vec(|it| it.reason.clone()),

@@ -8,6 +8,7 @@ use crate::support::exit::{ENDPOINTS_HINT, Exit, Failure};
 use crate::support::options::Options;
 use futures::FutureExt as _;
 use futures::future::select_ok;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::{AuthenticatedChannel, Credentials};
 use rangedb_diagnosis::{
     Addressee, ClusterFacts, CutOff, ServerKind, Survey, SurveyedProcess, cluster_facts,
@@ -82,15 +83,15 @@ impl Collector {
     pub async fn survey(self) -> Result<Survey, Failure> {
         join_few(self.endpoints.iter().map(|it| look_up(it, 2 * self.call_timeout))).await;
         let taken = wall_time();
-        let given = self.endpoints.iter().map(|address| Addressee::gateway(address));
-        let mut processes = self.inspect_all(given.collect(), None).await?;
+        let given = self.endpoints.iter().map_to_vec(|address| Addressee::gateway(address));
+        let mut processes = self.inspect_all(given, None).await?;
         remove_duplicates(&mut processes);
         if processes.len() > 1 {
             join_few(processes.iter_mut().map(|gateway| self.add_cluster_id(gateway))).await;
         }
         let mut gateways: Vec<_> = processes.iter().filter(|it| it.report.is_ok()).collect();
         gateways.sort_by_key(|gateway| gateway.unavailability().is_some());
-        let gateways: Vec<_> = gateways.into_iter().map(|it| it.address.clone()).collect();
+        let gateways = gateways.into_iter().map_to_vec(|it| it.address.clone());
         let Some(first) = gateways.first() else {
             let cluster = Err("no gateway responds".to_owned());
             return Ok(Survey { taken, cluster, processes, cut_off: Vec::new() });
@@ -171,8 +172,9 @@ impl Collector {
             answer.as_ref().is_err_and(|failure| failure.exit == Exit::Unavailable)
         });
         let target = "placement's leader";
-        let cut_off = failed.map(|(it, _)| CutOff { gateway: it.clone(), target: target.into() });
-        Ok((&gateways[main], cut_off.collect()))
+        let cut_off =
+            failed.map_to_vec(|(it, _)| CutOff { gateway: it.clone(), target: target.into() });
+        Ok((&gateways[main], cut_off))
     }
 
     /// Replaces the failures of members and nodes by the reports that other gateways get. Returns what the gateway at
@@ -226,8 +228,7 @@ impl Collector {
         run_all(&mut calls.into_iter(), CALLS_MAX).await?;
         let unreached = processes.iter().zip(&unreached).filter(|(_, is_unreached)| **is_unreached);
         Ok(unreached
-            .map(|(it, _)| CutOff { gateway: main.to_owned(), target: it.to_string() })
-            .collect())
+            .map_to_vec(|(it, _)| CutOff { gateway: main.to_owned(), target: it.to_string() }))
     }
 
     async fn cluster_in_time(&self, gateway: &str) -> Result<ClusterFacts, Failure> {

@@ -5,6 +5,7 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::BytesJson;
 use crate::support::{output, progress};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_diagnosis::{Diagnosis, Severity, Survey, diagnose};
 use rangedb_proto::v1::{ContendedKey, ListContendedKeysResponse};
 use serde::Serialize;
@@ -57,7 +58,7 @@ impl DoctorJson {
             let problem = it.problem.replace('\n', "\n          ");
             format!("{severity:<10}{problem}\n  remedy  {}\n\n", it.remedy)
         };
-        let problems: String = self.problems.iter().map(paragraph).collect();
+        let problems = self.problems.iter().map_to_vec(paragraph).concat();
         let state = if self.healthy { "is healthy" } else { "needs attention" };
         let Self { servers, servers_responding, .. } = self;
         let ranges = self.ranges.map(|count| format!(", ranges: {count}")).unwrap_or_default();
@@ -73,7 +74,7 @@ impl ContentionJson {
             key: BytesJson("key", key),
             conflicts,
         };
-        let keys = listed.keys.into_iter().map(key_json).collect();
+        let keys = listed.keys.into_iter().map_to_vec(key_json);
         Self { keys, missing_node_ids: listed.missing_node_ids }
     }
 
@@ -82,9 +83,9 @@ impl ContentionJson {
             return String::new();
         }
         let line = |it: &ContendedKeyJson| format!("{:>8}  {}\n", it.conflicts, it.key);
-        let lines: String = self.keys.iter().map(line).collect();
+        let lines = self.keys.iter().map_to_vec(line).concat();
         let without = |id: &u64| format!(", without node {id}");
-        let without: String = self.missing_node_ids.iter().map(without).collect();
+        let without = self.missing_node_ids.iter().map_to_vec(without).concat();
         format!("keys with the most conflicts in the last five minutes{without}:\n{lines}\n")
     }
 }

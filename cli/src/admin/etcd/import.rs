@@ -14,6 +14,7 @@ use crate::support::progress::Progress;
 use crate::support::{confirm, output};
 use bytes::Bytes;
 use futures::FutureExt as _;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_etcd::wire::event::EventType;
 use rangedb_etcd::wire::{LeaseTimeToLiveResponse, RangeRequest};
 use rangedb_etcd::{KeySpan, Keys, LeaseId};
@@ -290,7 +291,7 @@ impl Import {
                 }
             }
         }
-        let ttls = leases.iter().map(|lease| (lease.id, lease.granted_ttl)).collect::<Vec<_>>();
+        let ttls = leases.iter().map_to_vec(|lease| (LeaseId(lease.id), lease.granted_ttl));
         self.target.replace_leases(&ttls, attachments, self.target.revision()).await
     }
 }

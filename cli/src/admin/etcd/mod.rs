@@ -12,6 +12,7 @@ use crate::support::options::timeout;
 use crate::support::output::{BytesJson, escape, milliseconds};
 use crate::support::{confirm, output};
 use bytes::Bytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::RangeQuery;
 use rangedb_etcd::Keys;
 use rangedb_etcd::stores::CLOSED_ADVICE;
@@ -85,7 +86,7 @@ struct StoreJson {
 impl StoreJson {
     fn new(store: &EtcdStore) -> Self {
         let prefix = BytesJson("prefix", store.prefix.clone());
-        let urls = store.gateways.iter().map(|gateway| gateway.url.clone()).collect();
+        let urls = store.gateways.iter().map_to_vec(|gateway| gateway.url.clone());
         let EtcdStore { retention_ms, size_bytes, requires_login, awaits_users: closed, .. } =
             *store;
         Self { prefix, retention_ms, size_bytes, requires_login, closed, urls }
@@ -101,7 +102,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             })
         }
         Command::List => {
-            let json: Vec<_> = list(&mut admin).await?.iter().map(StoreJson::new).collect();
+            let json = list(&mut admin).await?.iter().map_to_vec(StoreJson::new);
             output::print(admin.output, &json, |all| table(all))
         }
         Command::Remove { prefix, confirmation } => {
@@ -148,7 +149,7 @@ async fn confirm_removal(admin: &mut Admin, prefix: &Bytes) -> Result<(), Failur
 
 fn table(stores: &[StoreJson]) -> String {
     let row = |store: &StoreJson| {
-        let urls: Vec<_> = store.urls.iter().map(|url| escape(url.as_bytes())).collect();
+        let urls = store.urls.iter().map_to_vec(|url| escape(url.as_bytes()));
         let login = match (store.closed, store.requires_login) {
             (true, _) => "closed",
             (false, true) => "required",
@@ -162,5 +163,8 @@ fn table(stores: &[StoreJson]) -> String {
             login.to_owned(),
         ]
     };
-    output::table(&["PREFIX", "RETENTION", "SIZE", "SERVED AT", "LOGIN"], stores.iter().map(row))
+    output::table(
+        &["PREFIX", "RETENTION", "SIZE", "SERVED AT", "LOGIN"],
+        stores.iter().map_to_vec(row),
+    )
 }

@@ -5,6 +5,7 @@ use crate::support::exit::Failure;
 use crate::support::progress::{self, Progress};
 use crate::support::user_file::{self, try_blocking};
 use bytes::Bytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::Client;
 use rangedb_etcd::{KeySpan, Keys, LeaseId, Revisions, wire};
 use rangedb_etcd_snapshot::{KeyValue, Snapshot};
@@ -26,9 +27,9 @@ pub(super) async fn copy(path: PathBuf, database: Client, keys: Keys) -> Result<
     let mut file = progress::during("checking the file", checked).await?;
     let snapshot = &file.snapshot;
     let (revision, count) = (snapshot.revision(), snapshot.value_sizes().len());
-    let ttls = snapshot.leases().iter().map(|it| (it.id, it.ttl_seconds)).collect::<Vec<_>>();
+    let ttls = snapshot.leases().iter().map_to_vec(|it| (LeaseId(it.id), it.ttl_seconds));
     let mut leases = BTreeSet::new();
-    for &(id, _) in &ttls {
+    for &(LeaseId(id), _) in &ttls {
         leases.insert(id.cast_unsigned());
     }
     let id = u64::from_be_bytes(*snapshot.hash().first_chunk().expect("a hash has 32 bytes"));

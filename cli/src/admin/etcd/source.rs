@@ -6,6 +6,7 @@ use crate::support::{password, user_file};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_etcd::wire::auth_client::AuthClient;
 use rangedb_etcd::wire::kv_client::KvClient;
 use rangedb_etcd::wire::lease_client::LeaseClient;
@@ -286,7 +287,7 @@ impl Source {
         let request = || self.request(LeaseLeasesRequest {});
         let listed = self.call(async || self.leases().lease_leases(request()).await);
         let listed = listed.await.map_err(|status| self.failure(&status))?;
-        Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
+        Ok(listed.leases.into_iter().map_to_vec(|lease| lease.id))
     }
 
     /// A lease with its keys; `None` if it has ended.

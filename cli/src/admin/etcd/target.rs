@@ -114,7 +114,7 @@ impl ImportTarget {
     /// Makes these the leases of the prefix. Each begins its time to live anew, as after an election in etcd.
     pub(super) async fn replace_leases(
         &mut self,
-        ttls_seconds: &[(i64, i64)],
+        ttls_seconds: &[(LeaseId, i64)],
         attachments: Writes,
         revision: i64,
     ) -> Result<(), Failure> {
@@ -124,7 +124,7 @@ impl ImportTarget {
         let record = |ttl_seconds| Some(LeaseRecord { ttl_seconds, revoking: false }.encode());
         let mut records = Writes::new();
         for &(id, ttl) in ttls_seconds {
-            records.insert(self.keys.lease(LeaseId(id)), record(ttl));
+            records.insert(self.keys.lease(id), record(ttl));
         }
         self.write(records, revision).await
     }

@@ -7,6 +7,7 @@ use crate::admin::{Admin, written};
 use crate::support::exit::{Exit, Failure};
 use crate::support::output;
 use bytes::Bytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::split_range_request::At;
 use rangedb_proto::v1::{
     MergeRangeRequest, MoveReplicaRequest, RangePlan, RangeStatus, ScatterRangesRequest, SplitBy,
@@ -156,10 +157,10 @@ async fn scatter(
             }
         }
     }
-    let json: Vec<_> = plans.iter().map(|plan| RangePlanJson::new(plan, execution)).collect();
+    let json = plans.iter().map_to_vec(|plan| RangePlanJson::new(plan, execution));
     output::print(admin.output, &json, |plans| match plans.len() {
         0 => "nothing to do: already distributed evenly".to_owned(),
-        _ => plans.iter().map(RangePlanJson::text).collect::<Vec<_>>().join("\n"),
+        _ => plans.iter().map_to_vec(RangePlanJson::text).join("\n"),
     })?;
     if let Some(first) = failures.first() {
         let (count, total) = (failures.len(), plans.len());

@@ -11,6 +11,7 @@ use crate::support::output::{self, BytesJson, escape};
 use crate::support::progress::Progress;
 use bytes::Bytes;
 use jobs::JobCommand;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{
     GetRangeRequest, GetRangeResponse, ListRangesRequest, RangeStatus, range_job_status,
 };
@@ -112,7 +113,7 @@ impl RangeJson {
             conf_version: range.conf_version,
             leader_node_id: range.leader_node_id,
             size_bytes: range.size_bytes,
-            replicas: range.replicas.iter().map(replica).collect(),
+            replicas: range.replicas.iter().map_to_vec(replica),
             reads_per_second: range.reads_per_second,
             writes_per_second: range.writes_per_second,
             bytes_written_per_second: range.bytes_written_per_second,
@@ -172,7 +173,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         Command::List { sort: by } => {
             let mut ranges = all(&mut admin).await?;
             sort(&mut ranges, by);
-            let json: Vec<_> = ranges.iter().map(RangeJson::new).collect();
+            let json = ranges.iter().map_to_vec(RangeJson::new);
             output::print(admin.output, &json, |_| list_text(&ranges))
         }
         Command::Show { range, key } => show(range_request(range, key), admin).await,
@@ -241,11 +242,10 @@ fn list_text(ranges: &[RangeStatus]) -> String {
         None => "unknown".to_owned(),
     };
     let row = |range: &RangeStatus| {
-        let replicas: Vec<_> = range
+        let replicas = range
             .replicas
             .iter()
-            .map(|replica| format!("{}:{}", replica.node_id, replica.role))
-            .collect();
+            .map_to_vec(|replica| format!("{}:{}", replica.node_id, replica.role));
         vec![
             range.range_id.to_string(),
             escape(&range.start),
@@ -259,7 +259,7 @@ fn list_text(ranges: &[RangeStatus]) -> String {
             replicas.join(" "),
         ]
     };
-    output::table(&head, ranges.iter().map(row))
+    output::table(&head, ranges.iter().map_to_vec(row))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::support::progress::Progress;
 use crate::support::{connect, output, user_file};
 use bytes::Bytes;
 use futures::FutureExt as _;
-use rangedb_cli_formats::printable;
+use rangedb_cli_formats::{MapToVec as _, printable};
 use rangedb_proto::v1::{GetRangeRequest, SplitAtKeysRequest};
 use rangedb_service::grpc::text_file;
 use rangedb_types::is_before_end;
@@ -118,8 +118,8 @@ fn passes(keys: &[Bytes]) -> [Vec<Vec<Bytes>>; 2] {
     let between: Vec<Bytes> =
         groups.clone().filter_map(|it| it.get(SPLIT_KEYS_MAX).cloned()).collect();
     [
-        between.chunks(SPLIT_KEYS_MAX).map(<[Bytes]>::to_vec).collect(),
-        groups.map(|group| group[..group.len().min(SPLIT_KEYS_MAX)].to_vec()).collect(),
+        between.chunks(SPLIT_KEYS_MAX).map_to_vec(<[Bytes]>::to_vec),
+        groups.map_to_vec(|group| group[..group.len().min(SPLIT_KEYS_MAX)].to_vec()),
     ]
 }
 

@@ -6,6 +6,7 @@ use crate::support::exit::Failure;
 use crate::support::output;
 use crate::support::progress::Progress;
 use bytes::Bytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{
     ListRangesRequest, RangeStatus, ReplicaChecksum, VerifyRangeRequest, VerifyRangeResponse,
 };
@@ -80,7 +81,7 @@ impl VerificationJson {
             range_id,
             consistent: response.consistent,
             result: Comparison::of(response),
-            replicas: response.replicas.iter().map(checksum).collect(),
+            replicas: response.replicas.iter().map_to_vec(checksum),
         }
     }
 }
@@ -135,7 +136,7 @@ pub async fn run(range_id: Option<u64>, mut admin: Admin) -> Result<(), Failure>
             let mut verifier =
                 Verifier { admin: &mut admin, progress: &progress, results: Results::default() };
             walk::visit_all(&mut verifier).await?;
-            verifier.results.0.into_iter().map(|(_, result)| result).collect()
+            verifier.results.0.into_iter().map_to_vec(|(_, result)| result)
         }
     };
     drop(progress);
@@ -158,9 +159,10 @@ fn problems(results: &[VerificationJson]) -> Option<String> {
 }
 
 fn table(results: &[VerificationJson]) -> String {
-    let rows = results.iter().flat_map(|range| {
-        range.replicas.iter().map(move |replica| {
-            vec![
+    let mut rows = Vec::new();
+    for range in results {
+        for replica in &range.replicas {
+            rows.push(vec![
                 range.range_id.to_string(),
                 range.result.label().to_owned(),
                 replica.node_id.to_string(),
@@ -169,9 +171,9 @@ fn table(results: &[VerificationJson]) -> String {
                 replica.checksum.clone(),
                 replica.entries.to_string(),
                 replica.error.clone(),
-            ]
-        })
-    });
+            ]);
+        }
+    }
     let head = ["RANGE", "RESULT", "NODE", "REPLICA", "APPLIED", "CHECKSUM", "ENTRIES", "ERROR"];
     output::table(&head, rows)
 }

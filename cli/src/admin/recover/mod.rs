@@ -16,6 +16,7 @@ use crate::support::moment::{time_of, version_text};
 use crate::support::options::Options;
 use crate::support::output::OutputFormat;
 use crate::support::{confirm, output};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::Version;
 use rangedb_proto::v1::recover_request::Action;
 use rangedb_proto::v1::recovery_status::Phase;
@@ -210,7 +211,7 @@ fn moment(version: u64) -> String {
 }
 
 fn print(format: OutputFormat, status: &RecoveryStatus) -> Result<(), Failure> {
-    let ranges = status.ranges.iter().map(|range| RecoveredJson {
+    let ranges = status.ranges.iter().map_to_vec(|range| RecoveredJson {
         start: output::escape(&range.start),
         end: output::escape(&range.end),
         range_id: known(range.range_id),
@@ -222,7 +223,7 @@ fn print(format: OutputFormat, status: &RecoveryStatus) -> Result<(), Failure> {
         phase: status.phase().as_str_name().to_lowercase(),
         lost_node_ids: status.lost_node_ids.clone(),
         waiting_for: status.waiting_for.clone(),
-        ranges: ranges.collect(),
+        ranges,
         rewind_version: rewind.map(|it| it.to_string()),
         hold_id: status.hold_id,
         rewind_job_id: known(status.rewind_job_id),
@@ -253,7 +254,7 @@ fn text(status: &RecoveryStatus) -> String {
     if !status.ranges.is_empty() {
         lines.push(output::table(
             &["START", "END", "SURVIVOR", "COMPLETE UP TO"],
-            status.ranges.iter().map(row),
+            status.ranges.iter().map_to_vec(row),
         ));
     }
     if !status.waiting_for.is_empty() {

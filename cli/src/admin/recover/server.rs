@@ -6,6 +6,7 @@ use super::{source, survivors};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::{clock, confirm, output};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_cli_server::server::StoppedServer;
 use rangedb_placement::process::lost_servers::LostServers;
 use rangedb_placement::process::recovery::{SurvivingState, accepts_connections};
@@ -140,7 +141,7 @@ fn check_silent(lost: &[String]) -> Result<(), Failure> {
 
 impl LossJson {
     fn new(source: &SurvivingState, loss: &LostServers, address: String, lost: &[String]) -> Self {
-        let spans = loss.spans_without_survivor.iter().map(|span| SpanJson {
+        let spans = loss.spans_without_survivor.iter().map_to_vec(|span| SpanJson {
             start: output::escape(&span.start),
             end: output::escape(&span.end),
         });
@@ -152,7 +153,7 @@ impl LossJson {
             survivors: loss.survivors.iter().cloned().collect(),
             ranges: source.state.range_count(),
             ranges_without_majority: loss.ranges_without_majority,
-            spans_without_survivor: spans.collect(),
+            spans_without_survivor: spans,
             rewinds: loss.recovery.rewinds,
             changed: loss.is_new,
         }
@@ -176,9 +177,12 @@ impl LossJson {
         ];
         let spans = &self.spans_without_survivor;
         if !spans.is_empty() {
-            let rows = spans.iter().map(|span| vec![span.start.clone(), span.end.clone()]);
+            let rows = spans
+                .iter()
+                .take(SPANS_SHOWN_MAX)
+                .map_to_vec(|span| vec![span.start.clone(), span.end.clone()]);
             lines.push(format!("ONLY LOST SERVERS HAVE THE KEYS of {} ranges:", spans.len()));
-            lines.push(output::table(&["START", "END"], rows.take(SPANS_SHOWN_MAX)));
+            lines.push(output::table(&["START", "END"], rows));
         }
         lines
     }

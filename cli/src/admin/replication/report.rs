@@ -5,6 +5,7 @@ use crate::support::moment::{time_of, version_text};
 use crate::support::output::{duration_text, escape};
 use crate::support::{confirm, output};
 use indicatif::HumanBytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::Version;
 use rangedb_proto::v1::replication_link::State;
 use rangedb_proto::v1::{
@@ -169,8 +170,8 @@ impl StatusJson {
     pub fn new(status: ReplicationStatus) -> Self {
         Self {
             cluster_id: status.cluster_id,
-            links: status.links.into_iter().map(LinkJson::new).collect(),
-            exports: status.exports.into_iter().map(ExportJson::new).collect(),
+            links: status.links.into_iter().map_to_vec(LinkJson::new),
+            exports: status.exports.into_iter().map_to_vec(ExportJson::new),
             warnings: status.warnings,
         }
     }
@@ -179,11 +180,11 @@ impl StatusJson {
         let mut tables = Vec::new();
         if !self.links.is_empty() {
             let head = ["LINK", "PREFIX", "FROM", "STATE", "DETAILS"];
-            tables.push(output::table(&head, self.links.iter().map(LinkJson::row)));
+            tables.push(output::table(&head, self.links.iter().map_to_vec(LinkJson::row)));
         }
         if !self.exports.is_empty() {
             let head = ["EXPORT", "PREFIX", "TO CLUSTER", "DETAILS"];
-            tables.push(output::table(&head, self.exports.iter().map(ExportJson::row)));
+            tables.push(output::table(&head, self.exports.iter().map_to_vec(ExportJson::row)));
         }
         if tables.is_empty() {
             return "nothing is replicated; begin with `admin replication allow` on the source"

@@ -7,6 +7,7 @@ use crate::support::options::Options;
 use crate::support::output::BytesJson;
 use crate::support::progress::Progress;
 use crate::support::{confirm, output};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::key_difference::Kind;
 use rangedb_proto::v1::{KeyDifference, VerifyLinkRequest, VerifyLinkResponse};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -118,7 +119,7 @@ impl VerifiedJson {
             (false, true) => format!("differs from its source in {named}"),
             (false, false) => format!("differs from its source in more than {named} (see --limit)"),
         };
-        let differences: String = self.differences.iter().map(|it| it.line.as_str()).collect();
+        let differences = self.differences.iter().map_to_vec(|it| it.line.as_str()).concat();
         let mut lines =
             vec![format!("{differences}link {name} {verdict}, at version {source_version}")];
         if self.in_transit_keys > 0 {

@@ -4,6 +4,7 @@ use crate::admin::{Collector, Scope, require_gateway};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::{output, progress};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_diagnosis::{ServerKind, Survey, SurveyedServer};
 use rangedb_proto::v1::NodeStatus;
 use serde::Serialize;
@@ -39,7 +40,7 @@ struct ServerJson {
 impl ServerJson {
     fn new(server: &SurveyedServer, survey: &Survey) -> Self {
         let cluster = survey.cluster.as_ref().ok();
-        let node_ids: Vec<_> = server.of_kind(ServerKind::Node).map(|node| node.id).collect();
+        let node_ids = server.of_kind(ServerKind::Node).map_to_vec(|node| node.id);
         let nodes: Vec<_> = node_ids.iter().filter_map(|id| cluster?.node(*id)).collect();
         let sum = |of: fn(&NodeStatus) -> u64| nodes.iter().map(|it| of(it)).reduce(|a, b| a + b);
         let has_reported_disks = nodes.iter().all(|node| node.capacity_bytes > 0);
@@ -78,7 +79,7 @@ impl ServerJson {
             (Some(id), Some(role)) => Some(format!("{id} ({role})")),
             _ => self.is_member.then(|| "member".to_owned()),
         };
-        let node_ids: Vec<_> = self.node_ids.iter().map(u64::to_string).collect();
+        let node_ids = self.node_ids.iter().map_to_vec(u64::to_string);
         let cells = [
             Some(self.address.clone()),
             Some(self.state.clone()),
@@ -94,7 +95,7 @@ impl ServerJson {
             self.software_version.clone(),
         ];
         let or_dash = |cell: Option<String>| cell.filter(|it| !it.is_empty()).unwrap_or("-".into());
-        cells.into_iter().map(or_dash).collect()
+        cells.into_iter().map_to_vec(or_dash)
     }
 }
 
@@ -132,7 +133,7 @@ pub async fn run(options: &Options) -> Result<(), Failure> {
             rangedb_types::text::printable(why)
         );
     }
-    let servers: Vec<_> = survey.servers().iter().map(|it| ServerJson::new(it, &survey)).collect();
+    let servers = survey.servers().iter().map_to_vec(|it| ServerJson::new(it, &survey));
     let head = [
         "SERVER",
         "STATE",
@@ -148,6 +149,6 @@ pub async fn run(options: &Options) -> Result<(), Failure> {
         "RELEASE",
     ];
     output::print(options.output, &servers, |all| {
-        output::table(&head, all.iter().map(ServerJson::row))
+        output::table(&head, all.iter().map_to_vec(ServerJson::row))
     })
 }

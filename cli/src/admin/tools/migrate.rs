@@ -4,6 +4,7 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output;
 use crate::support::progress::Progress;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_migrate::MigrateError;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -33,12 +34,12 @@ pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failur
         _ => Failure::other(error.to_string()),
     })?;
     drop(progress);
-    let migrated = migrated.iter().map(|path| path.display().to_string()).collect();
+    let migrated = migrated.iter().map_to_vec(|path| path.display().to_string());
     output::print(options.output, &MigratedJson { migrated }, |json| {
         if json.migrated.is_empty() {
             return format!("nothing to do: {} needs no migration", folder.display());
         }
-        let lines: Vec<_> = json.migrated.iter().map(|path| format!("migrated {path}")).collect();
+        let lines = json.migrated.iter().map_to_vec(|path| format!("migrated {path}"));
         lines.join("\n")
     })
 }

@@ -4,6 +4,7 @@ use super::{Answer, Attempt, Entry, Found, WatchedVersions, Write};
 use crate::support::connect::{RESPONSE_BYTES_MAX, request};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::AuthenticatedChannel;
 use rangedb_etcd::wire::compare::{CompareTarget, TargetUnion};
 use rangedb_etcd::wire::kv_client::KvClient;
@@ -35,15 +36,14 @@ impl Etcd {
     }
 
     pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
-        let puts =
-            writes.into_iter().map(|(key, value)| encode_write((key, Some(value)))).collect();
+        let puts = writes.into_iter().map_to_vec(|(key, value)| encode_write((key, Some(value))));
         let response = self.txn(Vec::new(), puts).await?;
         Ok(if response.succeeded { revision(response.header) } else { 0 })
     }
 
     pub async fn begin_with_keys(&self, keys: Vec<Bytes>) -> Answer<Attempt> {
         let get = |key| Request::RequestRange(wire::RangeRequest { key, ..Default::default() });
-        let got = self.txn(Vec::new(), keys.into_iter().map(get).collect()).await?;
+        let got = self.txn(Vec::new(), keys.into_iter().map_to_vec(get)).await?;
         Ok(attempt_with(got.responses.into_iter().flat_map(|it| match it.response {
             Some(Response::ResponseRange(range)) => range.kvs,
             _ => Vec::new(),
@@ -58,7 +58,7 @@ impl Etcd {
 
     pub async fn commit(&self, attempt: Attempt, writes: Vec<Write>) -> Answer<bool> {
         let compare = attempt.found.into_iter().map(|it| unchanged(it.key, it.version)).collect();
-        Ok(self.txn(compare, writes.into_iter().map(encode_write).collect()).await?.succeeded)
+        Ok(self.txn(compare, writes.into_iter().map_to_vec(encode_write)).await?.succeeded)
     }
 
     async fn txn(

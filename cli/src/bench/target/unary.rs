@@ -4,6 +4,7 @@ use super::{Answer, Attempt, Entry, Found, WatchedVersions, Write};
 use crate::support::connect::{RESPONSE_BYTES_MAX, request};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::AuthenticatedChannel;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
@@ -55,8 +56,8 @@ impl Unary {
     }
 
     pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
-        let writes = writes.into_iter().map(|(key, value)| encode_write((key, Some(value))));
-        let batch = request(v1::BatchRequest { writes: writes.collect() }, self.timeout);
+        let writes = writes.into_iter().map_to_vec(|(key, value)| encode_write((key, Some(value))));
+        let batch = request(v1::BatchRequest { writes }, self.timeout);
         Ok(self.rpc.clone().batch(batch).await?.into_inner().version)
     }
 
@@ -82,7 +83,7 @@ impl Unary {
         let got = self.rpc.clone().batch_get(request(get, self.timeout)).await?.into_inner();
         let found = keys.iter().cloned().zip(got.values).filter(|(_, it)| it.found);
         let found =
-            found.map(|(key, it)| Entry { key, value: it.value, version: it.version }).collect();
+            found.map_to_vec(|(key, it)| Entry { key, value: it.value, version: it.version });
         Ok(Attempt { found, token, reads: v1::TransactionReads { keys, spans: Vec::new() } })
     }
 
@@ -107,7 +108,7 @@ impl Unary {
     pub async fn commit(&self, attempt: Attempt, writes: Vec<Write>) -> Answer<bool> {
         let commit = v1::CommitRequest {
             token: attempt.token,
-            writes: writes.into_iter().map(encode_write).collect(),
+            writes: writes.into_iter().map_to_vec(encode_write),
             reads: Some(attempt.reads),
             first_attempt: true,
         };
@@ -137,5 +138,5 @@ fn encode_write((key, value): Write) -> v1::TransactionWrite {
 }
 
 fn versions(message: v1::WatchResponse) -> Vec<u64> {
-    message.changes.iter().map(|change| change.version).collect()
+    message.changes.iter().map_to_vec(|change| change.version)
 }

@@ -16,7 +16,7 @@ use crate::support::{progress, user_file};
 use futures::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
 use parameters::Parameters;
-use rangedb_cli_formats::SheetFormat;
+use rangedb_cli_formats::{MapToVec as _, SheetFormat};
 use rangedb_client::{Error, Query, QueryStatistics, Rows};
 use rangedb_service::grpc::text_file;
 use rangedb_types::text::{is_control, printable, printable_json};
@@ -162,7 +162,7 @@ fn pointing_at_position(error: Error, sql: &str) -> Failure {
 /// A line of the text, and a caret below one of its characters. Both count from 1.
 fn marked(sql: &str, line: usize, column: usize) -> Option<String> {
     let line = sql.split('\n').nth(line.checked_sub(1)?)?;
-    let shown: Vec<char> = line.chars().map(|it| if is_control(it) { ' ' } else { it }).collect();
+    let shown = line.chars().map_to_vec(|it| if is_control(it) { ' ' } else { it });
     let at = column.checked_sub(1)?.min(shown.len());
     let (start, end) =
         (at.saturating_sub(CONTEXT_CHARACTERS), shown.len().min(at + CONTEXT_CHARACTERS));

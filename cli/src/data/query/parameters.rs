@@ -2,6 +2,7 @@
 //! never guessed from its text.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::Query;
 use serde::de::IgnoredAny;
 use std::ffi::OsString;
@@ -63,7 +64,7 @@ impl clap::FromArgMatches for Parameters {
         let mut all: Vec<_> = places(TEXT).into_iter().zip(texts.map(Parameter::Text)).collect();
         all.extend(places(JSON).into_iter().zip(others.map(Parameter::Json)));
         all.sort_by_key(|(place, _)| *place);
-        Ok(Self(all.into_iter().map(|(_, parameter)| parameter).collect()))
+        Ok(Self(all.into_iter().map_to_vec(|(_, parameter)| parameter)))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -2,6 +2,7 @@
 //! determine the widths. A longer cell shifts the rest of its line, and is never cut.
 
 use crate::support::output::escape;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_types::text::printable_json;
 use unicode_width::UnicodeWidthStr as _;
 
@@ -27,15 +28,15 @@ pub struct Table {
 
 impl Table {
     pub fn new(names: &[String]) -> Self {
-        let names: Vec<String> = names.iter().map(|name| escape(name.as_bytes())).collect();
+        let names = names.iter().map_to_vec(|name| escape(name.as_bytes()));
         let column =
             |name: &String| Column { width: name.width().min(WIDTH_MAX), is_numeric: None };
-        Self { columns: names.iter().map(column).collect(), sample: vec![names], sample_bytes: 0 }
+        Self { columns: names.iter().map_to_vec(column), sample: vec![names], sample_bytes: 0 }
     }
 
     /// Takes the JSON texts of a row, and returns the lines that are complete.
     pub fn add(&mut self, cells: &[String]) -> Vec<String> {
-        let texts: Vec<String> = cells.iter().map(|json| text_of(json)).collect();
+        let texts = cells.iter().map_to_vec(|json| text_of(json));
         if self.sample.is_empty() {
             return vec![self.line(&texts)];
         }
@@ -54,7 +55,7 @@ impl Table {
 
     /// Returns the lines that were kept back.
     pub fn finish(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.sample).iter().map(|texts| self.line(texts)).collect()
+        std::mem::take(&mut self.sample).iter().map_to_vec(|texts| self.line(texts))
     }
 
     fn line(&self, texts: &[String]) -> String {

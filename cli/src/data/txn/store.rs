@@ -11,6 +11,7 @@ use crate::support::output::milliseconds;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::{SavedLocks, SavedTransaction, Version};
 use serde::{Deserialize, Serialize};
 use std::fs::DirEntry;
@@ -220,10 +221,10 @@ impl FileJson {
         Self {
             token: text(&saved.token),
             isolation: saved.isolation.into(),
-            writes: saved.writes.iter().map(|(k, v)| (text(k), v.as_ref().map(text))).collect(),
-            ttls: saved.ttls.iter().map(|(key, ttl)| (text(key), milliseconds(*ttl))).collect(),
-            keys_read: saved.keys_read.iter().map(text).collect(),
-            spans_read: saved.spans_read.iter().map(|(a, b)| (text(a), text(b))).collect(),
+            writes: saved.writes.iter().map_to_vec(|(k, v)| (text(k), v.as_ref().map(text))),
+            ttls: saved.ttls.iter().map_to_vec(|(key, ttl)| (text(key), milliseconds(*ttl))),
+            keys_read: saved.keys_read.iter().map_to_vec(text),
+            spans_read: saved.spans_read.iter().map_to_vec(|(a, b)| (text(a), text(b))),
             locks: saved.locks.as_ref().map(|locks| LocksJson {
                 has_snapshot: locks.has_snapshot,
                 primary_key: locks.primary_key.as_ref().map(text),

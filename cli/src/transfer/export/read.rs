@@ -9,7 +9,7 @@ use crate::support::exit::Failure;
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
 use indicatif::ProgressBar;
-use rangedb_cli_formats::Record;
+use rangedb_cli_formats::{MapToVec as _, Record};
 use rangedb_client::{Client, Entries, Entry, Error, RangeQuery, Version};
 use rangedb_host::boxed;
 use rangedb_proto::v1::ListRangesRequest;
@@ -109,7 +109,7 @@ impl Scan {
             entries: None,
             batches: VecDeque::new(),
         };
-        bounds.windows(2).map(part).collect()
+        bounds.windows(2).map_to_vec(part)
     }
 }
 

@@ -21,7 +21,7 @@ use checked::{CheckedFile, Checks, Opened};
 use importer::{Importer, SortSpace};
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
-use rangedb_cli_formats::ReadOptions;
+use rangedb_cli_formats::{MapToVec as _, ReadOptions};
 use rangedb_client::Client;
 use rangedb_proto::v1::ClusterStatusRequest;
 use resume::{Progress, StateFile};
@@ -266,7 +266,7 @@ async fn verify(source: Source, options: &Options, bar: &ProgressBar) -> Result<
     let started = Instant::now();
     let database = &connect::client(options).await?;
     let read = |keys: Vec<bytes::Bytes>| async move {
-        Ok(database.batch_get(keys).await?.into_iter().map(|found| Some(found?.value)).collect())
+        Ok(database.batch_get(keys).await?.into_iter().map_to_vec(|found| Some(found?.value)))
     };
     let comparison = verify::compare(source.read(), read).await?;
     bar.finish_and_clear();

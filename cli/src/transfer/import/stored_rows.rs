@@ -10,7 +10,7 @@ use crate::support::exit::Failure;
 use crate::support::user_file::try_blocking;
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use rangedb_cli_formats::{Record, excerpt, of_row_number, row_number};
+use rangedb_cli_formats::{MapToVec as _, Record, excerpt, of_row_number, row_number};
 use rangedb_client::{Client, Conditional, Error, Operations, RangeQuery};
 use std::pin::pin;
 
@@ -137,7 +137,7 @@ async fn is_unused(database: &Client, first: Bytes, last: Bytes) -> bool {
 
 async fn stored_values(database: &Client, keys: Vec<Bytes>) -> Result<Values, Failure> {
     let stored = database.batch_get(keys).await.map_err(read_failure)?;
-    Ok(stored.into_iter().map(|found| found.map(|it| it.value)).collect())
+    Ok(stored.into_iter().map_to_vec(|found| found.map(|it| it.value)))
 }
 
 fn read_failure(error: Error) -> Failure {

@@ -7,7 +7,7 @@ use crate::support::exit::Failure;
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, stream};
-use rangedb_cli_formats::{Record, excerpt};
+use rangedb_cli_formats::{MapToVec as _, Record, excerpt};
 use serde::Serialize;
 use std::collections::HashMap;
 use std::pin::pin;
@@ -45,7 +45,7 @@ pub fn read_back<'a>(
     let reads =
         stream::poll_fn(move |context| batches.poll_recv(context)).map(move |batch| async move {
             let batch = batch?;
-            let values = read(batch.iter().map(|record| record.key.clone()).collect()).await?;
+            let values = read(batch.iter().map_to_vec(|record| record.key.clone())).await?;
             Ok::<_, Failure>((batch, values))
         });
     reads.buffered(BATCHES_MAX)
@@ -66,7 +66,7 @@ where
     }
     comparison.different = suspects.values().filter(|&&exists| exists).count() as u64;
     comparison.missing = suspects.len() as u64 - comparison.different;
-    comparison.examples = suspects.keys().take(EXAMPLES_MAX).map(|key| excerpt(key)).collect();
+    comparison.examples = suspects.keys().take(EXAMPLES_MAX).map_to_vec(|key| excerpt(key));
     Ok(comparison)
 }
 

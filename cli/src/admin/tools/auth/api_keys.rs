@@ -7,6 +7,7 @@ use crate::support::clock::date;
 use crate::support::exit::Failure;
 use crate::support::options::timeout;
 use crate::support::output::{self, OutputFormat};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{
     ApiKey, CreateApiKeyRequest, CreateApiKeyResponse, DeleteApiKeyRequest, ListApiKeysRequest,
 };
@@ -86,10 +87,10 @@ pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
         }
         Command::List => {
             let keys = read(auth.client.list_api_keys(ListApiKeysRequest {}).await)?.keys;
-            let keys: Vec<_> = keys.into_iter().map(ApiKeyJson::new).collect();
+            let keys = keys.into_iter().map_to_vec(ApiKeyJson::new);
             output::print(auth.output, &keys, |keys| {
                 let head = ["ID", "ROLES", "CREATED", "EXPIRES", "RATE LIMIT", "DESCRIPTION"];
-                output::table(&head, keys.iter().map(ApiKeyJson::row))
+                output::table(&head, keys.iter().map_to_vec(ApiKeyJson::row))
             })
         }
     }

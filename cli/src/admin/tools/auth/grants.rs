@@ -3,6 +3,7 @@
 use crate::support::output::BytesJson;
 use bytes::Bytes;
 use rangedb_auth::Grant;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1;
 use serde::Serialize;
 
@@ -28,7 +29,7 @@ impl GrantJson {
 
 /// All grants on one line.
 pub fn joined(grants: &[GrantJson]) -> String {
-    grants.iter().map(GrantJson::text).collect::<Vec<_>>().join(", ")
+    grants.iter().map_to_vec(GrantJson::text).join(", ")
 }
 
 /// The message for a grant of the arguments.

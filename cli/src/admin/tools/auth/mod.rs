@@ -14,6 +14,7 @@ use crate::support::output::OutputFormat;
 use crate::support::{connect, output};
 use grants::{GrantJson, joined};
 use rangedb_auth::Action;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::auth_client::AuthClient;
 use rangedb_proto::v1::{CheckPermissionRequest, WhoAmIRequest};
 use serde::Serialize;
@@ -83,13 +84,13 @@ async fn whoami(mut auth: Auth) -> Result<(), Failure> {
     let json = IdentityJson {
         identity: found.identity,
         roles: found.roles,
-        grants: found.grants.iter().map(GrantJson::new).collect(),
+        grants: found.grants.iter().map_to_vec(GrantJson::new),
         expires_at: found.expires_at,
     };
     output::print(auth.output, &json, |json| {
         let (identity, expires) = (json.identity.clone(), date(json.expires_at));
         let row = vec![identity, json.roles.join(", "), joined(&json.grants), expires];
-        output::table(&["IDENTITY", "ROLES", "GRANTS", "EXPIRES"], [row])
+        output::table(&["IDENTITY", "ROLES", "GRANTS", "EXPIRES"], vec![row])
     })
 }
 

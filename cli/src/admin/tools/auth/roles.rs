@@ -5,6 +5,7 @@ use super::{Auth, read, written};
 use crate::support::exit::Failure;
 use crate::support::output;
 use rangedb_auth::Grant;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{DeleteRoleRequest, ListRolesRequest, PutRoleRequest, Role};
 use serde::Serialize;
 
@@ -45,7 +46,7 @@ struct RoleJson {
 
 impl RoleJson {
     fn new(role: &Role) -> Self {
-        let grants = role.grants.iter().map(GrantJson::new).collect();
+        let grants = role.grants.iter().map_to_vec(GrantJson::new);
         Self { name: role.name.clone(), grants, built_in: role.built_in }
     }
 
@@ -56,7 +57,7 @@ impl RoleJson {
 }
 
 fn table(roles: &[RoleJson]) -> String {
-    output::table(&["ROLE", "GRANTS", "BUILT IN"], roles.iter().map(RoleJson::row))
+    output::table(&["ROLE", "GRANTS", "BUILT IN"], roles.iter().map_to_vec(RoleJson::row))
 }
 
 pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
@@ -68,11 +69,11 @@ pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
         }
         Command::List => {
             let roles = read(auth.client.list_roles(ListRolesRequest {}).await)?.roles;
-            let roles: Vec<_> = roles.iter().map(RoleJson::new).collect();
+            let roles = roles.iter().map_to_vec(RoleJson::new);
             return output::print(auth.output, &roles, |roles| table(roles));
         }
     };
-    let grants = grants.into_iter().map(to_wire).collect();
+    let grants = grants.into_iter().map_to_vec(to_wire);
     let request = PutRoleRequest { name, grants, create };
     let role = RoleJson::new(&written(auth.client.put_role(request).await)?);
     output::print(auth.output, &role, |role| table(std::slice::from_ref(role)))

@@ -3,6 +3,7 @@
 use super::{Auth, read, written};
 use crate::support::exit::Failure;
 use crate::support::{output, password};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_proto::v1::{
     DeleteUserRequest, ListUsersRequest, PutUserRequest, RevokeTokensRequest, User, WhoAmIRequest,
 };
@@ -82,7 +83,10 @@ pub fn limit_text(units: u32) -> String {
 }
 
 fn table(users: &[UserJson]) -> String {
-    output::table(&["USER", "ROLES", "RATE LIMIT", "PASSWORD"], users.iter().map(UserJson::row))
+    output::table(
+        &["USER", "ROLES", "RATE LIMIT", "PASSWORD"],
+        users.iter().map_to_vec(UserJson::row),
+    )
 }
 
 pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
@@ -123,7 +127,7 @@ pub async fn run(command: Command, mut auth: Auth) -> Result<(), Failure> {
         }
         Command::List => {
             let users = read(auth.client.list_users(ListUsersRequest {}).await)?.users;
-            let users: Vec<_> = users.into_iter().map(UserJson::new).collect();
+            let users = users.into_iter().map_to_vec(UserJson::new);
             return output::print(auth.output, &users, |users| table(users));
         }
     };

@@ -12,6 +12,7 @@ use crate::support::files::{self, Access};
 use crate::support::options::Options;
 use authority::{Authority, Subject, cluster_name};
 use clap::ValueEnum as _;
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_host::SystemClock;
 use rangedb_service::grpc::text_file;
 use rangedb_types::WallClock as _;
@@ -189,8 +190,8 @@ fn create_node(dir: &Path, arguments: NodeArguments) -> Result<(), Failure> {
         kinds = ProcessKind::value_variants().to_vec();
     }
     let authority = Authority::load(dir, PROCESSES)?;
-    let uris = kinds.iter().map(|kind| format!("rangedb://{}/{kind}", authority.cluster));
-    let subject = Subject { name: hosts[0].clone(), uris: uris.collect(), hosts };
+    let uris = kinds.iter().map_to_vec(|kind| format!("rangedb://{}/{kind}", authority.cluster));
+    let subject = Subject { name: hosts[0].clone(), uris, hosts };
     write_signed(&authority, &subject, "node", dir, &issuance)?;
     copy(dir, &issuance, &[PROCESSES, CLIENTS])
 }

@@ -4,6 +4,7 @@ use super::{ISSUED, pem};
 use crate::support::clock::{date, unix_now};
 use crate::support::exit::Failure;
 use crate::support::output::{self, OutputFormat};
+use rangedb_cli_formats::MapToVec as _;
 use serde::Serialize;
 use std::net::IpAddr;
 use std::path::Path;
@@ -27,7 +28,7 @@ pub fn run(dir: &Path, format: OutputFormat) -> Result<(), Failure> {
             let expired = if *expires_at <= unix_now() { " (expired)" } else { "" };
             vec![file.clone(), format!("{}{expired}", date(*expires_at)), names.join(" ")]
         };
-        output::table(&["FILE", "EXPIRES", "NAMES"], certificates.iter().map(row))
+        output::table(&["FILE", "EXPIRES", "NAMES"], certificates.iter().map_to_vec(row))
     })
 }
 
@@ -35,7 +36,7 @@ pub fn run(dir: &Path, format: OutputFormat) -> Result<(), Failure> {
 pub fn list(dir: &Path) -> Result<Vec<CertificateJson>, Failure> {
     let entries = std::fs::read_dir(dir)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", dir.display())))?;
-    let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    let mut paths = entries.flatten().map_to_vec(|entry| entry.path());
     paths.retain(|path| {
         path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("crt"))
     });
