@@ -78,7 +78,8 @@ pub fn root() -> clap::Command {
 
 /// Parses a command without the name of the program. The options that it does not give are those of `base`.
 pub fn parse_line(words: &[OsString], base: &Options) -> Result<(Command, Options), clap::Error> {
-    let words: Vec<OsString> = ["rangedb-cli".into()].into_iter().chain(words.to_vec()).collect();
+    let mut words = words.to_vec();
+    words.insert(0, "rangedb-cli".into());
     let matches = help::matches(Command::augment_subcommands(root()), &words)?;
     Ok((Command::from_arg_matches(&matches)?, options_of(&matches, base)?))
 }

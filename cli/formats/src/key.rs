@@ -3,7 +3,6 @@
 //! Invariants: different texts or numbers in a column give different keys; numbers sort by their size; the key does not
 //! depend on the size of other rows' numbers. Users store these keys, so their form never changes.
 
-use super::MapToVec as _;
 use bytes::Bytes;
 
 /// Numbers are padded to this many digits.
@@ -39,17 +38,20 @@ pub fn row_number(key: &[u8]) -> Option<u64> {
 
 /// Joins the parts with slashes. Only the last one may contain further ones.
 pub fn of_parts(parts: &[KeyPart]) -> Bytes {
-    let escaped = |byte: &u8| match byte {
-        b'/' => b"%2F".to_vec(),
-        b'%' => b"%25".to_vec(),
-        other => vec![*other],
-    };
-    let written = parts.iter().enumerate().map_to_vec(|(at, part)| match part {
-        KeyPart::Number(json) => sortable(json).into_bytes(),
-        KeyPart::Text(text) if at + 1 == parts.len() => text.to_vec(),
-        KeyPart::Text(text) => text.iter().flat_map(escaped).collect(),
-    });
-    written.join(&b'/').into()
+    let mut key = Vec::<u8>::new();
+    for (at, part) in parts.iter().enumerate() {
+        key.extend((at > 0).then_some(b'/'));
+        match part {
+            KeyPart::Number(json) => key.extend_from_slice(sortable(json).as_bytes()),
+            KeyPart::Text(text) if at + 1 == parts.len() => key.extend_from_slice(text),
+            KeyPart::Text(text) => text.iter().for_each(|byte| match byte {
+                b'/' => key.extend_from_slice(b"%2F"),
+                b'%' => key.extend_from_slice(b"%25"),
+                other => key.push(*other),
+            }),
+        }
+    }
+    key.into()
 }
 
 /// A number of JSON as text that sorts, also before a slash.

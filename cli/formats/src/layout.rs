@@ -110,7 +110,14 @@ impl Sample<'_> {
 
     /// The valid rows in a dialect.
     fn rows(&self, dialect: Dialect) -> impl Iterator<Item = Row> + use<> {
-        self.rows_and_errors(dialect).flatten()
+        let mut rows = Rows::new(self.lines.replay(&self.text), dialect);
+        std::iter::from_fn(move || {
+            loop {
+                if let Ok(row) = rows.next_row() {
+                    return row;
+                }
+            }
+        })
     }
 
     fn rows_and_errors(
@@ -487,10 +494,13 @@ impl Sample<'_> {
             return Ok(Backslashes::Text);
         }
         let mut evidence = BackslashEvidence::default();
-        let rows = self.text.contains(&b'\\').then(|| self.rows(dialect)).into_iter().flatten();
-        for row in rows.skip_while(|row| row.line < data_line) {
-            for (_, cell) in row.cells.iter().enumerate().filter(|&(at, _)| columns.is_used(at)) {
-                evidence.add(row.line, &cell.text);
+        if self.text.contains(&b'\\') {
+            for row in self.rows(dialect).skip_while(|row| row.line < data_line) {
+                for (at, cell) in row.cells.iter().enumerate() {
+                    if columns.is_used(at) {
+                        evidence.add(row.line, &cell.text);
+                    }
+                }
             }
         }
         let is_result = columns.is_exported() && options.stores_rows();
@@ -505,11 +515,13 @@ impl Sample<'_> {
 /// True if a space follows every separator, except before a quote.
 fn is_padded(rows: impl Iterator<Item = Row>) -> bool {
     let mut found = false;
-    for cell in rows.flat_map(|row| row.cells.into_iter().skip(1)).filter(|it| !it.is_blank()) {
-        if !cell.was_padded && !cell.is_quoted {
-            return false;
+    for row in rows {
+        for cell in row.cells.iter().skip(1).filter(|it| !it.is_blank()) {
+            if !cell.was_padded && !cell.is_quoted {
+                return false;
+            }
+            found |= cell.was_padded;
         }
-        found |= cell.was_padded;
     }
     found
 }

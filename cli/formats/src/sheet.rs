@@ -42,7 +42,9 @@ impl SheetFormat {
             true => self.written(&self.with_apostrophes(name)).0,
             false => self.written(name).0,
         };
-        self.line(names.iter().map(cell).chain(has_marks.then(|| MARKS.to_owned())).collect())
+        let mut cells = names.iter().map_to_vec(cell);
+        cells.extend(has_marks.then(|| MARKS.to_owned()));
+        self.line(cells)
     }
 
     /// The row for the JSON texts of its cells.

@@ -154,7 +154,7 @@ fn table(indexes: &[IndexJson]) -> String {
     let head = ["NAME", "PREFIX", "FIELDS", "STATE", "REPLICAS", "ENTRIES"];
     let mut lines = vec![output::table(&head, indexes.iter().map_to_vec(row))];
     for IndexJson { name, problems, .. } in indexes {
-        lines.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
+        lines.extend(problems.iter().map_to_vec(|problem| format!("{name}: {problem}")));
     }
     lines.join("\n")
 }

@@ -146,11 +146,11 @@ impl UpgradeJson {
             ),
         ];
         lines.extend(output::section("BLOCKERS", &self.blockers));
-        let halted = self.processes.iter().flat_map(|process| &process.halted);
-        let others: Vec<_> = halted
-            .filter(|why| !self.blockers.iter().any(|blocker| blocker.contains(*why)))
-            .cloned()
-            .collect();
+        let mut others = Vec::<String>::new();
+        for process in &self.processes {
+            others.extend_from_slice(&process.halted);
+        }
+        others.retain(|why| !self.blockers.iter().any(|blocker| blocker.contains(why.as_str())));
         lines.extend(output::section("HALTED REPLICAS", &others));
         lines.join("\n")
     }

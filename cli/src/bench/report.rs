@@ -83,7 +83,7 @@ impl OpenLoopJson {
             format!("refused              {refused}"),
             format!("failed               {failed}"),
         ];
-        lines.extend(sent_latency_us.iter().map(|it| format!("p99 once sent, µs    {}", it.p99)));
+        lines.extend(sent_latency_us.as_ref().map(|it| format!("p99 once sent, µs    {}", it.p99)));
         if *unsent > 0 || *delay_max_us > DELAY_MAX_US {
             lines.push(format!(
                 "warning: the load generator could not keep up: {unsent} operations were not sent, others up to {} ms \
@@ -138,17 +138,18 @@ impl Results {
         let time = duration_text(Duration::from_secs_f64(self.seconds));
         let rate = format!("{:.0}", self.ops_per_second);
         let latencies = [p50, p95, p99, max].map(|it| duration_text(Duration::from_micros(it)));
-        [name.to_owned(), self.operations.to_string(), time, rate]
-            .into_iter()
-            .chain(latencies)
-            .collect()
+        let mut row = vec![name.to_owned(), self.operations.to_string(), time, rate];
+        row.extend_from_slice(&latencies);
+        row
     }
 
     pub fn table(&self) -> String {
         let rows = self.by_operation.iter().map_to_vec(|row| {
             let LatencyJson { p50, p95, p99, p999, max, .. } = row.latency_us;
             let numbers = [row.operations, p50, p95, p99, p999, max].map(|it| it.to_string());
-            [row.operation.to_owned()].into_iter().chain(numbers).collect::<Vec<_>>()
+            let mut cells = vec![row.operation.to_owned()];
+            cells.extend_from_slice(&numbers);
+            cells
         });
         let head = ["operation", "count", "p50, µs", "p95", "p99", "p999", "max"];
         format!(

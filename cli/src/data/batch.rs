@@ -106,12 +106,18 @@ impl BatchCommand {
     pub async fn writes(self) -> Result<Vec<Write>, Failure> {
         let writes = match self {
             Self::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
-            Self::Delete { keys, encoding } => keys
-                .into_iter()
-                .map(|key| {
-                    Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None, end: None })
-                })
-                .collect::<Result<_, Failure>>()?,
+            Self::Delete { keys, encoding } => {
+                let mut writes = Vec::new();
+                for key in keys {
+                    writes.push(Write {
+                        key: encoding.bytes(key)?,
+                        value: None,
+                        ttl: None,
+                        end: None,
+                    });
+                }
+                writes
+            }
             Self::Apply { file } => {
                 return user_file::try_blocking(move || parse(user_file::open(&file)?)).await;
             }

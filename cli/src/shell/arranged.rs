@@ -61,9 +61,12 @@ impl<'a> Arranged<'a> {
 
     /// The arguments without the name of the program.
     pub fn arguments(&self) -> Vec<OsString> {
-        let separator = (!self.positionals.is_empty()).then(|| OsString::from("--"));
-        let positionals = self.positionals.iter().map(Word::argument);
-        self.head.iter().cloned().chain(separator).chain(positionals).collect()
+        let mut arguments = self.head.clone();
+        arguments.extend((!self.positionals.is_empty()).then(|| OsString::from("--")));
+        for word in &self.positionals {
+            arguments.push(word.argument());
+        }
+        arguments
     }
 
     /// The value of `PUT`, or the text of a query.

@@ -124,13 +124,13 @@ impl Stats {
                 stats.size_bytes = sizes.reduce(|sum, size| sum + size);
                 let leader = status.placement.iter().find(|member| member.role == "leader");
                 stats.placement_leader = leader.map(|member| member.id);
-                stats.nodes.extend(status.nodes.iter().map(|node| NodeJson {
+                stats.nodes = status.nodes.iter().map_to_vec(|node| NodeJson {
                     id: node.node_id,
                     state: node.state.clone(),
                     leaders: node.leaders,
                     replicas: node.replicas,
                     used_bytes: (node.capacity_bytes > 0).then_some(node.used_bytes),
-                }));
+                });
             }
             Err(why) => stats.warnings.push(format!("ranges and leaders are not known: {why}")),
         }
@@ -173,7 +173,7 @@ impl Stats {
                 ["request", "per second", "total", "errors", "p50", "p95", "p99", "percentiles of"];
             parts.push(output::table(&head, self.requests.iter().map_to_vec(RequestsJson::row)));
         }
-        parts.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+        parts.extend(self.warnings.iter().map_to_vec(|warning| format!("warning: {warning}")));
         parts.join("\n\n")
     }
 }

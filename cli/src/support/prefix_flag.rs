@@ -9,6 +9,7 @@
 //! Invariant: a line that is valid as it is written keeps its meaning.
 
 use clap::{Arg, Command};
+use rangedb_cli_formats::MapToVec as _;
 
 pub const FLAG: &str = "--prefix";
 
@@ -42,7 +43,8 @@ struct Roles<'a> {
 
 /// The words as the commands of `root` take them. They do not include the name of the program.
 pub fn respelled<W: Word>(root: &Command, mut words: Vec<W>) -> Vec<W> {
-    let Roles { command, get, flag: Some(flag), positionals } = roles(root, &words) else {
+    let roles = roles(root, &words.iter().map_to_vec(Word::syntax));
+    let Roles { command, get, flag: Some(flag), positionals } = roles else {
         return words;
     };
     let first = command.get_positionals().next().map_or("", |it| it.get_id().as_str());
@@ -63,9 +65,9 @@ pub fn respelled<W: Word>(root: &Command, mut words: Vec<W>) -> Vec<W> {
     words
 }
 
-fn roles<'a>(root: &'a Command, words: &[impl Word]) -> Roles<'a> {
+fn roles<'a>(root: &'a Command, words: &[&[u8]]) -> Roles<'a> {
     let mut roles = Roles { command: root, get: None, flag: None, positionals: Vec::new() };
-    let mut rest = words.iter().map(Word::syntax).enumerate();
+    let mut rest = words.iter().copied().enumerate();
     while let Some((at, word)) = rest.next() {
         let command = roles.command;
         let is_named = |inner: &&Command| {

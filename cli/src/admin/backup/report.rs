@@ -174,7 +174,10 @@ impl BackupJson {
         });
         let table =
             output::table(&["VERSION", "TIME", "KIND", "KEYS", "STORED", "CHANGE LOG UNTIL"], rows);
-        let problems = backups.iter().filter_map(|backup| backup.problem.clone());
-        [table].into_iter().chain(problems).collect::<Vec<_>>().join("\n")
+        let mut lines = vec![table];
+        for backup in backups {
+            lines.extend(backup.problem.clone());
+        }
+        lines.join("\n")
     }
 }

@@ -56,7 +56,10 @@ pub(super) async fn run(
     execution: ExecutionArgs,
     mut admin: Admin,
 ) -> Result<(), Failure> {
-    let mut keys = at.iter().map(|key| checked(key, "--at")).collect::<Result<Vec<_>, _>>()?;
+    let mut keys = Vec::new();
+    for key in &at {
+        keys.push(checked(key, "--at")?);
+    }
     if let Some(path) = from_file {
         keys.extend(user_file::try_blocking(move || read_keys(&path)).await?);
     }

@@ -275,7 +275,7 @@ fn text(status: &RecoveryStatus) -> String {
         lines.push(rewind_advice(status));
     }
     if !status.ranges.is_empty() {
-        lines.extend(status.link_names.iter().map(|name| link_advice(name)));
+        lines.extend(status.link_names.iter().map_to_vec(|name| link_advice(name)));
     }
     if status.phase() == Phase::Planned {
         let flag = if has_empty { " --create-empty" } else { "" };

@@ -23,7 +23,10 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     let Arguments { data_dir, confirmation } = arguments;
     let paths = [data_dir.clone(), data_dir.join(NODE_DIR), data_dir.join(PLACEMENT_DIR)];
     let folders: Vec<_> = paths.iter().filter(|it| it.join(IDENTITY_FILE).exists()).collect();
-    let _locks: Vec<_> = folders.iter().map(|it| lock(it)).collect::<Result<_, _>>()?;
+    let mut locks = Vec::new();
+    for folder in &folders {
+        locks.push(lock(folder)?);
+    }
     if folders.is_empty() {
         return Err(Failure::not_met(format!(
             "{} is not the data folder of a server, a storage node or a placement member",

@@ -6,6 +6,7 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::user_file::{shown, unreadable};
 use crate::support::{connect, login_file};
+use rangedb_cli_formats::MapToVec as _;
 use rangedb_client::{Client, Credentials};
 use rangedb_proto::v1::LinkCredentials;
 use rangedb_service::grpc::text_file;
@@ -13,8 +14,12 @@ use std::path::Path;
 
 /// Addresses without blanks and empty entries.
 pub fn endpoints(given: &[String]) -> Result<Vec<String>, Failure> {
-    let addresses = given.iter().map(|it| it.trim()).filter(|it| !it.is_empty());
-    addresses.map(|address| connect::endpoint(address).map(|_| address.to_owned())).collect()
+    let mut addresses = given.iter().map_to_vec(|it| it.trim().to_owned());
+    addresses.retain(|it| !it.is_empty());
+    for address in &addresses {
+        connect::endpoint(address)?;
+    }
+    Ok(addresses)
 }
 
 /// The credentials with which a link reads its source. `key_flag` is the flag for `key_file`.

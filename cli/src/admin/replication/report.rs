@@ -220,7 +220,7 @@ impl RemovedJson {
                 ));
             }
         }
-        lines.extend(self.export.iter().map(|it| format!("removed the export {}", it.name)));
+        lines.extend(self.export.as_ref().map(|it| format!("removed the export {}", it.name)));
         if lines.is_empty() { "there was nothing to remove".to_owned() } else { lines.join("\n") }
     }
 }

@@ -161,8 +161,10 @@ fn deleted_bounds(
     prefix: Option<OsString>,
     encoding: Encoding,
 ) -> Result<(Bytes, Bytes), Failure> {
-    let words = prefix.into_iter().chain(range);
-    let bounds = words.map(|word| encoding.bytes(word)).collect::<Result<Vec<_>, _>>()?;
+    let mut bounds = Vec::new();
+    for word in prefix.into_iter().chain(range) {
+        bounds.push(encoding.bytes(word)?);
+    }
     match &bounds[..] {
         [prefix] if !prefix.is_empty() => Ok((prefix.clone(), prefix_end(prefix).into())),
         [start, end] if !start.is_empty() && start < end => Ok((start.clone(), end.clone())),

@@ -236,12 +236,20 @@ impl FileJson {
 
     /// `None` if the file is damaged.
     fn saved(&self, id: Version) -> Option<SavedTransaction> {
-        let writes = self.writes.iter();
-        let writes =
-            writes.map(|(key, value)| Some((bytes(key)?, optional_bytes(value.as_ref())?)));
-        let ttls = self.ttls.iter();
-        let ttls = ttls.map(|(key, ttl)| Some((bytes(key)?, Duration::from_millis(*ttl))));
-        let spans = self.spans_read.iter().map(|(start, end)| Some((bytes(start)?, bytes(end)?)));
+        let (mut writes, mut ttls, mut keys_read, mut spans_read) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (key, value) in &self.writes {
+            writes.push((bytes(key)?, optional_bytes(value.as_ref())?));
+        }
+        for (key, ttl) in &self.ttls {
+            ttls.push((bytes(key)?, Duration::from_millis(*ttl)));
+        }
+        for key in &self.keys_read {
+            keys_read.push(bytes(key)?);
+        }
+        for (start, end) in &self.spans_read {
+            spans_read.push((bytes(start)?, bytes(end)?));
+        }
         let locks = match &self.locks {
             Some(locks) => Some(SavedLocks {
                 has_snapshot: locks.has_snapshot,
@@ -255,11 +263,11 @@ impl FileJson {
             token: bytes(&self.token)?,
             id,
             isolation: self.isolation.into(),
-            writes: writes.collect::<Option<_>>()?,
-            ttls: ttls.collect::<Option<_>>()?,
+            writes,
+            ttls,
             checks: Vec::new(),
-            keys_read: self.keys_read.iter().map(bytes).collect::<Option<_>>()?,
-            spans_read: spans.collect::<Option<_>>()?,
+            keys_read,
+            spans_read,
             locks,
         })
     }

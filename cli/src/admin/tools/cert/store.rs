@@ -39,8 +39,10 @@ fn secret(text: &str) -> Result<(String, PathBuf), String> {
 
 pub async fn run(arguments: StoreArguments, timeout: Duration) -> Result<(), Failure> {
     let StoreArguments { secrets, create } = arguments;
-    let contents = secrets.iter().map(|(name, folder)| Ok((name, secret_data(folder)?)));
-    let contents = contents.collect::<Result<Vec<_>, Failure>>()?;
+    let mut contents = Vec::new();
+    for (name, folder) in &secrets {
+        contents.push((name, secret_data(folder)?));
+    }
     let api = SecretsApi::of_pod(timeout)?;
     for (name, data) in contents {
         api.store(name, data, create).await?;
