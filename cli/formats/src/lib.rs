@@ -9,6 +9,7 @@
 mod amount;
 mod bad_record;
 mod cell;
+mod choice;
 mod columns;
 mod consul;
 mod counts;
@@ -42,6 +43,7 @@ mod write;
 
 pub use bad_record::BadRecord;
 pub use cell::ColumnType;
+pub use choice::choice;
 pub use counts::RowCounts;
 pub use input::Charset;
 pub use json::Objects;

@@ -1,6 +1,6 @@
 //! What the user says about a file.
 
-use super::{Charset, ColumnType, ReadError};
+use super::{Charset, ColumnType, ReadError, choice};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -78,7 +78,7 @@ pub struct ReadOptions {
     pub name: Option<PathBuf>,
 
     /// File format [default: detected from the name and the first MiB]
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, value_parser = choice::<Format>(), ignore_case = true)]
     pub format: Option<Format>,
 
     /// Encoding of a file without a byte order mark, for example windows-1252; binary takes the bytes as they are
@@ -146,7 +146,7 @@ pub struct ReadOptions {
     pub trim: Option<bool>,
 
     /// What to do with rows that look like totals, units or comments [default: skip those that surely are, and refuse others]
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, value_parser = choice::<ExtraRows>(), ignore_case = true)]
     pub extra_rows: Option<ExtraRows>,
 
     /// Accept a table that ends inside a row, and the output of `etcdctl get` with --limit or --keys-only

@@ -6,7 +6,7 @@ use crate::support::exit::Failure;
 use crate::support::options::ttl;
 use crate::support::output::{BytesJson, milliseconds};
 use crate::support::{confirm, output};
-use rangedb_cli_formats::MapToVec as _;
+use rangedb_cli_formats::{MapToVec as _, choice};
 use rangedb_client::RangeQuery;
 use rangedb_proto::v1::{
     Eviction, Keyspace, KeyspaceStatus, ListKeyspacesRequest, RemoveKeyspaceRequest,
@@ -40,7 +40,7 @@ pub struct SetArguments {
     bytes_max: Option<u64>,
     /// What to remove at the limit: the least recently used keys, those that expire first, or nothing, as in a new key
     /// space, so that new data is refused
-    #[arg(long, value_enum, value_name = "lru|ttl|none")]
+    #[arg(long, value_parser = choice::<Evict>(), value_name = "lru|ttl|none")]
     evict: Option<Evict>,
     /// Time to live of keys that are written without one, or `none`, as in a new key space
     #[arg(long, value_name = "TIME", value_parser = millis_or_none)]

@@ -21,7 +21,7 @@ pub enum Command {
         #[arg(default_value = "_/")]
         prefix: String,
         /// Start with the changes of this revision [default: the next one]
-        #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+        #[arg(long, value_name = "REVISION", default_value = "0", hide_default_value = true)]
         from_revision: u64,
     },
 }

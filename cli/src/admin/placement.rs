@@ -36,7 +36,7 @@ pub enum Command {
     /// Give servers that have joined a seat, until there are this many members
     Grow {
         /// 3 members survive the loss of one, 5 that of two
-        #[arg(value_name = "MEMBERS", default_value_t = 3)]
+        #[arg(value_name = "MEMBERS", default_value = "3")]
         members: u32,
         #[command(flatten)]
         execution: ExecutionArgs,

@@ -19,7 +19,7 @@ use std::sync::atomic::AtomicU64;
 #[derive(Debug, clap::Args)]
 pub struct CountedArguments {
     /// Number of keys; they stay afterwards
-    #[arg(default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    #[arg(default_value = "10000", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     keys: u64,
     /// Each key is this text and a number of ten digits
     #[arg(default_value = "bench_key_")]
@@ -28,7 +28,7 @@ pub struct CountedArguments {
     #[arg(default_value = "256", value_parser = value_size)]
     value_size: usize,
     /// Number of concurrent clients, which are tasks with one Rust client
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value = "64", value_parser = clap::value_parser!(u32).range(1..=1024))]
     clients: u32,
 }
 

@@ -19,6 +19,7 @@ use crate::support::connect;
 use crate::support::exit::{Exit, Failure};
 use crate::support::options::Options;
 use keys::{Distribution, Keys, Values};
+use rangedb_cli_formats::choice;
 use rangedb_service::{Bytes as Size, Period, process};
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use report::Report;
@@ -89,7 +90,7 @@ pub enum BenchCommand {
     Watch(LoadArguments),
     /// Run a core workload of YCSB
     Ycsb {
-        #[arg(value_enum, ignore_case = true)]
+        #[arg(value_parser = choice::<Ycsb>(), ignore_case = true)]
         workload: Ycsb,
         #[command(flatten)]
         load: LoadArguments,
@@ -129,7 +130,7 @@ enum TargetSystem {
 #[derive(Debug, clap::Args)]
 pub struct LoadArguments {
     /// Number of concurrent clients
-    #[arg(long, value_name = "N", default_value_t = 64,
+    #[arg(long, value_name = "N", default_value = "64",
           value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
 
@@ -147,7 +148,7 @@ pub struct LoadArguments {
     #[arg(long, value_name = "S", default_value = "1", value_parser = seconds)]
     warmup: Duration,
 
-    #[arg(long, value_enum, default_value_t = Api::Unary)]
+    #[arg(long, value_parser = choice::<Api>(), default_value = "unary")]
     api: Api,
 
     /// Size of the values, for example 256 or 4KiB
@@ -155,12 +156,12 @@ pub struct LoadArguments {
     value_size: usize,
 
     /// Number of different keys
-    #[arg(long, value_name = "N", default_value_t = 10_000,
+    #[arg(long, value_name = "N", default_value = "10000",
           value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     keys: u64,
 
     /// How often each key is chosen [default: uniform; for ycsb that of the workload]
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<Distribution>())]
     distribution: Option<Distribution>,
 
     /// Each key is this text and a number of ten digits
@@ -168,12 +169,12 @@ pub struct LoadArguments {
     prefix: String,
 
     /// Number of keys in a batch
-    #[arg(long, value_name = "N", default_value_t = 10,
+    #[arg(long, value_name = "N", default_value = "10",
           value_parser = clap::value_parser!(u32).range(1..=1_000))]
     batch_keys: u32,
 
     /// Number of keys in a scan
-    #[arg(long, value_name = "N", default_value_t = 100,
+    #[arg(long, value_name = "N", default_value = "100",
           value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     scan_keys: u32,
 
@@ -182,17 +183,17 @@ pub struct LoadArguments {
     no_fill: bool,
 
     /// Number of connections for unary calls
-    #[arg(long, value_name = "N", default_value_t = 8,
+    #[arg(long, value_name = "N", default_value = "8",
           value_parser = clap::value_parser!(u32).range(1..=1024))]
     channels: u32,
 
     /// Number of pipelines, or of streams for echo
-    #[arg(long, value_name = "N", default_value_t = 2,
+    #[arg(long, value_name = "N", default_value = "2",
           value_parser = clap::value_parser!(u32).range(1..=256))]
     streams: u32,
 
     /// Database to measure [default endpoint of etcd: 127.0.0.1:2379]
-    #[arg(long, value_enum, default_value_t = TargetSystem::Rangedb)]
+    #[arg(long, value_parser = choice::<TargetSystem>(), default_value = "rangedb")]
     target: TargetSystem,
 }
 

@@ -16,7 +16,7 @@ pub struct IncrementArguments {
     #[arg(value_name = "KEY", allow_negative_numbers = true)]
     key: OsString,
     /// The number to add; it may be negative
-    #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
+    #[arg(value_name = "N", default_value = "1", allow_negative_numbers = true)]
     delta: i64,
     /// If this creates the key, let it expire after this time, for example 30s. A key that exists keeps its expiry
     #[arg(long, value_name = "TIME", value_parser = ttl)]

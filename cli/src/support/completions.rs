@@ -5,7 +5,7 @@ use crate::support::output::Output;
 use crate::support::user_file::shown;
 use clap::Command;
 use clap_complete::{Shell, generate};
-use rangedb_cli_formats::MapToVec as _;
+use rangedb_cli_formats::{MapToVec as _, choice};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -23,7 +23,7 @@ The packages install these scripts. Otherwise:
   fish  add `rangedb-cli completions fish | source` to ~/.config/fish/config.fish")]
 pub struct CompletionsArguments {
     /// The shell that reads the script
-    #[arg(value_enum, value_name = "SHELL", ignore_case = true)]
+    #[arg(value_parser = choice::<ShellKind>(), value_name = "SHELL", ignore_case = true)]
     shell: ShellKind,
 }
 

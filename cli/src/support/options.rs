@@ -1,6 +1,7 @@
 //! The options that all commands share.
 
 use crate::support::output::OutputFormat;
+use rangedb_cli_formats::choice;
 use rangedb_client::Client;
 use rangedb_service::Period;
 use std::ffi::OsString;
@@ -34,9 +35,9 @@ pub struct Options {
         long,
         global = true, help_heading = HEADING,
         env = "RANGEDB_OUTPUT",
-        value_enum,
+        value_parser = choice::<OutputFormat>(),
         value_name = "FORMAT",
-        default_value_t
+        default_value = "table"
     )]
     pub output: OutputFormat,
 

@@ -7,7 +7,7 @@ use crate::admin::{Admin, written};
 use crate::support::exit::{Exit, Failure};
 use crate::support::output;
 use bytes::Bytes;
-use rangedb_cli_formats::MapToVec as _;
+use rangedb_cli_formats::{MapToVec as _, choice};
 use rangedb_proto::v1::split_range_request::At;
 use rangedb_proto::v1::{
     MergeRangeRequest, MoveReplicaRequest, RangePlan, RangeStatus, ScatterRangesRequest, SplitBy,
@@ -29,7 +29,7 @@ pub enum JobCommand {
         #[arg(long, value_name = "FILE", conflicts_with = "by")]
         from_file: Option<PathBuf>,
         /// Let the leader choose the key, so that both halves have equal size or equal load
-        #[arg(long, value_enum, default_value_t = SplitMethod::Size)]
+        #[arg(long, value_parser = choice::<SplitMethod>(), default_value = "size")]
         by: SplitMethod,
         #[command(flatten)]
         execution: ExecutionArgs,

@@ -11,7 +11,7 @@ use crate::support::output::{self, BytesJson, escape};
 use crate::support::progress::Progress;
 use bytes::Bytes;
 use jobs::JobCommand;
-use rangedb_cli_formats::MapToVec as _;
+use rangedb_cli_formats::{MapToVec as _, choice};
 use rangedb_proto::v1::{
     GetRangeRequest, GetRangeResponse, ListRangesRequest, RangeStatus, range_job_status,
 };
@@ -23,7 +23,7 @@ pub enum Command {
     /// List all ranges with their load, size and replicas
     List {
         /// Sort by key, id, size or load; size and load in descending order
-        #[arg(long, value_enum, default_value_t = Sort::Key)]
+        #[arg(long, value_parser = choice::<Sort>(), default_value = "key")]
         sort: Sort,
     },
     /// Show a range with its load, its running operator and its last job

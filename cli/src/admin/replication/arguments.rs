@@ -35,7 +35,7 @@ pub enum Command {
     Verify {
         name: String,
         /// Stop after naming so many keys; 1 to 10000
-        #[arg(long, value_name = "COUNT", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+        #[arg(long, value_name = "COUNT", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=10_000))]
         limit: u16,
     },
     /// Stop applying changes; the source keeps them for the time of its hold

@@ -16,7 +16,7 @@ use crate::support::{progress, user_file};
 use futures::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
 use parameters::Parameters;
-use rangedb_cli_formats::{MapToVec as _, SheetFormat};
+use rangedb_cli_formats::{MapToVec as _, SheetFormat, choice};
 use rangedb_client::{Error, Query, QueryStatistics, Rows};
 use rangedb_service::grpc::text_file;
 use rangedb_types::text::{is_control, printable, printable_json};
@@ -41,7 +41,7 @@ pub struct QueryArguments {
     #[command(flatten)]
     parameters: Parameters,
     /// Print the result with a header for a spreadsheet, whatever --output is
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, value_parser = choice::<SheetFormat>(), ignore_case = true)]
     format: Option<SheetFormat>,
     /// Scan every range, also if an index fits
     #[arg(long)]

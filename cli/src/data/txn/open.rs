@@ -3,6 +3,7 @@
 use crate::support::exit::Failure;
 use crate::support::progress::Progress;
 use bytes::Bytes;
+use rangedb_cli_formats::choice;
 use rangedb_client::{
     Client, Entry, Error, Isolation, PessimisticTransaction, RangeQuery, RetryAdvice,
     SavedTransaction, Transaction, TransactionOptions, Version,
@@ -13,7 +14,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct BeginArguments {
     /// Isolation level; weaker levels are faster but permit anomalies (see docs/develop/consistency.md)
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_parser = choice::<IsolationLevel>(), default_value = "serializable")]
     isolation: IsolationLevel,
     /// Lock keys when they are accessed, and wait for locks of other transactions; outside `shell`, locks expire four
     /// seconds after the last command

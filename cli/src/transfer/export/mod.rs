@@ -17,7 +17,7 @@ use crate::support::{signals, user_file};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use indicatif::{ProgressBar, ProgressStyle};
-use rangedb_cli_formats::{Compression, Format, yes_or_no};
+use rangedb_cli_formats::{Compression, Format, choice, yes_or_no};
 use rangedb_client::{Client, Error, HeldVersion, Version};
 use read::Scan;
 use serde::Serialize;
@@ -44,11 +44,11 @@ pub struct ExportArguments {
     file: PathBuf,
 
     /// File format [default: by the extension of FILE: .jsonl .json .csv .tsv .deb822; JSON lines for stdout]
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, value_parser = choice::<Format>(), ignore_case = true)]
     format: Option<Format>,
 
     /// Compress the output [default: by the extension of FILE: .gz .zst]
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = choice::<Compression>())]
     compression: Option<Compression>,
 
     /// Only the keys with this prefix

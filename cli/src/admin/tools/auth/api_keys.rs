@@ -28,7 +28,7 @@ pub enum Command {
         #[arg(long, default_value = "")]
         description: String,
         /// Units a second at each gateway, as for users [default: no limit]
-        #[arg(long, value_name = "UNITS", default_value_t = 0, hide_default_value = true)]
+        #[arg(long, value_name = "UNITS", default_value = "0", hide_default_value = true)]
         rate_limit: u32,
     },
     /// Delete an API key; it becomes invalid at once

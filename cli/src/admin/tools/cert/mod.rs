@@ -12,7 +12,7 @@ use crate::support::files::{self, Access};
 use crate::support::options::Options;
 use authority::{Authority, Subject, cluster_name};
 use clap::ValueEnum as _;
-use rangedb_cli_formats::MapToVec as _;
+use rangedb_cli_formats::{MapToVec as _, choice};
 use rangedb_host::SystemClock;
 use rangedb_service::grpc::text_file;
 use rangedb_types::WallClock as _;
@@ -77,7 +77,7 @@ pub struct NodeArguments {
     #[arg(value_name = "HOST", value_parser = host)]
     hosts: Vec<String>,
     /// What the server may be [default: all]
-    #[arg(long = "kind", value_enum, value_name = "KIND,…", value_delimiter = ',')]
+    #[arg(long = "kind", value_parser = choice::<ProcessKind>(), value_name = "KIND,…", value_delimiter = ',')]
     kinds: Vec<ProcessKind>,
     #[command(flatten)]
     issuance: Issuance,
@@ -90,7 +90,7 @@ pub struct Issuance {
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
     /// Days until the certificate expires
-    #[arg(long, value_name = "N", default_value_t = 365,
+    #[arg(long, value_name = "N", default_value = "365",
           value_parser = clap::value_parser!(u32).range(1..=3650))]
     days: u32,
 }
