@@ -163,12 +163,19 @@ pub fn request<T>(message: T, timeout: Duration) -> Request<T> {
 
 /// The response of a call that does not change anything.
 pub fn read<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
-    response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Read))
+    message_of(response, Effect::Read)
 }
 
 /// The response of a call that changes something.
 pub fn written<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
-    response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Write))
+    message_of(response, Effect::Write)
+}
+
+fn message_of<T>(response: Result<Response<T>, Status>, effect: Effect) -> Result<T, Failure> {
+    match response {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) => Err(Failure::of_status(&status, effect)),
+    }
 }
 
 /// The innermost source. The errors above it only say that the connection failed.

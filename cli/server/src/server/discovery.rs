@@ -63,11 +63,8 @@ pub async fn find_role(
     security: &Security,
     health: &Health,
 ) -> Result<Role, ServerError> {
-    let mut addresses = own.others.to_vec();
-    if let Some(stored) = own.stored {
-        addresses.extend(stored.members.values().cloned());
-    }
-    let addresses = distinct_others(addresses, own);
+    let known = own.stored.map_or_else(Vec::new, |it| it.members.values().cloned().collect());
+    let addresses = distinct_others([&known[..], own.others].concat(), own);
     let unconfirmed = if own.stored.is_none() { own.others } else { &[] };
     let mut logged = (String::new(), Instant::now());
     loop {
@@ -89,12 +86,10 @@ pub async fn find_role(
             }
             named.retain(|it| !addresses.contains(it));
             for answer in ask_all(&distinct_others(named, own), unconfirmed, security).await {
-                if let Ok(reply) = answer
-                    && reply.is_leader
-                    && replies.iter().any(|it| it.cluster_id == reply.cluster_id)
-                {
-                    replies.push(reply);
-                }
+                let is_same =
+                    |it: &MemberReply| replies.iter().any(|one| one.cluster_id == it.cluster_id);
+                let leader = answer.ok().filter(|it| it.is_leader && is_same(it));
+                replies.extend(leader);
             }
         }
         let replies = without_replaced_quorums(&replies, own, generation);

@@ -23,6 +23,7 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     let Arguments { data_dir, confirmation } = arguments;
     let paths = [data_dir.clone(), data_dir.join(NODE_DIR), data_dir.join(PLACEMENT_DIR)];
     let folders: Vec<_> = paths.iter().filter(|it| it.join(IDENTITY_FILE).exists()).collect();
+    // Held until the end.
     let mut locks = Vec::new();
     for folder in &folders {
         locks.push(lock(folder)?);

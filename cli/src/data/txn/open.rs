@@ -22,7 +22,7 @@ pub struct BeginArguments {
     pessimistic: bool,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IsolationLevel {
     /// Every read returns the latest committed data; reads are not checked at commit
@@ -31,7 +31,6 @@ pub enum IsolationLevel {
     /// All reads use one snapshot; two transactions cannot write the same key
     Snapshot,
     /// Equivalent to a serial execution of all transactions
-    #[default]
     Serializable,
 }
 
