@@ -13,6 +13,7 @@
 
 pub mod backlog;
 pub mod closed_timestamps;
+pub(crate) mod concurrent;
 pub mod deadlock;
 mod error;
 pub mod indexes;

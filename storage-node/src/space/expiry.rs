@@ -7,8 +7,8 @@
 
 use super::remover::{KEYS_PER_PROPOSAL, KeyRemover, PROPOSALS_MAX, TIMEOUT};
 use crate::execution::RequestError;
+use crate::execution::concurrent::run_concurrently;
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
 use rangedb_engine::{Durability, WriteBatch};
 use rangedb_host::{blocking, catch_panic, poll_interval};
 use rangedb_multiraft::store::Store;
@@ -84,9 +84,8 @@ impl ExpirySweeper {
             let page = self.find(visited.clone(), now, PAGE).await?;
             let Some(last) = page.last().cloned() else { return Ok(()) };
             let is_last_page = page.len() < PAGE;
-            let parts = stream::iter(self.by_range(page)).map(|part| self.remove(part, now));
-            let mut parts = std::pin::pin!(parts.buffer_unordered(PROPOSALS_MAX));
-            while parts.next().await.is_some() {}
+            let remove = |part: RangeVersions| self.remove(part, now);
+            run_concurrently(self.by_range(page), PROPOSALS_MAX, remove, drop).await;
             *visited = Some(last);
             if is_last_page {
                 return Ok(());

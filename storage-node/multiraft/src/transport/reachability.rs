@@ -5,7 +5,7 @@
 
 use super::wire::hello;
 use super::{AddressBook, NodeIdentity};
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
@@ -92,7 +92,7 @@ async fn round(
         ping(own, addresses, node_id, address, channel)
     });
     let mut results = Vec::new();
-    for (result, channel) in join_all(pings).await {
+    for (result, channel) in rangedb_host::join_few(pings).await {
         if let Some(channel) = channel {
             channels.insert((NodeId(result.node_id), result.address.clone()), channel);
         }

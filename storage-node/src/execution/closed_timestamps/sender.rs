@@ -7,8 +7,8 @@
 use super::lists::{Closed, Lists};
 use super::metrics::FollowerAges;
 use crate::execution::TimestampSource;
+use crate::execution::concurrent::run_concurrently;
 use crate::execution::state::ExecutionStates;
-use futures::{StreamExt as _, stream};
 use rangedb_host::fault_point;
 use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
 use rangedb_replica::support::{Support, SupportRound};
@@ -17,7 +17,7 @@ use rangedb_types::{NodeId, RangeId, Timestamp, invariant, planted};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 /// Pause between two rounds. A closed timestamp is up to two rounds old when it is sent.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,11 +185,13 @@ impl ClosedTimestampSender {
 
 /// Returns the ranges whose leadership a quorum confirms in time.
 async fn confirm(unconfirmed: Vec<Unconfirmed>) -> Vec<Closed> {
-    let confirmations = stream::iter(unconfirmed).map(|it| async move {
+    let ask = |it: Unconfirmed| async move {
         let is_confirmed = it.handle.read_index().await.is_ok();
         // Everything committed before the confirmation is applied by now, including a change of bounds.
         (is_confirmed && it.handle.leadership() == Some(it.leadership)).then_some(it.closed)
-    });
-    let ended = confirmations.buffer_unordered(CONFIRMATIONS_MAX).take_until(sleep(TIMEOUT));
-    ended.filter_map(std::future::ready).collect().await
+    };
+    let mut confirmed = Vec::new();
+    let add = |closed: Option<Closed>| confirmed.extend(closed);
+    let _late = timeout(TIMEOUT, run_concurrently(unconfirmed, CONFIRMATIONS_MAX, ask, add)).await;
+    confirmed
 }

@@ -2,6 +2,7 @@
 //!
 //! Each replica decides only about itself, so no message can order a node to discard data.
 
+use crate::execution::concurrent::erased;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -50,11 +51,12 @@ impl Comparer {
         loop {
             tokio::select! {
                 own = checksums.recv(), if running.len() < RUNNING_MAX => match own {
-                    Ok(own) => running.push(self.compare(own)),
+                    Ok(own) => running.push(erased(self.compare(own))),
                     Err(RecvError::Lagged(count)) => tracing::debug!(count, "skipped comparisons"),
                     Err(RecvError::Closed) => return,
                 },
                 Some(compared) = running.next() => {
+                    let compared: Compared = compared.restore();
                     // The schedule listens only during a check; the send error is ignored.
                     let _ = compared_ids.send(compared.0.check_id);
                     // The monitor ends only when the node stops; the send error is ignored.

@@ -6,10 +6,10 @@
 use super::live_sizes::MeasuredPart;
 use super::sampler::{Candidate, EvictionSampler, PARTS};
 use crate::execution::LocalReplicas;
+use crate::execution::concurrent::run_concurrently;
 use crate::execution::keyspaces::{Eviction, Keyspace, metrics};
 use crate::space::remover::{KEYS_PER_PROPOSAL, KeyRemover, PROPOSALS_MAX};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
 use rangedb_engine::Engine;
 use rangedb_host::blocking;
 use rangedb_mvcc::live_size::{LiveEntry, RangeContents, live_page};
@@ -216,8 +216,10 @@ fn rank(keyspace: &Keyspace, entry: &LiveEntry) -> Option<u64> {
 
 /// Removes the chosen entries. Returns how many bytes were removed.
 async fn remove(context: &KeyRemover, visited: &[Visited], chosen: &[usize]) -> u64 {
-    let removals = stream::iter(removals(visited, chosen)).map(|it| propose(context, it));
-    removals.buffer_unordered(PROPOSALS_MAX).collect::<Vec<u64>>().await.into_iter().sum()
+    let (removals, mut sum) = (removals(visited, chosen), 0);
+    let work = |removal: Removal| propose(context, removal);
+    run_concurrently(removals, PROPOSALS_MAX, work, |bytes: u64| sum += bytes).await;
+    sum
 }
 
 /// Divides the chosen entries by range, and into proposals.

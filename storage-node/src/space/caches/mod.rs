@@ -11,11 +11,13 @@ mod live_sizes;
 mod sampler;
 
 use super::remover::KeyRemover;
+use crate::execution::concurrent::erased;
 use crate::execution::keyspaces::{
     Eviction, Keyspace, KeyspaceUsage, KnownRules, RangeSizes, SLOTS_TOTAL_MAX, metrics,
 };
 use evictor::Evictor;
-use futures::future::join_all;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use live_sizes::{LiveSizes, MeasuredPart};
 use parking_lot::Mutex;
 use rangedb_host::{blocking, poll_interval};
@@ -81,13 +83,17 @@ impl KeyspaceManager {
                 // Sends a heartbeat at once.
                 self.store.changed().notify_waiters();
             }
-            let evictions = limited.iter().zip(&parts).map(|(keyspace, parts)| {
-                let known = evictors.remove(&keyspace.rule.prefix).unwrap_or_default();
-                evict_excess(&self.remover, keyspace, parts, known)
-            });
             // At the same time: one that is hard to evict from must not delay the others.
-            let evictions: Vec<_> = evictions.collect();
-            evictors = join_all(evictions).await.into_iter().collect();
+            let mut evictions = FuturesUnordered::new();
+            for (keyspace, parts) in limited.iter().zip(&parts) {
+                let known = evictors.remove(&keyspace.rule.prefix).unwrap_or_default();
+                evictions.push(erased(evict_excess(&self.remover, keyspace, parts, known)));
+            }
+            evictors.clear();
+            while let Some(ended) = evictions.next().await {
+                let (prefix, evictor) = ended.restore::<(Vec<u8>, Evictor)>();
+                evictors.insert(prefix, evictor);
+            }
         }
     }
 }

@@ -3,8 +3,8 @@
 //! Invariants: versions that a hold or a history protects are kept; at most one range is compacted at a time.
 
 use super::cache_space::{CacheSpace, NodeSpace, RETENTION, SpacePressure};
-use super::pass::{Pass, PassError};
-use super::{GarbageCollector, Policy, Visit, limit_by_prefixes};
+use super::pass::Pass;
+use super::{Collecting, GarbageCollector, Policy, Visit, limit_by_prefixes};
 use crate::execution::keyspaces::{Keyspace, metrics};
 use parking_lot::Mutex;
 use rangedb_engine::DiskUsage;
@@ -120,9 +120,11 @@ impl Policy for CachePolicy {
         Some(Visit { handle, safe_point, span, age: Some(now.since(safe_point)), record: None })
     }
 
-    async fn collect(pass: &Pass<'_>, finished: &mut Option<u64>) -> Result<(), PassError> {
-        *finished = (!pass.run().await?.has_more_later).then(|| pass.handle.applied_index());
-        Ok(())
+    fn collect<'a>(pass: &'a Pass<'_>, finished: &'a mut Option<u64>) -> Collecting<'a> {
+        Box::pin(async move {
+            *finished = (!pass.run().await?.has_more_later).then(|| pass.handle.applied_index());
+            Ok(())
+        })
     }
 
     fn end_visit(&mut self, range_id: RangeId, finished: Option<u64>) {

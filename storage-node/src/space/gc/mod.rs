@@ -28,10 +28,12 @@ pub use reclaim::Reclaimer;
 pub use tracked_engine::TrackedEngine;
 
 use crate::execution::TimestampSource;
+use crate::execution::concurrent::erased;
 use crate::execution::state::ExecutionStates;
 use crate::settings::ClusterSettings;
 use caches::CachePolicy;
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use pass::{Pass, PassError};
 use rangedb_engine::Engine;
@@ -75,7 +77,7 @@ trait Policy: Send {
     /// Names a range that is due.
     type Due: Send;
     /// What the policy keeps about a range between its visits.
-    type Record: Send;
+    type Record: Send + 'static;
 
     fn await_round(&mut self) -> impl Future<Output = ()> + Send;
 
@@ -89,13 +91,12 @@ trait Policy: Send {
     ) -> Option<Visit<Self::Record>>;
 
     /// Runs the pass if it is worth its cost. It is not called for a range that this node does not lead.
-    fn collect(
-        pass: &Pass<'_>,
-        record: &mut Self::Record,
-    ) -> impl Future<Output = Result<(), PassError>> + Send;
+    fn collect<'a>(pass: &'a Pass<'_>, record: &'a mut Self::Record) -> Collecting<'a>;
 
     fn end_visit(&mut self, range_id: RangeId, record: Self::Record);
 }
+
+type Collecting<'a> = BoxFuture<'a, Result<(), PassError>>;
 
 /// One range in one round.
 struct Visit<Record> {
@@ -130,10 +131,11 @@ impl GarbageCollector {
                 {
                     tokio::task::consume_budget().await;
                     if let Some(visit) = policy.begin_visit(range, &response) {
-                        running.push(self.visit::<P>(visit, ended_until, &tracked));
+                        running.push(erased(self.visit::<P>(visit, ended_until, &tracked)));
                     }
                 }
-                let Some((range_id, record)) = running.next().await else { break };
+                let Some(ended) = running.next().await else { break };
+                let (range_id, record) = ended.restore::<(RangeId, P::Record)>();
                 policy.end_visit(range_id, record);
             }
         }

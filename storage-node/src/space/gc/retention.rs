@@ -4,7 +4,7 @@
 use super::last_pass::{DOUBT_DELAYS, LastPass, NextPass, RangeProgress, Wait};
 use super::pass::{Pass, PassError};
 use super::schedule::Schedule;
-use super::{GarbageCollector, Policy, Visit, limit_by_prefixes};
+use super::{Collecting, GarbageCollector, Policy, Visit, limit_by_prefixes};
 use rangedb_host::{SystemRandom, blocking};
 use rangedb_multiraft::store::ReplicaChanges;
 use rangedb_proto::internal::v1::SafePointResponse;
@@ -105,9 +105,8 @@ impl Policy for RetentionPolicy {
         Some(Visit { handle, safe_point, span, age: None, record: (last, None) })
     }
 
-    async fn collect(pass: &Pass<'_>, (last, wait): &mut Self::Record) -> Result<(), PassError> {
-        *wait = collect_if_due(pass, last).await?;
-        Ok(())
+    fn collect<'a>(pass: &'a Pass<'_>, (last, wait): &'a mut Self::Record) -> Collecting<'a> {
+        Box::pin(async move { collect_if_due(pass, last).await.map(|next| *wait = next) })
     }
 
     fn end_visit(&mut self, range_id: RangeId, (last, wait): Self::Record) {
