@@ -15,7 +15,7 @@ use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const RETAINED_INDEX_PERCENT: u64 = 4;
 const INDEX_ENTRY_BYTES: u64 = 96;
 
 /// The runtime settings of the cluster as text, as placement sent them last.
-pub type ClusterSettings = Arc<BTreeMap<String, String>>;
+pub type ClusterSettings = Arc<HashMap<String, String>>;
 
 /// Settings of `rangedb-storage-node`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

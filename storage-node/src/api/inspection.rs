@@ -7,6 +7,7 @@ use rangedb_proto::internal::v1::inspection_server::Inspection;
 use rangedb_proto::internal::v1::{InspectRequest, NodeContendedKeys};
 use rangedb_proto::v1::{ContendedKey, InspectProcessResponse, ListContendedKeysRequest};
 use rangedb_service::inspection::Inspector;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -23,10 +24,11 @@ impl Inspection for InspectionService {
         request: Request<InspectRequest>,
     ) -> Result<Response<InspectProcessResponse>, Status> {
         self.destination.admit(request.metadata())?;
-        let round_trips = self.store.support().round_trips(self.store.now()).into_iter();
-        let in_ms = round_trips
-            .map(|(id, time)| (id.get(), u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
-        let (in_ms, load) = (in_ms.collect(), self.states.load.lock().clone());
+        let mut in_ms = BTreeMap::new();
+        for (id, time) in self.store.support().round_trips(self.store.now()) {
+            in_ms.insert(id.get(), u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        }
+        let load = self.states.load.lock().clone();
         let report =
             self.inspector.report_json_with(request.get_ref().details, in_ms, load).await?;
         Ok(Response::new(InspectProcessResponse { report }))

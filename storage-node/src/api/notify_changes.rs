@@ -128,17 +128,17 @@ impl Notifications {
     }
 
     fn changed_spans(&self, changed: &[(RangeId, Span, Timestamp)]) -> Vec<ChangedSpan> {
-        let mut versions: BTreeMap<u64, Timestamp> = BTreeMap::new();
+        let mut versions: BTreeMap<u64, u64> = BTreeMap::new();
         for (range_id, keys, version) in changed {
             let Some(replica) = self.store.replica(*range_id) else { continue };
             // Keys that were split off meanwhile are marked again by the leader of their new range.
             let Some(keys) = replica.descriptor().span.intersect(keys) else { continue };
             for id in self.spans.overlapping(&keys) {
                 let known = versions.entry(id).or_default();
-                *known = (*known).max(*version);
+                *known = (*known).max(version.0);
             }
         }
-        versions.into_iter().map(|(id, version)| ChangedSpan { id, version: version.0 }).collect()
+        versions.into_iter().map(|(id, version)| ChangedSpan { id, version }).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use rangedb_engine::{Engine, EngineStats, MemorySpace};
 use rangedb_host::{Periodic, blocking};
 use rangedb_multiraft::store::{ReplicaChanges, Store};
 use rangedb_types::{DiskSpace, DiskState, RangeId};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,14 +69,14 @@ pub struct MetricSampler {
     store: Store,
     engine: Arc<dyn Engine>,
     changes: ReplicaChanges,
-    lagging: BTreeMap<RangeId, (u64, usize)>,
+    lagging: HashMap<RangeId, (u64, usize)>,
 }
 
 impl MetricSampler {
     pub fn new(store: Store, engine: Arc<dyn Engine>) -> Self {
         register();
         let changes = store.replica_changes();
-        Self { store, engine, changes, lagging: BTreeMap::new() }
+        Self { store, engine, changes, lagging: HashMap::new() }
     }
 }
 
@@ -131,7 +131,7 @@ fn update_memory(MemorySpace { size_bytes, used_bytes }: MemorySpace) {
 fn update_followers(
     store: &Store,
     changed: Vec<RangeId>,
-    lagging: &mut BTreeMap<RangeId, (u64, usize)>,
+    lagging: &mut HashMap<RangeId, (u64, usize)>,
 ) {
     for range_id in changed {
         let led = store.replica(range_id).filter(|replica| replica.is_leader());

@@ -10,7 +10,6 @@ use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::Outbox;
 use rangedb_raft_log::RaftLog;
 use rangedb_types::DiskState;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,14 +49,18 @@ pub struct Stall {
     pub length: Duration,
 }
 
-/// For each thread its last count of steps, and for how long that has not changed.
+/// For each thread, in their order, its last count of steps, and for how long that has not changed.
 #[derive(Default)]
-struct ProgressHistory(BTreeMap<WatchedThread, (Option<u64>, Duration)>);
+struct ProgressHistory(Vec<(WatchedThread, Option<u64>, Duration)>);
 
 impl ProgressHistory {
     /// Records one check, and returns the time without progress. `None`: the thread need not make progress now.
     fn record(&mut self, thread: WatchedThread, steps: Option<u64>) -> Duration {
-        let (before, length) = self.0.entry(thread).or_default();
+        let at = self.0.partition_point(|(known, ..)| *known < thread);
+        if self.0.get(at).is_none_or(|(known, ..)| *known != thread) {
+            self.0.insert(at, (thread, None, Duration::ZERO));
+        }
+        let (_, before, length) = &mut self.0[at];
         let is_unchanged = steps.is_some() && steps == *before;
         *length = if is_unchanged { *length + CHECK_INTERVAL } else { Duration::ZERO };
         *before = steps;
@@ -65,8 +68,7 @@ impl ProgressHistory {
     }
 
     fn stalls(&self, length_min: Duration) -> impl Iterator<Item = Stall> {
-        let all =
-            self.0.iter().map(|(thread, (_, length))| Stall { thread: *thread, length: *length });
+        let all = self.0.iter().map(|&(thread, _, length)| Stall { thread, length });
         all.filter(move |stall| stall.length >= length_min)
     }
 }

@@ -96,10 +96,13 @@ fn peers(
         let is_current = !placement.members().borrow().is_empty();
         let mut nodes = if is_current { book.all() } else { stored.nodes.clone() };
         nodes.retain(|node_id, _| Some(*node_id) != own);
-        let are_needed = !nodes.is_empty();
-        let former_members = stored.placement.iter().filter(|_| !is_current).cloned();
-        let members = placement.known_members().into_iter().chain(former_members);
-        let members = members.chain(configured.iter().cloned()).collect();
-        Peers { addresses: nodes.into_values().collect(), members, are_needed }
+        let mut peers = Peers { are_needed: !nodes.is_empty(), ..Peers::default() };
+        peers.addresses.extend(nodes.into_values());
+        peers.members.extend(placement.known_members());
+        peers.members.extend(configured.clone());
+        if !is_current {
+            peers.members.extend(stored.placement.clone());
+        }
+        peers
     }
 }

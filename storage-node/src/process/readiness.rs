@@ -210,7 +210,8 @@ pub(super) async fn watch(
 ) {
     let ready = async {
         // Only the replicas that are on disk now count.
-        let behind = replicas.store.range_ids().into_iter().collect();
+        let mut behind = BTreeSet::<RangeId>::new();
+        behind.extend(replicas.store.range_ids());
         if registered.wait_for(|registered| *registered).await.is_err() {
             return std::future::pending().await;
         }

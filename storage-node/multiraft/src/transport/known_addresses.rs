@@ -84,7 +84,8 @@ fn read(folder: &Path) -> io::Result<KnownAddresses> {
 }
 
 fn write(folder: &Path, known: KnownAddresses) -> io::Result<()> {
-    let nodes = known.nodes.into_iter().map(|(id, address)| (id.get(), address)).collect();
+    let mut nodes = BTreeMap::<u64, String>::new();
+    nodes.extend(known.nodes.into_iter().map(|(id, address)| (id.get(), address)));
     let stored = AddressFile { format: FORMAT, nodes, placement: known.placement };
     replace_json(folder, FILE, &stored)
 }

@@ -12,7 +12,7 @@ use rangedb_placement_client::GuardedJobs;
 use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_types::NodeId;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use tokio::runtime::Handle;
@@ -103,9 +103,10 @@ impl Outbox {
                 }
                 is_renewing = source.begin_periodic(outbox.own.is_stalled.load(Ordering::Relaxed));
                 if is_renewing {
-                    let mut nodes: BTreeSet<_> =
-                        outbox.connections.read().keys().copied().collect();
-                    nodes.extend(support.nodes());
+                    let mut nodes = support.nodes();
+                    nodes.extend(outbox.connections.read().keys());
+                    nodes.sort_unstable();
+                    nodes.dedup();
                     nodes.retain(|node_id| outbox.gets_rounds(*node_id));
                     nodes.into_iter().for_each(|node_id| outbox.request_frame(node_id));
                 }
@@ -117,10 +118,15 @@ impl Outbox {
 
     /// Ends the support rounds for nodes that this and the previous call name, unless a message was sent to them in
     /// between. The next message resumes the rounds, and so does a call without the node. Their own rounds are answered.
-    pub fn end_rounds(&self, nodes: &BTreeSet<NodeId>) {
+    /// `nodes` must be sorted.
+    pub fn end_rounds(&self, nodes: &[NodeId]) {
         for (node_id, (peer, _)) in self.connections.read().iter() {
             let next = |checks: u8| {
-                Some(if nodes.contains(node_id) { checks.saturating_add(1) } else { 0 })
+                Some(if nodes.binary_search(node_id).is_ok() {
+                    checks.saturating_add(1)
+                } else {
+                    0
+                })
             };
             let _before = peer.unused_checks.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         }

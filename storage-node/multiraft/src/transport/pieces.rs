@@ -9,7 +9,7 @@ use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::memory::{ByteBudget, Reservation};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 /// The most partial messages of one stream. A part of the protocol.
 pub(super) const PARTIAL_MESSAGES_MAX: usize = 3;
@@ -39,7 +39,7 @@ impl UnsentPieces {
 
 /// The partial messages of an incoming stream, by their ranges.
 #[derive(Default)]
-pub(super) struct ReceivedPieces(BTreeMap<u64, PartialMessage>);
+pub(super) struct ReceivedPieces(HashMap<u64, PartialMessage>);
 
 struct PartialMessage {
     total_bytes: u64,

@@ -178,7 +178,7 @@ impl CommandHandler {
                 self.replicas.set_lease_reads(lease_reads.is_some_and(|value| value == "true"));
                 let piece = config.settings.get("range_piece_size").and_then(|it| it.parse().ok());
                 self.replicas.set_piece_bytes(piece.map_or(PIECE_BYTES, |Bytes(bytes)| bytes));
-                self.settings.send_replace(Arc::new(config.settings.into_iter().collect()));
+                self.settings.send_replace(Arc::new(config.settings));
                 Ok(None)
             }
             Command::Nodes(nodes) => {

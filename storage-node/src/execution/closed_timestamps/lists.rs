@@ -44,7 +44,7 @@ impl Lists {
 
     /// Sets the nodes that receive this node's closed timestamps, each with the epoch of its lease promise. A node that
     /// is new, or has a new epoch, is sent all listed ranges of which it has a replica.
-    pub fn set_nodes(&mut self, epochs: &BTreeMap<NodeId, u64>) {
+    pub fn set_nodes(&mut self, epochs: &HashMap<NodeId, u64>) {
         self.unsent.retain(|node_id, update| epochs.get(node_id) == Some(&update.support_epoch));
         for (&node_id, &support_epoch) in epochs {
             self.unsent.entry(node_id).or_insert_with(|| {

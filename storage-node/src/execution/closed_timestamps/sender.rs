@@ -14,7 +14,7 @@ use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store}
 use rangedb_replica::support::{Support, SupportRound};
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::{NodeId, RangeId, Timestamp, invariant, planted};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
@@ -40,7 +40,7 @@ pub struct ClosedTimestampSender {
     unsettled: HashSet<RangeId>,
     /// The lease promises of other nodes that were valid in the last round. The leases of all listed ranges rest on
     /// these promises.
-    supports: BTreeMap<NodeId, Arc<Support>>,
+    supports: Vec<(NodeId, Arc<Support>)>,
     lists: Lists,
 }
 
@@ -65,7 +65,7 @@ impl ClosedTimestampSender {
             states,
             timestamps,
             unsettled: HashSet::new(),
-            supports: BTreeMap::new(),
+            supports: Vec::new(),
             lists: Lists::default(),
         }
     }
@@ -98,8 +98,12 @@ impl ClosedTimestampSender {
     async fn round(&mut self, version: Timestamp, since: SupportRound) {
         let visited = self.take_ranges_to_visit(version, since);
         visited.iter().for_each(|range_id| self.lists.unlist(*range_id));
-        let epochs = self.supports.iter().map(|(node_id, it)| (*node_id, it.epoch().0.get()));
-        self.lists.set_nodes(&epochs.chain([(self.node_id, 0)]).collect());
+        let mut epochs = HashMap::new();
+        for (node_id, support) in &self.supports {
+            epochs.insert(*node_id, support.epoch().0.get());
+        }
+        epochs.insert(self.node_id, 0);
+        self.lists.set_nodes(&epochs);
         let mut unconfirmed = Vec::new();
         for range_id in visited {
             unconfirmed.extend(self.visit(range_id, version));
@@ -127,9 +131,9 @@ impl ClosedTimestampSender {
     ) -> HashSet<RangeId> {
         let mut visited = std::mem::take(&mut self.unsettled);
         let mut supports = self.store.supports_in_use();
-        supports.retain(|_, support| support.covers(since));
+        supports.retain(|(_, support)| support.covers(since));
         let before = std::mem::replace(&mut self.supports, supports);
-        if !before.values().all(|support| self.counts(support)) {
+        if !before.iter().all(|(_, support)| self.counts(support)) {
             visited.extend(self.lists.listed().map(|closed| closed.range.range_id));
         }
         visited.extend(self.states.write_floor.raise(version));
@@ -138,7 +142,7 @@ impl ClosedTimestampSender {
     }
 
     fn counts(&self, support: &Arc<Support>) -> bool {
-        self.supports.values().any(|valid| Arc::ptr_eq(valid, support))
+        self.supports.iter().any(|(_, valid)| Arc::ptr_eq(valid, support))
     }
 
     /// Closes `version` in one range. A range with a lease joins the list that later rounds close all at once. A range

@@ -5,14 +5,13 @@
 //! resolved once.
 
 use rangedb_types::{NodeId, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, btree_map};
 
 /// Edges between transactions, which are identified by their start timestamps.
 #[derive(Debug, Default)]
 pub struct WaitForGraph {
-    /// For each waiting transaction: the holders it waits for, and the node that reported the edge.
-    holders_of: BTreeMap<Timestamp, BTreeMap<Timestamp, NodeId>>,
-    edges: usize,
+    /// For each pair of a waiter and a holder that it waits for, the node that reported the edge.
+    edges: BTreeMap<(Timestamp, Timestamp), NodeId>,
 }
 
 /// A cycle, and the transaction that must be aborted.
@@ -20,7 +19,7 @@ pub struct WaitForGraph {
 pub struct Deadlock {
     pub victim: Timestamp,
     /// The nodes on which the victim waits.
-    pub nodes: BTreeSet<NodeId>,
+    pub nodes: Vec<NodeId>,
     /// Each transaction waits for the next, and the last for the first. Begins with the victim.
     pub cycle: Vec<Timestamp>,
 }
@@ -33,12 +32,10 @@ impl WaitForGraph {
     /// transaction of a cycle becomes the victim: it has done the least work, and an old transaction is not aborted
     /// again and again for younger ones.
     pub fn add(&mut self, node: NodeId, waiter: Timestamp, holder: Timestamp) -> Vec<Deadlock> {
-        if self.edges >= EDGES_MAX || waiter == holder {
+        if self.edges.len() >= EDGES_MAX || waiter == holder {
             return Vec::new();
         }
-        if self.holders_of.entry(waiter).or_default().insert(holder, node).is_none() {
-            self.edges += 1;
-        }
+        self.edges.insert((waiter, holder), node);
         let mut found = Vec::new();
         while let Some(cycle) = self.cycle(waiter, holder) {
             found.push(self.resolve_cycle(cycle));
@@ -48,7 +45,7 @@ impl WaitForGraph {
 
     /// The cycle that an edge closes, if the edge still exists.
     fn cycle(&self, waiter: Timestamp, holder: Timestamp) -> Option<Vec<Timestamp>> {
-        self.holders_of.get(&waiter)?.get(&holder)?;
+        self.edges.get(&(waiter, holder))?;
         self.path(holder, waiter)
     }
 
@@ -56,36 +53,34 @@ impl WaitForGraph {
         let youngest = cycle.iter().enumerate().max_by_key(|(_, id)| **id);
         let youngest = youngest.map_or(0, |(at, _)| at);
         cycle.rotate_left(youngest);
-        let victim = cycle[0];
-        let holders = self.holders_of.remove(&victim).unwrap_or_default();
-        self.edges -= holders.len();
-        Deadlock { victim, nodes: holders.into_values().collect(), cycle }
+        let (victim, mut nodes) = (cycle[0], Vec::new());
+        while let Some((&edge, &node)) = self.edges_of(victim).next() {
+            self.edges.remove(&edge);
+            nodes.push(node);
+        }
+        nodes.sort_unstable();
+        nodes.dedup();
+        Deadlock { victim, nodes, cycle }
+    }
+
+    fn edges_of(&self, waiter: Timestamp) -> btree_map::Range<'_, (Timestamp, Timestamp), NodeId> {
+        self.edges.range((waiter, Timestamp::ZERO)..=(waiter, Timestamp::MAX))
     }
 
     /// Removes an edge, unless a node other than `node` has reported it last.
     pub fn remove(&mut self, node: NodeId, waiter: Timestamp, holder: Timestamp) {
-        if let Some(holders) = self.holders_of.get_mut(&waiter) {
-            if holders.get(&holder) == Some(&node) {
-                holders.remove(&holder);
-                self.edges -= 1;
-            }
-            if holders.is_empty() {
-                self.holders_of.remove(&waiter);
-            }
+        if self.edges.get(&(waiter, holder)) == Some(&node) {
+            self.edges.remove(&(waiter, holder));
         }
     }
 
     /// Removes all edges of a node.
     pub fn remove_node(&mut self, node: NodeId) {
-        self.holders_of.retain(|_, holders| {
-            holders.retain(|_, of| *of != node);
-            !holders.is_empty()
-        });
-        self.edges = self.holders_of.values().map(BTreeMap::len).sum();
+        self.edges.retain(|_, of| *of != node);
     }
 
-    pub const fn edges(&self) -> usize {
-        self.edges
+    pub fn edges(&self) -> usize {
+        self.edges.len()
     }
 
     /// A path along the edges, including both ends. Depth first, visits every transaction once.
@@ -104,7 +99,7 @@ impl WaitForGraph {
                 // `from` holds a lock for which `to` waits, so that edge closes this path to a cycle.
                 return Some(path);
             }
-            for holder in self.holders_of.get(&at).into_iter().flat_map(BTreeMap::keys) {
+            for ((_, holder), _) in self.edges_of(at) {
                 if *holder != from && !came_from.contains_key(holder) {
                     came_from.insert(*holder, at);
                     open.push(*holder);
@@ -133,7 +128,7 @@ mod tests {
         assert_eq!(graph.add(HERE, at(5), at(9)), []);
         let found = graph.add(THERE, at(9), at(5)).remove(0);
         assert_eq!((found.victim, found.cycle), (at(9), vec![at(9), at(5)]));
-        assert_eq!(found.nodes, [THERE].into());
+        assert_eq!(found.nodes, [THERE]);
         assert_eq!(graph.edges(), 1, "the edges of the victim are removed");
         assert_eq!(graph.add(HERE, at(7), at(5)), []);
     }
@@ -189,13 +184,10 @@ mod tests {
                     }
                 }
                 for id in 1..=12 {
-                    for holder in graph.holders_of.get(&at(id)).into_iter().flat_map(BTreeMap::keys)
-                    {
+                    for ((_, holder), _) in graph.edges_of(at(id)) {
                         assert_eq!(graph.path(*holder, at(id)), None, "a cycle is left");
                     }
                 }
-                let edges: usize = graph.holders_of.values().map(BTreeMap::len).sum();
-                assert_eq!(graph.edges(), edges);
             }
             assert!(found > 0);
         }

@@ -94,8 +94,8 @@ pub(super) struct LatchTable {
     next: Ticket,
     /// In key order, so that a scan or the latch of a span visits only its own keys, however large the range is.
     keys: BTreeMap<Bytes, KeyQueue>,
-    /// Keyed by ticket and by the index of the part in the latch.
-    spans: BTreeMap<(Ticket, usize), (Span, Mode)>,
+    /// In the order of the tickets. Every new latch visits all of them.
+    spans: Vec<(Ticket, Span, Mode)>,
     waiting: HashMap<Ticket, WaitingLatch>,
     /// The latches for whose release reads wait.
     awaited: HashMap<Ticket, (oneshot::Sender<()>, Release)>,
@@ -119,6 +119,7 @@ impl LatchTable {
             // An empty tree keeps its root.
             self.keys = BTreeMap::new();
         }
+        self.spans.shrink_to_fit();
         self.waiting.shrink_to_fit();
         self.awaited.shrink_to_fit();
         self.sharing.shrink_to_fit();
@@ -129,7 +130,7 @@ impl LatchTable {
     pub(super) fn len(&self) -> usize {
         let queued = self.keys.values().flat_map(|it| std::iter::once(&it.first).chain(&it.later));
         let tickets =
-            queued.map(|it| it.ticket).chain(self.spans.keys().map(|(ticket, _)| *ticket));
+            queued.map(|it| it.ticket).chain(self.spans.iter().map(|(ticket, ..)| *ticket));
         tickets.collect::<std::collections::BTreeSet<_>>().len()
     }
 
@@ -191,10 +192,10 @@ impl LatchTable {
         }
         let ticket = self.next;
         self.next += 1;
-        for (at, Part { scope, mode }) in parts.iter().enumerate() {
+        for Part { scope, mode } in parts {
             let queued = QueuedLatch { ticket, mode: *mode };
             if let Scope::Span(span) = scope {
-                self.spans.insert((ticket, at), (span.clone(), *mode));
+                self.spans.push((ticket, span.clone(), *mode));
             }
             for key in scope.listed() {
                 let queue = self.keys.entry(key.clone());
@@ -214,9 +215,9 @@ impl LatchTable {
     /// Removes a latch. Returns the senders that wake the newly granted latches, and the reads that wait for this
     /// release.
     pub(super) fn release(&mut self, ticket: Ticket, parts: &[Part]) -> Vec<oneshot::Sender<()>> {
-        for (at, Part { scope, mode }) in parts.iter().enumerate() {
+        self.spans.retain(|(other, ..)| *other != ticket);
+        for Part { scope, mode } in parts {
             let queued = QueuedLatch { ticket, mode: *mode };
-            self.spans.remove(&(ticket, at));
             for key in scope.listed() {
                 if self.keys.get_mut(key).expect("a latched key has a queue").remove(queued) {
                     self.keys.remove(key);
@@ -288,8 +289,8 @@ impl LatchTable {
 
     /// The latches over spans, from a ticket on, that exclude one of this mode.
     fn conflicting_spans(&self, from: Ticket, mode: Mode) -> impl Iterator<Item = (Ticket, &Span)> {
-        let spans = self.spans.range((from, 0)..);
-        spans.filter_map(move |((ticket, _), (span, other))| {
+        let first = self.spans.partition_point(|(ticket, ..)| *ticket < from);
+        self.spans[first..].iter().filter_map(move |(ticket, span, other)| {
             other.excludes(mode).then_some((*ticket, span))
         })
     }

@@ -10,8 +10,7 @@
 use crate::execution::error::RequestError;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -32,7 +31,7 @@ pub struct ConflictCounts {
 
 struct Minute {
     start: Instant,
-    counts: BTreeMap<Bytes, u64>,
+    counts: HashMap<Bytes, u64>,
 }
 
 impl ConflictCounts {
@@ -48,21 +47,21 @@ impl ConflictCounts {
         let (mut minutes, now) = (self.minutes.lock(), Instant::now());
         if minutes.back().is_none_or(|last| now >= last.start + MINUTE) {
             minutes.retain(Minute::is_recent);
-            minutes.push_back(Minute { start: now, counts: BTreeMap::new() });
+            minutes.push_back(Minute { start: now, counts: HashMap::new() });
         }
         minutes.back_mut().expect("the present minute was added").count(key);
     }
 
     /// Keys with their conflicts, the greatest number first.
     pub fn most_contended(&self) -> Vec<(Bytes, u64)> {
-        let mut sums = BTreeMap::<Bytes, u64>::new();
+        let mut sums = HashMap::<Bytes, u64>::new();
         for minute in self.minutes.lock().iter().filter(|it| it.is_recent()) {
             for (key, count) in &minute.counts {
                 *sums.entry(key.clone()).or_default() += count;
             }
         }
         let mut keys = Vec::from_iter(sums);
-        keys.sort_by_key(|(_, count)| Reverse(*count));
+        keys.sort_unstable_by(|a, b| b.1.cmp(&a.1).then(a.0.cmp(&b.0)));
         keys.truncate(REPORTED_KEYS_MAX);
         keys
     }

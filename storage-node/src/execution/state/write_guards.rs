@@ -17,7 +17,6 @@ use parking_lot::RwLock;
 use rangedb_placement_client::GuardedJobs;
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, planted};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -62,8 +61,8 @@ pub struct WriteGuards {
     guards: RwLock<Option<Vec<WriteGuard>>>,
     /// True if `guards` is known to be empty, so that writes usually take no lock.
     is_empty: AtomicBool,
-    /// By job id, the spans that only this restore or rewind may write.
-    job_spans: RwLock<BTreeMap<u64, Vec<Span>>>,
+    /// The id of each of the few restores and rewinds, and the spans that only it may write.
+    job_spans: RwLock<Vec<(u64, Vec<Span>)>>,
     listed: RwLock<ListedTargets>,
     guarded_jobs: Arc<GuardedJobs>,
 }
@@ -84,7 +83,7 @@ impl WriteGuards {
         Self {
             guards: RwLock::new(None),
             is_empty: AtomicBool::new(false),
-            job_spans: RwLock::new(BTreeMap::new()),
+            job_spans: RwLock::new(Vec::new()),
             listed: RwLock::new(ListedTargets { targets: Vec::new(), job_id_max: 0 }),
             guarded_jobs,
         }
@@ -97,18 +96,19 @@ impl WriteGuards {
     }
 
     /// Keeps the spans of a job that is still named, or its end would close all keys until the next timestamp.
-    pub fn replace_jobs(&self, new: BTreeMap<u64, Vec<Span>>) {
+    pub fn replace_jobs(&self, new: Vec<(u64, Vec<Span>)>) {
         let (ids, mut spans) = (self.guarded_jobs.ids(), self.job_spans.write());
-        spans.retain(|job_id, _| ids.contains(job_id));
+        spans.retain(|(job_id, _)| ids.contains(job_id) && new.iter().all(|(id, _)| id != job_id));
         spans.extend(new);
     }
 
     pub fn replace_targets(&self, targets: Vec<JobTarget>) {
         // Placement does not list every job that has ended.
-        let known = self.guarded_jobs.ids().into_iter().chain([self.guarded_jobs.ended().0]);
+        let (named, (ended_id, _)) = (self.guarded_jobs.ids(), self.guarded_jobs.ended());
+        let known_max = named.into_iter().fold(ended_id, u64::max);
         let mut listed = self.listed.write();
-        let ids = targets.iter().map(|target| target.job_id).chain(known);
-        listed.job_id_max = ids.fold(listed.job_id_max, u64::max);
+        listed.job_id_max =
+            targets.iter().fold(listed.job_id_max.max(known_max), |id, it| id.max(it.job_id));
         listed.targets = targets;
     }
 
@@ -171,7 +171,8 @@ impl WriteGuards {
     ) -> Result<(), RequestError> {
         let (ids, spans) = (self.guarded_jobs.ids(), self.job_spans.read());
         for job_id in ids.into_iter().filter(|id| Some(*id) != own_id) {
-            if spans.get(&job_id).ok_or(JOB_NOT_KNOWN)?.iter().any(applies) {
+            let (_, closed) = spans.iter().find(|(id, _)| *id == job_id).ok_or(JOB_NOT_KNOWN)?;
+            if closed.iter().any(applies) {
                 return Err(RequestError::Closed { job_id });
             }
         }

@@ -30,9 +30,12 @@ pub(super) fn has_other_voter(range: &RangeDescriptor, own: ReplicaId) -> bool {
 
 /// The ranges that take part in a merge that has begun, on either side.
 pub(super) fn merging_ranges(replicas: &[ReplicaStatus]) -> BTreeSet<RangeId> {
-    let pair =
-        |it: &ReplicaStatus| Some([it.frozen?.merge_id.left_range_id, it.descriptor.range_id]);
-    replicas.iter().filter_map(pair).flatten().collect()
+    let mut merging = BTreeSet::new();
+    for replica in replicas {
+        let Some(freeze) = replica.frozen else { continue };
+        merging.extend([freeze.merge_id.left_range_id, replica.descriptor.range_id]);
+    }
+    merging
 }
 
 /// Another node has led a range in this term, while its replica on this node had this version of the bounds.

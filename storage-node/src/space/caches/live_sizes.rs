@@ -11,8 +11,8 @@ use rangedb_mvcc::live_size::{
     LiveSize, RangeContents, intent_bytes, live_size, updated_live_size,
 };
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _, RangeState};
-use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
-use std::collections::{BTreeMap, BTreeSet};
+use rangedb_types::{RangeDescriptor, Span, Timestamp};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -53,7 +53,8 @@ pub(super) struct LiveSizes {
     engine: Arc<dyn Engine>,
     /// The state to which the sizes belong.
     snapshot: Option<Arc<dyn Snapshot>>,
-    ranges: BTreeMap<RangeId, MeasuredRange>,
+    /// Ordered by range id, as `replicas` is.
+    ranges: Vec<MeasuredRange>,
     /// Replicas of all ranges that overlap the key spaces.
     replicas: Vec<Arc<ReplicaHandle>>,
     /// `None`: the replicas must be listed in the next update.
@@ -68,7 +69,7 @@ impl LiveSizes {
             store,
             engine,
             snapshot: None,
-            ranges: BTreeMap::new(),
+            ranges: Vec::new(),
             replicas: Vec::new(),
             listed_at: None,
             disk_measured_at: None,
@@ -84,14 +85,14 @@ impl LiveSizes {
     }
 
     /// The measured ranges that overlap the key space, each with its part.
-    pub(super) fn parts_of(
-        &self,
-        prefix: &[u8],
-    ) -> impl Iterator<Item = (&MeasuredRange, &MeasuredPart)> {
-        self.ranges.values().flat_map(move |range| {
-            let parts = range.parts.iter().filter(move |part| part.prefix == prefix);
-            parts.map(move |part| (range, part))
-        })
+    pub(super) fn parts_of(&self, prefix: &[u8]) -> Vec<(&MeasuredRange, &MeasuredPart)> {
+        let mut found = Vec::new();
+        for range in &self.ranges {
+            found.extend(
+                range.parts.iter().find(|part| part.prefix == prefix).map(|part| (range, part)),
+            );
+        }
+        found
     }
 
     /// Measures the present state. `has_new_ranges`: the list of replicas may be incomplete.
@@ -101,18 +102,20 @@ impl LiveSizes {
         let begun = Instant::now();
         let mut has_scanned = false;
         // Before the snapshot, which then has all writes of earlier leaders.
-        let led: Vec<_> = self
-            .replicas
-            .iter()
-            .filter_map(|it| Some((it, it.leadership()?, it.index_cursor())))
-            .collect();
+        let mut led = Vec::new();
+        for handle in &self.replicas {
+            let Some(leadership) = handle.leadership() else { continue };
+            led.push((handle, leadership, handle.index_cursor()));
+        }
         let after = self.engine.snapshot();
         let before = self.snapshot.replace(Arc::clone(&after));
         let mut known = std::mem::take(&mut self.ranges);
+        known.reverse();
         for (handle, leadership, cursor) in led {
             let (range_id, term) = (handle.range_id(), leadership.term);
             let led = LedRange { range_id, version: leadership.epoch.version, term };
-            let mut old = known.remove(&range_id).filter(|old| old.led_range() == led);
+            while known.pop_if(|it| it.range.range_id < range_id).is_some() {}
+            let mut old = known.pop_if(|old| old.led_range() == led);
             match (&mut old, &before) {
                 (Some(range), Some(_)) if range.is_outdated => {}
                 (Some(range), Some(before)) => {
@@ -127,12 +130,12 @@ impl LiveSizes {
             }
             let is_current = old.as_ref().is_some_and(|range| !range.is_outdated);
             if is_current || (has_scanned && begun.elapsed() > SCAN_TIME_MAX) {
-                self.ranges.extend(old.map(|range| (range_id, range)));
+                self.ranges.extend(old);
                 continue;
             }
             has_scanned = true;
             match MeasuredRange::scan(&*after, &cursor, led, keyspaces) {
-                Ok(new) => self.ranges.extend(new.map(|range| (range_id, range))),
+                Ok(new) => self.ranges.extend(new),
                 Err(error) => tracing::debug!(%range_id, %error, "could not measure a range"),
             }
         }
@@ -144,7 +147,7 @@ impl LiveSizes {
         if prefixes != self.prefixes {
             self.prefixes = prefixes;
             self.listed_at = None;
-            for range in self.ranges.values_mut() {
+            for range in &mut self.ranges {
                 let parts = parts(&range.range.span, keyspaces).map(|(prefix, _)| prefix);
                 range.is_outdated |= !parts.eq(range.parts.iter().map(|part| &part.prefix));
             }
@@ -153,8 +156,12 @@ impl LiveSizes {
             return;
         }
         self.listed_at = Some(Instant::now());
-        let ranges = keyspaces.iter().flat_map(|keyspace| self.store.overlapping(&keyspace.span));
-        let ids: BTreeSet<RangeId> = ranges.map(|range| range.range_id).collect();
+        let mut ids = BTreeSet::new();
+        for keyspace in keyspaces {
+            for range in self.store.overlapping(&keyspace.span) {
+                ids.insert(range.range_id);
+            }
+        }
         self.replicas = ids.into_iter().filter_map(|id| self.store.replica(id)).collect();
     }
 
@@ -163,7 +170,7 @@ impl LiveSizes {
         if is_due {
             self.disk_measured_at = Some(Instant::now());
         }
-        for part in self.ranges.values_mut().flat_map(|range| &mut range.parts) {
+        for part in self.ranges.iter_mut().flat_map(|range| &mut range.parts) {
             if is_due || part.disk_bytes.is_none() {
                 let bounds = rangedb_mvcc::bounds(&part.span);
                 let disk_bytes = self.engine.approximate_size(&bounds.lower, &bounds.upper);

@@ -5,12 +5,18 @@ use rangedb_types::{RangeId, Timestamp};
 use std::collections::{BTreeSet, HashMap};
 use tokio::time::Instant;
 
-/// Invariant: `by_time` and `by_safe_point` have exactly the waits of `ranges`.
+/// What ends a wait.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Until {
+    Time(Instant),
+    SafePoint(Timestamp),
+}
+
+/// Invariant: `waits` has exactly the waits of `ranges`.
 #[derive(Default)]
 pub(super) struct Schedule {
     ranges: HashMap<RangeId, (LastPass, Wait)>,
-    by_time: BTreeSet<(Instant, RangeId)>,
-    by_safe_point: BTreeSet<(Timestamp, RangeId)>,
+    waits: BTreeSet<(Until, RangeId)>,
     next_round: BTreeSet<RangeId>,
 }
 
@@ -24,18 +30,22 @@ impl Schedule {
     ) -> BTreeSet<RangeId> {
         let (mut due, last) = (std::mem::take(&mut self.next_round), RangeId(u64::MAX));
         due.extend(changed);
-        due.extend(self.by_time.range(..=(now, last)).map(|(_, range_id)| *range_id));
-        due.extend(self.by_safe_point.range(..=(safe_point, last)).map(|(_, range_id)| *range_id));
+        let first = (Until::SafePoint(Timestamp::ZERO), RangeId(0));
+        let by_time = self.waits.range(..=(Until::Time(now), last));
+        let by_safe_point = self.waits.range(first..=(Until::SafePoint(safe_point), last));
+        for (_, range_id) in by_time.chain(by_safe_point) {
+            due.insert(*range_id);
+        }
         due
     }
 
     pub(super) fn remove(&mut self, range_id: RangeId) -> Option<LastPass> {
         let (last, wait) = self.ranges.remove(&range_id)?;
         if let Some(time) = wait.time {
-            self.by_time.remove(&(time, range_id));
+            self.waits.remove(&(Until::Time(time), range_id));
         }
         if let Some(safe_point) = wait.safe_point {
-            self.by_safe_point.remove(&(safe_point, range_id));
+            self.waits.remove(&(Until::SafePoint(safe_point), range_id));
         }
         Some(last)
     }
@@ -46,8 +56,8 @@ impl Schedule {
             self.next_round.insert(range_id);
         }
         let (Some(last), wait) = (last, wait.unwrap_or_default()) else { return };
-        self.by_time.extend(wait.time.map(|time| (time, range_id)));
-        self.by_safe_point.extend(wait.safe_point.map(|safe_point| (safe_point, range_id)));
+        self.waits.extend(wait.time.map(|time| (Until::Time(time), range_id)));
+        self.waits.extend(wait.safe_point.map(|it| (Until::SafePoint(it), range_id)));
         self.ranges.insert(range_id, (last, wait));
     }
 }

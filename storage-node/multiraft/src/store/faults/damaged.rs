@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
 use rangedb_types::{RangeId, ReplicaId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// The damaged replicas of a node.
 #[derive(Debug, Default)]
@@ -19,7 +19,8 @@ pub struct DamagedReplicas(Mutex<BTreeMap<RangeId, ReplicaId>>);
 impl DamagedReplicas {
     /// Adds the loaded replicas that have a [`DamageMark`] in the engine.
     pub(crate) fn load(&self, engine: &dyn Engine, loaded: &[LoadedReplica]) -> Result<()> {
-        let marks = BTreeMap::from_iter(DamageMark::load_all(&*engine.snapshot())?);
+        let marks =
+            HashMap::<RangeId, DamageMark>::from_iter(DamageMark::load_all(&*engine.snapshot())?);
         let ids = loaded.iter().map(|it| (it.applier.descriptor.range_id, it.applier.replica_id));
         self.0.lock().extend(ids.filter(|(range_id, replica_id)| {
             marks.get(range_id).is_some_and(|mark| mark.replica_id == *replica_id)

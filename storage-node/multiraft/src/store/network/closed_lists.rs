@@ -12,7 +12,7 @@ use crate::transport::Attachment;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::ClosedTimestampUpdate;
 use rangedb_types::{NodeId, RangeId, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -28,7 +28,7 @@ pub struct ClosedLists {
 #[derive(Default)]
 struct Lists {
     /// For each sending node, the support epoch in which it began its present list, and the floor of that list.
-    present: BTreeMap<NodeId, (u64, Weak<ClosedFloor>)>,
+    present: HashMap<NodeId, (u64, Weak<ClosedFloor>)>,
     /// The floors of all lists of other nodes, including earlier lists that some replica still refers to.
     remote: Vec<Weak<ClosedFloor>>,
 }

@@ -9,7 +9,6 @@ use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
 use rangedb_replica::support::{Support, SupportEpoch, SupportTable};
 use rangedb_types::slow_disk::{RecentWaits, STALL_MAX};
 use rangedb_types::{DiskState, MonotonicTime, NodeId, RangeId};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ impl Store {
     }
 
     /// The valid promises of the nodes that get this node's rounds.
-    pub fn supports_in_use(&self) -> BTreeMap<NodeId, Arc<Support>> {
+    pub fn supports_in_use(&self) -> Vec<(NodeId, Arc<Support>)> {
         let Shared { support, sender, .. } = &*self.shared;
         let nodes = support.nodes().into_iter().filter(|it| sender.gets_rounds(*it));
         let supports = nodes.filter_map(|it| Some((it, support.support_of(it)?)));

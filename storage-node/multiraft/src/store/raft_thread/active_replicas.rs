@@ -10,7 +10,7 @@ use crate::store::IdSet;
 use crate::store::metrics;
 use rangedb_replica::support::NodeStatus;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 
 /// Each tick wakes queued replicas until this many replicas are active.
 const ACTIVE_TARGET: usize = 2048;
@@ -27,7 +27,7 @@ pub struct ActiveReplicas {
     wake_first: VecDeque<RangeId>,
     wake_later: VecDeque<RangeId>,
     queued: IdSet<RangeId>,
-    nodes: BTreeMap<NodeId, NodeStatus>,
+    nodes: HashMap<NodeId, NodeStatus>,
     /// This thread's share in the gauges of all replicas and of active ones.
     reported: [i64; 2],
 }
