@@ -89,7 +89,9 @@ fn incarnations(content: &IncarnationFile) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
     bytes.extend(content.lineage.last().map_or(0, |own| own.id).to_be_bytes());
     for seen in &content.seen {
-        bytes.extend(seen.folder.bytes().chain([0]).chain(seen.incarnation.id.to_be_bytes()));
+        bytes.extend(seen.folder.as_bytes());
+        bytes.push(0);
+        bytes.extend(seen.incarnation.id.to_be_bytes());
     }
     bytes
 }

@@ -7,7 +7,9 @@ use crate::check::{FolderCheck, Phase};
 use crate::incarnation::{FolderProcess, SeenIncarnation};
 use crate::refusal::Refusal;
 use crate::seen::RANK_FIRST;
-use futures::future::{BoxFuture, join_all};
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesOrdered;
 use rangedb_host::call_interval;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::incarnations_client::IncarnationsClient;
@@ -56,8 +58,13 @@ type Callee = (String, &'static str);
 
 impl Peers {
     fn callees(self, own: ProcessKind) -> BTreeSet<Callee> {
-        let members = self.members.into_iter().map(|at| (at, ProcessKind::Placement.name()));
-        self.addresses.into_iter().map(|at| (at, own.name())).chain(members).collect()
+        let mut callees = BTreeSet::new();
+        for (addresses, kind) in [(self.addresses, own), (self.members, ProcessKind::Placement)] {
+            for address in addresses {
+                callees.insert((address, kind.name()));
+            }
+        }
+        callees
     }
 }
 
@@ -99,19 +106,8 @@ impl FolderCheck {
         if !self.options.is_enabled {
             return;
         }
-        let mut rounds =
-            Rounds { check: Arc::clone(&self), channels: BTreeMap::new(), slow: BTreeSet::new() };
-        tokio::select! {
-            biased;
-            _ = self.refused() => {}
-            () = stop.cancelled() => {}
-            () = rounds.start_and_advance(&peers, &stream) => {}
-        }
-        // Every copy that was made before a clean stop is outdated after it.
-        self.advance().await;
-        if self.phase() == Phase::Admitted {
-            rounds.call_all(&peers().callees(self.options.kind), false, SHORT_TIMEOUT).await;
-        }
+        let rounds = Rounds { check: self, channels: BTreeMap::new(), slow: BTreeSet::new() };
+        rounds.run(&peers, &stream, stop).await;
     }
 }
 
@@ -123,10 +119,32 @@ struct Rounds {
 }
 
 impl Rounds {
+    fn run<'a>(
+        mut self,
+        peers: &'a (dyn Fn() -> Peers + Sync),
+        stream: &'a (dyn Fn(wire::FolderProcess) + Sync),
+        stop: CancellationToken,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let check = Arc::clone(&self.check);
+            tokio::select! {
+                biased;
+                _ = check.refused() => {}
+                () = stop.cancelled() => {}
+                () = self.start_and_advance(peers, stream) => {}
+            }
+            // Every copy that was made before a clean stop is outdated after it.
+            check.advance().await;
+            if check.phase() == Phase::Admitted {
+                self.call_all(&peers().callees(check.options.kind), false, SHORT_TIMEOUT).await;
+            }
+        })
+    }
+
     async fn start_and_advance(
         &mut self,
-        peers: &(impl Fn() -> Peers + Sync),
-        stream: &(impl Fn(wire::FolderProcess) + Sync),
+        peers: &(dyn Fn() -> Peers + Sync),
+        stream: &(dyn Fn(wire::FolderProcess) + Sync),
     ) {
         let check = Arc::clone(&self.check);
         if check.phase() == Phase::Starting {
@@ -169,7 +187,7 @@ impl Rounds {
     }
 
     /// Returns once no other process can start on the folder.
-    async fn claim(&mut self, peers: &(impl Fn() -> Peers + Sync)) {
+    async fn claim(&mut self, peers: &(dyn Fn() -> Peers + Sync)) {
         let check = Arc::clone(&self.check);
         let began = Instant::now();
         let (mut claims, mut has_claim, mut logged_at) = (true, false, began);
@@ -217,23 +235,23 @@ impl Rounds {
         limit: Duration,
     ) -> BoxFuture<'a, RoundResult> {
         Box::pin(async move {
-            let mut calls = Vec::new();
+            let mut calls = FuturesOrdered::new();
             for address in addresses {
                 let Some(channel) = self.channel(address) else { continue };
                 let limit = if self.slow.contains(address) { SHORT_TIMEOUT } else { limit };
                 let (check, address) = (Arc::clone(&self.check), address.clone());
-                calls.push(async move {
+                calls.push_back(async move {
                     let answer = timeout(limit, call(&check, channel, &address, claims)).await;
                     (address, answer.unwrap_or(Answer::TimedOut))
                 });
             }
             let mut result = RoundResult::default();
-            for (address, answer) in join_all(calls).await {
+            while let Some((address, answer)) = calls.next().await {
                 match answer {
                     Answer::Accepted => result.accepted += 1,
                     Answer::Rival(rival) => {
-                        result.rival =
-                            result.rival.into_iter().chain([rival]).min_by_key(|it| it.rank);
+                        result.rival.take_if(|known| rival.rank < known.rank);
+                        result.rival.get_or_insert(rival);
                     }
                     Answer::Own => {}
                     Answer::Failed(why) => result.failure = Some(format!("{}: {why}", address.0)),

@@ -45,10 +45,11 @@ pub(crate) struct SeenFolders(BTreeMap<String, Folder>);
 
 impl SeenFolders {
     pub fn new(stored: Vec<SeenIncarnation>) -> Self {
-        let entry = |seen: SeenIncarnation| {
-            (seen.folder.clone(), Folder { newest: Some(seen), ..Folder::default() })
-        };
-        Self(stored.into_iter().map(entry).collect())
+        let mut folders = BTreeMap::new();
+        for seen in stored {
+            folders.insert(seen.folder.clone(), Folder { newest: Some(seen), ..Folder::default() });
+        }
+        Self(folders)
     }
 
     pub fn to_stored(&self) -> Vec<SeenIncarnation> {
