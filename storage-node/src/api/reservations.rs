@@ -2,7 +2,7 @@
 //!
 //! A refused write waits in its gateway, which repeats it. So it holds no latch, memory or credit of this node.
 
-use super::fields::{invalid, span};
+use super::fields::invalid;
 use crate::execution::latch::{Mode, Part, Scope};
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::ReservedSpans;
@@ -29,11 +29,7 @@ impl ReserveStep {
     pub(super) fn decode(step: &wire::transaction_step::Reserve) -> Result<Self, RequestError> {
         let wanted = ReservedSpans {
             id: Timestamp(step.id),
-            spans: step
-                .spans
-                .iter()
-                .map(|it| span(&it.start, &it.end))
-                .collect::<Result<_, _>>()?,
+            spans: super::steps::spans(&step.spans)?,
             admitted: step.admitted.iter().copied().map(Timestamp).collect(),
         };
         if !wanted.spans.is_sorted_by_key(|span| &span.start) {

@@ -207,7 +207,7 @@ fn id(id: Option<wire::TransactionId>) -> Result<TransactionId, RequestError> {
     if id.start_ts.is_zero() { Err(invalid("a transaction's id is missing")) } else { Ok(id) }
 }
 
-fn spans(spans: &[transaction_step::Span]) -> Result<Vec<Span>, RequestError> {
+pub(super) fn spans(spans: &[transaction_step::Span]) -> Result<Vec<Span>, RequestError> {
     spans.iter().map(|part| span(&part.start, &part.end)).collect()
 }
 

@@ -139,8 +139,12 @@ impl IndexUpkeep {
 
     /// The spans of this node's replicas. Leaders come first, because they answer most queries.
     fn replica_spans(&self) -> Vec<Span> {
-        let mut replicas = self.store.replicas();
-        replicas.sort_by_cached_key(|replica| !replica.is_leader());
-        replicas.iter().map(|replica| replica.descriptor().span.clone()).collect()
+        let (mut led, mut others) = (Vec::<Span>::new(), Vec::new());
+        for replica in self.store.replicas() {
+            let spans = if replica.is_leader() { &mut led } else { &mut others };
+            spans.push(replica.descriptor().span.clone());
+        }
+        led.append(&mut others);
+        led
     }
 }

@@ -209,39 +209,42 @@ impl CommandHandler {
     }
 
     fn enforce(&self, command: wire::WriteGuards) -> Report {
-        let guard = |guard: wire::WriteGuard| WriteGuard {
-            span: Span { start: guard.start.to_vec(), end: guard.end.to_vec() },
-            is_two_way: guard.two_way,
-            link_id: (guard.link_id != 0).then_some(guard.link_id),
-            name: guard.name,
-        };
-        let span = |part: &wire::job_guard::Part| Span {
-            start: part.start.to_vec(),
-            end: part.end.to_vec(),
-        };
-        let jobs =
-            command.jobs.iter().map(|job| (job.job_id, job.parts.iter().map(span).collect()));
-        let targets = command.targets.iter().map(|target| JobTarget {
-            job_id: target.job_id,
-            span: Span::of_prefix(&target.prefix),
-            began: Timestamp(target.began_version),
-            opened: (target.opened_version != 0).then_some(Timestamp(target.opened_version)),
-        });
-        self.write_guards.replace_targets(targets.collect());
-        self.write_guards.replace_jobs(jobs.collect());
-        self.write_guards.replace(command.guards.into_iter().map(guard).collect());
+        let span = |start: &[u8], end: &[u8]| Span { start: start.to_vec(), end: end.to_vec() };
+        let (mut targets, mut jobs, mut guards) = (Vec::new(), Vec::new(), Vec::new());
+        for target in &command.targets {
+            targets.push(JobTarget {
+                job_id: target.job_id,
+                span: Span::of_prefix(&target.prefix),
+                began: Timestamp(target.began_version),
+                opened: (target.opened_version != 0).then_some(Timestamp(target.opened_version)),
+            });
+        }
+        for job in &command.jobs {
+            jobs.push((job.job_id, job.parts.iter().map(|it| span(&it.start, &it.end)).collect()));
+        }
+        for guard in &command.guards {
+            guards.push(WriteGuard {
+                span: span(&guard.start, &guard.end),
+                is_two_way: guard.two_way,
+                link_id: (guard.link_id != 0).then_some(guard.link_id),
+                name: guard.name.clone(),
+            });
+        }
+        self.write_guards.replace_targets(targets);
+        self.write_guards.replace_jobs(jobs);
+        self.write_guards.replace(guards);
         Report::EnforcedWriteGuards(wire::EnforcedWriteGuards { revision: command.revision })
     }
 
     fn update_keyspaces(&self, command: wire::Keyspaces) -> Result<(), Malformed> {
         metrics::COMMANDS.with_label_values(&["keyspaces"]).inc();
-        let keyspaces = command.keyspaces.iter().filter_map(|share| share.keyspace.as_ref());
-        let long_histories: Vec<Span> = keyspaces
-            .filter(|it| it.history_ms > 0)
-            .map(|it| Span::of_prefix(&it.prefix))
-            .collect();
+        let (mut long_histories, mut shares) = (Vec::new(), Vec::new());
+        for share in &command.keyspaces {
+            let long = share.keyspace.as_ref().filter(|it| it.history_ms > 0);
+            long_histories.extend(long.map(|it| Span::of_prefix(&it.prefix)));
+        }
         self.indexes.define_long_histories(&long_histories);
-        let shares = command.keyspaces.into_iter().map(|share| {
+        for share in command.keyspaces {
             let keyspace = share.keyspace.ok_or(Malformed("share without a key space"))?;
             let eviction = match public::Eviction::try_from(keyspace.eviction) {
                 Ok(public::Eviction::None) => Eviction::None,
@@ -255,9 +258,9 @@ impl CommandHandler {
                 eviction,
                 ttl_default_ms: keyspace.ttl_default_ms,
             };
-            Ok((rule, share.allowance))
-        });
-        self.keyspaces.update(command.round, shares.collect::<Result<_, _>>()?);
+            shares.push((rule, share.allowance));
+        }
+        self.keyspaces.update(command.round, shares);
         Ok(())
     }
 
@@ -283,24 +286,21 @@ impl CommandHandler {
     fn change_replicas(&self, command: wire::ChangeReplicas) -> Result<(), Malformed> {
         metrics::COMMANDS.with_label_values(&["change_replicas"]).inc();
         let epoch = command.epoch.ok_or(Malformed("change of replicas without an epoch"))?;
-        let changes: Result<Vec<_>, Malformed> = command
-            .changes
-            .iter()
-            .map(|change| {
-                let kind = match Kind::try_from(change.kind) {
-                    Ok(Kind::AddLearner) => ReplicaChangeKind::AddLearner,
-                    Ok(Kind::Promote) => ReplicaChangeKind::Promote,
-                    Ok(Kind::Demote) => ReplicaChangeKind::Demote,
-                    Ok(Kind::Remove) => ReplicaChangeKind::Remove,
-                    Err(_) => return Err(Malformed("unknown change of a replica")),
-                };
-                let replica = change.replica.as_ref();
-                let replica = replica.ok_or(Malformed("change without a replica"))?;
-                Ok((kind, Replica::try_from(replica)?))
-            })
-            .collect();
+        let mut changes = Vec::new();
+        for change in &command.changes {
+            let kind = match Kind::try_from(change.kind) {
+                Ok(Kind::AddLearner) => ReplicaChangeKind::AddLearner,
+                Ok(Kind::Promote) => ReplicaChangeKind::Promote,
+                Ok(Kind::Demote) => ReplicaChangeKind::Demote,
+                Ok(Kind::Remove) => ReplicaChangeKind::Remove,
+                Err(_) => return Err(Malformed("unknown change of a replica")),
+            };
+            let replica = change.replica.as_ref();
+            let replica = replica.ok_or(Malformed("change without a replica"))?;
+            changes.push((kind, Replica::try_from(replica)?));
+        }
         let range_id = RangeId(command.range_id);
-        self.replicas.change_replicas(range_id, epoch.into(), changes?, command.leave_joint);
+        self.replicas.change_replicas(range_id, epoch.into(), changes, command.leave_joint);
         Ok(())
     }
 
@@ -323,8 +323,11 @@ impl CommandHandler {
         let epoch = command.epoch.ok_or(Malformed("split without an epoch"))?;
         let at = match command.at {
             Some(wire::split_range::At::Key(key)) => {
-                let more = command.more_parts.iter().map(|part| part.key.to_vec());
-                SplitAt::Keys(std::iter::once(key.into()).chain(more).collect())
+                let mut keys = vec![key.to_vec()];
+                for part in &command.more_parts {
+                    keys.push(part.key.to_vec());
+                }
+                SplitAt::Keys(keys)
             }
             Some(wire::split_range::At::By(by)) => match wire::split_range::By::try_from(by) {
                 Ok(wire::split_range::By::Size) => SplitAt::Size,
@@ -334,17 +337,14 @@ impl CommandHandler {
             },
             None => return Err(Malformed("split without a key")),
         };
-        let more = command.more_parts.into_iter().map(|it| (it.new_range_id, it.new_replica_ids));
-        let new_ids = std::iter::once((command.new_range_id, command.new_replica_ids)).chain(more);
-        let new_ids = new_ids.map(|(range_id, replica_ids)| {
-            (RangeId(range_id), replica_ids.into_iter().map(ReplicaId).collect())
-        });
-        self.replicas.split(SplitCommand {
-            range_id: RangeId(command.range_id),
-            epoch: epoch.into(),
-            at,
-            new_ids: new_ids.collect(),
-        });
+        let replica_ids = |ids: &[u64]| ids.iter().map(|id| ReplicaId(*id)).collect::<Vec<_>>();
+        let mut new_ids =
+            vec![(RangeId(command.new_range_id), replica_ids(&command.new_replica_ids))];
+        for part in &command.more_parts {
+            new_ids.push((RangeId(part.new_range_id), replica_ids(&part.new_replica_ids)));
+        }
+        let (range_id, epoch) = (RangeId(command.range_id), epoch.into());
+        self.replicas.split(SplitCommand { range_id, epoch, at, new_ids });
         Ok(())
     }
 

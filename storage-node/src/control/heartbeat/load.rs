@@ -118,14 +118,16 @@ impl LoadMeter {
 pub(super) fn split_keys(spread: &KeySpread, span: &Span) -> Vec<wire::LoadSplitKey> {
     // The bound of a span can be longer than a key.
     let valid = |key: &[u8]| outside_system_keys(key[..key.len().min(KEY_BYTES_MAX)].to_vec());
-    let mut keys: Vec<_> = spread.quantiles(PARTS).into_iter().map(valid).collect();
+    let mut keys: Vec<Vec<u8>> = spread.quantiles(PARTS).into_iter().map(valid).collect();
     keys.dedup();
-    keys.retain(|key| *key > span.start && span.contains(key));
-    let with_shares = keys.into_iter().map(|key| {
+    let mut dividing = Vec::new();
+    for key in keys {
         let (left_permille, cut_permille) = spread.shares_at(&key);
-        wire::LoadSplitKey { key: key.into(), left_permille, cut_permille }
-    });
-    with_shares.filter(|it| (1..1_000).contains(&it.left_permille)).collect()
+        if key > span.start && span.contains(&key) && (1..1_000).contains(&left_permille) {
+            dividing.push(wire::LoadSplitKey { key: key.into(), left_permille, cut_permille });
+        }
+    }
+    dividing
 }
 
 #[cfg(test)]

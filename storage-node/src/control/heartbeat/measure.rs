@@ -244,17 +244,14 @@ impl Meter {
 
     /// File sizes are multiplied by the compression ratio, because sizes that are counted at apply are uncompressed.
     fn range_bytes(&self, ranges: &[RangeToMeasure]) -> HashMap<RangeId, u64> {
-        let mut unknown = ranges.iter().filter(|range| !range.is_size_known).peekable();
-        if unknown.peek().is_none() {
-            return HashMap::new();
-        }
-        let compression_ratio = self.engine.compression_ratio();
-        let measurements = unknown.map(|range| {
+        let (mut sizes, mut ratio) = (HashMap::new(), None::<f64>);
+        for range in ranges.iter().filter(|range| !range.is_size_known) {
+            let ratio = *ratio.get_or_insert_with(|| self.engine.compression_ratio());
             let bounds = rangedb_mvcc::bounds(&range.span);
             let stored = self.engine.approximate_size(&bounds.lower, &bounds.upper);
-            (range.range_id, (stored as f64 * compression_ratio) as u64)
-        });
-        measurements.collect()
+            sizes.insert(range.range_id, (stored as f64 * ratio) as u64);
+        }
+        sizes
     }
 
     /// For how long the disk has not answered the probe, if it hangs. On an idle node nothing else shows that.

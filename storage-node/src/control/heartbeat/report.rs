@@ -136,16 +136,17 @@ impl HeartbeatBuilder {
         let mut to_measure = std::mem::take(&mut self.to_measure);
         to_measure.extend(replicas.used_ranges());
         to_measure.extend(before.rates.keys());
-        let ranges = to_measure.into_iter().filter_map(|range_id| {
+        let mut ranges = Vec::new();
+        for range_id in to_measure {
             // Followers are measured while their size is unknown, before much of what is counted at apply is in files.
             let wanted = |status: &ReplicaStatus| status.is_leader || status.size_bytes.is_none();
-            let status = replicas.status(range_id).filter(wanted)?;
+            let Some(status) = replicas.status(range_id).filter(wanted) else { continue };
             let span = status.descriptor.span.clone();
             let (version, is_size_known) =
                 (status.descriptor.epoch.version, status.size_bytes.is_some());
-            Some(RangeToMeasure { range_id, span, version, is_size_known })
-        });
-        ranges.collect()
+            ranges.push(RangeToMeasure { range_id, span, version, is_size_known });
+        }
+        ranges
     }
 }
 

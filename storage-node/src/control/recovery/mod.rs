@@ -65,11 +65,10 @@ impl RecoveryExecutor {
             history_floor.0 = self.timestamps.get(Instant::now() + TIMESTAMP_TIMEOUT).await?;
         }
         for replace in &round.replace {
-            let successors = replace
-                .successors
-                .iter()
-                .map(RangeDescriptor::try_from)
-                .collect::<Result<_, _>>()?;
+            let mut successors = Vec::new();
+            for range in &replace.successors {
+                successors.push(RangeDescriptor::try_from(range)?);
+            }
             let (range_id, replica_id) = (RangeId(replace.range_id), ReplicaId(replace.replica_id));
             self.store
                 .replace(Replacement { range_id, replica_id, successors, history_floor })

@@ -9,7 +9,7 @@ pub use survey::{Survey, Surveyor, share};
 use rangedb_engine::Engine;
 use rangedb_host::blocking;
 use rangedb_multiraft::store::{ReplicaHandle, Store};
-use rangedb_types::Span;
+use rangedb_types::{RangeId, Span};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,18 +34,22 @@ pub struct SizeChecker {
 impl SizeChecker {
     /// Checks one range at a time, first the one with the most unchecked bytes. It never ends.
     pub async fn run(self) {
-        let (changes, mut due) = (self.store.replica_changes(), BTreeSet::new());
+        let (changes, mut due) = (self.store.replica_changes(), BTreeSet::<RangeId>::new());
         loop {
             tokio::time::sleep(CHECK_PAUSE).await;
             // A replica that becomes leader counts as changed.
             due.extend(changes.take());
-            let handles =
-                std::mem::take(&mut due).into_iter().filter_map(|id| self.store.replica(id));
-            let mut handles: Vec<_> =
-                handles.filter(|it| it.is_leader() && self.is_due(it)).collect();
-            handles.sort_by_cached_key(|it| it.counted_size().unchecked_bytes);
-            let Some(handle) = handles.pop() else { continue };
-            due.extend(handles.iter().map(|it| it.range_id()));
+            let mut worst: Option<(u64, Arc<ReplicaHandle>)> = None;
+            for range_id in std::mem::take(&mut due) {
+                let handle =
+                    self.store.replica(range_id).filter(|it| it.is_leader() && self.is_due(it));
+                let Some(handle) = handle else { continue };
+                due.insert(range_id);
+                let bytes = handle.counted_size().unchecked_bytes;
+                worst = worst.filter(|(most, _)| *most > bytes).or(Some((bytes, handle)));
+            }
+            let Some((_, handle)) = worst else { continue };
+            due.remove(&handle.range_id());
             let (checker, range_id) = (self.clone(), handle.range_id());
             let checked = blocking(move || checker.check(&handle)).catch_panic().await;
             if let Ok(Err(error)) = checked {

@@ -125,15 +125,11 @@ impl Splitter {
         let choosing =
             blocking(move || splitter.choose_keys(&handle, &range, at, keys_max)).catch_panic();
         let SplitKeys { keys, sizes } = choosing.await.map_err(|error| error.to_string())??;
-        let parts = keys.into_iter().zip(command.new_ids).zip(&sizes[1..]).map(
-            |((key, (new_range_id, new_replica_ids)), bytes)| SplitPart {
-                key,
-                new_range_id,
-                new_replica_ids,
-                bytes: *bytes,
-            },
-        );
-        let plan = SplitPlan { left_bytes: sizes[0], parts: parts.collect() };
+        let mut plan = SplitPlan { left_bytes: sizes[0], parts: Vec::new() };
+        for (key, (new_range_id, new_replica_ids)) in keys.into_iter().zip(command.new_ids) {
+            let bytes = sizes[plan.parts.len() + 1];
+            plan.parts.push(SplitPart { key, new_range_id, new_replica_ids, bytes });
+        }
         let (range_id, right) = (command.range_id, plan.parts.first().map(|it| it.new_range_id));
         store.split(range_id, command.epoch, plan).await.map_err(|error| error.to_string())?;
         if let Some(right) = right.filter(|_| is_cut) {

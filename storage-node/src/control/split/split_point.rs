@@ -39,11 +39,14 @@ impl<'a> SplitSearch<'a> {
 
     /// The sizes for keys that ascend inside the range.
     pub fn at(&self, keys: Vec<Vec<u8>>) -> Result<SplitKeys> {
-        let starts = std::iter::once(&self.span.start).chain(&keys);
-        let parts = starts.zip(keys.iter().chain([&self.span.end]));
-        let span =
-            |(start, end): (&Vec<u8>, &Vec<u8>)| Span { start: start.clone(), end: end.clone() };
-        let spans: Vec<_> = parts.map(span).collect();
+        let (mut spans, mut rest) = (Vec::new(), self.span.clone());
+        for key in &keys {
+            spans.push(Span {
+                start: std::mem::replace(&mut rest.start, key.clone()),
+                end: key.clone(),
+            });
+        }
+        spans.push(rest);
         if self.surveyor.has_damage() {
             // A split at the bounds of a damaged file must succeed.
             let survey = self.surveyor.estimate(&spans);
@@ -112,9 +115,12 @@ impl<'a> SplitSearch<'a> {
 
 /// Divides `total` in proportion to what the survey has found between the keys.
 fn with_sizes(survey: &Survey<'_>, total: u64, keys: Vec<Vec<u8>>) -> SplitKeys {
-    let (found, mut start) = (survey.bytes(), 0);
-    let ends = keys.iter().map(|key| share(total, survey.bytes_before(key), found)).chain([total]);
-    let sizes = ends.map(|end| end.saturating_sub(std::mem::replace(&mut start, end))).collect();
+    let (found, mut start, mut sizes) = (survey.bytes(), 0, Vec::new());
+    for key in &keys {
+        let end = share(total, survey.bytes_before(key), found);
+        sizes.push(end.saturating_sub(std::mem::replace(&mut start, end)));
+    }
+    sizes.push(total.saturating_sub(start));
     SplitKeys { keys, sizes }
 }
 

@@ -63,7 +63,7 @@ impl Allowance {
     /// another leader may have measured too early.
     pub(super) fn unmeasured_bytes(&self) -> u64 {
         let unmeasured = self.ranges.values().filter(|range| range.measured.is_none());
-        let recent: u64 = unmeasured.flat_map(|range| range.recent).sum();
+        let recent: u64 = unmeasured.map(|range| range.recent[0] + range.recent[1]).sum();
         recent + self.pending.saturating_sub(self.unused_bytes().max(0).unsigned_abs())
     }
 

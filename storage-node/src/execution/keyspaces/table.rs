@@ -257,16 +257,16 @@ impl KeyspaceTable {
             let at = known.binary_search_by(|keyspace| keyspace.rule.prefix.cmp(prefix)).ok()?;
             Some(&known[at])
         };
-        let keyspaces = shares.into_iter().map(|(rule, granted)| {
+        let mut keyspaces = Vec::new();
+        for (rule, granted) in shares {
             let keyspace = match find(&rule.prefix) {
                 Some(keyspace) if keyspace.rule == rule => Arc::clone(keyspace),
                 Some(keyspace) => Arc::new(keyspace.with_rule(rule)),
                 None => Arc::new(Keyspace::new(rule)),
             };
             keyspace.begin_round(granted);
-            keyspace
-        });
-        let mut keyspaces: Vec<_> = keyspaces.collect();
+            keyspaces.push(keyspace);
+        }
         keyspaces.sort_by(|a, b| a.rule.prefix.cmp(&b.rule.prefix));
         let has_rules = !keyspaces.is_empty();
         *self.keyspaces.write() = keyspaces;

@@ -96,8 +96,8 @@ impl RangeSnapshot {
         if checked.is_ok() || !accepts_erased {
             return checked;
         }
-        let all: Vec<_> =
-            keys.iter().map(|key| Span::of_key(key)).chain(spans.iter().cloned()).collect();
+        let mut all: Vec<_> = keys.iter().map(|key| Span::of_key(key)).collect();
+        all.extend_from_slice(spans);
         let oldest = self.metadata.safe_points.of_unerased(&all);
         if read_version >= oldest { Ok(()) } else { Err(RequestError::TooOld { oldest }) }
     }

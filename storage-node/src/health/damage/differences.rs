@@ -37,8 +37,10 @@ impl Differences {
     }
 
     pub(super) fn remove(&mut self, span: &Span) {
-        let rest = self.0.drain(..).flat_map(|known| known.without(std::slice::from_ref(span)));
-        self.0 = rest.take(SPANS_MAX).collect();
+        for known in std::mem::take(&mut self.0) {
+            self.0.extend(known.without(std::slice::from_ref(span)));
+        }
+        self.0.truncate(SPANS_MAX);
     }
 
     /// Forgets the spans in which the node has none of these replicas.

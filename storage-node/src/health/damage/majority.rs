@@ -15,12 +15,11 @@ pub(super) enum Agreement {
 
 /// `voters` has the checksum of every voter, including the replica itself if it votes; `None` if it did not answer.
 pub(super) fn agreement(own: u64, voters: &[Option<u64>]) -> Agreement {
-    let answers = || voters.iter().flatten().copied();
-    let has_majority = |sum: &u64| 2 * answers().filter(|it| it == sum).count() > voters.len();
-    match answers().find(has_majority) {
+    let count = |sum: u64| voters.iter().filter(|it| **it == Some(sum)).count();
+    match voters.iter().find_map(|sum| sum.filter(|sum| 2 * count(*sum) > voters.len())) {
         Some(sum) if sum == own => Agreement::Confirmed,
         Some(_) => Agreement::Outvoted,
-        None if answers().any(|sum| sum != own) => Agreement::Undecided,
+        None if voters.iter().any(|sum| sum.is_some_and(|sum| sum != own)) => Agreement::Undecided,
         None => Agreement::Unknown,
     }
 }

@@ -137,11 +137,14 @@ impl DamageMonitor {
         let (store, mut spans) = (&self.node.store, Vec::new());
         if self.splits_damage_off() {
             spans.extend(files.iter().filter_map(spans::of_file).take(SPANS_MAX));
-            let slices = self.journal.outvoted_slices.spans().iter().cloned();
-            spans.extend(slices.map(spans::with_split_keys));
-            let marked = store.damaged().range_ids().into_iter().filter_map(|id| store.replica(id));
-            let marked = marked.map(|replica| replica.descriptor().span.clone());
-            spans.extend(spans::covering(marked.chain(self.journal.outvoted.clone()).collect()));
+            for slice in self.journal.outvoted_slices.spans() {
+                spans.push(spans::with_split_keys(slice.clone()));
+            }
+            let mut marked = self.journal.outvoted.clone();
+            for range_id in store.damaged().range_ids() {
+                marked.extend(store.replica(range_id).map(|it| it.descriptor().span.clone()));
+            }
+            spans.extend(spans::covering(marked));
         }
         let are_new = self.report.borrow().spans != spans;
         self.report.send_replace(DamageReport { sentences, spans });

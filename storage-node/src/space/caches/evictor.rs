@@ -126,12 +126,12 @@ impl Evictor {
         let (engine, keyspace) = (Arc::clone(&context.engine), Arc::clone(keyspace));
         let replicas = Arc::clone(&context.replicas);
         let read = move || {
-            let blocks = blocks.into_iter();
-            let read = blocks.map(|block| {
-                let entries = read_block(&*engine, &*replicas, &keyspace, &block, entries_max);
-                (block.range.range_id, entries)
-            });
-            read.collect::<Vec<_>>()
+            let mut read = Vec::new();
+            for block in &blocks {
+                let entries = read_block(&*engine, &*replicas, &keyspace, block, entries_max);
+                read.push((block.range.range_id, entries));
+            }
+            read
         };
         let read = blocking(read).catch_panic().await.unwrap_or_default();
         let mut visited = Vec::new();
@@ -163,19 +163,21 @@ impl Evictor {
         for part in parts.iter().filter(|(_, part)| part.size.keys > 0) {
             let cursor = self.cursors.entry(part.0.range_id);
             let new = || Cursor { next: Vec::new(), laps: first_laps };
-            order.push((cursor.or_insert_with(new).laps, part));
+            let laps = cursor.or_insert_with(new).laps;
+            order.insert(order.partition_point(|(other, _)| *other <= laps), (laps, part));
+            order.truncate(RANGES_MAX);
         }
-        order.sort_by(|(a, _), (b, _)| a.total_cmp(b));
-        let blocks = order.into_iter().take(RANGES_MAX).map(|(_, (range, part))| {
+        let mut blocks = Vec::new();
+        for (_, (range, part)) in order {
             let mut span = part.span.clone();
             let next = &self.cursors[&range.range_id].next;
             if span.contains(next) {
                 span.start.clone_from(next);
             }
             let entry_bytes = part.size.bytes / part.size.keys;
-            Block { range: Arc::new(range.clone()), span, entry_bytes }
-        });
-        blocks.collect()
+            blocks.push(Block { range: Arc::new(range.clone()), span, entry_bytes });
+        }
+        blocks
     }
 }
 
@@ -195,14 +197,15 @@ fn read_block(
     let tombstones = cursor.at(&*snapshot, range_id, &block.range.span)?.tombstones;
     let contents = RangeContents { snapshot: &*snapshot, tombstones: &tombstones };
     let page = live_page(contents, &block.span, entries_max)?;
-    let visited = page.entries.into_iter().map(|entry| {
+    let mut visited = Vec::with_capacity(page.entries.len());
+    for entry in page.entries {
         let value_bytes = entry.value_bytes.map(|bytes| (entry.key.len() + bytes) as u64);
         let bytes = value_bytes.unwrap_or(block.entry_bytes);
         let candidate = Candidate { rank: rank(keyspace, &entry), bytes };
         let LiveEntry { key, version, .. } = entry;
-        Visited { range: Arc::clone(&block.range), key, version, candidate }
-    });
-    Ok((visited.collect(), page.resume))
+        visited.push(Visited { range: Arc::clone(&block.range), key, version, candidate });
+    }
+    Ok((visited, page.resume))
 }
 
 /// The order of evictions: by the last use, or by the expiry.
@@ -224,14 +227,19 @@ async fn remove(context: &KeyRemover, visited: &[Visited], chosen: &[usize]) -> 
 
 /// Divides the chosen entries by range, and into proposals.
 fn removals(visited: &[Visited], chosen: &[usize]) -> Vec<Removal> {
-    let chosen: Vec<&Visited> = chosen.iter().map(|at| &visited[*at]).collect();
-    let by_range = chosen.chunk_by(|a, b| a.range.range_id == b.range.range_id);
-    let removal = |entries: &[&Visited]| Removal {
-        range: Arc::clone(&entries[0].range),
-        values: entries.iter().map(|it| (Bytes::copy_from_slice(&it.key), it.version)).collect(),
-        bytes: entries.iter().map(|it| it.candidate.bytes).sum(),
-    };
-    by_range.flat_map(|entries| entries.chunks(KEYS_PER_PROPOSAL)).map(removal).collect()
+    let mut removals: Vec<Removal> = Vec::new();
+    for at in chosen {
+        let Visited { range, key, version, candidate } = &visited[*at];
+        let fits = |last: &mut Removal| {
+            last.range.range_id == range.range_id && last.values.len() < KEYS_PER_PROPOSAL
+        };
+        let new = || Removal { range: Arc::clone(range), values: Vec::new(), bytes: 0 };
+        let mut removal = removals.pop_if(fits).unwrap_or_else(new);
+        removal.values.push((Bytes::copy_from_slice(key), *version));
+        removal.bytes += candidate.bytes;
+        removals.push(removal);
+    }
+    removals
 }
 
 /// Returns how many bytes were removed.

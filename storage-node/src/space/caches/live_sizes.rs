@@ -222,13 +222,13 @@ impl MeasuredRange {
         let range = state.descriptor;
         let tombstones = cursor.at(snapshot, range_id, &range.span)?.tombstones;
         let contents = RangeContents { snapshot, tombstones: &tombstones };
-        let parts = parts(&range.span, keyspaces).map(|(prefix, span)| {
-            let size = live_size(contents, &span)?;
+        let mut measured = Vec::new();
+        for (prefix, span) in parts(&range.span, keyspaces) {
+            let (prefix, size) = (prefix.clone(), live_size(contents, &span)?);
             let intent_bytes = counted_intent_bytes(snapshot, &span, keyspaces)?;
-            Ok(MeasuredPart { prefix: prefix.clone(), span, size, intent_bytes, disk_bytes: None })
-        });
-        let parts = parts.collect::<rangedb_mvcc::Result<Vec<_>>>()?;
-        let applied_index = applied.index;
+            measured.push(MeasuredPart { prefix, span, size, intent_bytes, disk_bytes: None });
+        }
+        let (parts, applied_index) = (measured, applied.index);
         Ok(Some(Self { range, parts, term, applied_index, tombstones, is_outdated: false }))
     }
 

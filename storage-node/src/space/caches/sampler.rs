@@ -85,14 +85,14 @@ impl EvictionSampler {
         let ranked = entries.iter().enumerate().filter_map(|(at, entry)| Some((entry.rank?, at)));
         let mut lowest: Vec<_> = ranked.filter(|(rank, _)| *rank <= rank_max).collect();
         lowest.sort_unstable();
-        let mut free_bytes = 0;
-        let is_needed = |(_, at): &(u64, usize)| {
-            let is_needed = free_bytes < needed_bytes;
-            free_bytes += entries[*at].bytes;
-            is_needed
-        };
-        let mut chosen: Vec<usize> =
-            lowest.into_iter().take_while(is_needed).map(|(_, at)| at).collect();
+        let (mut chosen, mut free_bytes) = (Vec::new(), 0);
+        for (_, at) in lowest {
+            if free_bytes >= needed_bytes {
+                break;
+            }
+            free_bytes += entries[at].bytes;
+            chosen.push(at);
+        }
         chosen.sort_unstable();
         chosen
     }

@@ -60,12 +60,12 @@ impl Abandoned {
     /// Removes and returns a part of the list.
     pub fn take(&self) -> AbandonedBatch {
         let Lists { intents, primaries } = &mut *self.found.lock();
-        let intents = std::iter::from_fn(|| intents.pop_first()).take(BATCH_MAX);
-        let primaries = std::iter::from_fn(|| primaries.pop_first()).take(BATCH_MAX);
-        AbandonedBatch {
-            intents: intents.map(|((key, _), lock)| (key, lock)).collect(),
-            primaries: primaries.map(|(_, primary)| primary).collect(),
+        let mut batch = AbandonedBatch::default();
+        for _ in 0..BATCH_MAX {
+            batch.intents.extend(intents.pop_first().map(|((key, _), lock)| (key, lock)));
+            batch.primaries.extend(primaries.pop_first().map(|(_, primary)| primary));
         }
+        batch
     }
 }
 

@@ -156,15 +156,16 @@ impl CacheDisk {
         let mut is_limited = false;
         loop {
             sleep(MEASUREMENT_PAUSE).await;
-            let spaces: Vec<_> = self.replicas.lock().iter().map(|it| it.space).collect();
-            let bytes_max = spaces.iter().map(|space| space.compaction_bytes_max()).min();
+            let replicas = self.replicas.lock().clone();
+            let bytes_max = replicas.iter().map(|it| it.space.compaction_bytes_max()).min();
+            let needs_flush = replicas.into_iter().any(|it| it.space.needs_flush());
             if bytes_max.is_none() && !is_limited {
                 continue;
             }
             let engine = Arc::clone(&self.collector.engine);
             let limit = move || {
                 engine.limit_compactions(bytes_max.unwrap_or(u64::MAX))?;
-                if spaces.iter().any(|space| space.needs_flush()) { engine.flush() } else { Ok(()) }
+                if needs_flush { engine.flush() } else { Ok(()) }
             };
             is_limited = bytes_max.is_some();
             if let Ok(Err(error)) = blocking(limit).catch_panic().await {
@@ -214,36 +215,33 @@ fn measure(
     let node = NodeSpace { file_bytes, log_bytes, compaction_bytes, raft_log_bytes };
     let mut replicas = Vec::new();
     for cache in caches {
-        let ranges = store
-            .overlapping(&cache.span)
-            .into_iter()
-            .filter(|range| cache.span.covers(&range.span));
-        let sizes: Vec<_> = ranges
-            .filter_map(|range| {
+        let (mut sizes, mut file_bytes, mut version_bytes) = (Vec::new(), 0, 0);
+        for range in store.overlapping(&cache.span) {
+            if cache.span.covers(&range.span)
+                && let Some(handle) = store.replica(range.range_id)
+            {
                 let bounds = rangedb_mvcc::bounds(&range.span);
-                Some((
-                    store.replica(range.range_id)?,
-                    engine.approximate_size(&bounds.lower, &bounds.upper),
-                ))
-            })
-            .collect();
+                let bytes = engine.approximate_size(&bounds.lower, &bounds.upper);
+                file_bytes += bytes;
+                version_bytes += handle.size_bytes().unwrap_or(0);
+                sizes.push((handle, bytes));
+            }
+        }
         let space = CacheSpace {
             bytes_max: cache.rule.bytes_max,
-            file_bytes: sizes.iter().map(|(_, file_bytes)| file_bytes).sum(),
+            file_bytes,
             entry_bytes: cache.mean_entry_bytes().unwrap_or(f64::INFINITY),
             node,
-            version_bytes: sizes.iter().filter_map(|(handle, _)| handle.size_bytes()).sum(),
+            version_bytes,
         };
         cache.limit_write_rate(
             (!is_held).then(|| space.write_rate_max()),
             space.pressure() == SpacePressure::Full,
         );
-        replicas.extend(sizes.into_iter().map(|(handle, file_bytes)| CacheReplica {
-            newest_version: handle.largest_commit(),
-            handle,
-            file_bytes,
-            space,
-        }));
+        for (handle, file_bytes) in sizes {
+            let newest_version = handle.largest_commit();
+            replicas.push(CacheReplica { handle, file_bytes, newest_version, space });
+        }
     }
     replicas
 }

@@ -138,11 +138,12 @@ impl Table {
     }
 
     fn remove_overlapping(&mut self, lower: &[u8], upper: &[u8]) {
-        let before_end = self.entries.range::<[u8], _>((Unbounded, Excluded(upper))).rev();
-        let overlapping = before_end.take_while(|(_, it)| lower < &it.upper[..]);
-        let starts: Vec<_> = overlapping.map(|(start, _)| start.clone()).collect();
-        for start in &starts {
-            self.entries.remove(start);
+        while let Some((start, last)) =
+            self.entries.range::<[u8], _>((Unbounded, Excluded(upper))).next_back()
+            && lower < &last.upper[..]
+        {
+            let start = start.clone();
+            self.entries.remove(&start);
         }
     }
 }
