@@ -79,10 +79,11 @@ impl KeyQueue {
         if self.count_conflicts(queued.mode) == 0 {
             return;
         }
-        let after = std::iter::once(&self.first).chain(&self.later);
-        let after =
-            after.filter(|other| other.ticket > queued.ticket && other.mode.excludes(queued.mode));
-        tickets.extend(after.map(|other| other.ticket));
+        for other in std::iter::once(&self.first).chain(&self.later) {
+            if other.ticket > queued.ticket && other.mode.excludes(queued.mode) {
+                tickets.push(other.ticket);
+            }
+        }
     }
 }
 
@@ -168,7 +169,7 @@ impl LatchTable {
         let spans =
             self.conflicting_spans(0, Mode::Read).take_while(|(ticket, _)| *ticket <= up_to);
         let held = spans.filter(|(ticket, span)| is_held(ticket) && keys.overlaps(span));
-        held.map(|(ticket, _)| ticket).chain(on_keys).max()
+        held.map(|(ticket, _)| ticket).max().max(on_keys)
     }
 
     /// Resolves when a latch of this table is released.
@@ -229,14 +230,16 @@ impl LatchTable {
             return freed;
         }
         self.waiting.remove(&ticket);
-        let later = parts.iter().flat_map(|part| self.later_overlapping(ticket, part));
-        for later in later.collect::<Vec<_>>() {
-            let waiting = self.waiting.get_mut(&later).expect("a later overlapping latch waits");
-            waiting.blockers -= 1;
-            if waiting.blockers == 0 {
-                let waiting = self.waiting.remove(&later).expect("found just above");
-                self.grants += 1;
-                freed.push(waiting.wake);
+        for part in parts {
+            for later in self.later_overlapping(ticket, part) {
+                let waiting =
+                    self.waiting.get_mut(&later).expect("a later overlapping latch waits");
+                waiting.blockers -= 1;
+                if waiting.blockers == 0 {
+                    let waiting = self.waiting.remove(&later).expect("found just above");
+                    self.grants += 1;
+                    freed.push(waiting.wake);
+                }
             }
         }
         self.share.set(self.waiting.len() * WAITING_BYTES);

@@ -132,7 +132,7 @@ impl Reader {
                 expiring.push((get, result.ok()));
                 continue;
             }
-            bytes += result.iter().flatten().flatten().map(|it| it.bytes.len()).sum::<usize>();
+            bytes += found_values(&result).map(|it| it.bytes.len()).sum::<usize>();
             answers.push((get.tag, result));
             by_lease.inc_by((!is_confirmed).into());
             if bytes >= JOB_BYTES_MAX {
@@ -264,6 +264,9 @@ impl Reader {
 }
 
 fn has_expiring(result: &GetResult) -> bool {
-    let mut values = result.iter().flatten().flatten();
-    values.any(|value| value.expiry.is_some())
+    found_values(result).any(|value| value.expiry.is_some())
+}
+
+fn found_values(result: &GetResult) -> impl Iterator<Item = &Value> {
+    result.as_deref().unwrap_or_default().iter().flatten()
 }

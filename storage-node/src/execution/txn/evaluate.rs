@@ -223,10 +223,18 @@ impl TransactionStep {
                 ready(mutations, final_outcome.commit_ts.unwrap_or_default(), StepResult::Done)
             }
             Self::Acquire { transaction, writes, value_bytes_max } => {
-                let locks = writes.iter().cloned().map(|(key, write_op)| {
-                    acquire(snapshot, tombstones, transaction, key, write_op, *value_bytes_max)
-                });
-                let locks: Vec<_> = locks.collect::<Result<_, _>>()?;
+                let mut locks = Vec::with_capacity(writes.len());
+                for (key, write_op) in writes {
+                    let (key, write_op) = (key.clone(), write_op.clone());
+                    locks.push(acquire(
+                        snapshot,
+                        tombstones,
+                        transaction,
+                        key,
+                        write_op,
+                        *value_bytes_max,
+                    )?);
+                }
                 if transaction.id.start_ts <= safe_point_of(view, writes) {
                     return Err(RequestError::TransactionTooOld);
                 }
@@ -327,9 +335,11 @@ impl TransactionStep {
                     version.physical_ms().saturating_sub(transaction.id.start_ts.physical_ms());
                 let lifetime_ms = transaction.lifetime_ms.max(age_ms + NEW_LOCK_LIFETIME_MS_MIN);
                 let transaction = Transaction { lifetime_ms, ..transaction.clone() };
-                let mutations =
-                    locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
-                (mutations.collect(), StepResult::Acquired { keys, version, untouched_since })
+                let mut mutations = Vec::new();
+                for lock in locks {
+                    mutations.extend(lock.into_intent(&transaction, version));
+                }
+                (mutations, StepResult::Acquired { keys, version, untouched_since })
             }
             (Self::DeleteSpan { transaction, .. }, Evaluation::Deletion(deletion)) => {
                 let (mutations, min_commit_ts) = deletion.into_intent(transaction, version);
@@ -355,32 +365,36 @@ impl TransactionStep {
         // send no checks themselves, so counting the checks gives the lost writes.
         let lost = self.link().map(|_| writes.iter().filter(|write| write.is_check()).count());
         let min_commit_ts = writes.iter().map(|write| write.min_commit_ts_at(version)).max();
-        match self {
+        let mut mutations = Vec::new();
+        let replicated = |version| lost.map(|lost| StepResult::Replicated { version, lost });
+        let result = match self {
             Self::Prewrite { transaction, secondaries, .. } => {
-                let mutations = writes.into_iter().flat_map(|write| {
+                for write in writes {
                     let others =
                         secondaries.as_ref().filter(|_| write.key() == transaction.primary);
-                    write.into_intent(transaction, version, others.cloned())
-                });
+                    mutations.extend(write.into_intent(transaction, version, others.cloned()));
+                }
                 let version = min_commit_ts.unwrap_or(version);
-                let replicated = |lost| StepResult::Replicated { version, lost };
-                (mutations.collect(), lost.map_or(StepResult::Prewritten(version), replicated))
+                replicated(version).unwrap_or(StepResult::Prewritten(version))
             }
             Self::PrewriteSpan { transaction, .. } => {
-                let mutations = writes
-                    .into_iter()
-                    .flat_map(|write| write.into_intent(transaction, version, None));
-                let min_commit_ts = min_commit_ts.unwrap_or_default();
-                (mutations.collect(), StepResult::SpanPrewritten { min_commit_ts, resume })
+                for write in writes {
+                    mutations.extend(write.into_intent(transaction, version, None));
+                }
+                StepResult::SpanPrewritten {
+                    min_commit_ts: min_commit_ts.unwrap_or_default(),
+                    resume,
+                }
             }
             Self::OnePhaseCommit { transaction, .. } | Self::CommitSpan { transaction, .. } => {
-                let versions =
-                    writes.into_iter().flat_map(|write| write.into_version(transaction, version));
-                let replicated = |lost| StepResult::Replicated { version, lost };
-                (versions.collect(), lost.map_or(StepResult::Committed(version), replicated))
+                for write in writes {
+                    mutations.extend(write.into_version(transaction, version));
+                }
+                replicated(version).unwrap_or(StepResult::Committed(version))
             }
             _ => unreachable!("only these steps prepare writes"),
-        }
+        };
+        (mutations, result)
     }
 }
 

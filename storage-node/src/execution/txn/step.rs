@@ -22,11 +22,17 @@ impl ReadSet {
         self.keys.is_empty() && self.spans.is_empty()
     }
 
-    /// The latches that keep these keys from being written.
-    fn latch_parts(&self) -> impl Iterator<Item = Part> {
-        let keys = (!self.keys.is_empty()).then(|| Scope::keys(self.keys.clone()));
-        let spans = self.spans.iter().cloned().map(Scope::Span);
-        keys.into_iter().chain(spans).map(|scope| Part { scope, mode: Mode::Read })
+    /// The latches of a commit's `writes`, followed by those that keep these keys from being written.
+    fn latch_parts(&self, writes: impl ExactSizeIterator<Item = Part>) -> Vec<Part> {
+        let mut parts = Vec::with_capacity(writes.len() + 1 + self.spans.len());
+        parts.extend(writes);
+        if !self.keys.is_empty() {
+            parts.push(Part { scope: Scope::keys(self.keys.clone()), mode: Mode::Read });
+        }
+        for span in &self.spans {
+            parts.push(Part { scope: Scope::Span(span.clone()), mode: Mode::Read });
+        }
+        parts
     }
 }
 
@@ -268,11 +274,11 @@ impl TransactionStep {
                 };
                 Part { scope, mode: Mode::Exclusive }
             };
-            return Some(parts.iter().map(exclusive).chain(reads.latch_parts()).collect());
+            return Some(reads.latch_parts(parts.iter().map(exclusive)));
         }
         let reads = self.reads()?;
         let writes = Part { scope: self.scope()?, mode: Mode::Exclusive };
-        Some(std::iter::once(writes).chain(reads.latch_parts()).collect())
+        Some(reads.latch_parts(std::iter::once(writes)))
     }
 
     /// For a status check: the timestamp of the read that waits for the answer, if the transaction can still commit
