@@ -121,13 +121,8 @@ impl Outbox {
     /// `nodes` must be sorted.
     pub fn end_rounds(&self, nodes: &[NodeId]) {
         for (node_id, (peer, _)) in self.connections.read().iter() {
-            let next = |checks: u8| {
-                Some(if nodes.binary_search(node_id).is_ok() {
-                    checks.saturating_add(1)
-                } else {
-                    0
-                })
-            };
+            let is_named = nodes.binary_search(node_id).is_ok();
+            let next = |checks: u8| Some(if is_named { checks.saturating_add(1) } else { 0 });
             let _before = peer.unused_checks.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         }
     }

@@ -238,7 +238,7 @@ impl CommandHandler {
 
     fn update_keyspaces(&self, command: wire::Keyspaces) -> Result<(), Malformed> {
         metrics::COMMANDS.with_label_values(&["keyspaces"]).inc();
-        let (mut long_histories, mut shares) = (Vec::new(), Vec::new());
+        let (mut long_histories, mut shares) = (Vec::<Span>::new(), Vec::new());
         for share in &command.keyspaces {
             let long = share.keyspace.as_ref().filter(|it| it.history_ms > 0);
             long_histories.extend(long.map(|it| Span::of_prefix(&it.prefix)));

@@ -23,13 +23,8 @@ rangedb_types::metrics! {
 }
 
 pub(super) fn update(rates: &HashMap<RangeId, Rates>, shares: Option<&LoadShares>) {
-    let order = |(id, it): &(u64, Rates)| (Reverse(it.reads.saturating_add(it.writes)), *id);
-    let mut ranked: Vec<(u64, Rates)> = Vec::new();
-    for (id, rates) in rates {
-        let range = (id.get(), *rates);
-        ranked.insert(ranked.partition_point(|it| order(it) < order(&range)), range);
-        ranked.truncate(RANKS.len());
-    }
+    let mut ranked: Vec<_> = rates.iter().map(|(id, rates)| (id.get(), *rates)).collect();
+    ranked.sort_unstable_by_key(|(id, it)| (Reverse(it.reads.saturating_add(it.writes)), *id));
     for (index, rank) in RANKS.into_iter().enumerate() {
         let (id, rates) = ranked.get(index).copied().unwrap_or_default();
         let permille = shares.map_or(0, |shares| shares.permille(rates.work));

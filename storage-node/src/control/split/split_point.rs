@@ -41,10 +41,8 @@ impl<'a> SplitSearch<'a> {
     pub fn at(&self, keys: Vec<Vec<u8>>) -> Result<SplitKeys> {
         let (mut spans, mut rest) = (Vec::new(), self.span.clone());
         for key in &keys {
-            spans.push(Span {
-                start: std::mem::replace(&mut rest.start, key.clone()),
-                end: key.clone(),
-            });
+            let start = std::mem::replace(&mut rest.start, key.clone());
+            spans.push(Span { start, end: key.clone() });
         }
         spans.push(rest);
         if self.surveyor.has_damage() {

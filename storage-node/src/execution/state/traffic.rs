@@ -226,10 +226,8 @@ impl KeySpread {
 
     /// Ascending keys that divide the work into equal parts. A key with more work than a part is followed by the next one.
     pub fn quantiles(&self, parts: usize) -> Vec<&[u8]> {
-        let mut ends: Vec<&[u8]> = Vec::with_capacity(2 * self.by_first.len());
-        for sample in &self.by_first {
-            ends.extend([sample.first(), sample.last()]);
-        }
+        let mut ends: Vec<_> =
+            self.by_first.iter().flat_map(|it| [it.first(), it.last()]).collect();
         ends.sort_unstable();
         let mut keys: Vec<&[u8]> = Vec::new();
         for key in (1..parts).map(|part| ends[ends.len() * part / parts]) {
@@ -244,11 +242,8 @@ impl KeySpread {
 
     /// The share of the requests that begin or end at the most frequent key.
     pub fn hottest_key_share(&self) -> u32 {
-        let mut keys: Vec<&[u8]> = Vec::new();
-        for sample in &self.by_first {
-            keys.push(sample.first());
-            keys.extend(Some(sample.last()).filter(|last| *last != sample.first()));
-        }
+        let mut keys: Vec<_> = self.by_first.iter().map(Sample::first).collect();
+        keys.extend(self.by_first.iter().filter(|it| it.first() != it.last()).map(Sample::last));
         keys.sort_unstable();
         let most = keys.chunk_by(|a, b| a == b).map(<[_]>::len).max().unwrap_or(0);
         work::permille(most as u64, self.by_first.len() as u64)

@@ -223,18 +223,10 @@ impl TransactionStep {
                 ready(mutations, final_outcome.commit_ts.unwrap_or_default(), StepResult::Done)
             }
             Self::Acquire { transaction, writes, value_bytes_max } => {
-                let mut locks = Vec::with_capacity(writes.len());
-                for (key, write_op) in writes {
-                    let (key, write_op) = (key.clone(), write_op.clone());
-                    locks.push(acquire(
-                        snapshot,
-                        tombstones,
-                        transaction,
-                        key,
-                        write_op,
-                        *value_bytes_max,
-                    )?);
-                }
+                let locks = writes.iter().cloned().map(|(key, write_op)| {
+                    acquire(snapshot, tombstones, transaction, key, write_op, *value_bytes_max)
+                });
+                let locks: Vec<_> = locks.collect::<Result<_, _>>()?;
                 if transaction.id.start_ts <= safe_point_of(view, writes) {
                     return Err(RequestError::TransactionTooOld);
                 }
@@ -381,10 +373,8 @@ impl TransactionStep {
                 for write in writes {
                     mutations.extend(write.into_intent(transaction, version, None));
                 }
-                StepResult::SpanPrewritten {
-                    min_commit_ts: min_commit_ts.unwrap_or_default(),
-                    resume,
-                }
+                let min_commit_ts = min_commit_ts.unwrap_or_default();
+                StepResult::SpanPrewritten { min_commit_ts, resume }
             }
             Self::OnePhaseCommit { transaction, .. } | Self::CommitSpan { transaction, .. } => {
                 for write in writes {

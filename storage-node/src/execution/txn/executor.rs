@@ -44,9 +44,9 @@ use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_types::limits::{AWAITED_AGE_MAX, WaitTime};
 use rangedb_types::{Timestamp, planted};
-use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{iter, slice};
 use tokio::time::{Instant, timeout_at};
 
 /// How often the head of a queue checks whether a lock or a reservation has expired. The others sleep until their turn.
@@ -253,10 +253,8 @@ impl TransactionExecutor {
         holder: Option<Timestamp>,
     ) -> Vec<WaitForEdgeGuard> {
         let queue = queue_vertex(target.replica().replica_id(), key);
-        let mut edges = Vec::with_capacity(2);
-        edges.push(WaitForEdgeGuard::new(&self.edges, waiter, queue));
-        edges.extend(holder.map(|holder| WaitForEdgeGuard::new(&self.edges, queue, holder)));
-        edges
+        let edges = iter::once((waiter, queue)).chain(holder.map(|holder| (queue, holder)));
+        edges.map(|(from, to)| WaitForEdgeGuard::new(&self.edges, from, to)).collect()
     }
 
     /// Joins the queue of a key, if there is one and the transaction does not hold the key already.

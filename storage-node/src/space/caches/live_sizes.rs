@@ -88,9 +88,8 @@ impl LiveSizes {
     pub(super) fn parts_of(&self, prefix: &[u8]) -> Vec<(&MeasuredRange, &MeasuredPart)> {
         let mut found = Vec::new();
         for range in &self.ranges {
-            found.extend(
-                range.parts.iter().find(|part| part.prefix == prefix).map(|part| (range, part)),
-            );
+            let part = range.parts.iter().find(|part| part.prefix == prefix);
+            found.extend(part.map(|part| (range, part)));
         }
         found
     }

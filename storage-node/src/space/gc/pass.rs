@@ -262,13 +262,11 @@ impl Pass<'_> {
         };
         let scan = self.read(whole.clone(), move |snapshot, tombstones| {
             let mut expired = scan_intents(snapshot, &whole, INTENTS_MAX, is_over)?.intents;
-            for lock in tombstones.intents() {
-                if let Some(span) = &lock.span
-                    && is_over(lock)
-                {
-                    expired.push((span.start.clone(), lock.clone()));
-                }
-            }
+            let deletions = tombstones.intents().iter().filter(|lock| is_over(lock));
+            expired.extend(
+                deletions
+                    .filter_map(|lock| Some((lock.span.as_ref()?.start.clone(), lock.clone()))),
+            );
             let has_intents = !tombstones.intents().is_empty()
                 || !scan_intents(snapshot, &whole, 1, |_| true)?.intents.is_empty();
             Ok::<_, ActionError>((expired, has_intents))

@@ -19,8 +19,7 @@ pub struct DamagedReplicas(Mutex<BTreeMap<RangeId, ReplicaId>>);
 impl DamagedReplicas {
     /// Adds the loaded replicas that have a [`DamageMark`] in the engine.
     pub(crate) fn load(&self, engine: &dyn Engine, loaded: &[LoadedReplica]) -> Result<()> {
-        let marks =
-            HashMap::<RangeId, DamageMark>::from_iter(DamageMark::load_all(&*engine.snapshot())?);
+        let marks: HashMap<_, _> = HashMap::from_iter(DamageMark::load_all(&*engine.snapshot())?);
         let ids = loaded.iter().map(|it| (it.applier.descriptor.range_id, it.applier.replica_id));
         self.0.lock().extend(ids.filter(|(range_id, replica_id)| {
             marks.get(range_id).is_some_and(|mark| mark.replica_id == *replica_id)

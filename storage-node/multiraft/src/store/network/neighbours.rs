@@ -16,8 +16,8 @@ impl Neighbours {
         Self { changes: store.replica_changes(), store, shared_ranges: HashMap::new() }
     }
 
-    /// The nodes that were in contact with this one and share no range with it, in ascending order. Also drops their disk
-    /// states, which no frame may correct.
+    /// The nodes that were in contact with this one and share no range with it, in ascending order. Also drops their
+    /// disk states, which no frame may correct.
     pub fn forget_former(&mut self) -> Vec<NodeId> {
         let Self { store, changes, shared_ranges } = self;
         let (changed, known) = (changes.take(), shared_ranges.len());
