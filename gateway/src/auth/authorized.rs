@@ -3,36 +3,43 @@
 use super::{Caller, Protected};
 use rangedb_gateway_core::errors::Failure;
 use std::ops::Deref;
-use tonic::Request;
+use tonic::{Extensions, Request};
 
 /// Only [`Authorized::check`] makes one. The functions that serve calls take this type, so a new call cannot forget its
 /// permission.
 pub struct Authorized<T> {
-    request: Request<T>,
+    /// Apart from the message, so that what reads it is compiled once.
+    head: Request<()>,
     caller: Caller,
+    message: T,
 }
 
 /// The caller of a request, which is audited as `call`. Streams check their messages one by one with it.
-pub fn caller_of<T>(request: &Request<T>, call: &'static str) -> Result<Caller, Failure> {
-    let caller = request.extensions().get::<Caller>().map(|it| it.clone().in_call(call));
+pub fn caller_of(request: &Extensions, call: &'static str) -> Result<Caller, Failure> {
+    let caller = request.get::<Caller>().map(|it| it.clone().in_call(call));
     caller.ok_or_else(|| Failure::Internal { message: "the caller was not checked".to_owned() })
 }
 
 impl<T: Protected> Authorized<T> {
     pub fn check(request: Request<T>) -> Result<Self, Failure> {
-        let caller = caller_of(&request, T::NAME)?;
-        caller.authorize(request.get_ref())?;
-        Ok(Self { request, caller })
+        let (metadata, extensions, message) = request.into_parts();
+        let caller = caller_of(&extensions, T::NAME)?;
+        caller.authorize(&message)?;
+        Ok(Self { head: Request::from_parts(metadata, extensions, ()), caller, message })
     }
 }
 
 impl<T> Authorized<T> {
+    pub const fn get_ref(&self) -> &T {
+        &self.message
+    }
+
     pub fn into_inner(self) -> T {
-        self.request.into_inner()
+        self.message
     }
 
     pub fn into_parts(self) -> (Caller, T) {
-        (self.caller, self.request.into_inner())
+        (self.caller, self.message)
     }
 }
 
@@ -65,9 +72,9 @@ impl<T: Protected> OpenCall<T> {
 }
 
 impl<T> Deref for Authorized<T> {
-    type Target = Request<T>;
+    type Target = Request<()>;
 
-    fn deref(&self) -> &Request<T> {
-        &self.request
+    fn deref(&self) -> &Request<()> {
+        &self.head
     }
 }

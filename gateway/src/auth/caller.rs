@@ -272,11 +272,10 @@ impl Caller {
 
     /// Checks that the caller may do what the request asks for, and charges its rate limit.
     pub fn authorize<T: Protected>(&self, request: &T) -> Result<(), Failure> {
-        self.check(request)?;
-        if matches!(self.session.identity(), Identity::Anonymous) {
-            return Ok(());
+        if self.is_restricted() {
+            self.audited(request.check(self))?;
         }
-        self.charge(request.units())
+        if self.is_anonymous() { Ok(()) } else { self.charge(request.units()) }
     }
 
     /// Charges the caller's rate limit.
@@ -288,11 +287,19 @@ impl Caller {
 
     /// Checks that the caller may do what the request asks for.
     pub fn check<T: Protected>(&self, request: &T) -> Result<(), Failure> {
-        let is_anonymous = matches!(self.session.identity(), Identity::Anonymous);
-        if is_anonymous && self.auth.cluster.closed.is_empty() {
-            return Ok(());
-        }
-        request.check(self).inspect_err(|failure| self.record_refusal(failure))
+        if self.is_restricted() { self.audited(request.check(self)) } else { Ok(()) }
+    }
+
+    fn is_anonymous(&self) -> bool {
+        matches!(self.session.identity(), Identity::Anonymous)
+    }
+
+    fn is_restricted(&self) -> bool {
+        !self.is_anonymous() || !self.auth.cluster.closed.is_empty()
+    }
+
+    fn audited(&self, checked: Result<(), Failure>) -> Result<(), Failure> {
+        checked.inspect_err(|failure| self.record_refusal(failure))
     }
 
     /// Writes the failure of a check to the audit log, unless it only asks the caller to try again.
@@ -346,7 +353,7 @@ impl Caller {
 
     /// A gateway that requires no identity must not show what the etcd port shows only after a login.
     fn check_store_logins(&self, overlaps: impl Fn(&Span) -> bool) -> Result<(), Failure> {
-        if *self.session.identity() != Identity::Anonymous {
+        if !self.is_anonymous() {
             return Ok(());
         }
         let store = self.auth.cluster.closed.store_with_login(|span, _| overlaps(span));
@@ -362,7 +369,7 @@ impl Caller {
     /// caller has an identity.
     pub(super) fn may_replace_stores(&self, prefix: &[u8]) -> Result<(), Failure> {
         self.may_administer()?;
-        if *self.session.identity() != Identity::Anonymous {
+        if !self.is_anonymous() {
             return Ok(());
         }
         let (closed, replaced) = (&self.auth.cluster.closed, Span::of_prefix(prefix));

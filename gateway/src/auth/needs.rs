@@ -59,18 +59,19 @@ fn check_write(caller: &Caller, write: &TransactionWrite) -> Result<(), Failure>
     }
 }
 
-/// Gives requests their check and their units.
+/// Gives requests their check and their units. These are written as closures, but become the bodies of the methods.
 macro_rules! needs {
-    ($($($message:ident),+ => $check:expr, $units:expr;)*) => {$($(
+    ($($($message:ident),+ => |$checked:pat_param, $caller:pat_param| $check:expr,
+        |$charged:pat_param| $units:expr;)*) => {$($(
         impl Protected for $message {
             fn check(&self, caller: &Caller) -> Result<(), Failure> {
-                let check: fn(&Self, &Caller) -> Result<(), Failure> = $check;
-                check(self, caller)
+                let ($checked, $caller) = (self, caller);
+                $check
             }
 
             fn units(&self) -> u32 {
-                let units: fn(&Self) -> u32 = $units;
-                units(self)
+                let $charged = self;
+                $units
             }
         }
     )+)*};

@@ -256,7 +256,8 @@ impl Admin for AdminService {
         &self,
         request: Request<WatchMetaRequest>,
     ) -> Result<Response<Self::WatchMetaStream>, Status> {
-        let open = OpenCall::new(caller_of(&request, "WatchMeta")?, request.get_ref().clone());
+        let open =
+            OpenCall::new(caller_of(request.extensions(), "WatchMeta")?, request.get_ref().clone());
         let request = Authorized::check(request)?;
         let opened =
             self.read(request, |mut rpc, it| async move { rpc.watch_meta(it).await }).await?;

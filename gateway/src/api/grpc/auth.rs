@@ -21,7 +21,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Extensions, Request, Response, Status};
 
 /// The service for users and administrators.
 pub struct AuthService {
@@ -38,8 +38,8 @@ struct ChangeCall {
     deadline: Instant,
 }
 
-fn client_address<T>(request: &Request<T>) -> Option<IpAddr> {
-    Some(request.extensions().get::<ConnectionInfo>()?.address?.ip())
+fn client_address(request: &Extensions) -> Option<IpAddr> {
+    Some(request.get::<ConnectionInfo>()?.address?.ip())
 }
 
 fn not_available() -> Failure {
@@ -117,8 +117,8 @@ impl AuthService {
     /// Begins a call that changes records.
     fn begin<T: Protected>(&self, request: Request<T>) -> Result<(ChangeCall, T), Failure> {
         self.records()?;
-        let address = client_address(&request);
         let request = Authorized::check(request)?;
+        let address = client_address(request.extensions());
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, message) = request.into_parts();
         Ok((ChangeCall { caller, name: T::NAME, address, deadline }, message))
@@ -225,7 +225,7 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
     ) -> Result<Response<v1::LoginResponse>, Status> {
         let records = self.records()?;
         let (principals, _) = records.current()?;
-        let address = client_address(&request);
+        let address = client_address(request.extensions());
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let v1::LoginRequest { username, password, lifetime_seconds } = request.into_inner();
         let user = principals.directory().user(&username);

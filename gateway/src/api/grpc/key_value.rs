@@ -132,9 +132,9 @@ impl KeyValueService {
     }
 
     /// Executes a put, delete or increment.
-    async fn write<T>(
+    async fn write(
         &self,
-        request: &Request<T>,
+        request: &Request<()>,
         context: Option<&RequestContext>,
         budget: Budget,
         operation: impl FnOnce(WriteIdentity) -> Operation,

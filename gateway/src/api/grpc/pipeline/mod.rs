@@ -124,7 +124,10 @@ impl Operations {
         is_pipeline: bool,
     ) -> Result<Self, Failure> {
         Ok(Self {
-            caller: caller_of(request, if is_pipeline { "Pipeline" } else { "Share" })?,
+            caller: caller_of(
+                request.extensions(),
+                if is_pipeline { "Pipeline" } else { "Share" },
+            )?,
             executor: Arc::new(Executor::new(service, request.metadata(), is_pipeline)),
             lists: None,
             end: None,

@@ -55,7 +55,7 @@ impl KeyValueService {
         let budget = self.dispatcher.budget(request.metadata(), self.limits.request_timeout)?;
         let deadline = budget.deadline;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
-        let caller = caller_of(&request, "Commit")?;
+        let caller = caller_of(request.extensions(), "Commit")?;
         let is_non_atomic =
             request.metadata().get(NON_ATOMIC_METADATA).is_some_and(|value| value == "true");
         let copy = self.forwarder.is_active().then(CommitCopy::default);
