@@ -63,8 +63,8 @@ impl AdminService {
     {
         let deadline = self.deadline(request.metadata())?;
         let message = request.into_inner();
-        let answer = self.placement.call_admin(|rpc| attempt(rpc, message.clone()), deadline).await;
-        Ok(Response::new(answer?))
+        let attempt = |channel| attempt(admin_client(channel), message.clone());
+        Ok(Response::new(self.placement.call_channel(attempt, deadline).await?))
     }
 
     /// Forwards a call that changes something. It is sent again only if a member refused it because it does not lead.

@@ -1,7 +1,7 @@
 //! The public services `Replication` and `ReplicationSource`.
 
 use super::backups::audited;
-use crate::auth::{Authorized, OpenCall, Protected};
+use crate::auth::{Authorized, Caller, OpenCall, Protected};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_jobs::links::{ExportCall, ExportCaller, LinkError, Replication};
@@ -69,8 +69,15 @@ impl ReplicationService {
         reader: fn(&mut M) -> Option<ExportReader>,
     ) -> Result<(ExportCall, M), Status> {
         let (caller, mut request) = Authorized::check(request)?.into_parts();
-        let (caller_of, reader) = (|read| OpenCall::new(caller, read), reader(&mut request));
-        Ok((ExportCall::open(self.cluster.clone(), caller_of, reader).await?, request))
+        Ok((self.open_as(caller, reader(&mut request)).await?, request))
+    }
+
+    async fn open_as(
+        &self,
+        caller: Caller,
+        reader: Option<ExportReader>,
+    ) -> Result<ExportCall, LinkError> {
+        ExportCall::open(self.cluster.clone(), |read| OpenCall::new(caller, read), reader).await
     }
 
     fn take_place(&self) -> Result<OwnedSemaphorePermit, Failure> {

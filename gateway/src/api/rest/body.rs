@@ -85,12 +85,12 @@ pub async fn receive_json<T: DeserializeOwned + Send + 'static>(
 }
 
 /// Like [`receive_json`], for documents that are always short. Callers without an identity may send some of them.
-pub async fn receive_short_json<T: DeserializeOwned + Send + 'static>(
+pub async fn receive_short_json<T: DeserializeOwned>(
     call: &Call,
     body: Body,
     memory: &CallMemory,
 ) -> Result<T, Problem> {
-    receive_json_within(call, body, SHORT_BYTES_MAX, memory).await
+    Ok(decode(&receive_text(call, body, SHORT_BYTES_MAX, memory).await?)?)
 }
 
 /// Like [`receive_json`], for a document of at most `bytes_max`.
@@ -100,6 +100,16 @@ pub async fn receive_json_within<T: DeserializeOwned + Send + 'static>(
     bytes_max: usize,
     memory: &CallMemory,
 ) -> Result<T, Problem> {
+    let text = receive_text(call, body, bytes_max, memory).await?;
+    Ok(off_thread_unless(text.len() <= DECODE_INLINE_BYTES_MAX, move || decode(&text)).await?)
+}
+
+async fn receive_text(
+    call: &Call,
+    body: Body,
+    bytes_max: usize,
+    memory: &CallMemory,
+) -> Result<Bytes, Problem> {
     let announced = length_of(&body, bytes_max)?.unwrap_or_default();
     if announced > 0 {
         check_json(call)?;
@@ -108,13 +118,13 @@ pub async fn receive_json_within<T: DeserializeOwned + Send + 'static>(
     }
     let text = receive(body, bytes_max).await?;
     if text.is_empty() {
-        return Ok(decode(b"{}")?);
+        return Ok(Bytes::from_static(b"{}"));
     }
     if announced == 0 {
         check_json(call)?;
         reserve_copies(call, text.len(), text.len(), memory).await?;
     }
-    Ok(off_thread_unless(text.len() <= DECODE_INLINE_BYTES_MAX, move || decode(&text)).await?)
+    Ok(text)
 }
 
 /// Reserves memory for a text, of which `held` is reserved already, and for its decoded keys and values.

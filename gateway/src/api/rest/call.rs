@@ -72,12 +72,15 @@ impl Call {
 
     /// Makes the request for a service.
     pub fn request<T>(&self, message: T) -> tonic::Request<T> {
-        let extensions = self.extensions.clone();
-        let mut request = tonic::Request::from_parts(MetadataMap::new(), extensions, message);
+        tonic::Request::from_parts(self.metadata(), self.extensions.clone(), message)
+    }
+
+    fn metadata(&self) -> MetadataMap {
+        let mut head = tonic::Request::new(());
         if let Some(timeout) = self.timeout {
-            request.set_timeout(timeout);
+            head.set_timeout(timeout);
         }
-        request
+        head.into_parts().0
     }
 
     /// Keeps memory reserved until the call ends, even if a write outlives its client.
