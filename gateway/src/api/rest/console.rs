@@ -5,13 +5,12 @@
 use super::call::Call;
 use super::json::invalid_member;
 use super::problem::Problem;
-use super::{Rest, answer, body};
+use super::{Rest, RouteTable, answer, body, erased};
 use crate::api::console::{
     NewIndex, backups_json, conflicts_json, costs_json, index_json, overview_json, range_map_json,
     replication_json,
 };
 use crate::auth::Authorized;
-use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
@@ -32,16 +31,17 @@ use tonic::Status;
 const DOCUMENT_BYTES: usize = 192 << 10;
 const PROCESS_BYTES: usize = 4 << 10;
 
-pub fn routes() -> Router<Arc<Rest>> {
-    Router::new()
-        .route("/console/api/overview", get(overview))
-        .route("/console/api/ranges", get(ranges))
-        .route("/console/api/conflicts", get(conflicts))
-        .route("/console/api/costs", get(costs))
-        .route("/console/api/backups", get(backups))
-        .route("/console/api/replication", get(replication))
-        .route("/console/api/events", get(events))
-        .route("/console/api/indexes", get(indexes).post(create_index))
+pub(super) fn routes() -> RouteTable {
+    vec![
+        ("/console/api/overview", get(erased(overview))),
+        ("/console/api/ranges", get(erased(ranges))),
+        ("/console/api/conflicts", get(erased(conflicts))),
+        ("/console/api/costs", get(erased(costs))),
+        ("/console/api/backups", get(erased(backups))),
+        ("/console/api/replication", get(erased(replication))),
+        ("/console/api/events", get(erased(events))),
+        ("/console/api/indexes", get(erased(indexes)).post(erased(create_index))),
+    ]
 }
 
 async fn overview(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {

@@ -43,11 +43,13 @@ use super::{CallKind, Entrance, Interface};
 use crate::api::console::Surveyor;
 use axum::Router;
 use axum::extract::{Request, State};
+use axum::handler::Handler;
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, delete, get, post, put};
 use call::Call;
+use futures::future::BoxFuture;
 use problem::Problem;
 use rangedb_host::Tasks;
 use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
@@ -114,15 +116,17 @@ async fn admit(State(calls): State<Arc<HttpCalls>>, request: Request, next: Next
 
 /// The routes. `is_loopback`: the server listens on loopback only.
 pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
-    let mut router = console::routes();
-    for (path, methods) in routes() {
-        router = router.route(path, methods);
-    }
+    let (rest, mut router) = (Arc::new(rest), Router::new());
+    let mut all = routes();
+    all.append(&mut console::routes());
     // The route of a key does not match an empty one, whose error is more helpful than 404.
-    let router =
-        router.route("/keys/", key_methods()).route("/increment/", post(increment::increment));
-    let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
+    all.push(("/keys/", key_methods()));
+    all.push(("/increment/", post(increment::increment)));
+    for (path, methods) in all {
+        router = router.route(path, methods.with_state(Arc::clone(&rest)));
+    }
     let router = router
+        .method_not_allowed_fallback(refuse_method)
         .layer(from_fn_with_state(Arc::new(calls.clone()), admit))
         .layer(from_fn(events::keep_reconnecting));
     protect(router, &calls, is_loopback)
@@ -149,8 +153,32 @@ pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
         .layer(from_fn_with_state(calls.tasks.clone(), unread::receive_rest))
 }
 
-fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 20] {
-    [
+/// Paths and their methods.
+type RouteTable = Vec<(&'static str, MethodRouter<Arc<Rest>>)>;
+
+/// A handler without its type. axum compiles some 30 functions for each type, so the routes that are rarely called
+/// share this one.
+#[derive(Clone)]
+struct AnyHandler(Arc<dyn Fn(Request, Arc<Rest>) -> Served + Send + Sync>);
+
+type Served = BoxFuture<'static, Response>;
+
+fn erased<T: 'static, H: Handler<T, Arc<Rest>, Future = Served>>(handler: H) -> AnyHandler {
+    AnyHandler(Arc::new(move |request: Request, rest: Arc<Rest>| {
+        H::call(handler.clone(), request, rest)
+    }))
+}
+
+impl Handler<(), Arc<Rest>> for AnyHandler {
+    type Future = Served;
+
+    fn call(self, request: Request, rest: Arc<Rest>) -> Served {
+        (self.0)(request, rest)
+    }
+}
+
+fn routes() -> RouteTable {
+    vec![
         ("/keys", get(list::list).delete(list::delete)),
         ("/keys/{*key}", key_methods()),
         ("/increment/{*key}", post(increment::increment)),
@@ -159,18 +187,18 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 20] {
         ("/query", post(sql::query)),
         ("/transactions", post(transactions::begin)),
         ("/transactions/commit", post(transactions::commit)),
-        ("/transactions/rollback", post(transactions::roll_back)),
-        ("/watch", get(watch::watch)),
-        ("/auth/login", post(auth::log_in)),
-        ("/auth/logout", post(auth::log_out)),
-        ("/auth/whoami", get(auth::who_am_i)),
-        ("/auth/users", get(auth::list_users)),
-        ("/auth/users/{name}", put(auth::put_user).delete(auth::delete_user)),
-        ("/auth/roles", get(auth::list_roles)),
-        ("/auth/roles/{name}", put(auth::put_role).delete(auth::delete_role)),
-        ("/auth/api-keys", get(auth::list_api_keys).post(auth::create_api_key)),
-        ("/auth/api-keys/{id}", delete(auth::delete_api_key)),
-        ("/openapi.json", get(openapi::describe)),
+        ("/transactions/rollback", post(erased(transactions::roll_back))),
+        ("/watch", get(erased(watch::watch))),
+        ("/auth/login", post(erased(auth::log_in))),
+        ("/auth/logout", post(erased(auth::log_out))),
+        ("/auth/whoami", get(erased(auth::who_am_i))),
+        ("/auth/users", get(erased(auth::list_users))),
+        ("/auth/users/{name}", put(erased(auth::put_user)).delete(erased(auth::delete_user))),
+        ("/auth/roles", get(erased(auth::list_roles))),
+        ("/auth/roles/{name}", put(erased(auth::put_role)).delete(erased(auth::delete_role))),
+        ("/auth/api-keys", get(erased(auth::list_api_keys)).post(erased(auth::create_api_key))),
+        ("/auth/api-keys/{id}", delete(erased(auth::delete_api_key))),
+        ("/openapi.json", get(erased(openapi::describe))),
     ]
 }
 
@@ -215,7 +243,7 @@ mod tests {
         let document = openapi::document();
         let mut described: Vec<&String> = document["paths"].as_object().unwrap().keys().collect();
         described.sort();
-        let mut routes = routes().map(|(path, _)| path.replace("{*", "{"));
+        let mut routes: Vec<_> = routes().iter().map(|(path, _)| path.replace("{*", "{")).collect();
         routes.sort();
         assert_eq!(described, routes.iter().collect::<Vec<_>>());
     }
