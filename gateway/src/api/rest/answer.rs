@@ -4,7 +4,7 @@
 
 use super::problem::Problem;
 use axum::body::{Body, Bytes};
-use axum::http::header;
+use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
@@ -15,6 +15,8 @@ use serde::Serialize;
 use std::convert::Infallible;
 use tokio::time::Instant;
 
+const SHORT_CAPACITY_BYTES: usize = 128;
+
 /// Responds with a document whose text has at most `bytes_max`.
 pub async fn document<T: Serialize + Sync>(
     value: &T,
@@ -22,11 +24,20 @@ pub async fn document<T: Serialize + Sync>(
     memory: &CallMemory,
 ) -> Result<Response, Problem> {
     let reservation = reserve(memory, bytes_max).await?;
-    let mut text = Vec::with_capacity(bytes_max);
-    write(&mut text, value);
-    let mut response = ([(header::CONTENT_TYPE, "application/json")], text).into_response();
+    let mut response = json_response(value, bytes_max);
     response.extensions_mut().insert(ResponseReservation::new(reservation));
     Ok(response)
+}
+
+/// Responds with a document that needs no reservation. `axum::Json` would compile a second writer for its types.
+pub fn short(value: &impl Serialize) -> Response {
+    json_response(value, SHORT_CAPACITY_BYTES)
+}
+
+fn json_response(value: &impl Serialize, capacity_bytes: usize) -> Response {
+    let mut text = Vec::with_capacity(capacity_bytes);
+    write(&mut text, value);
+    ([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], text).into_response()
 }
 
 /// Reserves memory for a text. A short one is covered by the memory that every call has.

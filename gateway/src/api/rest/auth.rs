@@ -3,8 +3,7 @@
 use super::call::Call;
 use super::parameters::{Id, Name};
 use super::problem::Problem;
-use super::{Rest, body};
-use axum::Json;
+use super::{Rest, answer, body};
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
@@ -190,7 +189,7 @@ pub async fn log_in(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
     let message = v1::LoginRequest { username, password, lifetime_seconds };
     let v1::LoginResponse { token, expires_at } =
         rest.auth.login(call.request(message)).await?.into_inner();
-    Ok(Json(TokenJson { token, expires_at }).into_response())
+    Ok(answer::short(&TokenJson { token, expires_at }))
 }
 
 /// Invalidates the token with which it is called.
@@ -208,7 +207,7 @@ pub async fn who_am_i(State(rest): State<Arc<Rest>>, call: Call) -> Result<Respo
     let known = rest.auth.who_am_i(call.request(v1::WhoAmIRequest {})).await?.into_inner();
     let v1::WhoAmIResponse { identity, roles, grants, expires_at } = known;
     let document = WhoAmIJson { identity, roles, grants: texts(grants), expires_at };
-    Ok(Json(document).into_response())
+    Ok(answer::short(&document))
 }
 
 /// Lists the users.
@@ -217,7 +216,7 @@ pub async fn who_am_i(State(rest): State<Arc<Rest>>, call: Call) -> Result<Respo
 pub async fn list_users(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let listed = rest.auth.list_users(call.request(v1::ListUsersRequest {})).await?.into_inner();
     let users: Vec<UserJson> = listed.users.into_iter().map(UserJson::from).collect();
-    Ok(Json(UsersJson { users }).into_response())
+    Ok(answer::short(&UsersJson { users }))
 }
 
 /// Creates a user, or changes the given fields.
@@ -247,7 +246,7 @@ pub async fn put_user(
         }
         changed => changed?,
     };
-    Ok(Json(UserJson::from(changed.into_inner())).into_response())
+    Ok(answer::short(&UserJson::from(changed.into_inner())))
 }
 
 /// Deletes a user. Its tokens become invalid at once.
@@ -270,7 +269,7 @@ pub async fn list_roles(State(rest): State<Arc<Rest>>, call: Call) -> Result<Res
         built_in: role.built_in,
     });
     let roles: Vec<RoleJson> = roles.collect();
-    Ok(Json(RolesJson { roles }).into_response())
+    Ok(answer::short(&RolesJson { roles }))
 }
 
 /// Creates a role, or replaces its grants.
@@ -295,7 +294,7 @@ pub async fn put_role(
     let message = v1::PutRoleRequest { name, grants, create: false };
     let role = rest.auth.put_role(call.request(message)).await?.into_inner();
     let v1::Role { name, grants, built_in } = role;
-    Ok(Json(RoleJson { name, grants: texts(grants), built_in }).into_response())
+    Ok(answer::short(&RoleJson { name, grants: texts(grants), built_in }))
 }
 
 /// Deletes a role that no user or API key has.
@@ -313,7 +312,7 @@ pub async fn delete_role(State(rest): State<Arc<Rest>>, call: Call) -> Result<Re
 pub async fn list_api_keys(State(rest): State<Arc<Rest>>, call: Call) -> Result<Response, Problem> {
     let listed = rest.auth.list_api_keys(call.request(v1::ListApiKeysRequest {})).await?;
     let keys: Vec<ApiKeyJson> = listed.into_inner().keys.into_iter().map(Into::into).collect();
-    Ok(Json(ApiKeysJson { api_keys: keys }).into_response())
+    Ok(answer::short(&ApiKeysJson { api_keys: keys }))
 }
 
 /// Creates an API key. Its secret is in this answer only.
@@ -334,7 +333,7 @@ pub async fn create_api_key(
     let created = rest.auth.create_api_key(call.request(message)).await?.into_inner();
     let mut document = ApiKeyJson::from(created.key.unwrap_or_default());
     document.secret = Some(created.secret);
-    Ok((StatusCode::CREATED, Json(document)).into_response())
+    Ok((StatusCode::CREATED, answer::short(&document)).into_response())
 }
 
 /// Deletes an API key. It becomes invalid at once.

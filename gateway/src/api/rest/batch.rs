@@ -4,9 +4,8 @@ use super::call::Call;
 use super::json::{found_json, invalid_member};
 use super::problem::Problem;
 use super::{Rest, answer, body, idempotency};
-use axum::Json;
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{
     Batch, BatchJson, ConditionalJson, ENTRY_BYTES, VersionJson, VersionNumber, string_bytes_max,
@@ -48,7 +47,7 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let message = match batch_call(batch)? {
         Batch::Plain(message) => {
             let written = rest.key_value.batch(call.request(message)).await?.into_inner();
-            return Ok(Json(ResultJson::Plain(VersionJson::new(written.version))).into_response());
+            return Ok(answer::short(&ResultJson::Plain(VersionJson::new(written.version))));
         }
         Batch::Conditional(message) => message,
     };

@@ -10,8 +10,7 @@ use super::decode::BASE64_URL;
 use super::json::entry_json;
 use super::problem::{Document, Problem};
 use crate::api::cursors::Cursors;
-use axum::Json;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use base64::Engine as _;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -134,7 +133,7 @@ impl Pages {
         while let Some(page) = self.pages.next().await.transpose()? {
             counted = CountJson { count: page.count, version: Some(VersionNumber(page.version)) };
         }
-        Ok(Json(ListJson::Count(counted)).into_response())
+        Ok(answer::short(&ListJson::Count(counted)))
     }
 
     /// All entries, one a line.

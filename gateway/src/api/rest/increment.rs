@@ -4,9 +4,9 @@ use super::call::Call;
 use super::keys::ttl_ms;
 use super::parameters::{By, Encoding, FirstTtl, IdempotencyKey, Key, SeenVersion};
 use super::problem::Problem;
-use super::{Rest, body};
-use axum::Json;
+use super::{Rest, answer, body};
 use axum::extract::{Request, State};
+use axum::response::Response;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::IncrementJson;
 use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 pub async fn increment(
     State(rest): State<Arc<Rest>>,
     request: Request,
-) -> Result<Json<IncrementJson>, Problem> {
+) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &["by", "ttl"])?;
     let (key, ttl_ms) = (call.key()?, ttl_ms(&call.query)?.unwrap_or_default());
     let delta = call.query.parse_value::<i64>("by").map_err(|_| {
@@ -36,5 +36,5 @@ pub async fn increment(
     let context = rest.write_context(&call).await?;
     let message = IncrementRequest { key, delta, context, ttl_ms };
     let sum = rest.key_value.increment(call.request(message)).await?.into_inner();
-    Ok(Json(IncrementJson::new(sum.value, sum.version)))
+    Ok(answer::short(&IncrementJson::new(sum.value, sum.version)))
 }

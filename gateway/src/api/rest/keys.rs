@@ -7,9 +7,8 @@ use super::parameters::{
 };
 use super::problem::Problem;
 use super::query::Query;
-use super::{Rest, body, etag};
+use super::{Rest, answer, body, etag};
 use crate::api::validation;
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
@@ -178,12 +177,12 @@ pub async fn delete(State(rest): State<Arc<Rest>>, call: Call) -> Result<Respons
     let context = rest.write_context(&call).await?;
     let message = DeleteRequest { key, condition, context };
     let deleted = rest.key_value.delete(call.request(message)).await?.into_inner();
-    Ok(Json(VersionJson::new(deleted.version)).into_response())
+    Ok(answer::short(&VersionJson::new(deleted.version)))
 }
 
 fn written_response(version: u64) -> Response {
     let tag = [(header::ETAG, etag::tag(version))];
-    (tag, Json(VersionJson::new(version))).into_response()
+    (tag, answer::short(&VersionJson::new(version))).into_response()
 }
 
 #[cfg(test)]

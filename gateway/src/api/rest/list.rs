@@ -10,12 +10,11 @@ use super::parameters::{
 };
 use super::problem::Problem;
 use super::query::Query;
-use super::{Rest, accept};
+use super::{Rest, accept, answer};
 use crate::api::cursors::Cursors;
-use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use rangedb_gateway_core::errors::Failure;
@@ -187,7 +186,7 @@ pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
     let context = rest.write_context(&call).await?;
     let message = DeleteRangeRequest { start, end, context, ..Default::default() };
     let deleted = rest.key_value.delete_range(call.request(message)).await?.into_inner();
-    Ok(Json(VersionJson::new(deleted.version)).into_response())
+    Ok(answer::short(&VersionJson::new(deleted.version)))
 }
 
 #[cfg(test)]

@@ -5,10 +5,9 @@
 use super::call::Call;
 use super::json::invalid_member;
 use super::problem::Problem;
-use super::{Rest, body};
-use axum::Json;
+use super::{Rest, answer, body};
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::schema::Member::{May, Set};
@@ -195,7 +194,7 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
         let begun = rest.key_value.begin_again(call.request(message)).await?.into_inner();
         BeginResponse { token: begun.token, id: begun.id, reserved: begun.reserved }
     };
-    Ok(Json(BegunJson::from(&begun)).into_response())
+    Ok(answer::short(&BegunJson::from(&begun)))
 }
 
 /// Commits all writes, or none. Repeated with the same body, it returns the result of the first attempt.
@@ -209,7 +208,7 @@ pub async fn commit(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
     let wanted: CommitJson = body::receive_json(&call, body, &rest.memory).await?;
     let message = wanted.into_request()?;
     let done = rest.key_value.commit_message(call.request(message)).await?.into_inner();
-    Ok(Json(VersionJson::new(done.version)).into_response())
+    Ok(answer::short(&VersionJson::new(done.version)))
 }
 
 /// Prevents that a commit with an unknown outcome takes effect later.
@@ -226,7 +225,7 @@ pub async fn roll_back(
     let wanted: RollbackJson = body::receive_json(&call, body, &rest.memory).await?;
     let message = wanted.into_request()?;
     rest.key_value.rollback(call.request(message)).await?;
-    Ok(Json(DoneJson {}).into_response())
+    Ok(answer::short(&DoneJson {}))
 }
 
 fn spans_to_reserve(list: Vec<ReadJson>) -> Result<Vec<ReadSpan>, Failure> {
