@@ -29,13 +29,11 @@ pub fn from_slice<'de, T: Deserialize<'de>>(text: &'de [u8]) -> serde_json::Resu
     Ok(document)
 }
 
-/// What a type has asked for.
+/// What a type has asked for, if that is neither an object nor a name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wanted {
     /// A string of any length, or any value.
     Data,
-    Object,
-    Variant,
     Integer,
     Other,
 }
@@ -44,9 +42,9 @@ enum Wanted {
 struct Strict<T>(T);
 
 macro_rules! ask_for {
-    ($wanted:ident: $($method:ident($($ignored:ty),*))*) => {$(
-        fn $method<V: Visitor<'de>>(self, $(_: $ignored,)* visitor: V) -> Result<V::Value, D::Error> {
-            self.0.deserialize_any(Checked { visitor, wanted: Wanted::$wanted })
+    (|$visitor:ident| $wrapped:expr => $($method:ident($($ignored:ty),*))*) => {$(
+        fn $method<V: Visitor<'de>>(self, $(_: $ignored,)* $visitor: V) -> Result<V::Value, D::Error> {
+            self.0.deserialize_any($wrapped)
         }
     )*};
 }
@@ -54,18 +52,19 @@ macro_rules! ask_for {
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for Strict<D> {
     type Error = D::Error;
 
-    ask_for!(Data: deserialize_any() deserialize_str() deserialize_string());
-    ask_for!(Data: deserialize_bytes() deserialize_byte_buf());
-    ask_for!(Object: deserialize_map() deserialize_struct(&'static str, &'static [&'static str]));
-    ask_for!(Variant: deserialize_enum(&'static str, &'static [&'static str]));
-    ask_for!(Integer: deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64());
-    ask_for!(Integer: deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64());
-    ask_for!(Other: deserialize_bool() deserialize_f32() deserialize_f64() deserialize_char());
-    ask_for!(Other: deserialize_identifier() deserialize_unit() deserialize_unit_struct(&'static str));
-    ask_for!(Other: deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&'static str, usize));
+    ask_for!(|it| Checked(it, Wanted::Data) => deserialize_any() deserialize_str() deserialize_string());
+    ask_for!(|it| Checked(it, Wanted::Data) => deserialize_bytes() deserialize_byte_buf());
+    ask_for!(|it| Object(it) => deserialize_map() deserialize_struct(&'static str, &'static [&'static str]));
+    ask_for!(|it| Variant(it) => deserialize_enum(&'static str, &'static [&'static str]));
+    ask_for!(|it| Checked(it, Wanted::Integer) => deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64());
+    ask_for!(|it| Checked(it, Wanted::Integer) => deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64());
+    ask_for!(|it| Checked(it, Wanted::Other) => deserialize_bool() deserialize_f32() deserialize_f64() deserialize_char());
+    ask_for!(|it| Name(it) => deserialize_identifier());
+    ask_for!(|it| Checked(it, Wanted::Other) => deserialize_unit() deserialize_unit_struct(&'static str));
+    ask_for!(|it| Checked(it, Wanted::Other) => deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&'static str, usize));
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.0.deserialize_option(Checked { visitor, wanted: Wanted::Other })
+        self.0.deserialize_option(Checked(visitor, Wanted::Other))
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
@@ -128,86 +127,110 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Counted<A> {
     }
 }
 
-/// Passes a value on to the visitor of a type if the type has asked for such a value.
-struct Checked<V> {
-    visitor: V,
-    wanted: Wanted,
+/// Passes only an object on to the visitor of a struct, whose code for other values is then not compiled.
+struct Object<V>(V);
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Object<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
+        self.0.visit_map(Strict(map))
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        Err(E::invalid_type(Unexpected::Str(&cut(text)), &self))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<V::Value, A::Error> {
+        Err(Error::invalid_type(Unexpected::Other("list"), &self))
+    }
 }
 
-impl<'de, V: Visitor<'de>> Checked<V> {
-    /// The visitor, for a value that is neither an object nor a name.
-    fn for_plain<E: Error>(self, found: Unexpected<'_>) -> Result<V, E> {
-        match self.wanted {
-            Wanted::Object | Wanted::Variant => Err(E::invalid_type(found, &self)),
-            Wanted::Data | Wanted::Integer | Wanted::Other => Ok(self.visitor),
-        }
+/// Passes only a string on to the visitor of an enum.
+struct Variant<V>(V);
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Variant<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
     }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        self.0.visit_enum(StrDeserializer::new(&cut(text)))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, _: A) -> Result<V::Value, A::Error> {
+        Err(Error::invalid_type(Unexpected::Other("object"), &self))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, _: A) -> Result<V::Value, A::Error> {
+        Err(Error::invalid_type(Unexpected::Other("list"), &self))
+    }
+}
+
+/// Passes on the name of a member, which is always a string.
+struct Name<V>(V);
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Name<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(f)
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        self.0.visit_str(&cut(text))
+    }
+}
+
+/// Passes any value on to the visitor of another type.
+struct Checked<V>(V, Wanted);
+
+macro_rules! pass_on {
+    ($($method:ident($($value:ident: $type:ty)?))*) => {$(
+        fn $method<E: Error>(self, $($value: $type)?) -> Result<V::Value, E> {
+            self.0.$method($($value)?)
+        }
+    )*};
 }
 
 impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<V> {
     type Value = V::Value;
 
+    pass_on!(visit_u64(it: u64) visit_i64(it: i64) visit_bool(it: bool) visit_unit() visit_none());
+
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.wanted {
-            Wanted::Object => f.write_str("an object"),
-            Wanted::Variant => f.write_str("a string"),
-            Wanted::Data | Wanted::Integer | Wanted::Other => self.visitor.expecting(f),
-        }
+        self.0.expecting(f)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
-        if self.wanted == Wanted::Data {
-            return self.visitor.visit_str(text);
-        }
-        let start = cut(text);
-        if self.wanted == Wanted::Variant {
-            return self.visitor.visit_enum(StrDeserializer::new(&start));
-        }
-        self.for_plain::<E>(Unexpected::Str(&start))?.visit_str(&start)
+        if self.1 == Wanted::Data { self.0.visit_str(text) } else { self.0.visit_str(&cut(text)) }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
-        if self.wanted == Wanted::Variant {
-            return Err(Error::invalid_type(Unexpected::Other("object"), &self));
-        }
-        self.visitor.visit_map(Strict(map))
+        self.0.visit_map(Strict(map))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<V::Value, A::Error> {
-        self.for_plain::<A::Error>(Unexpected::Other("list"))?.visit_seq(Counted(list, 0))
+        self.0.visit_seq(Counted(list, 0))
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<V::Value, E> {
         // Many languages write a computed integer as `30000.0`, which is an integer in JSON Schema, too.
         let is_integer = number.fract() == 0.0 && number.abs() <= EXACT_FLOAT_MAX;
-        if self.wanted == Wanted::Integer && is_integer {
-            return self.visitor.visit_i64(number as i64);
+        if self.1 == Wanted::Integer && is_integer {
+            return self.0.visit_i64(number as i64);
         }
-        self.for_plain::<E>(Unexpected::Float(number))?.visit_f64(number)
-    }
-
-    fn visit_u64<E: Error>(self, number: u64) -> Result<V::Value, E> {
-        self.for_plain::<E>(Unexpected::Unsigned(number))?.visit_u64(number)
-    }
-
-    fn visit_i64<E: Error>(self, number: i64) -> Result<V::Value, E> {
-        self.for_plain::<E>(Unexpected::Signed(number))?.visit_i64(number)
-    }
-
-    fn visit_bool<E: Error>(self, value: bool) -> Result<V::Value, E> {
-        self.for_plain::<E>(Unexpected::Bool(value))?.visit_bool(value)
-    }
-
-    fn visit_unit<E: Error>(self) -> Result<V::Value, E> {
-        self.for_plain::<E>(Unexpected::Unit)?.visit_unit()
-    }
-
-    fn visit_none<E: Error>(self) -> Result<V::Value, E> {
-        self.visitor.visit_none()
+        self.0.visit_f64(number)
     }
 
     fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<V::Value, D::Error> {
-        self.visitor.visit_some(Strict(deserializer))
+        self.0.visit_some(Strict(deserializer))
     }
 }
 
