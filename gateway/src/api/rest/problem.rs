@@ -3,7 +3,6 @@
 //! Invariant: a write that may have been applied is 504 with the advice `outcome_unknown`, never anything else. A
 //! document has less than 4 KiB, whatever the request contained.
 
-use super::answer;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use rangedb_gateway_core::errors::{Failure, REUSED_ID_FIELD};
@@ -181,7 +180,8 @@ impl IntoResponse for Problem {
         let may_retry = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS];
         let retry_after =
             may_retry.contains(&self.status()).then(|| self.retry_after_ms().div_ceil(1000));
-        let mut response = (self.status(), answer::short(self.document())).into_response();
+        let text = serde_json::to_vec(self.document()).expect("a problem is JSON");
+        let mut response = (self.status(), text).into_response();
         if retry_after.is_some() || self.0.retry != Retry::Never {
             response.extensions_mut().insert(self);
         }
