@@ -24,4 +24,5 @@ pub mod nodes;
 pub mod reads;
 pub mod routing;
 pub mod transaction;
+pub mod unordered;
 pub mod watch;

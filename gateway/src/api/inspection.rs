@@ -4,8 +4,9 @@
 //! an address of the caller's choice.
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::StreamExt as _;
 use rangedb_gateway_core::nodes::{NodeChannel, Nodes};
+use rangedb_gateway_core::unordered::unordered;
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::InspectRequest;
 use rangedb_proto::internal::v1::inspection_client::InspectionClient;
@@ -72,8 +73,7 @@ impl KnownProcesses {
     /// all keys.
     pub async fn contended_keys(&self, deadline: Instant) -> ListContendedKeysResponse {
         let ask = |id| async move { (id, self.contended_keys_of(id, deadline).await) };
-        let calls: Vec<_> = self.nodes.ids().into_iter().map(ask).collect();
-        let mut answers = stream::iter(calls).buffer_unordered(NODE_CALLS_MAX);
+        let mut answers = unordered(self.nodes.ids().into_iter().map(ask), NODE_CALLS_MAX);
         let (mut reported, mut missing_node_ids) = (Vec::new(), Vec::new());
         while let Some((id, answer)) = answers.next().await {
             match answer {

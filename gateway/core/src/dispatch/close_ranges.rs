@@ -7,8 +7,9 @@ use super::Dispatcher;
 use crate::admission::Requester;
 use crate::nodes::{CallerId, RequestOutcome, Submission};
 use crate::routing::Route;
+use crate::unordered::unordered;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -45,12 +46,14 @@ impl Dispatcher {
                 for chunk in led.chunks(RANGES_MAX) {
                     let ranges = chunk.iter().map(|at| on_wire(ranges[*at])).collect();
                     let close = NodeCloseRanges { version: version.0, ranges };
-                    requests.push(async move { (chunk, self.ask_to_close(*node, close).await) });
+                    requests.push(async move {
+                        (self.ask_to_close(*node, close).await, chunk.to_vec())
+                    });
                 }
             }
-            let mut answers = stream::iter(requests).buffer_unordered(CONCURRENT_MAX);
+            let mut answers = unordered(requests.into_iter(), CONCURRENT_MAX);
             let mut log_indexes = vec![0; ranges.len()];
-            while let Some((chunk, proven)) = answers.next().await {
+            while let Some((proven, chunk)) = answers.next().await {
                 chunk.iter().zip(proven).for_each(|(at, index)| log_indexes[*at] = index);
             }
             log_indexes

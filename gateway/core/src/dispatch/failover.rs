@@ -8,8 +8,8 @@ use super::{AttemptResult, Dispatcher, Execution, Operation, interpret};
 use crate::admission::Priority;
 use crate::nodes::Connection;
 use crate::routing::Route;
-use futures::future::join_all;
-use futures::{StreamExt as _, stream};
+use crate::unordered::unordered;
+use futures::StreamExt as _;
 use rangedb_host::{Tasks, poll_pause};
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
@@ -35,7 +35,8 @@ impl Dispatcher {
 
     async fn fail_over_silent_nodes(self: Arc<Self>) {
         let all = self.nodes.connections();
-        join_all(all.iter().map(|(node, connection)| self.fail_over(*node, connection))).await;
+        let rounds = all.iter().map(|(node, connection)| self.fail_over(*node, connection));
+        unordered(rounds, usize::MAX).collect::<()>().await;
         let next_round = Instant::now() + QUIET_PAUSE + INTERVAL;
         if self.nodes.connections().iter().all(|(_, it)| it.is_answering(next_round)) {
             poll_pause(QUIET_PAUSE).await;
@@ -44,10 +45,10 @@ impl Dispatcher {
 
     async fn fail_over(&self, node: NodeId, connection: &Connection) {
         let ranges = connection.ranges_in_silence(Instant::now());
-        let probes = stream::iter(ranges).map(|range_id| async move {
+        let probes = ranges.into_iter().map(|range_id| async move {
             self.has_other_leader(range_id, node).await.then_some(range_id)
         });
-        let mut found = probes.buffer_unordered(CONCURRENT_MAX).ready_chunks(CONCURRENT_MAX);
+        let mut found = unordered(probes, CONCURRENT_MAX).ready_chunks(CONCURRENT_MAX);
         while let Some(ranges) = found.next().await {
             let moved: BTreeSet<RangeId> = ranges.into_iter().flatten().collect();
             if !moved.is_empty() {
@@ -66,8 +67,7 @@ impl Dispatcher {
             return true;
         };
         let others = route.descriptor.replicas.iter().filter(|replica| replica.node_id != silent);
-        let mut probes: stream::FuturesUnordered<_> =
-            others.map(|replica| self.probe(&route, replica.node_id)).collect();
+        let mut probes = unordered(others.map(|it| self.probe(&route, it.node_id)), usize::MAX);
         while probes.next().await.is_some() {
             if has_moved() {
                 return true;

@@ -10,8 +10,10 @@ use crate::dispatch::{Dispatcher, Execution};
 use crate::errors::Failure;
 use crate::nodes::NodeChannel;
 use crate::routing::KeyPosition;
+use crate::unordered::unordered;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use rangedb_placement_client::AdminRpc;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{
@@ -80,8 +82,11 @@ pub fn reclaim<'a>(
                 within(COMPACTION_TIMEOUT),
             )
         });
-        answer.unreachable_node_ids =
-            join_all(compacting).await.into_iter().flatten().map(NodeId::get).collect();
+        let mut compacted = unordered(compacting, usize::MAX);
+        while let Some(unreachable) = compacted.next().await {
+            answer.unreachable_node_ids.extend(unreachable.map(NodeId::get));
+        }
+        answer.unreachable_node_ids.sort_unstable();
         Ok(answer)
     })
 }

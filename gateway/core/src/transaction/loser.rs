@@ -16,7 +16,8 @@ use crate::dispatch::{AttemptResult, Dispatcher, Execution, Operation};
 use crate::errors::Failure;
 use crate::metrics;
 use bytes::Bytes;
-use futures::future::{join_all, select_all, try_join_all};
+use futures::future::{select_all, try_join_all};
+use rangedb_host::join_few;
 use rangedb_proto::internal::v1::transaction_step::{Kind, Queue, Turn};
 use rangedb_types::Timestamp;
 use rangedb_types::limits::{QUEUED_KEYS_MAX, WaitTime};
@@ -133,7 +134,7 @@ impl Loser {
             let (_, ended, _) = select_all(turns).await;
             parts.remove(ended);
         }
-        join_all(parts.iter().map(|part| self.send(part[0], step(Duration::ZERO)))).await;
+        join_few(parts.iter().map(|part| self.send(part[0], step(Duration::ZERO)))).await;
     }
 
     /// Sends a step to the range that contains `self.keys[index]`, without retries.

@@ -18,10 +18,11 @@ mod tests;
 use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
 use crate::routing::{KeyPosition, Route};
+use crate::unordered::unordered;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _};
 pub(super) use part::change_bytes;
 use part::{LogCursor, Part, join_parts};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -154,7 +155,7 @@ impl HistoryReader {
             let mut floors = HashMap::new();
             if self.follows && filter.policy == ReadPolicy::Leader {
                 floors = self
-                    .log_floors(|part| {
+                    .log_floors(&|part| {
                         part.log.is_none()
                             && part.is_due(until)
                             && !part.spans(filter.spans).is_empty()
@@ -278,7 +279,7 @@ impl HistoryReader {
     pub fn find_log_cursors(&mut self) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let floors =
-                self.log_floors(|part| part.log.is_none() && part.next_log.is_none()).await?;
+                self.log_floors(&|part| part.log.is_none() && part.next_log.is_none()).await?;
             let now = self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?;
             for (at, floor) in floors {
                 self.parts[at].next_log = Some((floor, now));
@@ -308,12 +309,12 @@ impl HistoryReader {
     /// part's position in `parts`.
     async fn log_floors(
         &self,
-        is_wanted: impl Fn(&Part) -> bool,
+        is_wanted: &(dyn Fn(&Part) -> bool + Sync),
     ) -> Result<HashMap<usize, LogCursor>, Failure> {
         let wanted: Vec<_> =
             (0..self.parts.len()).filter(|at| is_wanted(&self.parts[*at])).collect();
         let floor = |at: usize| async move { Ok((at, self.log_floor(&self.parts[at]).await?)) };
-        stream::iter(wanted).map(floor).buffer_unordered(CONCURRENT_MAX).try_collect().await
+        unordered(wanted.into_iter().map(floor), CONCURRENT_MAX).try_collect().await
     }
 
     /// Asks the leader of a part's range for its applied index. Changes above any timestamp that is fetched afterwards

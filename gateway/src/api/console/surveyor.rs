@@ -2,10 +2,11 @@
 
 use super::events::RecentEvents;
 use crate::api::inspection::KnownProcesses;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_diagnosis::{Addressee, ClusterFacts, Survey, SurveyedProcess, cluster_facts};
+use rangedb_gateway_core::unordered::unordered;
 use rangedb_host::{Tasks, blocking, wall_time};
 use rangedb_placement_client::{AdminRpc, PlacementClient, PlacementError};
 use rangedb_proto::v1::ListContendedKeysResponse;
@@ -105,7 +106,7 @@ impl Surveyor {
             let address = server.address().to_owned();
             calls.push(async move { (address, self.log(part).await) });
         }
-        let mut logs = stream::iter(calls).buffer_unordered(LOG_CALLS_MAX);
+        let mut logs = unordered(calls.into_iter(), LOG_CALLS_MAX);
         let mut events = RecentEvents::default();
         while let Some((address, log)) = logs.next().await {
             events = blocking(move || events.with_log(&address, log.as_deref())).await;
@@ -127,9 +128,8 @@ impl Surveyor {
         };
         // Other gateways accept only the logins of users.
         addressees.push(Addressee::gateway(&self.address));
-        let calls: Vec<_> = addressees.into_iter().map(|it| self.inspect(it, false)).collect();
-        let mut processes: Vec<SurveyedProcess> =
-            stream::iter(calls).buffer_unordered(CALLS_MAX).collect().await;
+        let calls = addressees.into_iter().map(|it| self.inspect(it, false));
+        let mut processes: Vec<SurveyedProcess> = unordered(calls, CALLS_MAX).collect().await;
         processes.sort_by_key(|process| (process.kind, process.id, process.address.clone()));
         Survey { taken, cluster, processes, cut_off: Vec::new() }
     }
