@@ -1,5 +1,6 @@
 //! Backups and their jobs as JSON. Pure.
 
+use super::array;
 use rangedb_json::encode_base64;
 use rangedb_proto::v1::{BackupJob, BackupStatus};
 use rangedb_types::Timestamp;
@@ -10,7 +11,7 @@ pub fn backups_json(status: &BackupStatus) -> Value {
     json!({
         "restorable_age_ms": (status.restorable_version != 0).then_some(status.restorable_age_ms),
         "warnings": status.warnings,
-        "jobs": status.jobs.iter().rev().map(job_json).collect::<Value>(),
+        "jobs": array(status.jobs.iter().rev(), job_json),
     })
 }
 

@@ -1,13 +1,14 @@
 //! The callers and prefixes that cost most, as JSON. Pure.
 
+use super::array;
 use rangedb_json::encode_base64;
 use rangedb_proto::v1::{CallCost, ListCallCostsResponse};
 use serde_json::{Value, json};
 
 pub fn costs_json(listed: &ListCallCostsResponse) -> Value {
     json!({
-        "callers": listed.callers.iter().map(cost_json).collect::<Value>(),
-        "prefixes": listed.prefixes.iter().map(cost_json).collect::<Value>(),
+        "callers": array(&listed.callers, cost_json),
+        "prefixes": array(&listed.prefixes, cost_json),
         "total_cost": listed.total_cost,
         "gateways": listed.gateways,
         "missing_gateways": listed.missing_gateways,

@@ -22,3 +22,14 @@ pub use overview::overview_json;
 pub use range_map::range_map_json;
 pub use replication::replication_json;
 pub use surveyor::Surveyor;
+
+use serde_json::Value;
+
+/// A list of JSON values. `collect` would compile some 25 functions for each list.
+fn array<T>(items: impl IntoIterator<Item = T>, json: impl Fn(T) -> Value) -> Value {
+    let mut values = Vec::new();
+    for item in items {
+        values.push(json(item));
+    }
+    Value::Array(values)
+}

@@ -1,5 +1,6 @@
 //! The overview of a cluster as JSON: findings, servers, their parts with figures, and changes of ranges. Pure.
 
+use super::array;
 use rangedb_diagnosis::{
     ClusterFacts, ServerKind, Survey, SurveyedProcess, SurveyedServer, diagnose,
 };
@@ -33,8 +34,8 @@ pub fn overview_json(survey: &Survey) -> Value {
     json!({
         "findings": diagnose(survey),
         "cluster": survey.cluster.as_ref().ok().map(cluster_json),
-        "processes": survey.processes.iter().map(process_json).collect::<Value>(),
-        "servers": survey.servers().iter().map(|it| server_json(it, survey)).collect::<Value>(),
+        "processes": array(&survey.processes, process_json),
+        "servers": array(survey.servers(), |it| server_json(&it, survey)),
     })
 }
 
@@ -43,28 +44,29 @@ fn server_json(server: &SurveyedServer, survey: &Survey) -> Value {
     json!({
         "is_combined": server.is_combined,
         "responds": server.responds(),
-        "parts": parts.map(|(index, _)| index).collect::<Value>(),
+        "parts": array(parts, |(index, _)| Value::from(index)),
     })
 }
 
 fn cluster_json(cluster: &ClusterFacts) -> Value {
     let status = &cluster.status;
     let sizes = || cluster.ranges.iter().filter_map(|range| range.size_bytes);
-    let members = status.placement.iter().map(|it| json!({ "id": it.id, "role": it.role }));
-    let moves = status.operators.iter().take(LISTED_CHANGES_MAX).map(
+    let members = array(&status.placement, |it| json!({ "id": it.id, "role": it.role }));
+    let moves = array(
+        status.operators.iter().take(LISTED_CHANGES_MAX),
         |it| json!({ "range_id": it.range_id, "description": it.description, "reason": it.reason }),
     );
-    let blocked = status.pending.iter().take(LISTED_CHANGES_MAX).map(|it| it.reason.as_str());
+    let blocked = array(status.pending.iter().take(LISTED_CHANGES_MAX), |it| json!(it.reason));
     json!({
         "id": status.cluster_id,
-        "members": members.collect::<Value>(),
-        "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
+        "members": members,
+        "nodes": array(&status.nodes, node_json),
         "ranges": cluster.ranges.len(),
         "size_bytes": sizes().reduce(|sum, size| sum + size),
         "measured_ranges": sizes().count(),
-        "moves": moves.collect::<Value>(),
+        "moves": moves,
         "move_count": status.operators.len(),
-        "blocked": blocked.collect::<Value>(),
+        "blocked": blocked,
         "blocked_count": status.pending.len(),
     })
 }
@@ -103,8 +105,13 @@ fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
         let selected: Vec<_> = served().filter(|it| kinds.contains(&it.kind.as_str())).collect();
         durations_json(&selected)
     };
-    let results = served().flat_map(|it| &it.results);
-    let failures = results.filter(|(result, _)| FAILURES.contains(&result.as_str()));
+    let (mut requests, mut failures) = (0_u64, 0_u64);
+    for counts in served() {
+        requests += counts.count;
+        for failure in FAILURES {
+            failures += counts.results.get(failure).unwrap_or(&0);
+        }
+    }
     json!({
         "process": report.process,
         "release": report.software_version,
@@ -118,8 +125,8 @@ fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
         "busy": report.load.as_ref().map(|load| f64::from(load.used_permille) / 1e3),
         "reads": of_kinds(&READS),
         "writes": of_kinds(&WRITES),
-        "requests": served().map(|it| it.count).sum::<u64>(),
-        "failures": failures.map(|(_, count)| *count).sum::<u64>(),
+        "requests": requests,
+        "failures": failures,
     })
 }
 

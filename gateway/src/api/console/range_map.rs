@@ -3,6 +3,7 @@
 //! Invariants: the size of the document does not grow with the number of ranges; a group has the worst condition of its
 //! ranges, so that no fault is hidden.
 
+use super::array;
 use rangedb_diagnosis::{ClusterFacts, has_majority};
 use rangedb_json::encode_base64;
 use rangedb_proto::v1::RangeStatus;
@@ -77,19 +78,20 @@ pub fn range_map_json(
     };
 
     let (end, width) = (first + count, count.div_ceil(GROUPS_MAX).max(1));
-    let groups: Vec<_> =
-        (first..end).step_by(width).map(|from| group(from, end.min(from + width))).collect();
+    let groups =
+        array((first..end).step_by(width), |from| json!(group(from, end.min(from + width))));
     let mut positions: Vec<usize> = (first..end).collect();
     positions.sort_by_key(|&at| {
         let load = all[at].reads_per_second + all[at].writes_per_second;
         Reverse((conditions[at], load, all[at].size_bytes))
     });
-    let notable: Vec<_> = positions.iter().take(NOTABLE_MAX).map(|&at| group(at, at + 1)).collect();
+    positions.truncate(NOTABLE_MAX);
+    let notable = array(positions, |at| json!(group(at, at + 1)));
     json!({
         "total": all.len(),
         "first": first,
         "count": count,
-        "nodes": cluster.status.nodes.iter().map(|node| node.node_id).collect::<Value>(),
+        "nodes": array(&cluster.status.nodes, |node| Value::from(node.node_id)),
         "lost_nodes": lost,
         "groups": groups,
         "notable": notable,

@@ -1,5 +1,6 @@
 //! Links and exports as JSON. Pure.
 
+use super::array;
 use rangedb_json::encode_base64;
 use rangedb_proto::v1::{ReplicationExport, ReplicationLink, ReplicationStatus};
 use serde_json::{Value, json};
@@ -7,8 +8,8 @@ use serde_json::{Value, json};
 /// The warnings are left out, because the findings of the overview have them.
 pub fn replication_json(status: &ReplicationStatus) -> Value {
     json!({
-        "links": status.links.iter().map(link_json).collect::<Value>(),
-        "exports": status.exports.iter().map(export_json).collect::<Value>(),
+        "links": array(&status.links, link_json),
+        "exports": array(&status.exports, export_json),
     })
 }
 
