@@ -115,12 +115,12 @@ impl NativeCall<'_> {
         request: &ConditionalRequest,
     ) -> Result<Option<(ConditionalResponse, CallReservation)>, Failure> {
         let read: Vec<Bytes> = request.conditions.iter().map(|it| it.key.clone()).collect();
-        let operations = request.then.iter().chain(&request.otherwise);
-        let written = operations.filter_map(|it| match &it.operation {
-            Some(Operation::Write(write)) => Some(write.key.clone()),
-            _ => None,
-        });
-        let written: Vec<Bytes> = written.collect();
+        let mut written = Vec::new();
+        for it in request.then.iter().chain(&request.otherwise) {
+            if let Some(Operation::Write(write)) = &it.operation {
+                written.push(write.key.clone());
+            }
+        }
         let steps = [Timestamp, Keys(&read), Keys(&written)];
         match self.send(request, &steps, written.is_empty()).await {
             Forwarded::Answered(response, memory) => Ok(Some((response, memory))),

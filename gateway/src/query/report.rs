@@ -53,17 +53,20 @@ impl QueryReport {
     pub(super) fn plan_rows(&self) -> Vec<Cells> {
         let text = |text: &str| Value::String(text.as_bytes().into()).to_json();
         let null = || Value::Null.to_json();
-        let walks = self.walks.iter().map(|(name, ranges)| {
-            vec![text("order"), text(name), null(), ranges.to_string(), null()]
-        });
-        let lookups = self.indexes.iter().filter(|(_, (ranges, _))| *ranges > 0);
-        let indexes = lookups.map(|(name, (ranges, candidates))| {
-            vec![text("index"), text(name), null(), ranges.to_string(), candidates.to_string()]
-        });
-        let scans = self.scans.iter().map(|(reason, ranges)| {
-            vec![text("scan"), null(), text(reason), ranges.to_string(), null()]
-        });
-        walks.chain(indexes).chain(scans).collect()
+        let mut rows = Vec::new();
+        for (name, ranges) in &self.walks {
+            rows.push(vec![text("order"), text(name), null(), ranges.to_string(), null()]);
+        }
+        for (name, (ranges, candidates)) in &self.indexes {
+            if *ranges > 0 {
+                let (ranges, candidates) = (ranges.to_string(), candidates.to_string());
+                rows.push(vec![text("index"), text(name), null(), ranges, candidates]);
+            }
+        }
+        for (reason, ranges) in &self.scans {
+            rows.push(vec![text("scan"), null(), text(reason), ranges.to_string(), null()]);
+        }
+        rows
     }
 }
 

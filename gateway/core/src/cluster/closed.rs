@@ -67,9 +67,13 @@ impl ClosedPrefixes {
 
     /// The most recently finished copy for which `is_wanted` is true.
     pub fn last_copy(&self, is_wanted: impl Fn(&Span, CopyTime) -> bool) -> Option<CopyTime> {
-        let copies = self.copies.read();
-        let wanted = copies.iter().filter(|(span, copy)| is_wanted(span, *copy));
-        wanted.map(|(_, copy)| *copy).max_by_key(|copy| copy.ended)
+        let mut last: Option<CopyTime> = None;
+        for (span, copy) in self.copies.read().iter() {
+            if is_wanted(span, *copy) && last.is_none_or(|last| last.ended <= copy.ended) {
+                last = Some(*copy);
+            }
+        }
+        last
     }
 
     /// True once placement has reported the closed prefixes.

@@ -60,7 +60,7 @@ fn parse<T: FromStr<Err: Display>>(field: &'static str, text: &str) -> Result<T,
     text.parse().map_err(|error: T::Err| Failure::invalid(field, error.to_string()))
 }
 
-fn to_grant(grant: v1::Grant) -> Result<Grant, Failure> {
+fn to_grant(grant: &v1::Grant) -> Result<Grant, Failure> {
     let action = parse("grants.action", &grant.action)?;
     Failure::check_prefix("grants.prefix", &grant.prefix, grant.all_keys)?;
     Ok(Grant { action, prefix: grant.prefix.to_vec() })
@@ -399,7 +399,10 @@ impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
         request: Request<v1::PutRoleRequest>,
     ) -> Result<Response<v1::Role>, Status> {
         let (call, v1::PutRoleRequest { name, grants, create }) = self.begin(request)?;
-        let stored = grants.iter().cloned().map(to_grant).collect::<Result<_, _>>()?;
+        let mut stored = Vec::new();
+        for grant in &grants {
+            stored.push(to_grant(grant)?);
+        }
         self.make(call, Change::PutRole { name: name.clone(), grants: stored, create }).await?;
         Ok(Response::new(v1::Role { name, grants, built_in: false }))
     }

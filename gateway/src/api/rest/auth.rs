@@ -283,14 +283,14 @@ pub async fn put_role(
     let name = call.name()?;
     let wanted: PutRoleJson = body::receive_short_json(&call, body, &rest.memory).await?;
     check_length("grants", wanted.grants.len(), GRANTS_MAX)?;
-    let grant = |text: String| {
+    let mut grants = Vec::new();
+    for text in &wanted.grants {
         let grant: Grant = text.parse().map_err(|InvalidGrant(text)| {
             Failure::invalid("grants", InvalidGrant(excerpt(text.as_bytes())).to_string())
         })?;
         let (action, all_keys) = (grant.action.to_string(), grant.prefix.is_empty());
-        Ok::<_, Problem>(v1::Grant { action, prefix: grant.prefix.into(), all_keys })
-    };
-    let grants = wanted.grants.into_iter().map(grant).collect::<Result<_, _>>()?;
+        grants.push(v1::Grant { action, prefix: grant.prefix.into(), all_keys });
+    }
     let message = v1::PutRoleRequest { name, grants, create: false };
     let role = rest.auth.put_role(call.request(message)).await?.into_inner();
     let v1::Role { name, grants, built_in } = role;
