@@ -311,7 +311,8 @@ async fn start_server(
             address: address.clone(),
             calls: http_calls.tasks.clone(),
             health: process_health.clone(),
-            grpc_health: TonicRoutes::new(health_service).prepare(),
+            grpc_health: grpc::add_services(TonicRoutes::default(), vec![health_service.into()])
+                .prepare(),
         };
         forwarded.etcd = Some(etcd.serve(parts, security.clone(), &background));
     }
