@@ -35,6 +35,7 @@ mod propose;
 mod quorum_health;
 pub(crate) mod recovery;
 mod releases;
+mod runtime;
 mod service;
 mod slow_disks;
 mod starvation;

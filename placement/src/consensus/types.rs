@@ -1,5 +1,6 @@
 //! The type parameters of openraft.
 
+use super::runtime::DetachingRuntime;
 use crate::state::{LoggedCommand, Response, StoreId};
 use rangedb_types::PlacementId;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ openraft::declare_raft_types!(
         Node = Member,
         Entry = openraft::Entry<TypeConfig>,
         SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = openraft::TokioRuntime,
+        AsyncRuntime = DetachingRuntime,
 );
 
 /// A member in the quorum's membership: its address, and the store id of its data folder. Neither changes for one id.

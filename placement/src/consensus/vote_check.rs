@@ -13,14 +13,13 @@ use super::types::{Membership, Vote};
 use crate::state::StoreId;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use rangedb_host::boxed;
+use rangedb_host::Tasks;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{PlacementId, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -53,7 +52,7 @@ pub(super) struct VoteChecker {
 struct VoteStreams {
     core: Arc<Core>,
     streams: BTreeMap<PlacementId, MemberStream>,
-    readers: JoinSet<()>,
+    readers: Tasks,
     answers: watch::Sender<Answers>,
     /// The last round that has begun.
     round: u64,
@@ -61,12 +60,18 @@ struct VoteStreams {
     fast_members: BTreeSet<PlacementId>,
 }
 
+impl Drop for VoteStreams {
+    fn drop(&mut self) {
+        self.readers.cancel.cancel();
+    }
+}
+
 impl VoteChecker {
     pub(super) fn new(core: Arc<Core>) -> Self {
         let streams = Mutex::new(VoteStreams {
             core: Arc::clone(&core),
             streams: BTreeMap::new(),
-            readers: JoinSet::new(),
+            readers: Tasks::default(),
             answers: watch::Sender::default(),
             round: 0,
             fast_members: BTreeSet::new(),
@@ -163,7 +168,6 @@ impl VoteStreams {
     }
 
     fn connect(&mut self, id: PlacementId, address: String, store_id: StoreId) {
-        while self.readers.try_join_next().is_some() {}
         let Ok(mut client) = self.core.network.client(&address) else { return };
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         let envelope = self.core.network.envelope(id, store_id, Default::default());
@@ -172,7 +176,7 @@ impl VoteStreams {
         let outgoing = self.core.network.request(outgoing);
         let (answers, folder_check) =
             (self.answers.clone(), Arc::clone(&self.core.network.folder_check));
-        self.readers.spawn(boxed(async move {
+        self.readers.run(async move {
             let (metadata, stream, _) = match client.vote_check(outgoing).await {
                 Ok(response) => response.into_parts(),
                 Err(status) => {
@@ -185,7 +189,7 @@ impl VoteStreams {
                 _ = folder_check.sender_superseded(&metadata) => {}
                 () = forward(id, stream, &answers) => {}
             }
-        }));
+        });
         let opened_at = Instant::now();
         self.streams.insert(id, MemberStream { address, store_id, requests, opened_at });
     }

@@ -5,8 +5,7 @@
 
 use crate::consensus::Consensus;
 use crate::state::State;
-use futures::future::join_all;
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, join_few};
 use rangedb_proto::internal::v1::HelloRequest;
 use rangedb_proto::internal::v1::placement_client::PlacementClient;
 use rangedb_service::grpc::{self, ProcessKind, Security};
@@ -27,7 +26,7 @@ pub(crate) fn announce_generation(tasks: &Tasks, consensus: Arc<Consensus>, secu
             let calls = addresses.iter().map(|address| {
                 timeout(CALL_TIMEOUT, announce(address, &cluster_id, generation, &security))
             });
-            join_all(calls).await;
+            join_few(calls).await;
         }
     });
 }
