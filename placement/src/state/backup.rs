@@ -28,7 +28,11 @@ pub(super) fn key_of(job_id: impl std::fmt::Display) -> String {
 impl State {
     /// All backup jobs, ordered by id.
     pub fn backup_jobs(&self) -> Vec<Job> {
-        self.backup_jobs.values().cloned().collect()
+        self.backup_jobs.clone()
+    }
+
+    pub(super) fn backup_job(&self, job_id: u64) -> Option<&Job> {
+        self.backup_jobs.get(self.backup_jobs.binary_search_by_key(&job_id, |it| it.id).ok()?)
     }
 
     /// The encryption key of a running job.
@@ -57,7 +61,7 @@ impl State {
             return (Response::Rejected(Rejection::Replication(why)), Vec::new());
         }
         let next_id = self.next_id.max(1);
-        let decision = match decide(&self.backup_jobs(), change, now, next_id) {
+        let decision = match decide(&self.backup_jobs, change, now, next_id) {
             Ok(decision) => decision,
             Err(rejection) => {
                 return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
@@ -70,7 +74,7 @@ impl State {
         {
             return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
         }
-        let was_closed = self.backup_jobs.get(&id).is_some_and(|it| it.progress.closed);
+        let was_closed = self.backup_job(id).is_some_and(|it| it.progress.closed);
         let is_opened = was_closed && !job.progress.closed && job.progress.has_written;
         if is_opened && self.levels.active >= FeatureLevel::SIXTH {
             job.opened = Some(now);
@@ -95,8 +99,7 @@ impl State {
                 changes.extend(hold.map(|hold| put(format!("{HOLDS}{id}"), &hold)));
             }
         }
-        let is_needed =
-            |id| self.backup_jobs.get(&id).is_some_and(|it| self.is_within_history(it, now));
+        let is_needed = |id| self.backup_job(id).is_some_and(|it| self.is_within_history(it, now));
         for id in decision.removed.into_iter().filter(|id| !is_needed(*id)) {
             let keys = [format!("{BACKUP_JOBS}{id}"), format!("{HOLDS}{id}"), key_of(id)];
             changes.extend(keys.map(|key| (key, None)));
@@ -118,7 +121,7 @@ impl State {
 
     /// True if a rewind of all keys has succeeded that began after this id was allocated.
     pub(super) fn is_rewound_since(&self, id: u64) -> bool {
-        let mut later = self.backup_jobs.values().filter(|job| job.id > id);
+        let mut later = self.backup_jobs.iter().filter(|job| job.id > id);
         later.any(|job| job.state == JobState::Succeeded && job.task.is_rewind_of_all_keys())
     }
 
@@ -131,7 +134,7 @@ impl State {
     /// Without a hold a job goes on until a range refuses its version.
     fn hold_of_job(&self, job: &Job, version: Timestamp, now: Timestamp) -> Option<Hold> {
         let is_kept = version >= self.oldest_kept_version(now);
-        let has_moved = self.backup_jobs.get(&job.id).and_then(Job::held_version) != Some(version);
+        let has_moved = self.backup_job(job.id).and_then(Job::held_version) != Some(version);
         (is_kept && (has_moved || job.progress.error.is_empty())).then(|| Hold {
             hold_id: job.id,
             version,

@@ -13,7 +13,7 @@ impl State {
     pub(super) fn local_claims(&self) -> Vec<Claim> {
         let stores = self.etcd_stores().into_iter();
         let limited = self.keyspaces().filter(|it| removes_or_refuses_keys(it));
-        let jobs = self.backup_jobs.values().filter_map(Job::claim);
+        let jobs = self.backup_jobs.iter().filter_map(Job::claim);
         jobs.chain(stores.map(|it| Claim::new(ClaimKind::EtcdStore, &it.prefix.0)))
             .chain(limited.map(|it| Claim::new(ClaimKind::LimitedKeyspace, &it.prefix.0)))
             .collect()
@@ -22,7 +22,7 @@ impl State {
     /// The ids and targets of the jobs that have closed their targets. Below feature level 3 a node may not know their
     /// guards, so there are none.
     fn guarded_jobs(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let jobs = self.backup_jobs.values().filter(|_| self.levels.active >= FeatureLevel::THIRD);
+        let jobs = self.backup_jobs.iter().filter(|_| self.levels.active >= FeatureLevel::THIRD);
         jobs.filter_map(|job| Some((job.id, job.closed_prefix()?)))
     }
 
@@ -52,7 +52,7 @@ impl State {
     /// The jobs whose targets are guarded, or were half written at some versions, with these targets.
     pub fn job_targets(&self) -> impl Iterator<Item = (&Job, &[u8])> {
         let guarded = self.guarded_job_ids();
-        let jobs = self.backup_jobs.values();
+        let jobs = self.backup_jobs.iter();
         jobs.filter(move |job| job.opened.is_some() || guarded.contains(&job.id))
             .filter_map(|job| Some((job, job.task.target()?)))
     }

@@ -246,7 +246,7 @@ impl State {
     /// The log orders this command and registrations of nodes: the later one always sees the earlier one.
     fn set_target_level(&self, level: FeatureLevel) -> Decision {
         let present = |node: &&NodeRecord| node.state != NodeState::Removed;
-        let old = self.nodes.values().filter(present).find(|node| !node.levels.contains(level));
+        let old = self.nodes.iter().filter(present).find(|node| !node.levels.contains(level));
         if let Some(NodeRecord { node_id, levels, .. }) = old {
             let (node_id, supported) = (*node_id, *levels);
             return rejected(Rejection::NodeTooOld { node_id, supported, level });
@@ -284,7 +284,7 @@ impl State {
                 known => known,
             },
             // The response to an earlier registration may have been lost.
-            None => self.nodes.values().find(|node| node.store_id == store_id),
+            None => self.nodes.iter().find(|node| node.store_id == store_id),
         };
         let mut changes = Vec::new();
         let (node_id, state) = match known {

@@ -242,7 +242,7 @@ mod tests {
         add(&mut state, "e/", 5_000);
         add(&mut state, "e/", 0);
         assert_eq!(state.etcd_stores(), [EtcdStore { retention_ms: 5_000, ..first.clone() }]);
-        assert_eq!(Vec::from_iter(state.keyspace_bounds()), [b"e/", b"e0"]);
+        assert_eq!(state.keyspace_bounds(), [b"e/", b"e0"]);
         apply(&mut state, &Command::RemoveEtcdStore { prefix: first.prefix.clone() });
         assert!(state.etcd_stores().is_empty() && state.keyspace_bounds().is_empty());
         add(&mut state, "e/", 0);

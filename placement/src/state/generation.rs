@@ -3,16 +3,14 @@
 //! That state may be old. Invariant: ids, timestamps and revisions of the new generation are above all of the old one.
 
 use super::hold::Hold;
-use super::meta::Change;
-use super::meta::put;
+use super::meta::{Change, MetaMap, put};
 use super::recovery::{ALL_VERSIONS, RecoveryChange};
 use super::{
-    Command, CorruptState, HOLDS, MEMBERS, META_PREFIX, MetaEntry, NEXT_ID, NEXT_NODE_ID,
-    RANGE_JOBS, State, TIMESTAMPS_UNTIL,
+    Command, CorruptState, HOLDS, MEMBERS, META_PREFIX, NEXT_ID, NEXT_NODE_ID, RANGE_JOBS, State,
+    TIMESTAMPS_UNTIL,
 };
 use rangedb_types::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 const GENERATION: &str = "_/cluster/generation";
 /// How many ids are left out, because the lost members may have handed them out.
@@ -60,7 +58,7 @@ impl State {
             (self.next_id + IDS_SKIPPED, self.timestamps_until.max(Timestamp::new(now_ms, 0)));
         let (expires, purpose) =
             (Timestamp::new(until.physical_ms() + HOLD_MS, 0), "recovery of placement".to_owned());
-        let mut changes = BTreeMap::from([
+        let mut changes = vec![
             put(GENERATION, &Generation { number, awaits_survey: true }),
             put(NEXT_ID, &(hold_id + 1)),
             put(NEXT_NODE_ID, &(self.next_node_id + NODE_IDS_SKIPPED)),
@@ -71,17 +69,16 @@ impl State {
                 format!("{HOLDS}{hold_id}"),
                 &Hold { hold_id, version: ALL_VERSIONS, expires, purpose },
             ),
-        ]);
+        ];
         changes.extend(self.interrupt_backup_jobs());
         changes.extend(self.close_etcd_stores_without_users());
-        let changed = changes.iter().filter_map(|(key, value)| {
-            Some(MetaEntry { key: key.clone(), value: value.clone()?, revision })
-        });
-        let kept = self
-            .meta_list(META_PREFIX, "")
-            .filter(|it| !it.key.starts_with(MEMBERS) && !it.key.starts_with(RANGE_JOBS))
-            .filter(|it| !changes.contains_key(&it.key));
-        Self::restore(revision, kept.chain(changed))
+        let all = self.meta_list(META_PREFIX, "");
+        let kept = all.filter(|it| !it.key.starts_with(MEMBERS) && !it.key.starts_with(RANGE_JOBS));
+        let mut meta = MetaMap::restore(revision, kept);
+        for change in changes {
+            meta.set(change, revision);
+        }
+        Self::of(meta)
     }
 
     /// This result of [`Self::next_generation`], with the window of the state from which it was made. So a wrong clock

@@ -51,7 +51,7 @@ impl State {
     /// Starts the history again if this change of a job opens all keys after their restore from another cluster.
     pub(super) fn history_start_of_job(&self, job: &Job, now: Timestamp) -> Option<Change> {
         let Task::Restore(restore) = &job.task else { return None };
-        let is_opened = self.backup_jobs.get(&job.id)?.progress.closed && !job.progress.closed;
+        let is_opened = self.backup_job(job.id)?.progress.closed && !job.progress.closed;
         let is_foreign = restore.location.cluster != self.cluster_id?.to_string();
         let is_replaced = is_foreign && restore.into.is_empty() && job.progress.has_written;
         (is_opened && is_replaced && self.levels.active >= FeatureLevel::SECOND)

@@ -25,11 +25,11 @@ pub struct Hold {
 
 impl State {
     pub fn holds(&self) -> impl Iterator<Item = &Hold> {
-        self.holds.values()
+        self.holds.iter()
     }
 
     pub fn hold(&self, hold_id: u64) -> Option<&Hold> {
-        self.holds.get(&hold_id)
+        self.holds.get(self.holds.binary_search_by_key(&hold_id, |it| it.hold_id).ok()?)
     }
 
     /// Versions below this one may be removed when the oracle's time is `now`.
@@ -44,7 +44,7 @@ impl State {
     /// versions that a new hold can still keep elsewhere. Reads at those are refused, because every range refuses reads
     /// below the point up to which it has removed versions.
     pub fn unheld_version(&self, now: Timestamp) -> Timestamp {
-        let held = self.holds.values().filter(|hold| hold.expires > now);
+        let held = self.holds.iter().filter(|hold| hold.expires > now);
         held.map(|hold| hold.version).fold(now, Timestamp::min)
     }
 

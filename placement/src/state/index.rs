@@ -68,7 +68,11 @@ fn meta_key(name: &str) -> String {
 impl State {
     /// All indexes, ordered by name.
     pub fn indexes(&self) -> impl Iterator<Item = &Index> {
-        self.indexes.values()
+        self.indexes.iter()
+    }
+
+    pub(super) fn index_position(&self, name: &str) -> Result<usize, usize> {
+        self.indexes.binary_search_by(|it| it.definition.name.as_str().cmp(name))
     }
 
     /// The same definition again changes nothing.
@@ -118,7 +122,7 @@ impl State {
     }
 
     pub(super) fn drop_index(&self, name: &str) -> Result<Change, Rejection> {
-        if self.indexes.contains_key(name) {
+        if self.index_position(name).is_ok() {
             Ok((meta_key(name), None))
         } else {
             Err(Rejection::UnknownIndex { name: name.chars().take(NAME_BYTES_MAX).collect() })

@@ -9,8 +9,6 @@ use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::{KEY_BYTES_MAX, TTL_MS_MAX};
 use rangedb_types::{Span, Tier};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::ops::Bound;
 
 /// Maximum number of key spaces.
 pub const KEYSPACES_MAX: usize = 1_000;
@@ -78,31 +76,45 @@ pub(super) fn meta_key(prefix: &[u8]) -> String {
 impl State {
     /// All key spaces, ordered by prefix.
     pub fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
-        self.keyspaces.values()
+        self.keyspaces.iter()
     }
 
     /// The key space with this prefix.
     pub fn keyspace(&self, prefix: &[u8]) -> Option<&Keyspace> {
-        self.keyspaces.get(prefix)
+        self.keyspaces.get(self.keyspace_position(prefix).ok()?)
+    }
+
+    pub(super) fn keyspace_position(&self, prefix: &[u8]) -> Result<usize, usize> {
+        self.keyspaces.binary_search_by(|it| it.prefix.0.as_slice().cmp(prefix))
     }
 
     /// The keys at which ranges must begin, because a range has one retention and one tier: the bounds of key spaces
-    /// with a byte limit, a tier or a history, and of stores of the etcd API.
-    pub fn keyspace_bounds(&self) -> BTreeSet<Vec<u8>> {
-        let limited = self
-            .keyspaces()
-            .filter(|it| it.bytes_max > 0 || it.tier.is_some() || it.history.is_some());
-        let spans = limited.map(|keyspace| Span::of_prefix(&keyspace.prefix.0));
-        let stores = self.etcd_stores().into_iter().map(|store| Span::of_prefix(&store.prefix.0));
-        let bounds = spans.chain(stores).flat_map(|span| [span.start, span.end]);
-        bounds.filter(|bound| !bound.is_empty()).collect()
+    /// with a byte limit, a tier or a history, and of stores of the etcd API. In order, each once.
+    pub fn keyspace_bounds(&self) -> Vec<Vec<u8>> {
+        let mut bounds = Vec::new();
+        let mut add = |prefix: &StoredKey| {
+            let Span { start, end } = Span::of_prefix(&prefix.0);
+            bounds.extend([start, end]);
+        };
+        for keyspace in &self.keyspaces {
+            if keyspace.bytes_max > 0 || keyspace.tier.is_some() || keyspace.history.is_some() {
+                add(&keyspace.prefix);
+            }
+        }
+        for store in &self.etcd_stores() {
+            add(&store.prefix);
+        }
+        bounds.retain(|bound| !bound.is_empty());
+        bounds.sort_unstable();
+        bounds.dedup();
+        bounds
     }
 
     /// The key space that contains the whole span.
     pub fn keyspace_of(&self, span: &Span) -> Option<&Keyspace> {
-        let up_to_start = (Bound::Unbounded, Bound::Included(span.start.as_slice()));
-        let (prefix, keyspace) = self.keyspaces.range::<[u8], _>(up_to_start).next_back()?;
-        Span::of_prefix(prefix).covers(span).then_some(keyspace)
+        let after = self.keyspaces.partition_point(|it| it.prefix.0 <= span.start);
+        let keyspace = self.keyspaces[..after].last()?;
+        Span::of_prefix(&keyspace.prefix.0).covers(span).then_some(keyspace)
     }
 
     /// The tier of the key space that contains the whole span, if that is pinned to one.
@@ -146,12 +158,12 @@ impl State {
         self.check_beside_etcd_stores(keyspace)?;
         self.check_beside_indexes(keyspace)?;
         let prefix = &keyspace.prefix.0;
-        let is_other = |other: &&Vec<u8>| *other != prefix;
-        let mut others = self.keyspaces.keys().filter(is_other);
-        if let Some(other) = others.find(|other| overlaps(other, prefix)) {
+        let collides =
+            |other: &&Keyspace| other.prefix.0 != *prefix && overlaps(&other.prefix.0, prefix);
+        if let Some(other) = self.keyspaces.iter().find(collides) {
             return Err(Rejection::KeyspacesOverlap {
                 prefix: prefix.escape_ascii().to_string(),
-                other: other.escape_ascii().to_string(),
+                other: other.prefix.0.escape_ascii().to_string(),
             });
         }
         if self.keyspace(prefix).is_none() && self.keyspaces.len() >= KEYSPACES_MAX {
@@ -278,7 +290,7 @@ mod tests {
         set(&mut state, cache(b"\xff")).unwrap();
         let unlimited = Keyspace { bytes_max: 0, eviction: Eviction::None, ..cache(b"d/") };
         set(&mut state, unlimited).unwrap();
-        let bounds: Vec<_> = state.keyspace_bounds().into_iter().collect();
+        let bounds = state.keyspace_bounds();
         assert_eq!(bounds, [b"c/".to_vec(), b"c0".to_vec(), b"c1".to_vec(), b"\xff".to_vec()]);
     }
 
@@ -297,7 +309,7 @@ mod tests {
         state.apply(&Command::SetTargetLevel { level });
         state.apply(&Command::ActivateLevel { level });
         assert_eq!(pin(&mut state, b"c/", Some(Tier::Cold)), "");
-        assert_eq!(state.keyspace_bounds(), BTreeSet::from([b"c/".to_vec(), b"c0".to_vec()]));
+        assert_eq!(state.keyspace_bounds(), [b"c/", b"c0"]);
         let tier = |start: &str, end: &str| {
             state.pinned_tier(&Span { start: start.into(), end: end.into() })
         };

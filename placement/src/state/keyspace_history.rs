@@ -98,7 +98,7 @@ impl State {
     /// What protects the rewinds that overlap this prefix, and reach further back than a stored hold can. They last as
     /// long as their jobs.
     pub fn holds_of_rewinds(&self, prefix: &[u8], now: Timestamp) -> Vec<Hold> {
-        let unheld = self.backup_jobs.values().filter(|job| {
+        let unheld = self.backup_jobs.iter().filter(|job| {
             job.is_running() && self.hold(job.id).is_none_or(|hold| hold.expires <= now)
         });
         let holds = unheld.filter_map(|job| {
@@ -126,7 +126,7 @@ impl State {
         task: &Task,
         now: Timestamp,
     ) -> Result<(), JobRejection> {
-        let kept = self.backup_jobs.values().filter(|job| self.is_within_history(job, now));
+        let kept = self.backup_jobs.iter().filter(|job| self.is_within_history(job, now));
         if task.target().is_some_and(|it| self.has_history(it)) && kept.count() >= REWRITES_MAX {
             return Err(JobRejection::TooManyInHistories { limit: REWRITES_MAX });
         }
@@ -184,7 +184,7 @@ mod tests {
         }
         let cache = Keyspace { bytes_max: 1 << 20, eviction: Eviction::Lru, ..rules(DAY_MS) };
         assert!(set(&mut state, cache).contains("evicts"));
-        assert_eq!(Vec::from_iter(state.keyspace_bounds()), [b"h/", b"h0"]);
+        assert_eq!(state.keyspace_bounds(), [b"h/", b"h0"]);
         assert_eq!(set(&mut state, rules(0)), "");
         assert!(state.keyspace_bounds().is_empty() && safe_points(&state, 500).is_empty());
     }
@@ -234,7 +234,7 @@ mod tests {
                 opened: Some(minute(501)),
                 ..Job::awaiting_recovery(id, id, minute(500))
             };
-            state.backup_jobs.insert(id, job);
+            state.backup_jobs.push(job);
         }
         // Whether the job starts, and how many records it removes.
         let start = |prefix, now| {

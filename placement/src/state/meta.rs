@@ -56,13 +56,20 @@ pub(super) struct MetaMap {
 
 impl MetaMap {
     /// Builds the map from its stored entries, without a history.
-    pub(super) fn restore(revision: u64, entries: impl Iterator<Item = MetaEntry>) -> Self {
-        Self {
-            entries: entries.map(|entry| (entry.key, (entry.value, entry.revision))).collect(),
-            revision,
-            history: VecDeque::new(),
-            compacted_revision: revision,
+    pub(super) fn restore(revision: u64, entries: impl IntoIterator<Item = MetaEntry>) -> Self {
+        let mut map = Self { revision, compacted_revision: revision, ..Self::default() };
+        for entry in entries {
+            map.set((entry.key, Some(entry.value)), entry.revision);
         }
+        map
+    }
+
+    /// Makes a change without an event.
+    pub(super) fn set(&mut self, (key, value): Change, revision: u64) {
+        match value {
+            Some(value) => self.entries.insert(key, (value, revision)),
+            None => self.entries.remove(&key),
+        };
     }
 
     pub(super) const fn revision(&self) -> u64 {
@@ -105,10 +112,7 @@ impl MetaMap {
             if self.get(&key).map(|(value, _)| value) == value.as_deref() {
                 continue;
             }
-            match &value {
-                Some(value) => self.entries.insert(key.clone(), (value.clone(), revision)),
-                None => self.entries.remove(&key),
-            };
+            self.set((key.clone(), value.clone()), revision);
             events.push(MetaEvent { key, value, revision });
         }
         if !events.is_empty() {

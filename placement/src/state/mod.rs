@@ -63,12 +63,10 @@ use index::INDEXES;
 use meta::MetaMap;
 use rangedb_auth::{AUTH_PREFIX, Directory, STORE_LOGINS};
 use rangedb_types::{
-    ClusterId, ClusterLevels, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, Span,
-    Timestamp,
+    ClusterId, ClusterLevels, FeatureLevel, NodeId, RangeDescriptor, RangeId, Span, Timestamp,
 };
 use ranges::RangeMap;
 use records::RangeRecord;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Prefix of all metadata.
@@ -111,23 +109,23 @@ pub struct CorruptState {
     pub why: String,
 }
 
-/// The replicated state of placement.
+/// The replicated state of placement. Tables are small, and ordered by id unless they name another order.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     meta: MetaMap,
     cluster_id: Option<ClusterId>,
     token_key: Option<String>,
-    nodes: BTreeMap<NodeId, NodeRecord>,
-    members: BTreeMap<PlacementId, MemberRecord>,
+    nodes: Vec<NodeRecord>,
+    members: Vec<MemberRecord>,
     ranges: RangeMap,
     first_range: Option<RangeId>,
-    range_jobs: BTreeMap<RangeId, RangeJob>,
-    holds: BTreeMap<u64, Hold>,
-    backup_jobs: BTreeMap<u64, rangedb_jobs::backup::Job>,
+    range_jobs: Vec<RangeJob>,
+    holds: Vec<Hold>,
+    backup_jobs: Vec<rangedb_jobs::backup::Job>,
     /// By prefix.
-    keyspaces: BTreeMap<Vec<u8>, Keyspace>,
+    keyspaces: Vec<Keyspace>,
     /// By name.
-    indexes: BTreeMap<String, Index>,
+    indexes: Vec<Index>,
     auth: Directory,
     levels: ClusterLevels,
     written_level: FeatureLevel,
@@ -143,7 +141,10 @@ impl State {
         revision: u64,
         entries: impl IntoIterator<Item = MetaEntry>,
     ) -> Result<Self, CorruptState> {
-        let meta = MetaMap::restore(revision, entries.into_iter());
+        Self::of(MetaMap::restore(revision, entries))
+    }
+
+    fn of(meta: MetaMap) -> Result<Self, CorruptState> {
         let mut state = Self::default();
         for entry in meta.list(META_PREFIX, "") {
             state.update_index(&entry.key, Some(&entry.value))?;
@@ -254,11 +255,11 @@ impl State {
     }
 
     pub fn node(&self, node_id: NodeId) -> Option<&NodeRecord> {
-        self.nodes.get(&node_id)
+        self.nodes.get(self.nodes.binary_search_by_key(&node_id, |it| it.node_id).ok()?)
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.nodes.values()
+        self.nodes.iter()
     }
 
     /// The nodes that were not removed.
@@ -268,7 +269,7 @@ impl State {
 
     /// The members of the placement quorum according to the metadata.
     pub fn members(&self) -> impl Iterator<Item = &MemberRecord> {
-        self.members.values()
+        self.members.iter()
     }
 
     pub fn range(&self, range_id: RangeId) -> Option<&RangeDescriptor> {
@@ -304,12 +305,12 @@ impl State {
 
     /// The unfinished job of a range.
     pub fn range_job(&self, range_id: RangeId) -> Option<&RangeJob> {
-        self.range_jobs.get(&range_id)
+        self.range_jobs.get(self.range_jobs.binary_search_by_key(&range_id, |it| it.range_id).ok()?)
     }
 
     /// All unfinished jobs, ordered by range id.
     pub fn range_jobs(&self) -> impl Iterator<Item = &RangeJob> {
-        self.range_jobs.values()
+        self.range_jobs.iter()
     }
 
     /// The end of the oracle's committed window.
@@ -431,23 +432,30 @@ impl State {
             serde_json::from_str(json)
                 .map_err(|error| CorruptState { key: key.to_owned(), why: error.to_string() })
         }
-        fn id_in<T: From<u64>>(key: &str, prefix: &str) -> Result<T, CorruptState> {
-            key[prefix.len()..].parse::<u64>().map(T::from).map_err(|_| CorruptState {
+        fn id_in(key: &str, prefix: &str) -> Result<u64, CorruptState> {
+            key[prefix.len()..].parse::<u64>().map_err(|_| CorruptState {
                 key: key.to_owned(),
                 why: "the key does not end in an id".to_owned(),
             })
         }
-        fn update<K: Ord + From<u64>, V: serde::de::DeserializeOwned>(
-            table: &mut BTreeMap<K, V>,
+        fn store<T>(table: &mut Vec<T>, position: Result<usize, usize>, record: Option<T>) {
+            match (position, record) {
+                (Ok(at), Some(record)) => table[at] = record,
+                (Err(at), Some(record)) => table.insert(at, record),
+                (Ok(at), None) => drop(table.remove(at)),
+                (Err(_), None) => {}
+            }
+        }
+        fn update<T: serde::de::DeserializeOwned>(
+            table: &mut Vec<T>,
+            id_of: fn(&T) -> u64,
             prefix: &str,
             key: &str,
             value: Option<&str>,
         ) -> Result<(), CorruptState> {
-            let id = id_in(key, prefix)?;
-            match value {
-                Some(json) => table.insert(id, read(key, json)?),
-                None => table.remove(&id),
-            };
+            let position = table.binary_search_by_key(&id_in(key, prefix)?, id_of);
+            let record = if let Some(json) = value { Some(read(key, json)?) } else { None };
+            store(table, position, record);
             Ok(())
         }
         match (key, value) {
@@ -460,16 +468,22 @@ impl State {
             (SAFE_POINT_FLOOR, Some(json)) => self.safe_point_floor = read(key, json)?,
             (LEVELS, Some(json)) => self.levels = read(key, json)?,
             (WRITTEN_LEVEL, Some(json)) => self.written_level = read(key, json)?,
-            _ if key.starts_with(HOLDS) => update(&mut self.holds, HOLDS, key, value)?,
+            _ if key.starts_with(HOLDS) => {
+                update(&mut self.holds, |it| it.hold_id, HOLDS, key, value)?
+            }
             _ if key.starts_with(BACKUP_JOBS) => {
-                update(&mut self.backup_jobs, BACKUP_JOBS, key, value)?
+                update(&mut self.backup_jobs, |it| it.id, BACKUP_JOBS, key, value)?
             }
             _ if key.starts_with(AUTH_PREFIX) => {
                 let updated = self.auth.update(key, value);
                 updated.map_err(|error| CorruptState { key: error.key, why: error.why })?;
             }
-            _ if key.starts_with(NODES) => update(&mut self.nodes, NODES, key, value)?,
-            _ if key.starts_with(MEMBERS) => update(&mut self.members, MEMBERS, key, value)?,
+            _ if key.starts_with(NODES) => {
+                update(&mut self.nodes, |it| it.node_id.0, NODES, key, value)?
+            }
+            _ if key.starts_with(MEMBERS) => {
+                update(&mut self.members, |it| it.id.0, MEMBERS, key, value)?
+            }
             _ if key.starts_with(RANGES) => match value {
                 Some(json) => {
                     let record: RangeRecord = read(key, json)?;
@@ -478,24 +492,23 @@ impl State {
                         .map_err(|why| CorruptState { key: key.to_owned(), why })?;
                     self.ranges.insert(range);
                 }
-                None => self.ranges.remove(id_in(key, RANGES)?),
+                None => self.ranges.remove(RangeId(id_in(key, RANGES)?)),
             },
             _ if key.starts_with(RANGE_JOBS) => {
-                update(&mut self.range_jobs, RANGE_JOBS, key, value)?
+                update(&mut self.range_jobs, |it| it.range_id.0, RANGE_JOBS, key, value)?
             }
             _ if key.starts_with(KEYSPACES) => match value {
                 Some(json) => {
                     let keyspace: Keyspace = read(key, json)?;
-                    self.keyspaces.insert(keyspace.prefix.0.clone(), keyspace);
+                    let position = self.keyspace_position(&keyspace.prefix.0);
+                    store(&mut self.keyspaces, position, Some(keyspace));
                 }
-                None => self.keyspaces.retain(|prefix, _| keyspace::meta_key(prefix) != key),
+                None => self.keyspaces.retain(|it| keyspace::meta_key(&it.prefix.0) != key),
             },
             _ if key.starts_with(INDEXES) => {
-                let name = key[INDEXES.len()..].to_owned();
-                match value {
-                    Some(json) => self.indexes.insert(name, read(key, json)?),
-                    None => self.indexes.remove(&name),
-                };
+                let position = self.index_position(&key[INDEXES.len()..]);
+                let index = value.map(|json| read(key, json)).transpose()?;
+                store(&mut self.indexes, position, index);
             }
             (seats::SEATS, Some(json)) => {
                 read::<Seats>(key, json)?;

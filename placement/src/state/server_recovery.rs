@@ -56,12 +56,12 @@ impl State {
 
     /// The rewind that waits for the end of the recovery.
     pub fn awaited_rewind(&self) -> Option<&Job> {
-        self.backup_jobs.values().find(|job| job.awaits_recovery())
+        self.backup_jobs.iter().find(|job| job.awaits_recovery())
     }
 
     /// The newest rewind of all keys that belongs to this recovery or followed it, unless it was cancelled.
     pub fn rewind_after(&self, recovery: &Recovery) -> Option<&Job> {
-        let later = self.backup_jobs.values().filter(|job| job.id > recovery.hold_id);
+        let later = self.backup_jobs.iter().filter(|job| job.id > recovery.hold_id);
         let rewinds = later.filter(|job| job.task.is_rewind_of_all_keys());
         let mut counted = rewinds.filter(|job| job.is_active() || job.state == JobState::Succeeded);
         counted.next_back()

@@ -2,7 +2,7 @@
 
 use super::*;
 use proptest::prelude::*;
-use rangedb_types::{Epoch, Replica, ReplicaId, ReplicaRole, SupportedLevels};
+use rangedb_types::{Epoch, PlacementId, Replica, ReplicaId, ReplicaRole, SupportedLevels};
 
 fn register(store: u128) -> Command {
     Command::RegisterNode {

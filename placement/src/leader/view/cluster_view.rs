@@ -5,7 +5,6 @@ use crate::state::{NodeState, State, settings};
 use rangedb_planner::{ClusterView, Liveness, NodeView, Policy, RangeView};
 use rangedb_types::{FeatureLevel, MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span, Tier};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
 /// The planner's policy, from the runtime settings.
 pub fn policy(state: &State) -> Policy {
@@ -212,10 +211,8 @@ fn stays_small(state: &State, span: &Span) -> bool {
 /// Adds what the keys at which ranges must begin mean for this one.
 fn with_bounds(range: RangeView, bounds: &RequiredBounds) -> RangeView {
     let span = &range.descriptor.span;
-    let after_start = (Bound::Excluded(span.start.as_slice()), Bound::Unbounded);
-    let next = bounds.keys.range::<[u8], _>(after_start).next();
     RangeView {
-        required_split: next.filter(|bound| span.contains(bound)).cloned(),
+        required_split: bounds.first_inside(span).cloned(),
         splits_for_damage: bounds.has_damage_bound_in(span),
         start_pinned: bounds.pins(&span.start),
         ..range

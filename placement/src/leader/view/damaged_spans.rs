@@ -8,7 +8,6 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_types::key::is_system_key;
 use rangedb_types::limits::KEY_BYTES_MAX;
 use rangedb_types::{MonotonicTime, Span};
-use std::collections::BTreeSet;
 
 /// Maximum number of spans of one node, which itself reports fewer.
 const SPANS_MAX: usize = 64;
@@ -21,23 +20,30 @@ pub(super) fn reported(heartbeat: &wire::Heartbeat) -> Vec<Span> {
     spans.filter_map(|span| Span::new(span.start.to_vec(), span.end.to_vec()).ok()).collect()
 }
 
-/// Where ranges must begin.
+/// Where ranges must begin. Both lists are in order, without repetitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequiredBounds {
-    pub(super) keys: BTreeSet<Vec<u8>>,
-    damaged: BTreeSet<Span>,
+    keys: Vec<Vec<u8>>,
+    damaged: Vec<Span>,
 }
 
 impl RequiredBounds {
     /// True if a range that begins at this key must not be merged into its left neighbour.
     pub(super) fn pins(&self, start: &[u8]) -> bool {
-        self.keys.contains(start) || self.damaged.iter().any(|span| span.contains(start))
+        self.keys.binary_search_by(|key| key.as_slice().cmp(start)).is_ok()
+            || self.damaged.iter().any(|span| span.contains(start))
+    }
+
+    /// The first key after the start of a range at which it must be split.
+    pub(super) fn first_inside(&self, range: &Span) -> Option<&Vec<u8>> {
+        let next = self.keys.partition_point(|key| *key <= range.start);
+        self.keys.get(next).filter(|key| range.contains(key))
     }
 
     /// True if a damaged span begins or ends inside a range with these keys.
     pub(super) fn has_damage_bound_in(&self, range: &Span) -> bool {
-        let mut bounds = self.damaged.iter().flat_map(|span| [&span.start, &span.end]);
-        bounds.any(|bound| *bound != range.start && range.contains(bound))
+        let is_inside = |bound: &[u8]| bound != range.start && range.contains(bound);
+        self.damaged.iter().any(|span| is_inside(&span.start) || is_inside(&span.end))
     }
 }
 
@@ -45,15 +51,20 @@ impl View {
     /// The bounds of key spaces and of damage. A node's spans count while it restarts, and until it is dead.
     pub fn required_bounds(&self, state: &State, now: MonotonicTime) -> RequiredBounds {
         let dead_after = state.node_dead_after();
-        let damaged: BTreeSet<Span> = self
-            .nodes
-            .iter()
-            .filter(|(node_id, _)| self.liveness(**node_id, now, dead_after) != Liveness::Down)
-            .flat_map(|(_, node)| node.damaged_spans.iter().cloned())
-            .collect();
-        let mut keys = state.keyspace_bounds();
-        let bounds = damaged.iter().flat_map(|span| [&span.start, &span.end]);
-        keys.extend(bounds.filter(|bound| !bound.is_empty()).cloned());
+        let (mut keys, mut damaged) = (state.keyspace_bounds(), Vec::new());
+        for (node_id, node) in &self.nodes {
+            if self.liveness(*node_id, now, dead_after) != Liveness::Down {
+                damaged.extend_from_slice(&node.damaged_spans);
+            }
+        }
+        damaged.sort_unstable();
+        damaged.dedup();
+        for span in &damaged {
+            keys.extend([span.start.clone(), span.end.clone()]);
+        }
+        keys.retain(|key| !key.is_empty());
+        keys.sort_unstable();
+        keys.dedup();
         RequiredBounds { keys, damaged }
     }
 }
