@@ -17,7 +17,7 @@ use super::types::Raft;
 use super::{folder_check, formation, metadata_sync, pre_vote, slow_disks, watchdog};
 use crate::state::{Command, Response, State, StoreId};
 use openraft::error::Fatal;
-use parking_lot::Mutex;
+use parking_lot::{MappedRwLockReadGuard, Mutex};
 use rangedb_folder_check::{FolderCheck, FolderCheckOptions};
 use rangedb_host::{Tasks, blocking};
 use rangedb_proto::internal::v1::consensus_server::ConsensusServer;
@@ -207,7 +207,12 @@ impl Consensus {
 
     /// Reads the applied state. Keep it short: no command is applied meanwhile.
     pub fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
-        self.core.shared.read(read)
+        read(&self.state())
+    }
+
+    /// The applied state. No command is applied while the guard lives.
+    pub(crate) fn state(&self) -> MappedRwLockReadGuard<'_, State> {
+        self.core.shared.state()
     }
 
     /// [`State::guarded_job_ids`] of the applied state, without waiting for its lock.

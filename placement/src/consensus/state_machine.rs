@@ -19,7 +19,7 @@ use super::types::{
 use crate::state::{Command, CommandBody, MetaEntry, MetaEvent, Response, SnapshotError, State};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use rangedb_host::blocking;
 use rangedb_types::{SupportedLevels, planted};
 use serde::{Deserialize, Serialize};
@@ -75,7 +75,11 @@ impl SharedState {
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
-        read(&self.applied.read().state)
+        read(&self.state())
+    }
+
+    pub(super) fn state(&self) -> MappedRwLockReadGuard<'_, State> {
+        RwLockReadGuard::map(self.applied.read(), |applied| &applied.state)
     }
 
     /// Keeps the state machine from applying, but not readers from reading, while `wait` runs.

@@ -129,7 +129,7 @@ impl LeaderState {
     /// Reads the stored state together with the reported one. Keep it short: both are locked meanwhile.
     pub fn with_state<R>(&self, read: impl FnOnce(&State, &View, MonotonicTime) -> R) -> R {
         let now = self.now();
-        self.consensus.read(|state| read(state, &self.view.lock(), now))
+        read(&self.consensus.state(), &self.view.lock(), now)
     }
 
     /// The whole cluster, copied page by page. Its ranges are from slightly different moments, as their reports are.

@@ -86,17 +86,15 @@ impl MetaMap {
         prefix: &'a str,
         after: &'a str,
     ) -> impl Iterator<Item = MetaEntry> + 'a {
-        let start = if after > prefix { Bound::Excluded(after) } else { Bound::Included(prefix) };
-        self.entries
-            .range::<str, _>((start, Bound::Unbounded))
-            .take_while(move |(key, _)| key.starts_with(prefix))
-            // `after` equal to the prefix itself excludes that one key.
-            .filter(move |(key, _)| after.is_empty() || key.as_str() > after)
-            .map(|(key, (value, revision))| MetaEntry {
-                key: key.clone(),
-                value: value.clone(),
-                revision: *revision,
-            })
+        let is_inside = !after.is_empty() && after >= prefix;
+        let start = if is_inside { Bound::Excluded(after) } else { Bound::Included(prefix) };
+        let mut entries = self.entries.range::<str, _>((start, Bound::Unbounded));
+        // One closure, because each caller would compile a chain of adapters again.
+        std::iter::from_fn(move || {
+            let (key, (value, revision)) =
+                entries.next().filter(|(key, _)| key.starts_with(prefix))?;
+            Some(MetaEntry { key: key.clone(), value: value.clone(), revision: *revision })
+        })
     }
 
     /// True if committing these changes would change anything.

@@ -44,19 +44,21 @@ impl RangeMap {
         &'a self,
         span: &'a Span,
     ) -> impl Iterator<Item = &'a RangeDescriptor> + 'a {
-        let before = self
-            .by_start
-            .range::<[u8], _>((Bound::Unbounded, Bound::Excluded(span.start.as_slice())))
-            .next_back();
-        let within = self
-            .by_start
-            .range::<[u8], _>((Bound::Included(span.start.as_slice()), Bound::Unbounded))
-            .take_while(|(start, _)| is_before_end(start, &span.end));
-        before
-            .into_iter()
-            .chain(within)
-            .filter_map(|(_, range_id)| self.by_id.get(range_id))
-            .filter(|range| range.span.overlaps(span))
+        let first = self.before(&span.start).map_or(&span.start, |range| &range.span.start);
+        let mut starts =
+            self.by_start.range::<[u8], _>((Bound::Included(first.as_slice()), Bound::Unbounded));
+        // One closure, because each caller would compile a chain of adapters again.
+        std::iter::from_fn(move || {
+            loop {
+                let (_, range_id) =
+                    starts.next().filter(|(start, _)| is_before_end(start, &span.end))?;
+                if let Some(range) = self.get(*range_id)
+                    && range.span.overlaps(span)
+                {
+                    return Some(range);
+                }
+            }
+        })
     }
 
     /// The ranges that a reported descriptor replaces, besides its own older one; `None` if the descriptor is not
