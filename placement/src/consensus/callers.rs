@@ -31,12 +31,23 @@ const COSTS_MAX: usize = 32;
 const COST_TEXT_BYTES_MAX: usize = 512;
 const PROBE_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 
+/// A member, and its answer to a probe.
+pub(super) type Probed = (PlacementId, ProbeResponse);
+
+/// The members whose answers meet a condition.
+pub(super) fn members_with(
+    answers: &[Probed],
+    holds: &dyn Fn(&ProbeResponse) -> bool,
+) -> BTreeSet<PlacementId> {
+    answers.iter().filter(|(_, answer)| holds(answer)).map(|(id, _)| *id).collect()
+}
+
 /// The calls that have recently arrived at this member.
 #[derive(Default)]
 pub(super) struct Callers {
     /// By the id of the process.
     reports: Mutex<BTreeMap<u64, (Instant, Arc<CallerReport>)>>,
-    members: Mutex<BTreeMap<PlacementId, Instant>>,
+    members: Mutex<Vec<(PlacementId, Instant)>>,
 }
 
 impl Callers {
@@ -74,9 +85,9 @@ impl Callers {
     /// Records a call of another member that was meant for this one.
     pub(super) fn record_member(&self, id: PlacementId) {
         let (mut members, now) = (self.members.lock(), Instant::now());
-        members.retain(|_, at| now.duration_since(*at) < MEMBER_KEPT);
+        members.retain(|(known, at)| *known != id && now.duration_since(*at) < MEMBER_KEPT);
         if members.len() < CALLERS_MAX {
-            members.insert(id, now);
+            members.push((id, now));
         }
     }
 
@@ -93,41 +104,34 @@ impl Core {
         &self,
         ids: &BTreeSet<PlacementId>,
         timeout: Duration,
-    ) -> BTreeMap<PlacementId, ProbeResponse> {
+    ) -> Vec<Probed> {
         let others = ids.iter().copied().filter(|id| *id != self.own.id);
         let answers = join_few(others.map(|id| self.probe_member(id, timeout))).await;
         answers.into_iter().flatten().collect()
     }
 
     /// `None` unless the member that the quorum knows under this id answers in time.
-    pub(super) async fn probe_member(
-        &self,
-        id: PlacementId,
-        timeout: Duration,
-    ) -> Option<(PlacementId, ProbeResponse)> {
+    pub(super) async fn probe_member(&self, id: PlacementId, timeout: Duration) -> Option<Probed> {
         let answer = self.network.probe_member(id, &self.address_of(id)?, false, timeout).await?;
         self.is_member(id, &answer).then_some((id, answer))
     }
 
     /// Of the members that have answered, have more callers than this one and can be elected: those with the most.
-    pub(super) async fn better_called(
-        &self,
-        answers: &BTreeMap<PlacementId, ProbeResponse>,
-    ) -> BTreeSet<PlacementId> {
+    pub(super) async fn better_called(&self, answers: &[Probed]) -> BTreeSet<PlacementId> {
         let own = self.network.callers.count();
-        let better = answers.iter().filter(|(_, answer)| answer.callers > Some(own));
-        let checks: Vec<_> = better.map(|(id, _)| self.probe_if_electable(*id)).collect();
-        let electable = join_few(checks).await.into_iter().flatten();
-        let counts: Vec<_> = electable.map(|(id, answer)| (id, answer.callers())).collect();
-        let most = counts.iter().map(|(_, count)| *count).max().filter(|most| *most > own);
-        counts.into_iter().filter(|(_, count)| Some(*count) == most).map(|(id, _)| id).collect()
+        let mut checks = Vec::new();
+        for (id, answer) in answers {
+            if answer.callers > Some(own) {
+                checks.push(self.probe_if_electable(*id));
+            }
+        }
+        let electable: Vec<_> = join_few(checks).await.into_iter().flatten().collect();
+        let most = electable.iter().fold(0, |most, (_, answer)| answer.callers().max(most));
+        members_with(&electable, &|answer| most > own && answer.callers() == most)
     }
 
     /// `None` unless the member answers in time, and can be elected.
-    pub(super) async fn probe_if_electable(
-        &self,
-        id: PlacementId,
-    ) -> Option<(PlacementId, ProbeResponse)> {
+    pub(super) async fn probe_if_electable(&self, id: PlacementId) -> Option<Probed> {
         let address = self.address_of(id)?;
         let answer = self.network.probe_member(id, &address, true, 2 * PROBE_TIMEOUT).await?;
         (answer.can_be_elected && self.is_member(id, &answer)).then_some((id, answer))
@@ -177,20 +181,19 @@ impl Consensus {
         &self,
         ids: BTreeSet<PlacementId>,
     ) -> BTreeSet<PlacementId> {
-        let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await.into_iter();
+        let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await;
         let own = self.core.network.callers.count();
         let is_scarce = self.core.network.share.meter.share().is_scarce();
-        let lasting = answers.filter(|(_, answer)| {
+        members_with(&answers, &|answer| {
             answer.callers() >= own
                 && (is_scarce || !ProcessorShare(answer.processor_share_micros).is_scarce())
-        });
-        lasting.map(|(id, _)| id).collect()
+        })
     }
 
     /// True if another member follows a leader, or is one.
     pub(crate) async fn others_have_a_leader(&self) -> bool {
         let answers = self.core.probe_members(&self.voters(), PROBE_TIMEOUT).await;
-        answers.values().any(|answer| answer.leader_alive)
+        answers.iter().any(|(_, answer)| answer.leader_alive)
     }
 }
 

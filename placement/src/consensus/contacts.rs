@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use rangedb_types::PlacementId;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ struct Contact {
 /// The contacts with all other members.
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
-    members: Mutex<BTreeMap<PlacementId, Contact>>,
+    members: Mutex<HashMap<PlacementId, Contact>>,
 }
 
 impl Contacts {

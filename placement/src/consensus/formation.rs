@@ -55,6 +55,9 @@ impl PeerAnswer {
     }
 }
 
+/// The answers of peers, each with the id that `--peers` has for its address, in the order of these ids.
+type PeerAnswers = [(PlacementId, PeerAnswer)];
+
 /// This member's part of the input.
 struct OwnState<'a> {
     id: PlacementId,
@@ -112,29 +115,30 @@ impl OwnState<'_> {
 }
 
 /// Decides by the answers of the peers. Peers that did not answer are missing in `answers`.
-fn decide(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, PeerAnswer>) -> Decision {
-    let known = |answer: &PeerAnswer| own.other_cluster(answer).is_none();
-    let from_other_clusters = answers.values().filter(|answer| !known(answer)).count();
+fn decide(own: &OwnState<'_>, answers: &PeerAnswers) -> Decision {
+    let mut members = answers.to_vec();
+    members.retain(|(_, answer)| own.other_cluster(answer).is_none());
+    let from_other_clusters = answers.len() - members.len();
     // If all peers belong to other clusters, this member has the wrong folder or list. Some of them do not stop it.
     if from_other_clusters == 0 || from_other_clusters + 1 == own.peers.len() {
         return decide_among_members(own, answers);
     }
-    let members = answers.iter().filter(|(_, answer)| known(answer));
-    decide_among_members(own, &members.map(|(id, answer)| (*id, answer.clone())).collect())
+    decide_among_members(own, &members)
 }
 
-fn decide_among_members(
-    own: &OwnState<'_>,
-    answers: &BTreeMap<PlacementId, PeerAnswer>,
-) -> Decision {
+fn decide_among_members(own: &OwnState<'_>, answers: &PeerAnswers) -> Decision {
     let refuse = |text: String| Decision::Refuse(Failure(text));
+    let mut clusters = Vec::new();
     for (expected, answer) in answers {
         if answer.id != *expected {
             return own.misdirected(own.wrong_member_text(*expected, answer.id));
         }
+        if let Some(cluster) = answer.cluster_id
+            && !clusters.contains(&cluster)
+        {
+            clusters.push(cluster);
+        }
     }
-    let clusters: BTreeSet<ClusterId> =
-        answers.values().filter_map(|peer| peer.cluster_id).collect();
     match own.cluster_id {
         Some(own_cluster) if !clusters.is_empty() && !clusters.contains(&own_cluster) => {
             return own.misdirected(format!(
@@ -148,15 +152,15 @@ fn decide_among_members(
         }
         _ => {}
     }
-    let ours = |peer: &&PeerAnswer| own.cluster_id.is_none() || peer.cluster_id == own.cluster_id;
-    let known = answers.values().filter(ours).find_map(|peer| peer.known_store_id);
+    let ours = |peer: &PeerAnswer| own.cluster_id.is_none() || peer.cluster_id == own.cluster_id;
+    let known = answers.iter().find_map(|(_, peer)| peer.known_store_id.filter(|_| ours(peer)));
     if let Some(known) = known.filter(|known| *known != own.store_id) {
         return refuse(format!(
             "placement member {id} is known to its cluster with another data folder (store {known}), so this one was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id (for a server: `admin servers remove ADDRESS --lost`, then start it with --join); lost_member_id={id}",
             id = own.id
         ));
     }
-    if let Some(old) = answers.values().find(|peer| peer.levels.max < own.levels.min) {
+    if let Some((_, old)) = answers.iter().find(|(_, peer)| peer.levels.max < own.levels.min) {
         return refuse(format!(
             "this member needs feature level {}, and placement member {} supports {}; upgrade that one first",
             own.levels.min, old.id, old.levels
@@ -180,9 +184,9 @@ fn decide_among_members(
 }
 
 /// Decides for the member with the lowest id.
-fn form(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, PeerAnswer>) -> Decision {
+fn form(own: &OwnState<'_>, answers: &PeerAnswers) -> Decision {
     let ids: BTreeSet<PlacementId> = own.peers.keys().copied().collect();
-    if let Some(other) = answers.values().find(|peer| peer.peer_ids != ids) {
+    if let Some((_, other)) = answers.iter().find(|(_, peer)| peer.peer_ids != ids) {
         return Decision::Refuse(Failure(format!(
             "placement member {} was started with other members in --peers than this one; give all of them the same list",
             other.id
@@ -194,7 +198,7 @@ fn form(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, PeerAnswer>) -> Deci
         let store_id = if *id == own.id {
             Some(own.store_id)
         } else {
-            answers.get(id).map(|peer| peer.store_id)
+            answers.iter().find(|(from, _)| from == id).map(|(_, peer)| peer.store_id)
         };
         match store_id {
             Some(store_id) => {
@@ -262,7 +266,7 @@ pub(super) async fn run(core: Arc<Core>, joins: bool) {
     }
 }
 
-fn warn_of_other_clusters(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, PeerAnswer>) {
+fn warn_of_other_clusters(own: &OwnState<'_>, answers: &PeerAnswers) {
     for (id, answer) in answers {
         if let (Some(other), Some(own_cluster)) = (own.other_cluster(answer), own.cluster_id) {
             let address = own.peers.get(id).map_or("", String::as_str);
@@ -274,7 +278,7 @@ fn warn_of_other_clusters(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, Pe
     }
 }
 
-async fn probe_peers(core: &Core) -> BTreeMap<PlacementId, PeerAnswer> {
+async fn probe_peers(core: &Core) -> Vec<(PlacementId, PeerAnswer)> {
     let others = core.own.peers.iter().filter(|(id, _)| **id != core.own.id);
     let probes = others.map(|(id, address)| async move {
         let answer = core.network.probe_member(*id, address, false, PROBE_TIMEOUT).await?;
@@ -348,7 +352,7 @@ mod tests {
             levels: SupportedLevels::THIS_RELEASE.announced(),
         };
         let expected = (1..=3).map(PlacementId).filter(|peer| peer.get() != id);
-        let answers: BTreeMap<_, _> = answers
+        let answers: Vec<_> = answers
             .iter()
             .map(|answer| {
                 let position = expected.clone().find(|id| *id == answer.id);
@@ -448,7 +452,7 @@ mod tests {
             [in_cluster(3, 7, Some(1)), in_cluster(1, 7, Some(1))],
             [in_cluster(2, 8, Some(5)), in_cluster(3, 8, Some(5))],
         ] {
-            let answers = (2..).map(PlacementId).zip(answers).collect();
+            let answers: Vec<_> = (2..).map(PlacementId).zip(answers).collect();
             assert!(matches!(decide(&own, &answers), Decision::Misdirected(_)), "{answers:?}");
         }
     }

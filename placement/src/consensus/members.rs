@@ -1,5 +1,6 @@
 //! The members of the quorum, and changes of the membership.
 
+use super::callers::members_with;
 use super::error::{MembershipError, ProposeError};
 use super::handle::Consensus;
 use super::tuning::MEMBERS_MAX;
@@ -52,7 +53,6 @@ impl Consensus {
         let voters: BTreeSet<PlacementId> = membership.voter_ids().collect();
         let (now, is_leader) = (Instant::now(), metrics.state == ServerState::Leader);
         let others = |id: &PlacementId| is_leader && *id != self.core.own.id;
-        let lags = self.lags();
         let role = |id: PlacementId| {
             let leads = metrics.current_leader == Some(id)
                 || (id == self.core.own.id && metrics.state == ServerState::Leader);
@@ -72,22 +72,17 @@ impl Consensus {
                 last_contact: others(id)
                     .then(|| self.core.network.contacts.of(*id, now).0)
                     .flatten(),
-                lag_entries: lags.get(id).copied().filter(|_| others(id)),
+                lag_entries: self.lag(*id).filter(|_| others(id)),
             })
             .collect()
     }
 
-    /// How many log entries each member lacks; empty unless this member leads.
-    fn lags(&self) -> BTreeMap<PlacementId, u64> {
+    /// How many log entries a member lacks; `None` unless this member leads.
+    fn lag(&self, id: PlacementId) -> Option<u64> {
         let metrics = self.core.raft.metrics();
         let metrics = metrics.borrow();
-        let last = metrics.last_log_index.unwrap_or_default();
-        let replication = metrics.replication.iter().flatten();
-        let lag = replication.map(|(id, matched)| {
-            let has = matched.map_or(0, |matched| matched.index);
-            (*id, last.saturating_sub(has))
-        });
-        lag.collect()
+        let has = metrics.replication.as_ref()?.get(&id)?.map_or(0, |matched| matched.index);
+        Some(metrics.last_log_index.unwrap_or_default().saturating_sub(has))
     }
 
     /// Adds a member. It must have been started with an empty folder, and with this cluster's members in its peers
@@ -177,9 +172,13 @@ impl Consensus {
         let metrics = metrics.borrow();
         let recent = metrics.last_log_index.unwrap_or_default().saturating_sub(LAG_ENTRIES_MAX);
         let needed = metrics.membership_config.log_id().map_or(recent, |it| it.index.max(recent));
-        let members = metrics.replication.iter().flatten();
-        let members = members.filter(|(_, matched)| matched.is_some_and(|it| it.index >= needed));
-        members.map(|(id, _)| *id).collect()
+        let mut caught_up = BTreeSet::new();
+        for (id, matched) in metrics.replication.iter().flatten() {
+            if matched.is_some_and(|it| it.index >= needed) {
+                caught_up.insert(*id);
+            }
+        }
+        caught_up
     }
 
     /// Those of the members that answer now, with the data folder that the quorum knows. This one counts as answering.
@@ -188,7 +187,7 @@ impl Consensus {
         mut ids: BTreeSet<PlacementId>,
     ) -> BTreeSet<PlacementId> {
         let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await;
-        ids.retain(|id| *id == self.id() || answers.contains_key(id));
+        ids.retain(|id| *id == self.id() || answers.iter().any(|(from, _)| from == id));
         ids
     }
 
@@ -198,8 +197,8 @@ impl Consensus {
         region: &str,
         ids: BTreeSet<PlacementId>,
     ) -> BTreeSet<PlacementId> {
-        let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await.into_iter();
-        answers.filter(|(_, answer)| answer.region == region).map(|(id, _)| id).collect()
+        let answers = self.core.probe_members(&ids, PROBE_TIMEOUT).await;
+        members_with(&answers, &|answer| answer.region == region)
     }
 
     /// Refuses voters of which no majority runs: the change could be neither completed nor undone.

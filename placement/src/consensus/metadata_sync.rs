@@ -5,10 +5,9 @@ use super::core::Core;
 use super::error::ProposeError;
 use super::first_level;
 use super::propose::propose;
-use crate::state::{Command, MemberRecord};
+use crate::state::Command;
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The commands that the metadata lacks.
 fn missing_commands(core: &Core) -> Vec<Command> {
     let membership = core.membership();
-    let wanted: BTreeMap<_, _> = membership.nodes().map(|(id, member)| (*id, member)).collect();
     let cluster_id = core.own.cluster_id();
     core.shared.read(|state| {
         let mut commands = Vec::new();
@@ -28,19 +26,21 @@ fn missing_commands(core: &Core) -> Vec<Command> {
         if state.token_key().is_none() {
             commands.push(Command::SetTokenKey { key: new_token_key() });
         }
-        let known: BTreeMap<_, &MemberRecord> =
-            state.members().map(|member| (member.id, member)).collect();
-        for (id, member) in &wanted {
-            let right = known.get(id).is_some_and(|known| {
-                known.store_id == member.store_id && known.address == member.address
+        for (id, member) in membership.nodes() {
+            let right = state.members().any(|known| {
+                known.id == *id
+                    && known.store_id == member.store_id
+                    && known.address == member.address
             });
             if !right {
                 let (store_id, address) = (member.store_id, member.address.clone());
                 commands.push(Command::SetPlacementMember { id: *id, store_id, address });
             }
         }
-        for id in known.keys().filter(|id| !wanted.contains_key(id)) {
-            commands.push(Command::RemovePlacementMember { id: *id });
+        for known in state.members() {
+            if membership.membership().get_node(&known.id).is_none() {
+                commands.push(Command::RemovePlacementMember { id: known.id });
+            }
         }
         commands
     })

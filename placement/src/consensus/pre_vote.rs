@@ -4,15 +4,15 @@
 //! Invariant: a member campaigns only if it reaches a quorum and none of the members that answer has a live leader. So
 //! a member that returns, or that is disconnected from the leader, does not depose it.
 
+use super::callers::{Probed, members_with};
 use super::core::Core;
 use super::metrics::CAMPAIGNS;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use openraft::ServerState;
 use rangedb_host::SystemRandom;
-use rangedb_proto::internal::v1::ProbeResponse;
 use rangedb_types::{PlacementId, Random as _};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -22,17 +22,19 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 const UNREACHED_TIMEOUTS: u32 = 3;
 
 /// True if this member may campaign. `configs` are the voter sets that must each agree (two in a joint configuration);
-/// `answers` holds the other voters that answered, and whether each has a live leader.
-fn may_campaign(
+/// `answers` are those of the other voters.
+fn may_campaign(own: PlacementId, configs: &[BTreeSet<PlacementId>], answers: &[Probed]) -> bool {
+    is_quorum(own, configs, &members_with(answers, &|_| true))
+        && !answers.iter().any(|(_, answer)| answer.leader_alive)
+}
+
+fn is_quorum(
     own: PlacementId,
     configs: &[BTreeSet<PlacementId>],
-    answers: &BTreeMap<PlacementId, bool>,
+    others: &BTreeSet<PlacementId>,
 ) -> bool {
-    let reachable = |id: &PlacementId| *id == own || answers.contains_key(id);
-    let quorum = |voters: &BTreeSet<PlacementId>| {
-        voters.iter().filter(|id| reachable(id)).count() > voters.len() / 2
-    };
-    configs.iter().all(quorum) && !answers.values().any(|has_live_leader| *has_live_leader)
+    let counts = |id: &&PlacementId| **id == own || others.contains(*id);
+    configs.iter().all(|voters| voters.iter().filter(counts).count() > voters.len() / 2)
 }
 
 /// True if every quorum of the members that have answered has a longer log than this member's. Its campaign would
@@ -41,10 +43,9 @@ fn may_campaign(
 fn is_behind(
     (own, last_log_index): (PlacementId, u64),
     configs: &[BTreeSet<PlacementId>],
-    answers: &BTreeMap<PlacementId, ProbeResponse>,
+    answers: &[Probed],
 ) -> bool {
-    let granting = answers.iter().filter(|(_, answer)| answer.last_log_index <= last_log_index);
-    !may_campaign(own, configs, &granting.map(|(id, _)| (*id, false)).collect())
+    !is_quorum(own, configs, &members_with(answers, &|it| it.last_log_index <= last_log_index))
 }
 
 /// The voter sets, while this member is a voter and does not lead.
@@ -100,8 +101,7 @@ pub(super) async fn run(core: Arc<Core>) {
         // A leader may have sent a message while the other voters were asked.
         let still_no_leader = core.no_leader_since() + election_delay <= Instant::now();
         let unreached_delay = tuning.election_timeout_max * UNREACHED_TIMEOUTS;
-        let has_leader = answers.iter().map(|(id, answer)| (*id, answer.leader_alive)).collect();
-        let could_win = still_no_leader && may_campaign(core.own.id, &configs, &has_leader);
+        let could_win = still_no_leader && may_campaign(core.own.id, &configs, &answers);
         let waited = quorum_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
         let log = (core.own.id, core.raft.metrics().borrow().last_log_index.unwrap_or_default());
         let defers = could_win
@@ -109,14 +109,15 @@ pub(super) async fn run(core: Arc<Core>) {
             && waited < unreached_delay
             && ((waited < tuning.election_timeout_max && is_behind(log, &configs, &answers))
                 || !core.network.is_reached()
-                || (answers.values().any(|answer| answer.callers > callers)
+                || (answers.iter().any(|(_, answer)| answer.callers > callers)
                     && !core.better_called(&answers).await.is_empty()));
         quorum_since = could_win.then(|| quorum_since.unwrap_or_else(Instant::now));
         let began = Instant::now();
         let pause = if could_win && !defers {
             tracing::info!(reachable = answers.len() + 1, "no leader; starting an election");
             CAMPAIGNS.inc();
-            if super::election::campaign(&core, answers.into_keys().collect()).await.is_err() {
+            let reachable = members_with(&answers, &|_| true);
+            if super::election::campaign(&core, reachable).await.is_err() {
                 return;
             }
             tuning.election_timeout_min / 2
@@ -133,18 +134,25 @@ async fn ask_voters(
     core: &Core,
     configs: &[BTreeSet<PlacementId>],
     others: &BTreeSet<PlacementId>,
-) -> BTreeMap<PlacementId, ProbeResponse> {
+) -> Vec<Probed> {
     let (began, mut limit) = (Instant::now(), core.tuning.election_timeout_max);
-    let probe = move |id| core.probe_member(id, limit);
-    let mut probes: FuturesUnordered<_> = others.iter().copied().map(probe).collect();
-    let mut answers = BTreeMap::new();
+    let mut probes = FuturesUnordered::new();
+    for id in others {
+        probes.push(core.probe_member(*id, limit));
+    }
+    let (mut answers, mut answered) = (Vec::new(), BTreeSet::new());
     while let Ok(Some(answer)) = timeout_at(began + limit, probes.next()).await {
-        answers.extend(answer);
-        if may_campaign(core.own.id, configs, &answers.keys().map(|id| (*id, false)).collect()) {
+        if let Some((id, answer)) = answer {
+            // In the order of the ids.
+            answers
+                .insert(answers.partition_point(|(other, _): &Probed| *other < id), (id, answer));
+            answered.insert(id);
+        }
+        if is_quorum(core.own.id, configs, &answered) {
             limit = core.tuning.heartbeat * 2;
         }
     }
-    for id in others.iter().filter(|id| !answers.contains_key(id)) {
+    for id in others.difference(&answered) {
         core.network.write_times.forget(*id);
     }
     answers
@@ -153,6 +161,7 @@ async fn ask_voters(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_proto::internal::v1::ProbeResponse;
 
     fn set(ids: &[u64]) -> BTreeSet<PlacementId> {
         ids.iter().copied().map(PlacementId).collect()
@@ -160,7 +169,9 @@ mod tests {
 
     fn campaigns_with(configs: &[&[u64]], answers: &[(u64, bool)]) -> bool {
         let configs: Vec<_> = configs.iter().map(|ids| set(ids)).collect();
-        let answers = answers.iter().map(|(id, alive)| (PlacementId(*id), *alive)).collect();
+        let answer = |leader_alive| ProbeResponse { leader_alive, ..Default::default() };
+        let answers: Vec<_> =
+            answers.iter().map(|(id, alive)| (PlacementId(*id), answer(*alive))).collect();
         may_campaign(PlacementId(1), &configs, &answers)
     }
 
@@ -175,7 +186,7 @@ mod tests {
     fn a_member_is_behind_only_if_it_needs_the_vote_of_a_longer_log() {
         let is_behind_of = |indexes: &[u64]| {
             let answer = |&last_log_index| ProbeResponse { last_log_index, ..Default::default() };
-            let answers = (2..).map(PlacementId).zip(indexes.iter().map(answer)).collect();
+            let answers: Vec<_> = (2..).map(PlacementId).zip(indexes.iter().map(answer)).collect();
             is_behind((PlacementId(1), 7), &[set(&[1, 2, 3])], &answers)
         };
         assert!(is_behind_of(&[8]) && is_behind_of(&[8, 9]));

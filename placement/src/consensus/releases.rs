@@ -2,8 +2,8 @@
 
 use super::core::Core;
 use super::handle::Consensus;
-use super::types::Member;
 use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long a member may take to answer.
@@ -35,9 +35,13 @@ impl Consensus {
 
 pub(super) async fn member_levels(core: &Core) -> Vec<MemberLevels> {
     let membership = core.membership();
-    let address = |id, member: &Member| core.address_of(id).unwrap_or(member.address.clone());
-    let members: Vec<_> = membership.nodes().map(|(id, it)| (*id, address(*id, it))).collect();
-    let ids = members.iter().map(|(id, _)| *id).collect();
+    let mut ids = BTreeSet::new();
+    let mut members = Vec::new();
+    for (&id, member) in membership.nodes() {
+        let address = core.address_of(id).unwrap_or(member.address.clone());
+        ids.insert(id);
+        members.push(MemberLevels { id, address, release: None });
+    }
     let answers = core.probe_members(&ids, PROBE_TIMEOUT).await;
     let release = |id: PlacementId| {
         if id == core.own.id {
@@ -47,13 +51,15 @@ pub(super) async fn member_levels(core: &Core) -> Vec<MemberLevels> {
                 persisted_level: core.own.levels().cluster().target,
             });
         }
-        let answer = answers.get(&id)?;
+        let (_, answer) = answers.iter().find(|(from, _)| *from == id)?;
         Some(Release {
             software_version: answer.software_version.clone(),
             supported: answer.levels.unwrap_or_default().into(),
             persisted_level: FeatureLevel::from_wire(answer.persisted_level),
         })
     };
-    let with_release = |(id, address)| MemberLevels { id, address, release: release(id) };
-    members.into_iter().map(with_release).collect()
+    for member in &mut members {
+        member.release = release(member.id);
+    }
+    members
 }

@@ -8,7 +8,6 @@ use rangedb_host::poll_pause;
 use rangedb_types::PlacementId;
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::slow_disk::{SLOW_SYNC, time_of_fastest, tolerated_stall};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,11 +53,10 @@ impl Consensus {
         self.core.disk_delay()
     }
 
-    /// The usual time of a synced write on this member, and on the others that have answered it recently.
-    pub(crate) fn usual_write_times(&self) -> BTreeMap<PlacementId, Duration> {
+    /// The usual time of a synced write on this member, or on another one that has answered it recently.
+    pub(crate) fn usual_write_time(&self, id: PlacementId) -> Option<Duration> {
         let times = &self.core.network.write_times;
-        let of = |id| if id == self.id() { Some(times.own()) } else { times.of(id) };
-        self.members().iter().filter_map(|it| Some((it.id, of(it.id)?.usual))).collect()
+        Some(if id == self.id() { times.own() } else { times.of(id)? }.usual)
     }
 }
 

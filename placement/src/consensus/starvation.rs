@@ -1,6 +1,7 @@
 //! The share of processor time of this member, and the members that would get clearly more as the leader
 //! (`docs/internals/slow-disks.md`).
 
+use super::callers::members_with;
 use super::handle::Consensus;
 use parking_lot::Mutex;
 use rangedb_host::join_few;
@@ -39,16 +40,15 @@ impl Consensus {
         }
         let others = ids.into_iter().filter(|id| *id != core.own.id);
         let probes: Vec<_> = others.map(|id| core.probe_if_electable(id)).collect();
-        let mut answers: Vec<_> = join_few(probes).await.into_iter().flatten().collect();
+        let answers: Vec<_> = join_few(probes).await.into_iter().flatten().collect();
         if answers.is_empty() {
             return None;
         }
         let callers = core.network.callers.count();
-        answers.retain(|(_, answer)| {
+        Some(members_with(&answers, &|answer| {
             answer.callers() >= callers
                 && own.is_starved_beside(ProcessorShare(answer.processor_share_micros))
-        });
-        Some(answers.into_iter().map(|(id, _)| id).collect())
+        }))
     }
 
     /// Makes this member report its present share for [`STARVATION_KEPT`], so that the leadership is not handed back.

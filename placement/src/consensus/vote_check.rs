@@ -40,7 +40,7 @@ struct MemberStream {
 }
 
 /// The answer with the highest round of each member.
-type Answers = BTreeMap<PlacementId, wire::VoteCheckResponse>;
+type Answers = Vec<(PlacementId, wire::VoteCheckResponse)>;
 
 /// Runs rounds, which may overlap.
 pub(super) struct VoteChecker {
@@ -97,7 +97,11 @@ impl VoteChecker {
         let (mut confirmed, mut pause) = (BTreeSet::from([own]), HEDGE_AFTER);
         loop {
             let majority = answers.wait_for(|answers| {
-                confirmed.extend(others.iter().filter(|id| answers.get(id).is_some_and(counts)));
+                for (id, answer) in answers {
+                    if others.contains(id) && counts(answer) {
+                        confirmed.insert(*id);
+                    }
+                }
                 is_majority(membership, &confirmed)
             });
             if timeout(pause, majority).await.is_ok_and(|found| found.is_ok()) {
@@ -203,8 +207,10 @@ async fn forward(
     loop {
         match stream.message().await {
             Ok(Some(response)) => answers.send_modify(|answers| {
-                if answers.get(&from).is_none_or(|known| known.round <= response.round) {
-                    answers.insert(from, response);
+                match answers.iter_mut().find(|(id, _)| *id == from) {
+                    Some((_, known)) if known.round <= response.round => *known = response,
+                    Some(_) => {}
+                    None => answers.push((from, response)),
                 }
             }),
             Ok(None) => return,

@@ -5,7 +5,6 @@ use rangedb_host::SystemClock;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::slow_disk::{RecentWaits, STALL_MAX};
 use rangedb_types::{MonotonicClock as _, MonotonicTime, PlacementId};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The times of another member count for this long after its last answer.
@@ -41,7 +40,7 @@ struct OwnWrites {
 pub(super) struct WriteTimes {
     clock: SystemClock,
     own: Mutex<OwnWrites>,
-    others: Mutex<BTreeMap<PlacementId, (MemberTimes, MonotonicTime)>>,
+    others: Mutex<Vec<(PlacementId, MemberTimes, MonotonicTime)>>,
 }
 
 impl WriteTimes {
@@ -91,18 +90,18 @@ impl WriteTimes {
         let time = |ms: u32| Duration::from_millis(ms.into());
         let longest = time(times.longest_ms).min(STALL_MAX);
         let mut others = self.others.lock();
-        others.retain(|_, (_, at)| now.since(*at) < REPORT_AGE_MAX);
-        others.insert(id, (MemberTimes { longest, usual: time(times.usual_ms) }, now));
+        others.retain(|(known, _, at)| *known != id && now.since(*at) < REPORT_AGE_MAX);
+        others.push((id, MemberTimes { longest, usual: time(times.usual_ms) }, now));
     }
 
     /// Records that another member does not answer.
     pub(super) fn forget(&self, id: PlacementId) {
-        self.others.lock().remove(&id);
+        self.others.lock().retain(|(known, ..)| *known != id);
     }
 
     /// `None` if the member has not answered recently.
     pub(super) fn of(&self, id: PlacementId) -> Option<MemberTimes> {
-        let (times, at) = self.others.lock().get(&id).copied()?;
+        let (_, times, at) = *self.others.lock().iter().find(|(known, ..)| *known == id)?;
         (self.clock.now().since(at) < REPORT_AGE_MAX).then_some(times)
     }
 }

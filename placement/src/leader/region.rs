@@ -7,7 +7,7 @@ use crate::oracle::TimestampService;
 use crate::state::State;
 use rangedb_host::poll_pause;
 use rangedb_types::PlacementId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -15,7 +15,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs for as long as the leadership term.
 pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
     // The possible successors, and since when each has been one in every round.
-    let mut fit_since = BTreeMap::new();
+    let mut fit_since = HashMap::new();
     loop {
         poll_pause(ROUND_INTERVAL).await;
         let Some(region) = leader.consensus.read(State::leader_region) else {

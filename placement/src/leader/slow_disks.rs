@@ -14,23 +14,23 @@ type Disk = (String, Duration);
 
 /// One sentence for each disk that is slow or does not respond.
 pub(crate) fn slow_disks(leader: &LeaderState) -> Vec<String> {
-    let times = leader.consensus.usual_write_times();
-    let members = leader.consensus.members().into_iter().filter_map(|member| {
-        let name = format!("placement member {} at {}", member.id, member.address);
-        Some((name, *times.get(&member.id)?))
-    });
-    let mut found = sentences(&members.collect::<Vec<_>>(), "");
+    let mut members = Vec::new();
+    for member in &leader.consensus.members() {
+        if let Some(time) = leader.consensus.usual_write_time(member.id) {
+            members.push((format!("placement member {} at {}", member.id, member.address), time));
+        }
+    }
+    let mut found = sentences(&members, "");
     for tier in Tier::ALL {
-        let nodes: Vec<Disk> = leader.with_state(|state, view, now| {
-            let running = state.present_nodes().filter(|node| {
+        let mut nodes = Vec::new();
+        leader.with_state(|state, view, now| {
+            for node in state.present_nodes() {
                 let liveness = view.liveness(node.node_id, now, state.node_dead_after());
-                node.tier == tier && liveness == Liveness::Up
-            });
-            let disks = running.map(|node| {
-                let name = format!("node {} at {}", node.node_id, node.address);
-                (name, view.stats(node.node_id).disk_sync)
-            });
-            disks.filter(|(_, time)| !time.is_zero()).collect()
+                let time = view.stats(node.node_id).disk_sync;
+                if node.tier == tier && liveness == Liveness::Up && !time.is_zero() {
+                    nodes.push((format!("node {} at {}", node.node_id, node.address), time));
+                }
+            }
         });
         found.extend(sentences(&nodes, ", so other nodes lead its ranges"));
     }

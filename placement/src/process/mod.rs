@@ -309,11 +309,11 @@ impl Server {
 
     /// The addresses in the quorum's membership, by id; empty until it is formed.
     pub fn members(&self) -> BTreeMap<u64, String> {
-        self.consensus
-            .stored_addresses()
-            .into_iter()
-            .map(|(id, address)| (id.get(), address))
-            .collect()
+        let mut members = BTreeMap::new();
+        for (id, address) in self.consensus.stored_addresses() {
+            members.insert(id.get(), address);
+        }
+        members
     }
 
     /// The number of voters of the first range in placement's map.
