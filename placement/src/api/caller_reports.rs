@@ -15,14 +15,12 @@ impl Services {
     /// The nodes, with the HTTP addresses of those that call this member.
     pub(super) fn node_statuses(&self, leader: &LeaderState) -> Vec<NodeStatus> {
         let reports = self.consensus.callers();
-        let of_nodes = reports.iter().filter(|it| !it.is_gateway);
-        let addresses: BTreeMap<&str, &str> =
-            of_nodes.map(|it| (it.address.as_str(), it.http_address.as_str())).collect();
+
         let mut nodes = convert::nodes(leader);
         // A new node may have the address of one that is down.
         for node in nodes.iter_mut().filter(|node| node.state != "down") {
-            let found = addresses.get(node.address.as_str());
-            node.http_address = found.map(|it| (*it).to_owned()).unwrap_or_default();
+            let found = reports.iter().rfind(|it| !it.is_gateway && it.address == node.address);
+            node.http_address = found.map(|it| it.http_address.clone()).unwrap_or_default();
         }
         nodes
     }
@@ -30,21 +28,26 @@ impl Services {
 
 /// Adds up the costs that all gateways have reported.
 pub(super) fn call_costs(reports: &[Arc<CallerReport>]) -> ListCallCostsResponse {
-    let gateways = || reports.iter().filter(|it| it.is_gateway);
-    let costs = || gateways().filter_map(|it| it.costs.as_ref());
-    let missing = gateways().filter(|it| it.costs.is_none());
-    ListCallCostsResponse {
-        callers: costliest(costs().flat_map(|it| &it.callers), LISTED_CALLERS_MAX),
-        prefixes: costliest(costs().flat_map(|it| &it.prefixes), LISTED_PREFIXES_MAX),
-        total_cost: costs().map(|it| it.total_cost).fold(0, u64::saturating_add),
-        gateways: costs().count() as u64,
-        missing_gateways: missing.map(|it| it.address.clone()).collect(),
+    let mut listed = ListCallCostsResponse::default();
+    let (mut callers, mut prefixes) = (Vec::new(), Vec::new());
+    for gateway in reports.iter().filter(|it| it.is_gateway) {
+        let Some(costs) = &gateway.costs else {
+            listed.missing_gateways.push(gateway.address.clone());
+            continue;
+        };
+        callers.extend(&costs.callers);
+        prefixes.extend(&costs.prefixes);
+        listed.total_cost = listed.total_cost.saturating_add(costs.total_cost);
+        listed.gateways += 1;
     }
+    listed.callers = costliest(&callers, LISTED_CALLERS_MAX);
+    listed.prefixes = costliest(&prefixes, LISTED_PREFIXES_MAX);
+    listed
 }
 
-fn costliest<'a>(reported: impl Iterator<Item = &'a CallCost>, count: usize) -> Vec<CallCost> {
+fn costliest(reported: &[&CallCost], count: usize) -> Vec<CallCost> {
     let mut sums = BTreeMap::<_, CallCost>::new();
-    for part in reported {
+    for &part in reported {
         let add = |sum: &mut CallCost| {
             sum.requests = sum.requests.saturating_add(part.requests);
             sum.rows_examined = sum.rows_examined.saturating_add(part.rows_examined);

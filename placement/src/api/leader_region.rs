@@ -1,20 +1,21 @@
 //! The setting `leader_region` for administrators: which values are accepted, and what has become of the preference.
 
 use rangedb_proto::v1::NodeStatus;
-use std::collections::BTreeSet;
 use tonic::Status;
 
 /// Refuses a region that no storage node has.
 pub(super) fn check_known(region: &str, nodes: &[NodeStatus]) -> Result<(), Status> {
-    let mut known: BTreeSet<_> = nodes.iter().map(|node| node.region.as_str()).collect();
-    known.remove("");
-    if region.is_empty() || known.contains(region) {
+    let mut known: Vec<_> = nodes.iter().map(|node| node.region.as_str()).collect();
+    known.retain(|region| !region.is_empty());
+    known.sort_unstable();
+    known.dedup();
+    if region.is_empty() || known.contains(&region) {
         return Ok(());
     }
     let advice = if known.is_empty() {
         "start the nodes with --locality region=NAME".to_owned()
     } else {
-        format!("the regions are {}, and '' prefers none", Vec::from_iter(known).join(", "))
+        format!("the regions are {}, and '' prefers none", known.join(", "))
     };
     Err(Status::invalid_argument(format!("no storage node is in region `{region:.100}`; {advice}")))
 }

@@ -205,7 +205,7 @@ impl ControlLoop<'_> {
             self.leader.consensus.read(|it| (it.range_count(), it.ranges().next().cloned()));
         let range = match stored {
             (0, _) => {
-                let connected: Option<NodeId> = self.leader.sessions.lock().node_ids().next();
+                let connected = self.leader.sessions.lock().lowest_node_id();
                 let Some(node_id) = connected else { return Ok(None) };
                 match self.propose(Command::BootstrapFirstRange { node_id }).await? {
                     Some(Response::FirstRange { range, .. }) => Some(range),

@@ -14,9 +14,9 @@ const PROBLEMS_NAMED_MAX: usize = 10;
 /// A gateway that has not answered by this time is taken to be down. The caller gives one attempt three seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// The probes that wait for answers, by the name of their file.
+/// The probes that wait for answers, ordered by the name of their file.
 #[derive(Default)]
-pub(crate) struct FolderProbes(watch::Sender<BTreeMap<String, OpenProbe>>);
+pub(crate) struct FolderProbes(watch::Sender<Vec<OpenProbe>>);
 
 struct OpenProbe {
     probe: FolderProbe,
@@ -24,31 +24,36 @@ struct OpenProbe {
     answers: BTreeMap<u64, String>,
 }
 
+fn position(probes: &[OpenProbe], file: &str) -> Result<usize, usize> {
+    probes.binary_search_by(|open| open.probe.file.as_str().cmp(file))
+}
+
 /// Removes a probe when its call ends.
 struct Registration<'a>(&'a FolderProbes, String);
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.0.0.send_modify(|probes| drop(probes.remove(&self.1)));
+        self.0.0.send_modify(|probes| probes.retain(|open| open.probe.file != self.1));
     }
 }
 
 impl FolderProbes {
     pub(crate) fn open(&self) -> Vec<FolderProbe> {
-        self.0.borrow().values().map(|open| open.probe.clone()).collect()
+        self.0.borrow().iter().map(|open| open.probe.clone()).collect()
     }
 
     /// Returns when the next probe begins.
     pub(crate) async fn next_probe(&self) {
-        let known: Vec<String> = self.0.borrow().keys().cloned().collect();
+        let known = self.open();
+        let is_new = |open: &OpenProbe| known.iter().all(|it| it.file != open.probe.file);
         let mut changes = self.0.subscribe();
-        drop(changes.wait_for(|probes| probes.keys().any(|file| !known.contains(file))).await);
+        drop(changes.wait_for(|probes| probes.iter().any(is_new)).await);
     }
 
     pub(crate) fn answer(&self, FolderProbeAnswer { file, sender, problem }: FolderProbeAnswer) {
         self.0.send_modify(|probes| {
-            if let Some(open) = probes.get_mut(&file) {
-                open.answers.insert(sender, problem);
+            if let Ok(at) = position(probes, &file) {
+                probes[at].answers.insert(sender, problem);
             }
         });
     }
@@ -59,8 +64,8 @@ impl LeaderState {
     pub(crate) fn probed_gateways(&self) -> usize {
         let gateways = self.gateways.lock();
         let newest = gateways
-            .values()
-            .map(|it| FeatureLevel::from_wire(it.supported.unwrap_or_default().max));
+            .iter()
+            .map(|(_, it)| FeatureLevel::from_wire(it.supported.unwrap_or_default().max));
         newest.filter(|level| *level >= FeatureLevel::SIXTH).count()
     }
 
@@ -71,14 +76,20 @@ impl LeaderState {
             return None;
         }
         let open = OpenProbe { probe, answers: BTreeMap::new() };
-        probes.send_modify(|probes| drop(probes.insert(file.clone(), open)));
+        probes.send_modify(|probes| match position(probes, &file) {
+            Ok(at) => probes[at] = open,
+            Err(at) => probes.insert(at, open),
+        });
         let _registration = Registration(&self.folder_probes, file.clone());
         let (expected, mut changes) = (self.probed_gateways(), probes.subscribe());
-        let answered =
-            changes.wait_for(|it| it.get(&file).is_none_or(|it| it.answers.len() >= expected));
+        let answered = changes
+            .wait_for(|all| !position(all, &file).is_ok_and(|at| all[at].answers.len() < expected));
         drop(tokio::time::timeout(ANSWER_TIMEOUT, answered).await);
         let probes = probes.borrow();
-        let problems = probes.get(&file)?.answers.values().filter(|problem| !problem.is_empty());
+        let problems = probes[position(&probes, &file).ok()?]
+            .answers
+            .values()
+            .filter(|problem| !problem.is_empty());
         Some(problems.take(PROBLEMS_NAMED_MAX).cloned().collect())
     }
 }

@@ -21,30 +21,37 @@ impl LeaderState {
         if gateways.len() >= GATEWAYS_MAX {
             return None;
         }
-        let stream = gateways.last_key_value().map_or(0, |(last, _)| last + 1);
-        gateways.insert(stream, gateway);
+        let stream = gateways.last().map_or(0, |(last, _)| last + 1);
+        gateways.push((stream, gateway));
         Some(ConnectedGateway { leader: self, stream })
     }
 
     /// The connected gateways that serve the etcd API.
     pub fn etcd_gateways(&self) -> Vec<GatewayLevels> {
-        self.gateways.lock().values().filter(|it| !it.etcd_store.is_empty()).cloned().collect()
+        let gateways = self.gateways.lock();
+        gateways
+            .iter()
+            .filter(|(_, it)| !it.etcd_store.is_empty())
+            .map(|(_, it)| it.clone())
+            .collect()
     }
 }
 
 impl ConnectedGateway<'_> {
     /// Records the target level that the gateway has acknowledged.
     pub fn set_level(&self, level: u32) {
-        if let Some(gateway) = self.leader.gateways.lock().get_mut(&self.stream) {
-            gateway.acknowledged = level;
+        let mut gateways = self.leader.gateways.lock();
+        if let Ok(at) = gateways.binary_search_by_key(&self.stream, |(stream, _)| *stream) {
+            gateways[at].1.acknowledged = level;
         }
+        drop(gateways);
         self.leader.wake.notify_one();
     }
 }
 
 impl Drop for ConnectedGateway<'_> {
     fn drop(&mut self) {
-        self.leader.gateways.lock().remove(&self.stream);
+        self.leader.gateways.lock().retain(|(stream, _)| *stream != self.stream);
         self.leader.wake.notify_one();
     }
 }

@@ -27,11 +27,14 @@ pub(super) fn record(
     found: &Assessment<'_>,
     absent: BTreeSet<NodeId>,
 ) -> Option<PowerFailure> {
-    let rejoining = || found.affected.iter().filter(|it| it.rejoining);
-    let ranges: BTreeSet<_> = rejoining().map(|it| it.range.range_id).collect();
+    let (mut ranges, mut nodes) = (BTreeSet::new(), BTreeSet::new());
+    for replica in found.affected.iter().filter(|it| it.rejoining) {
+        ranges.insert(replica.range.range_id);
+        nodes.insert(replica.node_id);
+    }
     (!ranges.is_empty()).then(|| PowerFailure {
         recovered_at: leader.consensus.read(recent_time),
-        nodes: rejoining().map(|it| it.node_id).collect(),
+        nodes,
         ranges: ranges.len() as u64,
         absent,
     })

@@ -17,7 +17,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{
     Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Timestamp,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -46,7 +46,7 @@ struct RecoveryDriver<'a> {
     leader: &'a LeaderState,
     round: u64,
     /// For the next round.
-    commands: BTreeMap<NodeId, wire::RecoveryRound>,
+    commands: HashMap<NodeId, wire::RecoveryRound>,
     electing_since: Option<Instant>,
     first_survey_at: Option<Instant>,
     /// The last round has found that ranges must be recovered after a power failure. Nodes answer one after the other,
@@ -59,7 +59,7 @@ pub(super) async fn run(leader: &LeaderState) {
     let mut driver = RecoveryDriver {
         leader,
         round: 0,
-        commands: BTreeMap::new(),
+        commands: HashMap::new(),
         electing_since: None,
         first_survey_at: None,
         is_power_failure_found: false,
@@ -141,8 +141,13 @@ impl RecoveryDriver<'_> {
             return nodes.difference(&absent).chain(&found.affected_nodes).copied().collect();
         }
         // A recovered placement may not know all nodes.
-        let named = survivors.iter().flat_map(|it| &it.range.replicas).map(|it| &it.node_id);
-        nodes.iter().chain(named).copied().collect()
+        let mut awaited = nodes.clone();
+        for survivor in survivors {
+            for replica in &survivor.range.replicas {
+                awaited.insert(replica.node_id);
+            }
+        }
+        awaited
     }
 
     /// Succeeds if every awaited node that is not lost has answered.
@@ -213,7 +218,11 @@ impl RecoveryDriver<'_> {
         while !pending.is_empty() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
             let received = std::mem::take(&mut *leader.recovery.surveys.lock());
-            surveys.extend(received.into_iter().filter(|(_, survey)| survey.round == round));
+            for (node_id, survey) in received {
+                if survey.round == round {
+                    surveys.insert(node_id, survey);
+                }
+            }
             pending.retain(|id| !surveys.contains_key(id) && leader.view.lock().is_connected(*id));
         }
         surveys
@@ -248,12 +257,15 @@ impl RecoveryDriver<'_> {
         {
             return;
         }
-        let ranges =
-            surveys.values().flat_map(|it| &it.replicas).filter_map(|it| it.range.as_ref());
-        let ids = ranges
-            .flat_map(|range| range.replicas.iter().map(|it| it.replica_id.max(range.range_id)));
-        let id_max = ids.max().unwrap_or(0);
-        let newest = Timestamp(surveys.values().map(|it| it.newest_version).max().unwrap_or(0));
+        let (mut id_max, mut newest) = (0, Timestamp::ZERO);
+        for survey in surveys.values() {
+            newest = newest.max(Timestamp(survey.newest_version));
+            for range in survey.replicas.iter().filter_map(|it| it.range.as_ref()) {
+                for replica in &range.replicas {
+                    id_max = replica.replica_id.max(range.range_id).max(id_max);
+                }
+            }
+        }
         let now_ms = rangedb_types::WallClock::now_ms(&rangedb_host::SystemClock::new());
         if self.propose(Command::raise_counters(id_max, newest, now_ms)).await.is_ok() {
             tracing::info!(nodes = surveys.len(), id_max, %newest, "placement is recovered");
@@ -389,8 +401,14 @@ impl RecoveryDriver<'_> {
 
 fn lost_and_other_nodes(state: &State) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
     let mut lost = state.unfinished_recovery().unwrap_or_default().lost;
-    lost.extend(state.nodes().filter(|it| it.state == NodeState::Removed).map(|it| it.node_id));
-    let others = state.nodes().map(|it| it.node_id).filter(|id| !lost.contains(id)).collect();
+    let mut others = BTreeSet::new();
+    for node in state.nodes() {
+        if node.state == NodeState::Removed {
+            lost.insert(node.node_id);
+        } else if !lost.contains(&node.node_id) {
+            others.insert(node.node_id);
+        }
+    }
     (lost, others)
 }
 

@@ -5,7 +5,7 @@
 use crate::leader::view::SessionId;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::NodeId;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -25,7 +25,7 @@ pub struct Session {
 
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    open: BTreeMap<NodeId, Session>,
+    open: HashMap<NodeId, Session>,
     last_id: u64,
 }
 
@@ -57,8 +57,8 @@ impl Sessions {
         }
     }
 
-    pub(super) fn node_ids(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.open.keys().copied()
+    pub(super) fn lowest_node_id(&self) -> Option<NodeId> {
+        self.open.keys().min().copied()
     }
 
     /// True if the node has a stream whose queue is at most half full. The rest is for commands that are not repeated.
@@ -92,9 +92,9 @@ mod tests {
         let new = sessions.open(node, outgoing, CancellationToken::new());
         assert!(old.ended.is_cancelled() && !new.ended.is_cancelled());
         sessions.close(&old);
-        assert_eq!(sessions.node_ids().collect::<Vec<_>>(), [node]);
+        assert_eq!(sessions.lowest_node_id(), Some(node));
         sessions.close(&new);
-        assert_eq!(sessions.node_ids().count(), 0);
+        assert_eq!(sessions.lowest_node_id(), None);
     }
 
     #[test]

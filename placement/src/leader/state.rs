@@ -42,9 +42,9 @@ pub struct LeaderState {
     pub(super) since: MonotonicTime,
     pub(super) deployment: Deployment,
     /// The nodes that have registered in this term. Only kept within `dev`.
-    registered: Mutex<BTreeSet<u64>>,
-    /// The connected gateways, by the number of their stream.
-    pub(super) gateways: Mutex<BTreeMap<u64, wire::GatewayLevels>>,
+    registered: Mutex<BTreeSet<NodeId>>,
+    /// The connected gateways, ordered by the number of their stream.
+    pub(super) gateways: Mutex<Vec<(u64, wire::GatewayLevels)>>,
     pub(super) view: Mutex<View>,
     pub(super) sessions: Mutex<Sessions>,
     pub(super) operators: Mutex<OperatorController>,
@@ -204,7 +204,7 @@ impl LeaderState {
     /// Begins the session of a node that has registered.
     pub fn open_session(&self, node_id: NodeId, commands: CommandSender) -> Session {
         if self.deployment == Deployment::Dev {
-            self.registered.lock().insert(node_id.get());
+            self.registered.lock().insert(node_id);
         }
         // The registration may have changed the node's address.
         self.publish_changes();
@@ -284,7 +284,7 @@ impl LeaderState {
         // The stored addresses of a copied `dev` folder may be those of its running original.
         let registered = (self.deployment == Deployment::Dev).then(|| self.registered.lock());
         if let Some(registered) = &registered {
-            addresses.nodes.retain(|node| registered.contains(&node.node_id));
+            addresses.nodes.retain(|node| registered.contains(&NodeId(node.node_id)));
         }
         let levels = self.consensus.read(|state| state.levels());
         self.levels.send_if_modified(|published| {

@@ -139,7 +139,7 @@ impl LeaderState {
             processes.extend(state.present_nodes().map(|node| node_process(node, view)));
             state.levels()
         });
-        processes.extend(self.gateways.lock().values().map(gateway_process));
+        processes.extend(self.gateways.lock().iter().map(|(_, it)| gateway_process(it)));
         let gateways_known = self.now().since(self.since) >= GATEWAY_CONNECT_TIME;
         Upgrade::new(levels, processes, gateways_known)
     }

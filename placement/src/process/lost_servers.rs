@@ -46,19 +46,24 @@ impl LostServers {
         rewinds: bool,
     ) -> Result<Self, LossError> {
         check_addresses(state, own, addresses)?;
-        let (lost, left): (Vec<_>, Vec<_>) =
-            state.present_nodes().partition(|node| addresses.contains(&node.address));
-        let lost: BTreeSet<_> = lost.iter().map(|node| node.node_id).collect();
+        let (mut lost, mut survivors) = (BTreeSet::new(), BTreeSet::new());
+        for node in state.present_nodes() {
+            if addresses.contains(&node.address) {
+                lost.insert(node.node_id);
+            } else if node.address != own {
+                survivors.insert(node.address.clone());
+            }
+        }
         let is_gone = |id: NodeId| {
             lost.contains(&id) || state.node(id).is_some_and(|it| it.state == NodeState::Removed)
         };
-        let ranges_without_majority =
-            state.ranges().filter(|it| !is_majority(it, |voter| !is_gone(voter.node_id))).count();
-        let spans_without_survivor: Vec<_> = state
-            .ranges()
-            .filter(|range| range.replicas.iter().all(|replica| is_gone(replica.node_id)))
-            .map(|range| range.span.clone())
-            .collect();
+        let (mut ranges_without_majority, mut spans_without_survivor) = (0_usize, Vec::new());
+        for range in state.ranges() {
+            ranges_without_majority += usize::from(!is_majority(range, |it| !is_gone(it.node_id)));
+            if range.replicas.iter().all(|replica| is_gone(replica.node_id)) {
+                spans_without_survivor.push(range.span.clone());
+            }
+        }
         let members = || state.members().map(|member| &member.address);
         let members_left = members().filter(|it| !addresses.contains(it)).count();
         let is_new = !lost.is_empty() || members_left < members().count();
@@ -74,7 +79,7 @@ impl LostServers {
         }
         let is_other = |address: &&String| *address != own && !addresses.contains(address);
         Ok(Self {
-            survivors: left.iter().map(|node| &node.address).filter(is_other).cloned().collect(),
+            survivors,
             surviving_members: members().filter(is_other).cloned().collect(),
             recovery: RangeRecovery {
                 lost,
@@ -89,9 +94,11 @@ impl LostServers {
 }
 
 fn check_addresses(state: &State, own: &str, addresses: &[String]) -> Result<(), LossError> {
-    let nodes = state.nodes().map(|node| node.address.as_str());
-    let known: BTreeSet<_> = nodes.chain(state.members().map(|it| it.address.as_str())).collect();
-    let others: Vec<_> = known.into_iter().filter(|it| *it != own && !it.is_empty()).collect();
+    let mut others: Vec<_> = state.nodes().map(|node| node.address.as_str()).collect();
+    others.extend(state.members().map(|member| member.address.as_str()));
+    others.retain(|it| *it != own && !it.is_empty());
+    others.sort_unstable();
+    others.dedup();
     match addresses.iter().find(|address| !others.contains(&address.as_str())).cloned() {
         None => Ok(()),
         Some(address) if address == own => Err(LossError::OwnAddress(address)),

@@ -55,13 +55,13 @@ impl OperatorController {
         replicas: impl Fn(RangeId) -> usize,
         now: MonotonicTime,
     ) {
-        let mut before = std::mem::take(&mut self.running);
+        let before = std::mem::take(&mut self.running);
         for operator in plan {
             // While the epoch is the same the first target stays for a while: a second one would race with it.
-            let same = before.remove(&operator.range_id).filter(|old| {
+            let same = before.get(&operator.range_id).filter(|old| {
                 old.operator.epoch == operator.epoch && !old.is_replaced_by(&operator, now)
             });
-            let entry = match same {
+            let entry = match same.cloned() {
                 Some(old) => RunningOperator {
                     operator: Operator { leader: operator.leader, ..old.operator },
                     ..old

@@ -13,8 +13,8 @@ pub use scatter::scatter;
 
 use crate::state::{Goal, RangeJob, SplitMethod, have_gap};
 use rangedb_planner::{ClusterView, JobPlanner, NextStep, Operator, Policy, SplitAt, Step, Wanted};
-use rangedb_types::{Epoch, MonotonicTime, NodeId, RangeId};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use rangedb_types::{Epoch, MonotonicTime, RangeId};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -62,12 +62,12 @@ struct RunningStep {
 /// Progress and results of the jobs; the jobs themselves are in the replicated state.
 #[derive(Debug, Default)]
 pub struct RangeJobs {
-    running: BTreeMap<RangeId, RunningJob>,
+    running: HashMap<RangeId, RunningJob>,
     finished: VecDeque<(MonotonicTime, FinishedJob)>,
     /// The ids that splits at many keys have used, by the first id of each block: its end, and since when.
     id_blocks: BTreeMap<u64, (u64, MonotonicTime)>,
     /// When a split by load was last planned for a range.
-    load_splits: BTreeMap<RangeId, MonotonicTime>,
+    load_splits: HashMap<RangeId, MonotonicTime>,
 }
 
 impl RangeJobs {
@@ -76,22 +76,22 @@ impl RangeJobs {
         for job in jobs {
             move_span::keep_pieces_apart(job, view);
         }
-        let is_split = |job: &&RangeJob| matches!(job.goal, Goal::Split { .. });
-        let by_jobs = jobs.iter().chain(self.succeeded()).filter(is_split).map(|job| job.range_id);
-        let split: BTreeSet<RangeId> = by_jobs.chain(self.load_splits.keys().copied()).collect();
-        if split.is_empty() && self.id_blocks.is_empty() {
+        let (mut split, mut keys) = (BTreeSet::new(), BTreeSet::new());
+        for job in jobs.iter().chain(self.succeeded()) {
+            let Goal::Split { at, .. } = &job.goal else { continue };
+            split.insert(job.range_id);
+            if let SplitMethod::Key(key) = at {
+                keys.insert(&key.0[..]);
+            }
+        }
+        if split.is_empty() && self.load_splits.is_empty() && self.id_blocks.is_empty() {
             return;
         }
-        let keys: BTreeSet<&[u8]> = (jobs.iter().chain(self.succeeded()))
-            .filter_map(|job| match &job.goal {
-                Goal::Split { at: SplitMethod::Key(key), .. } => Some(&key.0[..]),
-                _ => None,
-            })
-            .collect();
         for range in &mut view.ranges {
             let range_id = range.descriptor.range_id;
             let block = self.id_blocks.range(..=range_id.get()).next_back();
             if split.contains(&range_id)
+                || self.load_splits.contains_key(&range_id)
                 || keys.contains(&range.descriptor.span.start[..])
                 || block.is_some_and(|(_, (end, _))| range_id.get() < *end)
             {
@@ -110,13 +110,12 @@ impl RangeJobs {
 
     /// Keeps the planner from moving leaderships, for balance, that a job has just transferred.
     pub fn pin_transferred_leaders(&self, view: &mut ClusterView) {
-        let transferred: BTreeMap<RangeId, NodeId> = self
-            .succeeded()
-            .filter_map(|job| match job.goal {
-                Goal::TransferLeader { to } => Some((job.range_id, to)),
-                _ => None,
-            })
-            .collect();
+        let mut transferred = HashMap::new();
+        for job in self.succeeded() {
+            if let Goal::TransferLeader { to } = job.goal {
+                transferred.insert(job.range_id, to);
+            }
+        }
         if transferred.is_empty() {
             return;
         }
@@ -136,8 +135,11 @@ impl RangeJobs {
         now: MonotonicTime,
     ) -> Vec<FinishedJob> {
         let mut before = std::mem::take(&mut self.running);
-        let by_load = plan.iter().filter(|it| it.step == Step::Split { at: SplitAt::Load });
-        self.load_splits.extend(by_load.map(|operator| (operator.range_id, now)));
+        for operator in &*plan {
+            if operator.step == (Step::Split { at: SplitAt::Load }) {
+                self.load_splits.insert(operator.range_id, now);
+            }
+        }
         if jobs.is_empty() {
             return Vec::new();
         }
@@ -174,14 +176,17 @@ impl RangeJobs {
         finished
     }
 
-    /// Forgets results that have expired. Returns their ranges, which the planner may merge and balance again.
+    /// Forgets results that have expired. Returns their ranges in any order. The planner may merge and balance
+    /// them again.
     pub fn drop_old_results(&mut self, now: MonotonicTime) -> Vec<RangeId> {
         let old = self.finished.partition_point(|(at, _)| now.since(*at) >= FINISHED_KEPT_FOR);
         let mut ranges: Vec<_> =
             self.finished.drain(..old).map(|(_, it)| it.job.range_id).collect();
-        let by_load =
-            self.load_splits.extract_if(.., |_, at| now.since(*at) >= LOAD_SPLIT_KEPT_FOR);
-        ranges.extend(by_load.map(|(range_id, _)| range_id));
+        for (range_id, _) in
+            self.load_splits.extract_if(|_, at| now.since(*at) >= LOAD_SPLIT_KEPT_FOR)
+        {
+            ranges.push(range_id);
+        }
         while let Some(block) = self.id_blocks.first_entry()
             && now.since(block.get().1) >= FINISHED_KEPT_FOR
         {
@@ -194,7 +199,9 @@ impl RangeJobs {
 
     /// Keeps the results of jobs that were removed from the replicated state.
     pub fn record_finished(&mut self, finished: Vec<FinishedJob>, now: MonotonicTime) {
-        self.finished.extend(finished.into_iter().map(|finished| (now, finished)));
+        for job in finished {
+            self.finished.push_back((now, job));
+        }
         while self.finished.len() > FINISHED_MAX {
             self.finished.pop_front();
         }
@@ -328,7 +335,10 @@ impl Round {
     }
 
     fn apply(self, plan: &mut Vec<Operator>) {
-        let own: BTreeSet<_> = self.operators.iter().map(|operator| operator.range_id).collect();
+        let mut own = BTreeSet::new();
+        for operator in &self.operators {
+            own.insert(operator.range_id);
+        }
         plan.retain(|planned| {
             let has_priority = matches!(planned.step, Step::LeaveJoint | Step::AbortMerge { .. });
             let is_locked = self.locked.contains(&planned.range_id)

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use plan::{MemberFacts, NodeFacts, SeatStep, VOTERS_MIN};
 use rangedb_host::poll_pause;
 use rangedb_types::MonotonicTime;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -28,7 +28,7 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct SeatProgress {
     /// By address. Only addresses of nodes are recorded, which bounds their number.
-    reports: Mutex<BTreeMap<String, (ServerReport, MonotonicTime)>>,
+    reports: Mutex<HashMap<String, (ServerReport, MonotonicTime)>>,
     /// Why the steps of the last round have failed.
     pub(crate) refusal: Mutex<Option<String>>,
 }

@@ -5,7 +5,7 @@ use crate::consensus::{Consensus, MemberRole};
 use rangedb_proto::internal::v1::CallerReport;
 use rangedb_proto::v1::BrokenLink;
 use rangedb_types::{MonotonicTime, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ type Link = (String, String);
 pub struct ArrivingCalls {
     pub reports: Vec<Arc<CallerReport>>,
     /// The addresses of the members that answer the leader or call it, including its own.
-    running_members: BTreeSet<String>,
+    running_members: Vec<String>,
     /// The links from the leader to the members that call it and do not answer it.
     from_leader: Vec<Link>,
 }
@@ -36,7 +36,7 @@ impl ArrivingCalls {
             let (answers, is_calling) =
                 (member.role != MemberRole::Down, calling.contains(&member.id));
             if answers || is_calling {
-                calls.running_members.insert(member.address.clone());
+                calls.running_members.push(member.address.clone());
             }
             if let Some(own) = own.filter(|_| is_calling && !answers) {
                 calls.from_leader.push((own.address.clone(), member.address.clone()));
@@ -46,9 +46,13 @@ impl ArrivingCalls {
     }
 }
 
-/// Since when each link has been broken.
+/// The broken links in order, and since when each has been broken.
 #[derive(Debug, Default)]
-pub struct BrokenLinks(BTreeMap<Link, MonotonicTime>);
+pub struct BrokenLinks(Vec<(Link, MonotonicTime)>);
+
+fn position(links: &[(Link, MonotonicTime)], from: &str, to: &str) -> Result<usize, usize> {
+    links.binary_search_by(|(link, _)| (link.0.as_str(), link.1.as_str()).cmp(&(from, to)))
+}
 
 impl BrokenLinks {
     /// `live` has the addresses of the nodes whose heartbeats arrive, and `pings` their results with each other.
@@ -59,26 +63,41 @@ impl BrokenLinks {
         calls: &ArrivingCalls,
         now: MonotonicTime,
     ) {
-        let failed = pings.iter().filter(|ping| ping.failure.is_some());
-        let of_nodes = failed.filter_map(|ping| Some((live.get(&ping.from)?, live.get(&ping.to)?)));
-        let of_callers = calls.reports.iter().flat_map(|report| {
-            let nodes = report.unreached_node_ids.iter().filter_map(|id| live.get(&NodeId(*id)));
-            let members = report.unreached_members.iter();
-            let members = members.filter(|address| calls.running_members.contains(*address));
-            nodes.chain(members).map(|to| (&report.address, to))
-        });
-        let links = of_nodes.chain(of_callers).map(|(from, to)| (from.clone(), to.clone()));
-        let links = calls.from_leader.iter().cloned().chain(links).take(LINKS_MAX);
-        let with_beginning = |link: Link| {
-            let since = self.0.get(&link).copied().unwrap_or(now);
-            (link, since)
+        let (before, mut count) = (std::mem::take(&mut self.0), 0);
+        let mut add = |from: &String, to: &String| {
+            count += 1;
+            if count <= LINKS_MAX
+                && let Err(at) = position(&self.0, from, to)
+            {
+                let since = position(&before, from, to).map_or(now, |known| before[known].1);
+                self.0.insert(at, ((from.clone(), to.clone()), since));
+            }
         };
-        self.0 = links.map(with_beginning).collect();
+        for (from, to) in &calls.from_leader {
+            add(from, to);
+        }
+        for ping in pings {
+            if let (Some(_), Some(from), Some(to)) =
+                (&ping.failure, live.get(&ping.from), live.get(&ping.to))
+            {
+                add(from, to);
+            }
+        }
+        for report in &calls.reports {
+            for to in report.unreached_node_ids.iter().filter_map(|id| live.get(&NodeId(*id))) {
+                add(&report.address, to);
+            }
+            for to in
+                report.unreached_members.iter().filter(|it| calls.running_members.contains(it))
+            {
+                add(&report.address, to);
+            }
+        }
     }
 
     /// The links that have been broken for seconds.
     pub fn lasting(&self, now: MonotonicTime) -> Vec<BrokenLink> {
-        let lasting = self.0.iter().filter(|(_, since)| now.since(**since) >= LISTED_AFTER);
+        let lasting = self.0.iter().filter(|(_, since)| now.since(*since) >= LISTED_AFTER);
         let to_wire =
             |(from, to): &Link| BrokenLink { from_address: from.clone(), to_address: to.clone() };
         lasting.map(|(link, _)| to_wire(link)).collect()

@@ -7,7 +7,7 @@
 use super::{SUSPECT_AFTER, View};
 use rangedb_proto::internal::v1::CallerReport;
 use rangedb_types::{MonotonicTime, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ struct Unreached {
 
 #[derive(Debug, Default)]
 pub(super) struct GatewayReach {
-    nodes: BTreeMap<NodeId, Unreached>,
+    nodes: HashMap<NodeId, Unreached>,
 }
 
 impl GatewayReach {

@@ -24,26 +24,23 @@ impl View {
         calls: &ArrivingCalls,
         now: MonotonicTime,
     ) {
-        let is_alive = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|it| it.is_live(now));
-        let live: BTreeMap<NodeId, String> = state
-            .present_nodes()
-            .filter(|node| is_alive(&node.node_id))
-            .map(|node| (node.node_id, node.address.clone()))
-            .collect();
-        let reports: Vec<ContactReport> = live
-            .keys()
-            .filter_map(|from| self.nodes.get(from).map(|node| (from, node)))
-            .flat_map(|(from, node)| {
-                node.peers.iter().map(|contact| ContactReport {
-                    from: *from,
-                    to: NodeId(contact.node_id),
-                    address: contact.address.clone(),
-                    failure: Some(contact.failure.clone()).filter(|failure| !failure.is_empty()),
-                })
-            })
-            // A failure to reach a dead node says nothing about the node that tried.
-            .filter(|report| live.contains_key(&report.to))
-            .collect();
+        let mut live = BTreeMap::new();
+        for node in state.present_nodes() {
+            if self.nodes.get(&node.node_id).is_some_and(|it| it.is_live(now)) {
+                live.insert(node.node_id, node.address.clone());
+            }
+        }
+        let mut reports = Vec::new();
+        for &from in live.keys() {
+            for contact in &self.nodes[&from].peers {
+                let (to, address) = (NodeId(contact.node_id), contact.address.clone());
+                let failure = Some(contact.failure.clone()).filter(|failure| !failure.is_empty());
+                // A failure to reach a dead node says nothing about the node that tried.
+                if live.contains_key(&to) {
+                    reports.push(ContactReport { from, to, address, failure });
+                }
+            }
+        }
         self.gateway_reach.update(&live.keys().copied().collect(), &calls.reports, now);
         self.broken_links.update(&live, &reports, calls, now);
         if self.reachability.update(&live, &reports, now) {
@@ -64,16 +61,17 @@ impl View {
 
     /// Finds learners that do not receive their data.
     pub fn update_learners(&mut self, dead_after: Duration, now: MonotonicTime) {
-        let sending = self.nodes.iter().filter(|(_, node)| node.session.is_some());
-        let snapshots: BTreeMap<ReplicaId, String> = sending
-            .flat_map(|(from, node)| node.snapshots.iter().map(move |attempt| (from, attempt)))
-            // A former leader reports its failures for a while; they do not concern the attempts of the present one.
-            .filter(|(from, attempt)| {
+        let mut snapshots = BTreeMap::new();
+        for (from, node) in &self.nodes {
+            for attempt in &node.snapshots {
+                // A former leader reports its failures for a while; they do not concern the present one.
                 let range = self.ranges.get(&RangeId(attempt.range_id));
-                range.is_some_and(|range| range.leader == Some(**from))
-            })
-            .map(|(_, attempt)| (ReplicaId(attempt.to_replica_id), attempt.failure.clone()))
-            .collect();
+                if node.session.is_some() && range.is_some_and(|range| range.leader == Some(*from))
+                {
+                    snapshots.insert(ReplicaId(attempt.to_replica_id), attempt.failure.clone());
+                }
+            }
+        }
         let is_new_term = now.since(self.since) < LEARNER_DISCOVERY;
         let failed_after = if is_new_term { dead_after.max(FAILED_AFTER) } else { FAILED_AFTER };
         let (nodes, reachability) = (&self.nodes, &self.reachability);
@@ -161,20 +159,24 @@ impl View {
     /// Adds failed learners, avoided nodes and the leader's cooldown to the view of a range.
     pub(super) fn with_health(
         &self,
-        range: RangeView,
+        mut range: RangeView,
         reported: &ReportedRange,
         now: MonotonicTime,
     ) -> RangeView {
-        let learners = range.descriptor.replicas.iter().map(|replica| replica.replica_id);
-        let failed_learners = learners
-            .filter_map(|id| self.learners.failure(id).map(|why| (id, why.to_owned())))
-            .collect();
+        for replica in &range.descriptor.replicas {
+            if let Some(why) = self.learners.failure(replica.replica_id) {
+                range.failed_learners.insert(replica.replica_id, why.to_owned());
+            }
+        }
         let range_id = range.descriptor.range_id;
-        let retriable_nodes = self.learners.retriable_nodes(range_id, now).collect();
-        let avoided_nodes = self.learners.avoided_nodes(range_id);
-        let avoided_nodes = avoided_nodes.map(|(node_id, why)| (node_id, why.to_owned())).collect();
-        let leader_cooldown =
+        for node_id in self.learners.retriable_nodes(range_id, now) {
+            range.retriable_nodes.insert(node_id);
+        }
+        for (node_id, why) in self.learners.avoided_nodes(range_id) {
+            range.avoided_nodes.insert(node_id, why.to_owned());
+        }
+        range.leader_cooldown =
             reported.leader_since.is_some_and(|at| now.since(at) < LEADER_COOLDOWN);
-        RangeView { failed_learners, avoided_nodes, retriable_nodes, leader_cooldown, ..range }
+        range
     }
 }

@@ -10,7 +10,7 @@ use rangedb_planner::Liveness;
 use rangedb_proto::coverage::coverage;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{MonotonicTime, Span};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 /// Time between two rounds while neither rules nor nodes change, and while writes wait for an allowance.
@@ -26,7 +26,7 @@ pub struct KeyspaceUse {
     pub disk_bytes: u64,
 }
 
-pub(super) fn reported_uses(heartbeat: &wire::Heartbeat) -> BTreeMap<Vec<u8>, wire::KeyspaceUse> {
+pub(super) fn reported_uses(heartbeat: &wire::Heartbeat) -> HashMap<Vec<u8>, wire::KeyspaceUse> {
     heartbeat.keyspaces.iter().map(|it| (it.prefix.to_vec(), it.clone())).collect()
 }
 
@@ -35,9 +35,11 @@ pub(super) fn reported_uses(heartbeat: &wire::Heartbeat) -> BTreeMap<Vec<u8>, wi
 pub struct KeyspaceShares {
     /// Ordered by prefix.
     keyspaces: Vec<Keyspace>,
-    /// The allowances in the order of the key spaces. They refer to a counter of the node's process, so they are valid
-    /// for one stream only.
-    nodes: BTreeMap<SessionId, Vec<Option<wire::KeyspaceAllowance>>>,
+    /// The streams of the nodes, in ascending order.
+    sessions: Vec<SessionId>,
+    /// The allowances of each stream, in the order of the key spaces. They refer to a counter of the node's process, so
+    /// they are valid for one stream only.
+    allowances: Vec<Vec<Option<wire::KeyspaceAllowance>>>,
     /// Every node has confirmed an earlier round with the same rules.
     is_confirmed: bool,
     round: u64,
@@ -50,7 +52,7 @@ impl KeyspaceShares {
         &self,
         session: SessionId,
     ) -> Option<Vec<(&Keyspace, Option<wire::KeyspaceAllowance>)>> {
-        let allowances = self.nodes.get(&session)?;
+        let allowances = &self.allowances[self.sessions.binary_search(&session).ok()?];
         Some(self.keyspaces.iter().zip(allowances.iter().copied()).collect())
     }
 
@@ -64,8 +66,6 @@ impl KeyspaceShares {
         self.is_confirmed && published == state.keyspace(prefix)
     }
 }
-
-type ReportingNodes<'a> = BTreeMap<SessionId, &'a ReportedNode>;
 
 impl View {
     /// How much of a key space is stored. While a leadership moves, two nodes report its range or none does; then this is
@@ -88,13 +88,19 @@ impl View {
 
     /// Called after each report. Drops key spaces that no connected node reports.
     pub(super) fn update_complete_uses(&mut self) {
-        let connected = self.nodes.values().filter(|node| node.session.is_some());
-        let prefixes: BTreeSet<_> = connected.flat_map(|node| node.keyspaces.keys()).collect();
-        let uses = prefixes.into_iter().filter_map(|prefix| match self.reported_use(prefix) {
-            (sum, true) => Some((prefix.clone(), sum)),
-            (_, false) => Some((prefix.clone(), *self.complete_uses.get(prefix)?)),
-        });
-        self.complete_uses = uses.collect();
+        let before = std::mem::take(&mut self.complete_uses);
+        let mut seen = BTreeSet::new();
+        for node in self.nodes.values().filter(|node| node.session.is_some()) {
+            for prefix in node.keyspaces.keys() {
+                if !seen.insert(prefix.as_slice()) {
+                    continue;
+                }
+                let (sum, is_complete) = self.reported_use(prefix);
+                if let Some(known) = is_complete.then_some(sum).or(before.get(prefix).copied()) {
+                    self.complete_uses.insert(prefix.clone(), known);
+                }
+            }
+        }
     }
 
     /// The round after `last`; `None` if it is not due, or while a node that is up has not reported to this leader of
@@ -105,17 +111,16 @@ impl View {
         last: &KeyspaceShares,
         now: MonotonicTime,
     ) -> Option<KeyspaceShares> {
-        let reporting = self.reporting_nodes(state, now)?;
-        let is_unchanged =
-            reporting.keys().eq(last.nodes.keys()) && state.keyspaces().eq(&last.keyspaces);
+        let (sessions, reporting) = self.reporting_nodes(state, now)?;
+        let is_unchanged = sessions == last.sessions && state.keyspaces().eq(&last.keyspaces);
         if is_unchanged && !is_due(last, &reporting, now) {
             return None;
         }
         let keyspaces: Vec<_> = state.keyspaces().cloned().collect();
-        let mut nodes: BTreeMap<_, _> = reporting.keys().map(|id| (*id, Vec::new())).collect();
+        let mut of_nodes = vec![Vec::new(); sessions.len()];
         for keyspace in &keyspaces {
             let divided = is_unchanged.then(|| allowances(keyspace, &reporting)).flatten();
-            for (at, of_node) in nodes.values_mut().enumerate() {
+            for (at, of_node) in of_nodes.iter_mut().enumerate() {
                 of_node.push(divided.as_ref().map(|divided| divided[at]));
             }
         }
@@ -123,18 +128,23 @@ impl View {
         let round = (last.round + 1).max(now.0.as_nanos() as u64);
         Some(KeyspaceShares {
             keyspaces,
-            nodes,
+            sessions,
+            allowances: of_nodes,
             is_confirmed: is_unchanged,
             round,
             computed_at: now,
         })
     }
 
-    /// The nodes that are up; `None` if one of them has not reported yet. A node that has lost its stream is left out at
-    /// once: other nodes take over its ranges, and report them.
-    fn reporting_nodes(&self, state: &State, now: MonotonicTime) -> Option<ReportingNodes<'_>> {
+    /// The nodes that are up, and their streams in ascending order; `None` if one of them has not reported yet. A node
+    /// that has lost its stream is left out at once: other nodes take over its ranges, and report them.
+    fn reporting_nodes(
+        &self,
+        state: &State,
+        now: MonotonicTime,
+    ) -> Option<(Vec<SessionId>, Vec<&ReportedNode>)> {
         let dead_after = state.node_dead_after();
-        let mut reporting = BTreeMap::new();
+        let (mut sessions, mut reporting) = (Vec::new(), Vec::new());
         for node_id in state.present_nodes().map(|node| node.node_id) {
             if self.liveness(node_id, now, dead_after) != Liveness::Up {
                 continue;
@@ -142,23 +152,26 @@ impl View {
             match self.nodes.get(&node_id) {
                 Some(node) if node.session.is_none() => {}
                 Some(node) if node.full_report_received => {
-                    reporting.insert(node.session?, node);
+                    let session = node.session?;
+                    let at = sessions.partition_point(|other| *other < session);
+                    sessions.insert(at, session);
+                    reporting.insert(at, node);
                 }
                 _ => return None,
             }
         }
-        Some(reporting)
+        Some((sessions, reporting))
     }
 }
 
 /// True if all nodes have confirmed the last round, and the next one is needed.
-fn is_due(last: &KeyspaceShares, reporting: &ReportingNodes<'_>, now: MonotonicTime) -> bool {
-    if reporting.values().any(|node| node.keyspaces_round != last.round) {
+fn is_due(last: &KeyspaceShares, reporting: &[&ReportedNode], now: MonotonicTime) -> bool {
+    if reporting.iter().any(|node| node.keyspaces_round != last.round) {
         return false;
     }
     let has_limit = last.keyspaces.iter().any(|keyspace| keyspace.bytes_max > 0);
-    let mut uses = reporting.values().flat_map(|node| node.keyspaces.values());
-    let has_waiting = uses.any(|it| it.wanted_bytes > 0);
+    let has_waiting =
+        reporting.iter().any(|node| node.keyspaces.values().any(|it| it.wanted_bytes > 0));
     let interval = if has_waiting { ROUND_INTERVAL_WAITING } else { ROUND_INTERVAL };
     !last.is_confirmed || (has_limit && now.since(last.computed_at) >= interval)
 }
@@ -167,11 +180,13 @@ fn is_due(last: &KeyspaceShares, reporting: &ReportingNodes<'_>, now: MonotonicT
 /// was reported by two nodes.
 fn allowances(
     keyspace: &Keyspace,
-    reporting: &ReportingNodes<'_>,
+    reporting: &[&ReportedNode],
 ) -> Option<Vec<wire::KeyspaceAllowance>> {
     let prefix = &keyspace.prefix.0;
-    let uses: Vec<_> =
-        reporting.values().map(|node| node.keyspaces.get(prefix)).collect::<Option<_>>()?;
+    let mut uses = Vec::new();
+    for node in reporting {
+        uses.push(node.keyspaces.get(prefix)?);
+    }
     let covered = uses.iter().map(|it| it.coverage).fold(0, u64::wrapping_add);
     let is_known = keyspace.bytes_max > 0 && covered == coverage(&Span::of_prefix(prefix));
     is_known.then(|| divide(keyspace.bytes_max, &uses))

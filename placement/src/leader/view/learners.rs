@@ -7,7 +7,7 @@
 
 use super::ReportedRange;
 use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId, ReplicaRole};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 /// How long a learner may fail to make progress.
@@ -47,7 +47,7 @@ pub struct LearnerContext<'a> {
 /// All learners, and the nodes to avoid for each range.
 #[derive(Debug, Default)]
 pub struct Learners {
-    learners: BTreeMap<ReplicaId, Learner>,
+    learners: HashMap<ReplicaId, Learner>,
     avoided: BTreeMap<(RangeId, NodeId), (MonotonicTime, String)>,
 }
 
@@ -67,9 +67,9 @@ impl Learners {
                 let known = before.remove(&id);
                 if range.leader.is_none() {
                     // No leader reports about the learner; it must fail for the full time again under the next one.
-                    let kept =
-                        known.map(|learner| (id, Learner { last_healthy_at: now, ..learner }));
-                    self.learners.extend(kept);
+                    if let Some(learner) = known {
+                        self.learners.insert(id, Learner { last_healthy_at: now, ..learner });
+                    }
                     continue;
                 }
                 let mut learner = known.unwrap_or(Learner {

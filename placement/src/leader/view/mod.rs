@@ -44,7 +44,7 @@ use rangedb_types::{
 };
 use reachability::Reachability;
 use starvation::Starvation;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use usage::Usage;
 
@@ -113,7 +113,7 @@ struct ReportedNode {
     peers: Vec<wire::PeerReachability>,
     snapshots: Vec<wire::SnapshotAttempt>,
     /// How much the ranges that it leads hold of each key space with a byte limit, by prefix.
-    keyspaces: BTreeMap<Vec<u8>, wire::KeyspaceUse>,
+    keyspaces: HashMap<Vec<u8>, wire::KeyspaceUse>,
     /// The round of `KeyspaceShares` that it had adopted before it measured them.
     keyspaces_round: u64,
     indexes: Vec<wire::IndexProgress>,
@@ -169,7 +169,7 @@ pub struct View {
     learners: Learners,
     pub new_leaders: NewLeaders,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
-    complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
+    complete_uses: HashMap<Vec<u8>, KeyspaceUse>,
     pub(super) site: LeaderSite,
     /// Increases with every change of a node that concerns its ranges. Those that follow from time alone are not counted.
     pub(super) node_changes: u64,
@@ -185,21 +185,21 @@ impl View {
 
     /// Registers a node's new stream. Reports of its earlier streams are ignored from now on.
     pub fn connected(&mut self, node_id: NodeId, session: SessionId, now: MonotonicTime) {
-        let stats = self.nodes.get(&node_id).map(|node| node.stats).unwrap_or_default();
         let is_reconnected = self.nodes.contains_key(&node_id);
         let was_away = is_reconnected || now.since(self.since) >= SUSPECT_AFTER;
-        let node = ReportedNode {
+        let node = self.nodes.entry(node_id).or_default();
+        let ReportedNode { slowed_at, starvation, damaged_spans, stats, .. } = std::mem::take(node);
+        *node = ReportedNode {
             session: Some(session),
             is_reconnected,
             returned_at: was_away.then_some(now),
-            slowed_at: self.nodes.get(&node_id).and_then(|node| node.slowed_at),
-            starvation: self.nodes.get(&node_id).map(|node| node.starvation).unwrap_or_default(),
-            damaged_spans: self.nodes.remove(&node_id).unwrap_or_default().damaged_spans,
+            slowed_at,
+            starvation,
+            damaged_spans,
             last_heartbeat_at: now,
             stats,
             ..ReportedNode::default()
         };
-        self.nodes.insert(node_id, node);
         self.node_changes += 1;
     }
 
@@ -221,11 +221,10 @@ impl View {
         heartbeat: &wire::Heartbeat,
         now: MonotonicTime,
     ) -> Result<Vec<RangeDescriptor>, Malformed> {
-        let reports: Vec<_> = heartbeat
-            .ranges
-            .iter()
-            .map(|report| reported_range(node_id, report))
-            .collect::<Result<_, _>>()?;
+        let mut reports = Vec::with_capacity(heartbeat.ranges.len());
+        for report in &heartbeat.ranges {
+            reports.push(reported_range(node_id, report)?);
+        }
         let Some(node) = self.nodes.get_mut(&node_id).filter(|node| node.session == Some(session))
         else {
             return Ok(Vec::new());

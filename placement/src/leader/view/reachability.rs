@@ -6,7 +6,7 @@
 //! no other node count only where there are no other reports.
 
 use rangedb_types::{MonotonicTime, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 /// How long a majority must fail. Longer than a node may be frozen or disconnected for a moment.
@@ -47,7 +47,7 @@ struct NodeReachability {
 /// The nodes that are marked as unreachable, or about to be marked or cleared.
 #[derive(Debug, Default)]
 pub struct Reachability {
-    nodes: BTreeMap<NodeId, NodeReachability>,
+    nodes: HashMap<NodeId, NodeReachability>,
 }
 
 impl Reachability {
@@ -59,21 +59,18 @@ impl Reachability {
         reports: &[ContactReport],
         now: MonotonicTime,
     ) -> bool {
-        let connected: BTreeSet<NodeId> = reports
-            .iter()
-            .filter(|report| report.failure.is_none())
-            .map(|report| report.from)
-            .collect();
+        let mut connected = BTreeSet::new();
+        for report in reports {
+            if report.failure.is_none() {
+                connected.insert(report.from);
+            }
+        }
         let mut changed = false;
         for (node_id, address) in nodes {
-            let reports_on_node = || {
-                let on_node = reports.iter().filter(|report| report.to == *node_id);
-                on_node.filter(|report| report.address == *address)
-            };
-            let mut counted: Vec<&ContactReport> =
-                reports_on_node().filter(|report| connected.contains(&report.from)).collect();
-            if counted.is_empty() {
-                counted = reports_on_node().collect();
+            let is_on_node = |it: &&ContactReport| it.to == *node_id && it.address == *address;
+            let mut counted: Vec<&ContactReport> = reports.iter().filter(is_on_node).collect();
+            if counted.iter().any(|report| connected.contains(&report.from)) {
+                counted.retain(|report| connected.contains(&report.from));
             }
             changed |= self.update_node(*node_id, address, &counted, now);
         }
