@@ -29,7 +29,7 @@ impl Services {
 /// Adds up the costs that all gateways have reported.
 pub(super) fn call_costs(reports: &[Arc<CallerReport>]) -> ListCallCostsResponse {
     let mut listed = ListCallCostsResponse::default();
-    let (mut callers, mut prefixes) = (Vec::new(), Vec::new());
+    let (mut callers, mut prefixes) = (Vec::<&CallCost>::new(), Vec::<&CallCost>::new());
     for gateway in reports.iter().filter(|it| it.is_gateway) {
         let Some(costs) = &gateway.costs else {
             listed.missing_gateways.push(gateway.address.clone());

@@ -13,7 +13,7 @@ use rangedb_proto::internal::v1::{CallerReport, ProbeResponse};
 use rangedb_types::PlacementId;
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::starvation::ProcessorShare;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,8 +45,8 @@ pub(super) fn members_with(
 /// The calls that have recently arrived at this member.
 #[derive(Default)]
 pub(super) struct Callers {
-    /// By the id of the process.
-    reports: Mutex<BTreeMap<u64, (Instant, Arc<CallerReport>)>>,
+    /// Ordered by the id of the process.
+    reports: Mutex<Vec<(Instant, Arc<CallerReport>)>>,
     members: Mutex<Vec<(PlacementId, Instant)>>,
 }
 
@@ -64,17 +64,21 @@ impl Callers {
                 it.caller.len() + it.operation.len() + it.prefix.len() <= COST_TEXT_BYTES_MAX
             });
         }
+        if report.address.len() > ADDRESS_BYTES_MAX {
+            return;
+        }
         let mut reports = self.reports.lock();
-        let has_room = reports.len() < CALLERS_MAX || reports.contains_key(&report.process_id);
-        if has_room && report.address.len() <= ADDRESS_BYTES_MAX {
-            reports.insert(report.process_id, (now, Arc::new(report)));
+        match reports.binary_search_by_key(&report.process_id, |(_, it)| it.process_id) {
+            Ok(at) => reports[at] = (now, Arc::new(report)),
+            Err(at) if reports.len() < CALLERS_MAX => reports.insert(at, (now, Arc::new(report))),
+            Err(_) => {}
         }
     }
 
     fn recent(&self, now: Instant) -> Vec<Arc<CallerReport>> {
         let mut reports = self.reports.lock();
-        reports.retain(|_, (at, _)| now.duration_since(*at) < CALLER_KEPT);
-        reports.values().map(|(_, report)| Arc::clone(report)).collect()
+        reports.retain(|(at, _)| now.duration_since(*at) < CALLER_KEPT);
+        reports.iter().map(|(_, report)| Arc::clone(report)).collect()
     }
 
     /// The number of nodes and gateways that can call this member.

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use rangedb_host::Tasks;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{PlacementId, planted};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -33,6 +33,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A stream to one member.
 struct MemberStream {
+    id: PlacementId,
     address: String,
     store_id: StoreId,
     requests: mpsc::Sender<wire::VoteCheckRequest>,
@@ -51,7 +52,7 @@ pub(super) struct VoteChecker {
 /// The streams to the other members.
 struct VoteStreams {
     core: Arc<Core>,
-    streams: BTreeMap<PlacementId, MemberStream>,
+    streams: Vec<MemberStream>,
     readers: Tasks,
     answers: watch::Sender<Answers>,
     /// The last round that has begun.
@@ -70,7 +71,7 @@ impl VoteChecker {
     pub(super) fn new(core: Arc<Core>) -> Self {
         let streams = Mutex::new(VoteStreams {
             core: Arc::clone(&core),
-            streams: BTreeMap::new(),
+            streams: Vec::new(),
             readers: Tasks::default(),
             answers: watch::Sender::default(),
             round: 0,
@@ -153,10 +154,14 @@ impl VoteStreams {
         others.iter().copied().filter(|id| !asked.contains(id)).collect()
     }
 
+    fn stream(&self, id: PlacementId) -> Option<&MemberStream> {
+        self.streams.iter().find(|stream| stream.id == id)
+    }
+
     fn send_request(&mut self, id: PlacementId, membership: &Membership) {
         let Some(member) = membership.get_node(&id) else { return };
         let address = self.core.own.peers.get(&id).unwrap_or(&member.address);
-        let usable = self.streams.get(&id).is_some_and(|stream| {
+        let usable = self.stream(id).is_some_and(|stream| {
             let same = stream.address == *address && stream.store_id == member.store_id;
             same && (!stream.requests.is_closed() || stream.opened_at.elapsed() < RECONNECT_PAUSE)
         });
@@ -164,7 +169,7 @@ impl VoteStreams {
             let (address, store_id) = (address.clone(), member.store_id);
             self.connect(id, address, store_id);
         }
-        if let Some(stream) = self.streams.get(&id) {
+        if let Some(stream) = self.stream(id) {
             let request = wire::VoteCheckRequest { envelope: None, round: self.round };
             // A member that is so far behind would not answer in time either.
             let _full = stream.requests.try_send(request);
@@ -195,7 +200,8 @@ impl VoteStreams {
             }
         });
         let opened_at = Instant::now();
-        self.streams.insert(id, MemberStream { address, store_id, requests, opened_at });
+        self.streams.retain(|stream| stream.id != id);
+        self.streams.push(MemberStream { id, address, store_id, requests, opened_at });
     }
 }
 

@@ -6,7 +6,6 @@
 use super::view::NodeStats;
 use rangedb_types::slow_disk::STALL_MAX;
 use rangedb_types::{MonotonicTime, NodeId};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a drain waits for a node that deletes no replica, or sends no report.
@@ -14,7 +13,7 @@ const DELETION_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// For each node that has left the range map: how many replicas it reports, and since when.
 #[derive(Default)]
-pub(super) struct Drains(BTreeMap<NodeId, (Option<u64>, MonotonicTime)>);
+pub(super) struct Drains(Vec<(NodeId, Option<u64>, MonotonicTime)>);
 
 impl Drains {
     /// Takes all draining nodes without a replica in the range map, each with its report if it is connected. Returns
@@ -27,9 +26,10 @@ impl Drains {
         let (before, mut drained) = (std::mem::take(&mut self.0), Vec::new());
         for (node_id, report) in nodes {
             let replicas = report.map(|stats| stats.replicas);
-            let unchanged = before.get(&node_id).filter(|(count, _)| *count == replicas);
-            let since = unchanged.map_or(now, |(_, since)| *since);
-            self.0.insert(node_id, (replicas, since));
+            let unchanged =
+                before.iter().find(|(id, count, _)| (*id, *count) == (node_id, replicas));
+            let since = unchanged.map_or(now, |(.., since)| *since);
+            self.0.push((node_id, replicas, since));
             let is_hung = report.is_some_and(|stats| stats.disk_sync >= STALL_MAX);
             if replicas == Some(0) || is_hung || now.since(since) >= DELETION_WAIT_MAX {
                 drained.push(node_id);

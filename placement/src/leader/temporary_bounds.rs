@@ -4,7 +4,6 @@
 
 use rangedb_planner::ClusterView;
 use rangedb_types::MonotonicTime;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a bound stays after its last renewal. `SplitAtKeysRequest.temporary` promises it.
@@ -12,29 +11,35 @@ const KEPT_FOR: Duration = Duration::from_secs(20);
 /// Further bounds are not kept, which only makes their imports delay other writes.
 const BOUNDS_MAX: usize = 4_096;
 
-/// The keys at which no ranges are merged, each with the time of its last renewal.
+/// The keys at which no ranges are merged, in order, each with the time of its last renewal.
 #[derive(Debug, Default)]
-pub(crate) struct TemporaryBounds(BTreeMap<Vec<u8>, MonotonicTime>);
+pub(crate) struct TemporaryBounds(Vec<(Vec<u8>, MonotonicTime)>);
 
 impl TemporaryBounds {
     pub(crate) fn renew(&mut self, keys: &[Vec<u8>], now: MonotonicTime) {
         for key in keys {
-            if self.0.len() < BOUNDS_MAX || self.0.contains_key(key) {
-                self.0.insert(key.clone(), now);
+            match self.position(key) {
+                Ok(at) => self.0[at].1 = now,
+                Err(at) if self.0.len() < BOUNDS_MAX => self.0.insert(at, (key.clone(), now)),
+                Err(_) => {}
             }
         }
     }
 
     /// Removes and returns the bounds that were not renewed in time.
     pub(super) fn take_expired(&mut self, now: MonotonicTime) -> Vec<Vec<u8>> {
-        self.0.extract_if(.., |_, at| now.since(*at) >= KEPT_FOR).map(|(key, _)| key).collect()
+        self.0.extract_if(.., |(_, at)| now.since(*at) >= KEPT_FOR).map(|(key, _)| key).collect()
     }
 
     /// Keeps the planner from merging ranges at these bounds. It may still split and move the ranges.
     pub(super) fn pin(&self, view: &mut ClusterView) {
         for range in &mut view.ranges {
-            range.start_pinned |= self.0.contains_key(&range.descriptor.span.start);
+            range.start_pinned |= self.position(&range.descriptor.span.start).is_ok();
         }
+    }
+
+    fn position(&self, key: &[u8]) -> Result<usize, usize> {
+        self.0.binary_search_by(|(bound, _)| bound.as_slice().cmp(key))
     }
 }
 

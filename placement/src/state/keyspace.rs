@@ -91,7 +91,7 @@ impl State {
     /// The keys at which ranges must begin, because a range has one retention and one tier: the bounds of key spaces
     /// with a byte limit, a tier or a history, and of stores of the etcd API. In order, each once.
     pub fn keyspace_bounds(&self) -> Vec<Vec<u8>> {
-        let mut bounds = Vec::new();
+        let mut bounds: Vec<Vec<u8>> = Vec::new();
         let mut add = |prefix: &StoredKey| {
             let Span { start, end } = Span::of_prefix(&prefix.0);
             bounds.extend([start, end]);

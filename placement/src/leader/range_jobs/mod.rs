@@ -14,7 +14,7 @@ pub use scatter::scatter;
 use crate::state::{Goal, RangeJob, SplitMethod, have_gap};
 use rangedb_planner::{ClusterView, JobPlanner, NextStep, Operator, Policy, SplitAt, Step, Wanted};
 use rangedb_types::{Epoch, MonotonicTime, RangeId};
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -64,8 +64,8 @@ struct RunningStep {
 pub struct RangeJobs {
     running: HashMap<RangeId, RunningJob>,
     finished: VecDeque<(MonotonicTime, FinishedJob)>,
-    /// The ids that splits at many keys have used, by the first id of each block: its end, and since when.
-    id_blocks: BTreeMap<u64, (u64, MonotonicTime)>,
+    /// The blocks of ids that splits at many keys have used, in ascending order, and since when.
+    id_blocks: VecDeque<(Range<u64>, MonotonicTime)>,
     /// When a split by load was last planned for a range.
     load_splits: HashMap<RangeId, MonotonicTime>,
 }
@@ -89,11 +89,11 @@ impl RangeJobs {
         }
         for range in &mut view.ranges {
             let range_id = range.descriptor.range_id;
-            let block = self.id_blocks.range(..=range_id.get()).next_back();
+            let next = self.id_blocks.partition_point(|(ids, _)| ids.end <= range_id.get());
             if split.contains(&range_id)
                 || self.load_splits.contains_key(&range_id)
                 || keys.contains(&range.descriptor.span.start[..])
-                || block.is_some_and(|(_, (end, _))| range_id.get() < *end)
+                || self.id_blocks.get(next).is_some_and(|(ids, _)| ids.start <= range_id.get())
             {
                 range.kept_apart = true;
             }
@@ -102,9 +102,10 @@ impl RangeJobs {
 
     /// Counts the ranges with these ids as split by hand, for as long as the result of a job is kept.
     pub fn keep_new_ranges(&mut self, ids: Range<u64>, now: MonotonicTime) {
-        self.id_blocks.insert(ids.start, (ids.end, now));
+        let at = self.id_blocks.partition_point(|(known, _)| known.start < ids.start);
+        self.id_blocks.insert(at, (ids, now));
         if self.id_blocks.len() > ID_BLOCKS_MAX {
-            self.id_blocks.pop_first();
+            self.id_blocks.pop_front();
         }
     }
 
@@ -187,12 +188,12 @@ impl RangeJobs {
         {
             ranges.push(range_id);
         }
-        while let Some(block) = self.id_blocks.first_entry()
-            && now.since(block.get().1) >= FINISHED_KEPT_FOR
+        while let Some((ids, since)) = self.id_blocks.front()
+            && now.since(*since) >= FINISHED_KEPT_FOR
         {
             // The ids of replicas are among them, and name no range.
-            let (first, (end, _)) = block.remove_entry();
-            ranges.extend((first..end).map(RangeId));
+            ranges.extend(ids.clone().map(RangeId));
+            self.id_blocks.pop_front();
         }
         ranges
     }

@@ -44,11 +44,21 @@ pub struct LearnerContext<'a> {
     pub is_alive: &'a dyn Fn(NodeId) -> bool,
 }
 
+/// A node on which a learner of a range has failed.
+#[derive(Debug)]
+struct AvoidedNode {
+    range_id: RangeId,
+    node_id: NodeId,
+    since: MonotonicTime,
+    why: String,
+}
+
 /// All learners, and the nodes to avoid for each range.
 #[derive(Debug, Default)]
 pub struct Learners {
     learners: HashMap<ReplicaId, Learner>,
-    avoided: BTreeMap<(RangeId, NodeId), (MonotonicTime, String)>,
+    /// Ordered by range and node.
+    avoided: Vec<AvoidedNode>,
 }
 
 impl Learners {
@@ -60,7 +70,7 @@ impl Learners {
         now: MonotonicTime,
     ) {
         let mut before = std::mem::take(&mut self.learners);
-        self.avoided.retain(|_, (at, _)| now.since(*at) < AVOIDED_FOR);
+        self.avoided.retain(|it| now.since(it.since) < AVOIDED_FOR);
         for range in ranges {
             for replica in range.descriptor.with_role(ReplicaRole::Learner) {
                 let (id, node_id) = (replica.replica_id, replica.node_id);
@@ -86,8 +96,8 @@ impl Learners {
                     Some(why) if now.since(learner.last_healthy_at) >= learner.failed_after => {
                         // Unreachable nodes get no replicas anyway until they are reachable again.
                         if (context.is_alive)(node_id) && !(context.is_unreachable)(node_id) {
-                            let place = (range.descriptor.range_id, node_id);
-                            self.avoided.insert(place, (now, why.clone()));
+                            let (range_id, why) = (range.descriptor.range_id, why.clone());
+                            self.avoid(AvoidedNode { range_id, node_id, since: now, why });
                         }
                         learner.failure = Some(why);
                     }
@@ -96,6 +106,19 @@ impl Learners {
                 self.learners.insert(id, learner);
             }
         }
+    }
+
+    fn avoid(&mut self, node: AvoidedNode) {
+        let place = |it: &AvoidedNode| (it.range_id, it.node_id);
+        match self.avoided.binary_search_by_key(&place(&node), place) {
+            Ok(at) => self.avoided[at] = node,
+            Err(at) => self.avoided.insert(at, node),
+        }
+    }
+
+    fn avoided_by(&self, range_id: RangeId) -> &[AvoidedNode] {
+        let rest = &self.avoided[self.avoided.partition_point(|it| it.range_id < range_id)..];
+        &rest[..rest.partition_point(|it| it.range_id == range_id)]
     }
 
     /// Why a learner counts as failed; `None` if it does not.
@@ -109,8 +132,7 @@ impl Learners {
 
     /// Nodes where a learner of the range has failed recently, and why.
     pub fn avoided_nodes(&self, range_id: RangeId) -> impl Iterator<Item = (NodeId, &str)> {
-        let all = (range_id, NodeId(0))..=(range_id, NodeId(u64::MAX));
-        self.avoided.range(all).map(|((_, node_id), (_, why))| (*node_id, why.as_str()))
+        self.avoided_by(range_id).iter().map(|it| (it.node_id, it.why.as_str()))
     }
 
     /// The avoided nodes whose failure is old enough for another attempt if no other node can take the replica.
@@ -119,10 +141,8 @@ impl Learners {
         range_id: RangeId,
         now: MonotonicTime,
     ) -> impl Iterator<Item = NodeId> {
-        let all = (range_id, NodeId(0))..=(range_id, NodeId(u64::MAX));
-        let old = self.avoided.range(all);
-        old.filter(move |(_, (at, _))| now.since(*at) >= RETRIABLE_AFTER)
-            .map(|((_, node_id), _)| *node_id)
+        let all = self.avoided_by(range_id).iter();
+        all.filter(move |it| now.since(it.since) >= RETRIABLE_AFTER).map(|it| it.node_id)
     }
 }
 
