@@ -9,7 +9,7 @@ use rangedb_proto::v1 as wire;
 use rangedb_types::{
     MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole, Span, SupportedLevels,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tonic::Status;
 
 pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
@@ -182,8 +182,7 @@ pub(super) fn plan(range: &RangeDescriptor, steps: Vec<String>) -> wire::RangePl
 pub(super) fn operators(leader: &LeaderState) -> (Vec<wire::OperatorStatus>, Vec<String>) {
     let (planned, mut pending) = leader.operators_and_pending();
     let jobs: Vec<RangeJob> = leader.consensus.read(|state| state.range_jobs().cloned().collect());
-    let with_job: BTreeSet<RangeId> = jobs.iter().map(|job| job.range_id).collect();
-    let planned = planned.into_iter().filter(|operator| !with_job.contains(&operator.range_id));
+
     let status = |job: &RangeJob| wire::OperatorStatus {
         range_id: job.range_id.get(),
         description: job.to_string(),
@@ -192,7 +191,12 @@ pub(super) fn operators(leader: &LeaderState) -> (Vec<wire::OperatorStatus>, Vec
             leader.range_jobs.lock().progress(job.range_id)
         ),
     };
-    let operators = jobs.iter().map(status).chain(planned.map(operator)).collect();
+    let mut operators: Vec<_> = jobs.iter().map(status).collect();
+    for planned in planned {
+        if jobs.binary_search_by_key(&planned.range_id, |job| job.range_id).is_err() {
+            operators.push(operator(planned));
+        }
+    }
     leader.with_state(|state, view, _| {
         if state.range_count() == 0 {
             pending.insert(0, "the first range waits for a storage node to register".to_owned());
@@ -205,14 +209,15 @@ pub(super) fn operators(leader: &LeaderState) -> (Vec<wire::OperatorStatus>, Vec
 }
 
 pub(super) fn damage(leader: &LeaderState) -> Vec<(NodeId, wire::DamageState, String)> {
+    let mut all = Vec::new();
     leader.with_state(|state, view, _| {
-        let of_node = |id| {
-            view.damage(id)
-                .iter()
-                .map(move |(state, text)| (id, *state, format!("node {id}: {text}")))
-        };
-        state.present_nodes().map(|node| node.node_id).flat_map(of_node).collect()
-    })
+        for id in state.present_nodes().map(|node| node.node_id) {
+            for (damage, text) in view.damage(id) {
+                all.push((id, *damage, format!("node {id}: {text}")));
+            }
+        }
+    });
+    all
 }
 
 pub(super) fn setting(view: SettingView) -> wire::ConfigEntry {

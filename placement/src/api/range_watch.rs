@@ -8,7 +8,7 @@ use crate::leader::LeaderState;
 use crate::state::Compacted;
 use rangedb_host::poll_pause;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{RangeId, Span};
+use rangedb_types::Span;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -92,31 +92,30 @@ impl RangeWatch {
     /// The next routes of the whole map, and after those the routes with new leaders. The state is locked for one page.
     fn next_page(&mut self, leader: &LeaderState) -> Option<wire::RangeChanges> {
         leader.with_state(|state, view, now| {
-            let route = |range| lookup::route(view, range, now);
-            let routes = if let Some(span) = self.unsent_map.take() {
-                let (page, next) = lookup::page(state, &span, ROUTES_MAX);
+            let unsent = self.unsent_map.take();
+            let ranges = if let Some(span) = &unsent {
+                let (page, next) = lookup::page(state, span, ROUTES_MAX);
                 self.unsent_map =
                     next.map(|it| Span { start: it.span.start.clone(), end: Vec::new() });
-                page.into_iter().map(|range| lookup::route(view, range, now)).collect()
+                page
             } else if self.sent_leaders < view.new_leaders.end() {
                 let changed = view.new_leaders.read(&mut self.sent_leaders, ROUTES_MAX);
                 // A range that is not stored yet is sent with its revision.
-                changed
-                    .into_iter()
-                    .filter_map(|range_id| state.range(range_id))
-                    .map(route)
-                    .collect()
+                changed.iter().filter_map(|range_id| state.range(*range_id)).collect()
             } else {
                 return None;
             };
+            let routes = ranges.iter().map(|range| lookup::route(view, range, now)).collect();
             Some(wire::RangeChanges { revision: 0, routes })
         })
     }
 
     fn changes(&self, leader: &LeaderState) -> Result<(Vec<wire::Route>, u64), Compacted> {
         leader.with_state(|state, view, now| {
-            let changed: BTreeSet<RangeId> =
-                state.ranges_changed_since(self.sent_revision + 1)?.collect();
+            let mut changed = BTreeSet::new();
+            for range_id in state.ranges_changed_since(self.sent_revision + 1)? {
+                changed.insert(range_id);
+            }
             // A merged range no longer exists; the range that now has its keys has changed as well.
             let ranges = changed.iter().filter_map(|range_id| state.range(*range_id));
             Ok((ranges.map(|range| lookup::route(view, range, now)).collect(), state.revision()))

@@ -48,18 +48,18 @@ fn silent_nodes(leader: &LeaderState, ids: &[u64]) -> Result<BTreeSet<NodeId>, S
     if ids.is_empty() {
         return Err(Status::invalid_argument("name the nodes that are lost"));
     }
-    let check = |node_id| {
-        if leader.with_state(|_, view, now| view.liveness(node_id, now, SILENCE_MIN))
-            == Liveness::Down
-        {
-            return Ok(node_id);
+    let mut lost = BTreeSet::new();
+    for node_id in ids.iter().copied().map(NodeId) {
+        let liveness = leader.with_state(|_, view, now| view.liveness(node_id, now, SILENCE_MIN));
+        if liveness != Liveness::Down {
+            return Err(Status::failed_precondition(format!(
+                "node {node_id} has not been silent for {} s; if it is lost for good, make sure that it is stopped, and try again then",
+                SILENCE_MIN.as_secs()
+            )));
         }
-        Err(Status::failed_precondition(format!(
-            "node {node_id} has not been silent for {} s; if it is lost for good, make sure that it is stopped, and try again then",
-            SILENCE_MIN.as_secs()
-        )))
-    };
-    ids.iter().copied().map(NodeId).map(check).collect()
+        lost.insert(node_id);
+    }
+    Ok(lost)
 }
 
 fn plans_empty_ranges(leader: &LeaderState) -> bool {

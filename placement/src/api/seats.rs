@@ -380,12 +380,10 @@ fn check_ranges_survive(leader: &LeaderState, removal: &ServerRemoval) -> Result
 }
 
 fn seat_steps(roster: &Roster) -> Vec<String> {
-    let offered =
-        roster.seats.offers.iter().filter_map(|offer| {
-            roster.nodes.iter().find(|node| node.record.node_id == offer.node_id)
-        });
-    let mut takers = offered.chain(roster.candidates());
-    let step = |_| match takers.next() {
+    let node = |id| roster.nodes.iter().find(|node| node.record.node_id == id);
+    let mut takers: Vec<_> = roster.seats.offers.iter().filter_map(|it| node(it.node_id)).collect();
+    takers.extend(roster.candidates());
+    let step = |seat: usize| match takers.get(seat) {
         Some(node) => format!(
             "start a placement member in the server at {}, and give it a vote when it has caught up",
             node.record.address

@@ -58,8 +58,8 @@ async fn founding_level(core: &Core) -> FeatureLevel {
 
 /// `None` if the release of a member is not known.
 fn common_level(members: &[MemberLevels]) -> Option<FeatureLevel> {
-    let newest = members.iter().map(|member| Some(member.release.as_ref()?.supported.max));
-    newest.collect::<Option<Vec<_>>>()?.into_iter().min()
+    // `None` is the least.
+    members.iter().map(|member| Some(member.release.as_ref()?.supported.max)).min()?
 }
 
 /// [`Command::RaiseLevel`] would end a member of the previous release. So if one answers, this member ends instead, and

@@ -148,21 +148,19 @@ impl ControlLoop<'_> {
     }
 
     async fn store_reported_ranges(&mut self) -> Result<(), LeadershipLost> {
-        while let reported = self.leader.take_unstored_ranges(RANGES_PER_REPORT_MAX)
+        while let mut reported = self.leader.take_unstored_ranges(RANGES_PER_REPORT_MAX)
             && !reported.is_empty()
         {
             // A plan finds a reported range only once it is stored.
             self.scope.add(RangeChanges::of(reported.iter().map(|range| range.range_id)));
-            let newer: Vec<_> = self.leader.consensus.read(|state| {
-                reported.into_iter().filter(|range| state.is_newer_range(range)).collect()
-            });
-            if newer.is_empty() {
+            self.leader.retain_newer(&mut reported);
+            if reported.is_empty() {
                 continue;
             }
-            let count = newer.len() as u64;
-            let report = Command::ReportRanges(newer.clone());
+            let count = reported.len() as u64;
+            let report = Command::ReportRanges(reported.clone());
             if self.propose(report).await?.is_none() {
-                self.leader.add_unstored_ranges(newer);
+                self.leader.add_unstored_ranges(reported);
                 return Ok(());
             }
             metrics::RANGE_REPORTS.inc_by(count);
@@ -426,8 +424,10 @@ impl Planning {
             Outcome::Settled
         };
         *leader.explanation.lock() = explanation;
-        let mut replicas: HashMap<RangeId, usize> =
-            operators.iter().map(|operator| (operator.range_id, 0)).collect();
+        let mut replicas = HashMap::<RangeId, usize>::new();
+        for operator in &operators {
+            replicas.insert(operator.range_id, 0);
+        }
         for range in view.ranges.iter().map(|range| &range.descriptor) {
             replicas.entry(range.range_id).and_modify(|count| *count = range.replicas.len());
         }

@@ -41,17 +41,20 @@ pub(crate) fn slow_disks(leader: &LeaderState) -> Vec<String> {
 fn sentences(disks: &[Disk], consequence: &str) -> Vec<String> {
     let times = disks.iter().map(|(_, time)| *time).collect();
     let median = time_of_fastest(times, disks.len().div_ceil(2)).unwrap_or_default();
-    let sentence = |(name, time): &Disk| {
+    let mut sentences = Vec::new();
+    for (name, time) in disks {
         let is_slower = is_clearly_slower(*time, median);
         let (ms, consequence) = (time.as_millis(), if is_slower { consequence } else { "" });
         if *time >= STALL_MAX {
-            Some(format!("the disk of {name} does not respond, or a thread hangs{consequence}"))
-        } else {
-            (is_slower || *time >= REPORTED_SYNC)
-                .then(|| format!("the disk of {name} takes {ms} ms to sync a write{consequence}"))
+            sentences.push(format!(
+                "the disk of {name} does not respond, or a thread hangs{consequence}"
+            ));
+        } else if is_slower || *time >= REPORTED_SYNC {
+            sentences
+                .push(format!("the disk of {name} takes {ms} ms to sync a write{consequence}"));
         }
-    };
-    disks.iter().filter_map(sentence).collect()
+    }
+    sentences
 }
 
 #[cfg(test)]

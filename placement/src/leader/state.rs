@@ -228,16 +228,14 @@ impl LeaderState {
     ) -> Result<(), Malformed> {
         HEARTBEATS.inc();
         let now = self.now();
-        let (reported, changed) = {
+        let (mut reported, changed) = {
             let mut view = self.view.lock();
             let before = view.node_changes;
             let reported = view.heartbeat(session.node_id, session.id, heartbeat, now)?;
             (reported, view.node_changes != before)
         };
-        let newer: Vec<_> = self.consensus.read(|state| {
-            reported.into_iter().filter(|range| state.is_newer_range(range)).collect()
-        });
-        self.add_unstored_ranges(newer);
+        self.retain_newer(&mut reported);
+        self.add_unstored_ranges(reported);
         if !heartbeat.keyspaces.is_empty() {
             self.publish_keyspaces();
         }
@@ -245,6 +243,11 @@ impl LeaderState {
             self.wake.notify_one();
         }
         Ok(())
+    }
+
+    /// Drops the descriptors that would not replace a stored one.
+    pub(super) fn retain_newer(&self, reported: &mut Vec<RangeDescriptor>) {
+        self.consensus.read(|state| reported.retain(|range| state.is_newer_range(range)));
     }
 
     pub(super) fn add_unstored_ranges(&self, ranges: impl IntoIterator<Item = RangeDescriptor>) {

@@ -5,7 +5,6 @@
 
 use crate::state::State;
 use parking_lot::Mutex;
-use rangedb_jobs::links::Link;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{NodeId, Span};
 use std::collections::BTreeMap;
@@ -59,13 +58,10 @@ impl PublishedGuards {
 fn guards_of(state: &State) -> wire::WriteGuards {
     let mut guards = Vec::new();
     let mut guard = |prefix: &[u8], two_way, link_id, name: &str| {
-        guards.extend(state.guarded_spans(prefix).into_iter().map(|span| wire::WriteGuard {
-            start: span.start.into(),
-            end: span.end.into(),
-            two_way,
-            link_id,
-            name: name.to_owned(),
-        }));
+        for span in state.guarded_spans(prefix) {
+            let (start, end, name) = (span.start.into(), span.end.into(), name.to_owned());
+            guards.push(wire::WriteGuard { start, end, two_way, link_id, name });
+        }
     };
     for link in state.unpromoted_links() {
         guard(&link.prefix, link.is_two_way(), link.id, &link.name);
@@ -79,29 +75,23 @@ fn guards_of(state: &State) -> wire::WriteGuards {
         job_id,
         parts: spans.into_iter().map(part).collect(),
     });
-    let targets = state.job_targets().map(|(job, prefix)| wire::JobTarget {
-        job_id: job.id,
-        prefix: prefix.to_vec().into(),
-        began_version: job.started.0,
-        opened_version: job.opened.filter(|_| !job.progress.closed).map_or(0, |it| it.0),
-    });
-    wire::WriteGuards {
-        guards,
-        jobs: jobs.collect(),
-        targets: targets.chain(state.guarded_links().iter().flat_map(copies)).collect(),
-        revision: state.revision(),
-    }
-}
-
-/// The copies of a link that have ended, and the one for which its keys are closed.
-fn copies(link: &Link) -> Vec<wire::JobTarget> {
-    let ended = link.copies.iter().map(|copy| (copy.began.0, copy.ended.0));
-    let unfinished = link.closed_prefix().map(|_| (link.since.0, 0));
-    let target = |(began_version, opened_version)| wire::JobTarget {
-        job_id: link.id,
-        prefix: link.prefix.clone().into(),
-        began_version,
-        opened_version,
+    let mut targets = Vec::new();
+    let mut target = |job_id, prefix: &[u8], began_version, opened_version| {
+        let prefix = prefix.to_vec().into();
+        targets.push(wire::JobTarget { job_id, prefix, began_version, opened_version });
     };
-    ended.chain(unfinished).map(target).collect()
+    for (job, prefix) in state.job_targets() {
+        let opened = job.opened.filter(|_| !job.progress.closed);
+        target(job.id, prefix, job.started.0, opened.map_or(0, |it| it.0));
+    }
+    // The copies of each link that have ended, and the one for which its keys are closed.
+    for link in &state.guarded_links() {
+        for copy in &link.copies {
+            target(link.id, &link.prefix, copy.began.0, copy.ended.0);
+        }
+        if link.closed_prefix().is_some() {
+            target(link.id, &link.prefix, link.since.0, 0);
+        }
+    }
+    wire::WriteGuards { guards, jobs: jobs.collect(), targets, revision: state.revision() }
 }

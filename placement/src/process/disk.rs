@@ -55,9 +55,12 @@ fn check(guard: &DiskGuard, folder: &Path) {
 
 /// The size of the database without its write-ahead log, which is no larger than a write buffer.
 fn table_file_bytes(database: &Path) -> u64 {
-    let entries = std::fs::read_dir(database).into_iter().flatten().flatten();
-    let has_tables =
-        |path: PathBuf| path.extension().is_some_and(|it| it == "sst" || it == "btree");
-    let tables = entries.filter(|entry| has_tables(entry.path()));
-    tables.filter_map(|entry| entry.metadata().ok()).map(|file| file.len()).sum()
+    let Ok(entries) = std::fs::read_dir(database) else { return 0 };
+    let mut bytes = 0;
+    for entry in entries.flatten() {
+        if entry.path().extension().is_some_and(|it| it == "sst" || it == "btree") {
+            bytes += entry.metadata().map_or(0, |file| file.len());
+        }
+    }
+    bytes
 }

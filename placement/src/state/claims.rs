@@ -11,12 +11,14 @@ use rangedb_types::{FeatureLevel, Span};
 impl State {
     /// The claims of all owners but links and exports, which `Records::claims_with` adds.
     pub(super) fn local_claims(&self) -> Vec<Claim> {
-        let stores = self.etcd_stores().into_iter();
-        let limited = self.keyspaces().filter(|it| removes_or_refuses_keys(it));
-        let jobs = self.backup_jobs.iter().filter_map(Job::claim);
-        jobs.chain(stores.map(|it| Claim::new(ClaimKind::EtcdStore, &it.prefix.0)))
-            .chain(limited.map(|it| Claim::new(ClaimKind::LimitedKeyspace, &it.prefix.0)))
-            .collect()
+        let mut claims: Vec<_> = self.backup_jobs.iter().filter_map(Job::claim).collect();
+        for store in &self.etcd_stores() {
+            claims.push(Claim::new(ClaimKind::EtcdStore, &store.prefix.0));
+        }
+        for keyspace in self.keyspaces().filter(|it| removes_or_refuses_keys(it)) {
+            claims.push(Claim::new(ClaimKind::LimitedKeyspace, &keyspace.prefix.0));
+        }
+        claims
     }
 
     /// The ids and targets of the jobs that have closed their targets. Below feature level 3 a node may not know their

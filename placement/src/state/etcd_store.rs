@@ -124,13 +124,15 @@ impl State {
 
     /// For a state from a backup without secrets, which has kept only that its stores require a login.
     pub(super) fn close_etcd_stores_without_users(&self) -> Vec<Change> {
-        let lacks_users = |store: &EtcdStore| {
+        let mut changes: Vec<Change> = Vec::new();
+        for store in &self.etcd_stores() {
             let users = self.auth.store(&store.prefix.0);
-            users.requires_login && users.signing_key.is_none()
-        };
-        let stores = self.etcd_stores().into_iter().filter(lacks_users);
-        let stores = stores.filter(|_| self.levels.active >= FeatureLevel::FOURTH);
-        stores.flat_map(|store| self.closing(&store.prefix.0)).collect()
+            let lacks_users = users.requires_login && users.signing_key.is_none();
+            if lacks_users && self.levels.active >= FeatureLevel::FOURTH {
+                changes.extend(self.closing(&store.prefix.0));
+            }
+        }
+        changes
     }
 
     fn closing(&self, prefix: &[u8]) -> Vec<Change> {

@@ -89,9 +89,14 @@ impl State {
 
     /// Records a reclaim, and drops the records of versions that no key keeps.
     pub(super) fn reclaim_prefix(&self, prefix: &StoredKey, now: Timestamp) -> Vec<Change> {
-        let (own, mut others): (Vec<_>, Vec<_>) =
-            self.reclaimed().partition(|it| it.prefix == *prefix);
-        let version = own.iter().map(|it| it.version).fold(self.unheld_version(now), Ord::max);
+        let (mut version, mut others) = (self.unheld_version(now), Vec::new());
+        for earlier in self.reclaimed() {
+            if earlier.prefix == *prefix {
+                version = version.max(earlier.version);
+            } else {
+                others.push(earlier);
+            }
+        }
         let mut changes = vec![put(
             key_of(&prefix.0),
             &Reclaimed { prefix: prefix.clone(), version, is_erased: false },

@@ -52,7 +52,7 @@ impl IndexDefinition {
             "keys that begin with `_/` belong to the system; choose another prefix".to_owned()
         } else if !(1..=FIELDS_MAX).contains(&fields.len()) {
             format!("an index has from 1 to {FIELDS_MAX} fields; this one has {}", fields.len())
-        } else if fields.iter().map(String::len).chain([prefix.len()]).any(|it| it > PART_BYTES_MAX)
+        } else if prefix.len() > PART_BYTES_MAX || fields.iter().any(|it| it.len() > PART_BYTES_MAX)
         {
             format!("the prefix and each field of an index have at most {PART_BYTES_MAX} bytes")
         } else {
@@ -92,19 +92,20 @@ impl State {
 
     /// Why the present indexes and key spaces allow no such index; `None` if they do.
     fn index_conflict(&self, new: &IndexDefinition) -> Option<String> {
-        let others = || self.indexes().map(|index| &index.definition);
-        let all = || others().chain([new]);
+        let mut all: Vec<_> = self.indexes().map(|index| &index.definition).collect();
+        all.push(new);
+        let others = &all[..self.indexes.len()];
         let on_keys_of = |inner: &IndexDefinition| {
-            all().filter(|outer| inner.prefix.0.starts_with(&outer.prefix.0)).count()
+            all.iter().filter(|outer| inner.prefix.0.starts_with(&outer.prefix.0)).count()
         };
         let mut caches = self.keyspaces().filter(|keyspace| keyspace.eviction != Eviction::None);
-        Some(if others().any(|other| other.name == new.name) {
+        Some(if others.iter().any(|other| other.name == new.name) {
             format!(
                 "the index `{}` exists with another prefix or other fields; drop it first, or choose another name",
                 new.name
             )
         } else if let Some(same) =
-            others().find(|other| other.prefix == new.prefix && other.fields == new.fields)
+            others.iter().find(|other| other.prefix == new.prefix && other.fields == new.fields)
         {
             format!("the index `{}` has the same prefix and fields already", same.name)
         } else if let Some(cache) = caches.find(|cache| overlaps(&new.prefix.0, &cache.prefix.0)) {
@@ -112,7 +113,7 @@ impl State {
                 "the prefix overlaps the key space `{}`, which evicts keys and can have no index; queries scan it",
                 cache.prefix.0.escape_ascii()
             )
-        } else if all().any(|inner| on_keys_of(inner) > INDEXES_PER_KEY_MAX) {
+        } else if all.iter().any(|inner| on_keys_of(inner) > INDEXES_PER_KEY_MAX) {
             format!("a key can be in at most {INDEXES_PER_KEY_MAX} indexes; drop one first")
         } else if self.indexes.len() >= INDEXES_MAX {
             format!("there are too many indexes; at most {INDEXES_MAX} are allowed")

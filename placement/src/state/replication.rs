@@ -93,8 +93,9 @@ impl State {
         {
             changes.extend(self.record_removal(link, now));
         }
-        let mut ids = new.links.iter().map(|it| it.id).chain(new.exports.iter().map(|it| it.id));
-        if ids.any(|id| id == context.next_id) {
+        let is_next = |id| id == context.next_id;
+        if new.links.iter().any(|it| is_next(it.id)) || new.exports.iter().any(|it| is_next(it.id))
+        {
             changes.push(put(NEXT_ID, &(context.next_id + 1)));
         }
         if let ReplicationChange::Create(created) = change
@@ -105,12 +106,11 @@ impl State {
         for link in new.links.iter().filter(|link| !old.links.contains(link)) {
             changes.extend(self.hold_of_link(link, &context));
         }
-        let renewed = new.exports.iter().filter(|it| it.is_held(now) && !old.exports.contains(it));
-        changes.extend(renewed.map(|export| {
+        for export in new.exports.iter().filter(|it| it.is_held(now) && !old.exports.contains(it)) {
             let (version, expires) = (export.held_version, export.hold_expires);
             let purpose = format!("export {}", export.name);
-            put_hold(&Hold { hold_id: export.id, version, expires, purpose })
-        }));
+            changes.push(put_hold(&Hold { hold_id: export.id, version, expires, purpose }));
+        }
         Ok(changes)
     }
 
@@ -119,13 +119,17 @@ impl State {
         let key_of = |link: &Link| format!("{REMOVED_LINKS}{}", link.id);
         let mut earlier: Vec<Link> = self.checked_records(REMOVED_LINKS);
         earlier.sort_unstable_by_key(|it| Reverse(it.id));
-        let dropped = earlier.iter().skip(REMOVED_LINKS_MAX - 1).map(|it| (key_of(it), None));
+        let mut changes = Vec::new();
+        for dropped in earlier.iter().skip(REMOVED_LINKS_MAX - 1) {
+            changes.push((key_of(dropped), None));
+        }
         let state = if link.is_promoted() {
             link.state
         } else {
             LinkState::Promoted { local_version: now }
         };
-        dropped.chain([put(key_of(link), &Link { state, ..link.clone() })]).collect()
+        changes.push(put(key_of(link), &Link { state, ..link.clone() }));
+        changes
     }
 
     /// The hold of a link that fails is not renewed, so it keeps versions for a day at most.

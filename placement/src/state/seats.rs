@@ -70,13 +70,17 @@ impl State {
         if self.seats() != *expected {
             return Err(Rejection::SeatsChanged);
         }
-        let new = seats.removals.iter().filter(|it| !expected.removals.contains(it));
-        let nodes = new.flat_map(|it| &it.node_ids).filter_map(|node_id| self.node(*node_id));
-        let drains = nodes.filter(|node| node.state == NodeState::Active).map(|node| {
-            let draining = NodeRecord { state: NodeState::Draining, ..node.clone() };
-            put(format!("{NODES}{}", node.node_id), &draining)
-        });
-        Ok(drains.chain([put(SEATS, seats)]).collect())
+        let mut changes = Vec::new();
+        for removal in seats.removals.iter().filter(|it| !expected.removals.contains(it)) {
+            for node_id in &removal.node_ids {
+                if let Some(node) = self.node(*node_id).filter(|it| it.state == NodeState::Active) {
+                    let draining = NodeRecord { state: NodeState::Draining, ..node.clone() };
+                    changes.push(put(format!("{NODES}{node_id}"), &draining));
+                }
+            }
+        }
+        changes.push(put(SEATS, seats));
+        Ok(changes)
     }
 
     /// Keeps the id of a removed member from being offered.

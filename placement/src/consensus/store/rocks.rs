@@ -36,8 +36,9 @@ impl Rocks {
         check_logs(path, encryption.as_ref())?;
         // The unused default table is named too: the largest write buffer of all tables decides how much is
         // preallocated for the log, and how much space RocksDB waits for after a full disk.
-        let names = Table::ALL.map(Table::name).into_iter().chain([DEFAULT_COLUMN_FAMILY_NAME]);
-        let tables = names.map(|name| ColumnFamilyDescriptor::new(name, table_options()));
+        let table = |name: &str| ColumnFamilyDescriptor::new(name, table_options());
+        let mut tables = Vec::from(Table::ALL.map(|it| table(it.name())));
+        tables.push(table(DEFAULT_COLUMN_FAMILY_NAME));
         Ok(Self { db: DB::open_cf_descriptors(&options, path, tables)? })
     }
 

@@ -167,9 +167,11 @@ impl RunningOperator {
                 ("add_learner", change_replicas(vec![change(Kind::AddLearner, &replica)]))
             }
             Step::ChangeVoters { promote, demote } => {
-                let promote = promote.iter().map(|replica| change(Kind::Promote, replica));
-                let demote = demote.iter().map(|replica| change(Kind::Demote, replica));
-                ("change_voters", change_replicas(promote.chain(demote).collect()))
+                let mut changes = Vec::new();
+                for (kind, replicas) in [(Kind::Promote, promote), (Kind::Demote, demote)] {
+                    changes.extend(replicas.iter().map(|replica| change(kind, replica)));
+                }
+                ("change_voters", change_replicas(changes))
             }
             Step::Remove { replica } => {
                 ("remove", change_replicas(vec![change(Kind::Remove, replica)]))

@@ -25,17 +25,18 @@ pub(super) fn divide(bytes_max: u64, uses: &[&KeyspaceUse]) -> Vec<KeyspaceAllow
     let unused = |it: &KeyspaceUse| i128::from(it.unused_bytes.max(0));
     let taken: i128 = uses.iter().map(|it| unused(it) + i128::from(it.unmeasured_bytes)).sum();
     let mut spare = (free - taken).max(0);
-    let allowances = uses.iter().zip(targets).map(|(it, target)| {
+    let mut allowances = Vec::new();
+    for (it, target) in uses.iter().zip(targets) {
         let added = (target - unused(it)).min(spare);
         spare -= added.max(0);
         let growth_max = i128::from(it.growth_bytes) + unused(it) + added;
-        KeyspaceAllowance {
+        allowances.push(KeyspaceAllowance {
             growth_bytes_max: growth_max.clamp(i64::MIN.into(), i64::MAX.into()) as i64,
             overdraft_bytes: bytes_max / 100 * OVERDRAFT_PERCENT / uses.len() as u64,
             free_bytes: u64::try_from(free).unwrap_or_default(),
-        }
-    });
-    allowances.collect()
+        });
+    }
+    allowances
 }
 
 /// What each node should have of the free bytes. Waiting writes come first. Most of the rest is for the nodes on which

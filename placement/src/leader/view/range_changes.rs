@@ -22,8 +22,11 @@ pub struct RangeChanges {
 impl RangeChanges {
     /// Ranges in which anything may have changed.
     pub fn of(range_ids: impl IntoIterator<Item = RangeId>) -> Self {
-        let range_ids: BTreeSet<_> = range_ids.into_iter().collect();
-        Self { has_new_roles: !range_ids.is_empty(), range_ids, has_minor_changes: false }
+        let mut changes = Self::default();
+        for range_id in range_ids {
+            changes.add(range_id, true);
+        }
+        changes
     }
 
     pub(super) fn add(&mut self, range_id: RangeId, has_new_roles: bool) {
@@ -74,10 +77,15 @@ impl View {
         if self.learners.avoids_nodes() {
             return Some(now);
         }
-        let timers = self.ranges.values().flat_map(|range| {
+        let mut next: Option<MonotonicTime> = None;
+        for range in self.ranges.values() {
             let cooldown = range.leader_since.map(|since| MonotonicTime(since.0 + LEADER_COOLDOWN));
-            [cooldown, self.cold_after.and_then(|it| range.usage.decided_at(it))]
-        });
-        timers.flatten().filter(|at| *at > now).min()
+            for timer in [cooldown, self.cold_after.and_then(|it| range.usage.decided_at(it))] {
+                if timer.is_some_and(|at| at > now && next.is_none_or(|next| at < next)) {
+                    next = timer;
+                }
+            }
+        }
+        next
     }
 }
