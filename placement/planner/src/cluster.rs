@@ -3,7 +3,7 @@
 use crate::{ClusterView, Liveness, NodeView, Policy, RangeView};
 use rangedb_types::slow_disk::is_clearly_slower;
 use rangedb_types::{DiskSpace, DiskState, NodeId, Replica, ReplicaRole, Tier};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 /// A disk fuller than this receives no replicas for balancing: it would soon have to give them away again.
 pub(crate) const BALANCING_FILL_PERCENT_MAX: u64 = 75;
@@ -226,7 +226,7 @@ pub(crate) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     /// Counts leaders and their load. Replicas are counted by the caller, which knows which of them stay.
     pub(crate) fn of(view: &'a ClusterView, seed: u64) -> Self {
-        let mut names = BTreeMap::new();
+        let mut names = HashMap::new();
         let mut nodes: Vec<_> = view
             .nodes
             .iter()
@@ -400,7 +400,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn locality<'a>(names: &mut BTreeMap<[&'a str; 3], u32>, node: &'a NodeView) -> Locality {
+fn locality<'a>(names: &mut HashMap<[&'a str; 3], u32>, node: &'a NodeView) -> Locality {
     let mut number = |name: [&'a str; 3]| {
         let next = u32::try_from(names.len()).expect("fewer localities than 2^32");
         *names.entry(name).or_insert(next)

@@ -14,10 +14,10 @@ const USE_PERMILLE_MAX: u64 = 100;
 /// Pairs of neighbours, as indices into the view. No range is in two of them.
 #[derive(Default)]
 pub(crate) struct MergePairs {
-    /// Right range to left range, for merges in preparation.
-    left_of: BTreeMap<usize, usize>,
-    /// Frozen right ranges, with the left range each is frozen for, if that still exists.
-    frozen: BTreeMap<usize, Option<usize>>,
+    /// Left and right range of the merges in preparation, in ascending order.
+    planned: Vec<(usize, usize)>,
+    /// Frozen right ranges, each after the left range that it is frozen for, if that still exists.
+    frozen: Vec<(Option<usize>, usize)>,
     /// Both ranges of every started merge.
     merging_ranges: BTreeSet<usize>,
 }
@@ -38,7 +38,7 @@ impl MergePairs {
                 .filter(|left| view.ranges[*left].descriptor.range_id == intent.left_range_id);
             pairs.merging_ranges.insert(index);
             pairs.merging_ranges.extend(left);
-            pairs.frozen.insert(index, left);
+            pairs.frozen.push((left, index));
         }
         let mut left = 0;
         while left + 1 < view.ranges.len() && pairs.count() < policy.merges_max {
@@ -64,7 +64,7 @@ impl MergePairs {
             let are_small = are_small(first, second, policy)
                 && (policy.piece_bytes == 0 || bytes <= policy.piece_bytes);
             if free && are_small && may_join(first, second, cluster, policy) && is_wanted() {
-                pairs.left_of.insert(right, left);
+                pairs.planned.push((left, right));
                 left += 1;
             }
             left += 1;
@@ -74,12 +74,13 @@ impl MergePairs {
 
     /// The number of merges that are in preparation or have started.
     pub(crate) fn count(&self) -> usize {
-        self.left_of.len() + self.frozen.len()
+        self.planned.len() + self.frozen.len()
     }
 
     /// The left neighbour that this range is to be merged into.
     pub(crate) fn left_of(&self, right: usize) -> Option<usize> {
-        self.left_of.get(&right).copied()
+        let at = self.planned.binary_search_by_key(&right, |(_, right)| *right).ok()?;
+        Some(self.planned[at].0)
     }
 
     /// True for both ranges of a merge that has started.
@@ -89,12 +90,12 @@ impl MergePairs {
 
     /// Left and right range of every merge in preparation.
     pub(crate) fn planned(&self) -> Vec<(usize, usize)> {
-        self.left_of.iter().map(|(right, left)| (*left, *right)).collect()
+        self.planned.clone()
     }
 
     /// Left range, if it exists, and right range of every merge that has started.
     pub(crate) fn started(&self) -> Vec<(Option<usize>, usize)> {
-        self.frozen.iter().map(|(right, left)| (*left, *right)).collect()
+        self.frozen.clone()
     }
 }
 

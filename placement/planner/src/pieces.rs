@@ -6,7 +6,7 @@
 use crate::view::PIECES_MAX;
 use crate::{ClusterView, Operator, Policy, RangeView, SplitAt, Step};
 use rangedb_types::{Epoch, MonotonicTime, RangeId};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// How long a cut may show no effect. A range may consist of one key, or have no majority.
@@ -29,7 +29,7 @@ impl Attempt {
 
 /// The cuts that have had no effect yet.
 #[derive(Default)]
-pub(crate) struct Cuts(BTreeMap<RangeId, (Epoch, Attempt)>);
+pub(crate) struct Cuts(HashMap<RangeId, (Epoch, Attempt)>);
 
 impl Cuts {
     pub(crate) fn has_failed(&self, range: &RangeView) -> bool {
@@ -49,7 +49,7 @@ impl Cuts {
             now.since(attempt.last_at) < if attempt.has_failed() { RETRY_AFTER } else { PAUSE_MAX }
         });
         let planned = operators.iter().map(|operator| operator.range_id);
-        let positions: BTreeMap<_, _> = planned.zip(0_usize..).collect();
+        let positions: HashMap<_, _> = planned.zip(0_usize..).collect();
         for (index, range) in view.ranges.iter().enumerate() {
             let (range_id, epoch) = (range.descriptor.range_id, range.descriptor.epoch);
             let Some(leader) = range.leader.filter(|_| policy.is_large(range)) else { continue };

@@ -28,8 +28,8 @@ pub(crate) struct PlanBuilder<'a> {
     pub(crate) operators: Vec<Operator>,
     /// Ranges that get no further operator in this plan.
     busy: Vec<bool>,
-    /// The nodes of the learners that this plan adds.
-    learners: BTreeMap<usize, NodeId>,
+    /// The nodes of the learners that this plan adds, by the index of the range.
+    learners: Vec<Option<NodeId>>,
 }
 
 impl<'a> PlanBuilder<'a> {
@@ -57,7 +57,7 @@ impl<'a> PlanBuilder<'a> {
             explanation: Explanation::default(),
             operators: Vec::new(),
             busy: vec![false; view.ranges.len()],
-            learners: BTreeMap::new(),
+            learners: vec![None; view.ranges.len()],
         };
         plan.count_replicas();
         plan
@@ -136,7 +136,7 @@ impl<'a> PlanBuilder<'a> {
             return nodes.clone();
         }
         let range = self.range(index);
-        let mut nodes: Vec<_> = range.nodes().chain(self.learners.get(&index).copied()).collect();
+        let mut nodes: Vec<_> = range.nodes().chain(self.learners[index]).collect();
         if range.descriptor.replicas.len() > self.replication_factor() {
             let kept = Membership::of(range, &self.cluster, self.replication_factor()).kept();
             let removals = self.removals.get(&index).map_or(&[][..], Vec::as_slice);
@@ -148,7 +148,7 @@ impl<'a> PlanBuilder<'a> {
     }
 
     pub(crate) fn adds_learner(&self, index: usize) -> bool {
-        self.learners.contains_key(&index)
+        self.learners[index].is_some()
     }
 
     pub(crate) fn is_busy(&self, index: usize) -> bool {
@@ -177,7 +177,7 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn add_learner(&mut self, index: usize, node_id: NodeId, why: String) {
         let range = self.range(index);
         self.to_copy.insert(index);
-        self.learners.insert(index, node_id);
+        self.learners[index] = Some(node_id);
         self.budget.reserve(range, node_id);
         self.cluster.add_replica(range, node_id);
         self.add_operator(index, Step::AddLearner { node_id }, why);

@@ -8,7 +8,7 @@
 use rangedb_types::{
     NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 
 /// A replica on a node that is not lost.
@@ -75,7 +75,7 @@ impl Assessment<'_> {
     /// True if the sources have every synced write and no damage, provided that all affected nodes have answered.
     pub fn has_sound_sources(&self) -> bool {
         let damaged = self.affected.iter().filter(|it| it.damaged);
-        let damaged: BTreeSet<_> = damaged.map(|it| it.replica_id).collect();
+        let damaged: HashSet<_> = damaged.map(|it| it.replica_id).collect();
         let is_sound = |member: &Replica| !damaged.contains(&member.replica_id);
         self.unavailable
             .iter()
@@ -94,8 +94,10 @@ impl<'a> Segments<'a> {
     fn new(ranges: impl Iterator<Item = &'a RangeDescriptor>) -> Self {
         let bounds =
             ranges.flat_map(|range| [range.span.start.as_slice(), range.span.end.as_slice()]);
-        let starts: BTreeSet<&[u8]> = bounds.chain([b"".as_slice()]).collect();
-        Self { starts: starts.into_iter().collect() }
+        let mut starts: Vec<&[u8]> = bounds.chain([b"".as_slice()]).collect();
+        starts.sort_unstable();
+        starts.dedup();
+        Self { starts }
     }
 
     fn of(&self, range: &RangeDescriptor) -> Range<usize> {
@@ -123,13 +125,13 @@ pub fn assess<'a>(
         segments.of(range).for_each(|at| newest[at] = range.epoch.version.max(newest[at]));
     }
     let sealed: Vec<_> = survivors.iter().filter(|it| it.sealed).collect();
-    let sealed_ids: BTreeSet<_> = sealed.iter().map(|it| it.replica_id).collect();
+    let sealed_ids: HashSet<_> = sealed.iter().map(|it| it.replica_id).collect();
     let may_work = |range: &RangeDescriptor| {
         is_majority(range, |member| !lost.contains(&member.node_id))
             && !range.replicas.iter().any(|it| sealed_ids.contains(&it.replica_id))
     };
 
-    let (mut working, mut is_available) = (BTreeMap::new(), vec![false; newest.len()]);
+    let (mut working, mut is_available) = (HashMap::new(), vec![false; newest.len()]);
     for range in survivors.iter().filter(|it| it.leads).map(|it| &it.range) {
         // A newer range with its first key shows that it was merged away.
         if may_work(range) && range.epoch.version == newest[segments.of(range).start] {
@@ -150,7 +152,7 @@ pub fn assess<'a>(
     };
     let unsealed: Vec<_> = affected.iter().copied().filter(|it| !it.sealed).collect();
     // Rejoining replicas acknowledge the entries of a leader, but elect none.
-    let rejoining: BTreeSet<_> =
+    let rejoining: HashSet<_> =
         affected.iter().filter(|it| it.rejoining).map(|it| it.replica_id).collect();
     let votes = |it: &Replica| !lost.contains(&it.node_id) && !rejoining.contains(&it.replica_id);
     let may_elect = |range: &&RangeDescriptor| may_work(range) && is_majority(range, votes);

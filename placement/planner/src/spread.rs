@@ -4,7 +4,7 @@ use crate::cluster::Locality;
 use crate::membership::{displaced_by, locality_overlap};
 use crate::plan_builder::PlanBuilder;
 use crate::target::{Preference, candidates};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 pub(crate) fn spread(plan: &mut PlanBuilder<'_>) {
     if !plan.cluster.has_localities {
@@ -20,7 +20,7 @@ pub(crate) fn spread(plan: &mut PlanBuilder<'_>) {
     free.sort_unstable();
     free.dedup();
     // The result is the same for all ranges whose replicas are in the same localities.
-    let mut known: BTreeMap<Vec<Locality>, bool> = BTreeMap::new();
+    let mut known: HashMap<Vec<Locality>, bool> = HashMap::new();
     for index in 0..plan.view.ranges.len() {
         if plan.is_busy(index) {
             continue;

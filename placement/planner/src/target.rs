@@ -7,7 +7,6 @@ use crate::merge_pairs::missing_nodes;
 use crate::plan_builder::PlanBuilder;
 use crate::view::PIECES_MAX;
 use rangedb_types::{NodeId, Replica, ReplicaRole};
-use std::collections::BTreeSet;
 
 /// Maximum number of ranges on other nodes that a range looks at on each side.
 const NEIGHBOURS_MAX: usize = 16;
@@ -68,9 +67,11 @@ fn add_followed(
     };
     let staying: Vec<_> = range.nodes().filter(stays).collect();
     // Of replicas in one place, all but one may have to leave.
-    let places = staying.iter().filter_map(|it| cluster.get(*it)).map(|node| node.locality);
-    let kept =
-        if cluster.has_localities { BTreeSet::from_iter(places).len() } else { staying.len() };
+    let mut places: Vec<_> =
+        staying.iter().filter_map(|it| cluster.get(*it)).map(|node| node.locality).collect();
+    places.sort_unstable();
+    places.dedup();
+    let kept = if cluster.has_localities { places.len() } else { staying.len() };
     let differs = |other: &usize| {
         plan.adds_learner(*other) || missing_nodes(plan.range(*other), range).any(|it| stays(&it))
     };

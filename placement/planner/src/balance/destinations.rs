@@ -53,7 +53,9 @@ impl Destinations {
                 && is_possible(range, nodes, cluster);
             holds.then(|| (index, nodes.clone()))
         };
-        view.ranges.iter().enumerate().filter_map(of_range).collect()
+        let mut destinations = BTreeMap::new();
+        destinations.extend(view.ranges.iter().enumerate().filter_map(of_range));
+        destinations
     }
 }
 

@@ -6,7 +6,7 @@ use super::window::{WARM, own_use};
 use crate::RangeView;
 use crate::goal::Goal;
 use rangedb_types::{MonotonicTime, RangeId, Span};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// A range keeps its place for this long after its load has gone, which bridges the pauses of a workload.
@@ -27,7 +27,7 @@ struct Kept {
 
 #[derive(Default)]
 pub(super) struct KeptRanges {
-    ranges: BTreeMap<RangeId, Kept>,
+    ranges: HashMap<RangeId, Kept>,
     /// The former spans of those that were just cut. Their pieces are kept too, although they report no load yet.
     cut: Vec<(Span, MonotonicTime)>,
     /// The requests a second of all ranges for which the last layout was chosen, while any range is kept.

@@ -13,7 +13,7 @@ use crate::explanation::LoadDecision;
 use crate::goal::PlacedBy;
 use crate::plan_builder::PlanBuilder;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 /// So many more elections hardly prolong the failover of placement's server.
@@ -30,8 +30,8 @@ const DISPLACING_RATE: f64 = 0.5;
 pub(crate) struct Packing {
     pub(crate) packed: BTreeSet<RangeId>,
     rates: WriteRates,
-    overloaded_since: BTreeMap<NodeId, MonotonicTime>,
-    paused_until: BTreeMap<NodeId, MonotonicTime>,
+    overloaded_since: HashMap<NodeId, MonotonicTime>,
+    paused_until: HashMap<NodeId, MonotonicTime>,
     /// A leader would move if its target had room, or will if the present rates last.
     is_waiting: bool,
 }
@@ -120,9 +120,10 @@ impl Packing {
         let use_if_open = |node| Some(node).filter(is_open).and_then(|it| use_of(plan, it));
         let mut uses: Vec<_> = plan.cluster.nodes.iter().map(use_if_open).collect();
         // If all nodes are in placement's zone, none is nearer for that.
-        let steps: BTreeSet<_> = plan.cluster.nodes.iter().map(nearness).collect();
-        let near: Vec<_> =
-            plan.cluster.nodes.iter().map(|node| steps.range(..nearness(node)).count()).collect();
+        let exists = [0, 1].map(|step| plan.cluster.nodes.iter().any(|it| nearness(it) == step));
+        let steps_below =
+            |node| exists[..usize::from(nearness(node))].iter().filter(|it| **it).count();
+        let near: Vec<_> = plan.cluster.nodes.iter().map(steps_below).collect();
         let mut written = Vec::new();
         for (index, range) in plan.view.ranges.iter().enumerate() {
             if range.is_recently_written

@@ -5,7 +5,7 @@ use super::model::{Inputs, Model, ModelNode, Source, Work};
 use crate::cluster::{Cluster, Node};
 use crate::{ClusterView, Policy, RangeView, SplitKey};
 use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaRole};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 /// From this use of a node on, its leaders and replicas move for load.
@@ -61,11 +61,11 @@ pub(super) struct LoadWindow {
     since: MonotonicTime,
     next_sample_at: MonotonicTime,
     samples: f64,
-    nodes: BTreeMap<NodeId, NodeSums>,
+    nodes: HashMap<NodeId, NodeSums>,
     /// For each machine, the samples in which one of its nodes has waited for its processors.
-    crowded: BTreeMap<u64, f64>,
+    crowded: HashMap<u64, f64>,
     /// The leader and the version of every range at the first sample.
-    identities: BTreeMap<RangeId, (Option<NodeId>, u64)>,
+    identities: HashMap<RangeId, (Option<NodeId>, u64)>,
     /// Only ranges with load.
     ranges: BTreeMap<RangeId, RangeSums>,
 }
@@ -89,7 +89,7 @@ impl LoadWindow {
         self.next_sample_at = MonotonicTime(now.0 + SAMPLE_INTERVAL);
         self.samples += 1.0;
         let crowded = cluster.nodes.iter().filter_map(|node| crowded_machine(cluster, node));
-        for machine_id in crowded.collect::<BTreeSet<_>>() {
+        for machine_id in crowded.collect::<HashSet<_>>() {
             *self.crowded.entry(machine_id).or_default() += 1.0;
         }
         for node in &cluster.nodes {

@@ -2,7 +2,7 @@
 
 use crate::RangeView;
 use rangedb_types::{MonotonicTime, RangeId};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// A mean follows a new rate in about this time.
@@ -23,7 +23,7 @@ struct Means {
 
 #[derive(Default)]
 pub(super) struct WriteRates {
-    means: BTreeMap<RangeId, Means>,
+    means: HashMap<RangeId, Means>,
     updated_at: MonotonicTime,
 }
 

@@ -10,7 +10,7 @@ use crate::budget::Budget;
 use crate::cluster::Cluster;
 use crate::{ClusterView, Policy, RangeView, SplitAt, Step, TransferRefusal, can_transfer};
 use rangedb_types::{NodeId, RangeId, ReplicaRole};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 /// The result that a job wants for its range. `version` is that of the range at the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct JobPlanner<'a> {
     view: &'a ClusterView,
     cluster: Cluster<'a>,
     budget: Budget,
-    positions: BTreeMap<RangeId, usize>,
+    positions: HashMap<RangeId, usize>,
     has_gap: bool,
 }
 
