@@ -216,7 +216,8 @@ impl LatchTable {
     /// Removes a latch. Returns the senders that wake the newly granted latches, and the reads that wait for this
     /// release.
     pub(super) fn release(&mut self, ticket: Ticket, parts: &[Part]) -> Vec<oneshot::Sender<()>> {
-        self.spans.retain(|(other, ..)| *other != ticket);
+        let own_spans = self.first_span_from(ticket)..self.first_span_from(ticket + 1);
+        self.spans.drain(own_spans);
         for Part { scope, mode } in parts {
             let queued = QueuedLatch { ticket, mode: *mode };
             for key in scope.listed() {
@@ -292,9 +293,13 @@ impl LatchTable {
 
     /// The latches over spans, from a ticket on, that exclude one of this mode.
     fn conflicting_spans(&self, from: Ticket, mode: Mode) -> impl Iterator<Item = (Ticket, &Span)> {
-        let first = self.spans.partition_point(|(ticket, ..)| *ticket < from);
-        self.spans[first..].iter().filter_map(move |(ticket, span, other)| {
+        self.spans[self.first_span_from(from)..].iter().filter_map(move |(ticket, span, other)| {
             other.excludes(mode).then_some((*ticket, span))
         })
+    }
+
+    /// The index in `spans` at which the latches from a ticket on begin.
+    fn first_span_from(&self, from: Ticket) -> usize {
+        self.spans.partition_point(|(ticket, ..)| *ticket < from)
     }
 }
