@@ -51,7 +51,8 @@ pub fn of_parts(parts: &[KeyPart]) -> Bytes {
             }),
         }
     }
-    key.into()
+    // Spare capacity would not count towards the memory limits of an import.
+    key.into_boxed_slice().into()
 }
 
 /// A number of JSON as text that sorts, also before a slash.
