@@ -63,9 +63,15 @@ impl LockedKeys {
     /// Records a key that an Acquire has locked and written.
     pub(super) fn record_write(&mut self, key: &Bytes) {
         self.add(key);
-        if !planted!("commit-carries-replaced-write") {
-            self.unsent.retain(|write| write.key != *key);
+        if !planted!("commit-carries-replaced-write")
+            && let Ok(place) = self.find_unsent(key)
+        {
+            self.unsent.remove(place);
         }
+    }
+
+    fn find_unsent(&self, key: &Bytes) -> Result<usize, usize> {
+        self.unsent.binary_search_by(|write| write.key.cmp(key))
     }
 
     fn add(&mut self, key: &Bytes) {
@@ -82,7 +88,7 @@ impl LockedKeys {
             && others.clone().count() < LOCKED_WRITES_MAX
             && others.map(size).sum::<usize>() + size(write) <= LOCKED_WRITES_BYTES_MAX;
         if fits {
-            match self.unsent.binary_search_by(|other| other.key.cmp(&write.key)) {
+            match self.find_unsent(&write.key) {
                 Ok(place) => self.unsent[place] = write.clone(),
                 Err(place) => self.unsent.insert(place, write.clone()),
             }
