@@ -45,6 +45,8 @@ pub(crate) fn overlay(
         entries.reverse();
     }
     entries.truncate(limit);
+    // The read was wider than the limit, by the number of own writes.
+    entries.shrink_to(limit);
     entries
 }
 
