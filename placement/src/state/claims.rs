@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_closed_target_is_guarded_from_the_third_level_until_its_job_ends() {
         let (mut state, now) = (State::default(), Timestamp::new(1_000, 0));
-        state.backup_jobs.insert(7, Job::awaiting_recovery(7, 1, now));
+        state.backup_jobs.push(Job::awaiting_recovery(7, 1, now));
         state.levels.active = FeatureLevel::SECOND;
         assert!(state.guarded_job_ids().is_empty());
         state.levels.active = FeatureLevel::THIRD;

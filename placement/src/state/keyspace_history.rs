@@ -214,7 +214,7 @@ mod tests {
     fn a_rewind_beyond_the_retention_keeps_the_versions_of_its_key_space_only() {
         let mut state = state();
         let task = Task::Rewind { prefix: "h/1/".into(), to: minute(445) };
-        state.backup_jobs.insert(7, Job { task, ..Job::awaiting_recovery(7, 1, minute(500)) });
+        state.backup_jobs.push(Job { task, ..Job::awaiting_recovery(7, 1, minute(500)) });
         assert_eq!(safe_points(&state, 900), [minute(445)]);
         assert_eq!(state.safe_point(minute(900)), minute(890));
         let holds = ["", "h/1/a", "h/2/"]
