@@ -5,7 +5,7 @@ use crate::leader::LeaderState;
 use rangedb_proto::internal::v1::CallerReport;
 use rangedb_proto::v1::{CallCost, ListCallCostsResponse, NodeStatus};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 const LISTED_CALLERS_MAX: usize = 10;
@@ -15,12 +15,15 @@ impl Services {
     /// The nodes, with the HTTP addresses of those that call this member.
     pub(super) fn node_statuses(&self, leader: &LeaderState) -> Vec<NodeStatus> {
         let reports = self.consensus.callers();
-
+        let mut addresses = HashMap::new();
+        for report in reports.iter().filter(|it| !it.is_gateway) {
+            addresses.insert(report.address.as_str(), report.http_address.as_str());
+        }
         let mut nodes = convert::nodes(leader);
         // A new node may have the address of one that is down.
         for node in nodes.iter_mut().filter(|node| node.state != "down") {
-            let found = reports.iter().rfind(|it| !it.is_gateway && it.address == node.address);
-            node.http_address = found.map(|it| it.http_address.clone()).unwrap_or_default();
+            let found = addresses.get(node.address.as_str());
+            node.http_address = found.map(|it| (*it).to_owned()).unwrap_or_default();
         }
         nodes
     }

@@ -67,6 +67,7 @@ use rangedb_types::{
 };
 use ranges::RangeMap;
 use records::RangeRecord;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Prefix of all metadata.
@@ -109,7 +110,7 @@ pub struct CorruptState {
     pub why: String,
 }
 
-/// The replicated state of placement. Tables are small, and ordered by id unless they name another order.
+/// The replicated state of placement. Vectors are short, and ordered by id unless they name another order.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     meta: MetaMap,
@@ -119,7 +120,7 @@ pub struct State {
     members: Vec<MemberRecord>,
     ranges: RangeMap,
     first_range: Option<RangeId>,
-    range_jobs: Vec<RangeJob>,
+    range_jobs: BTreeMap<RangeId, RangeJob>,
     holds: Vec<Hold>,
     backup_jobs: Vec<rangedb_jobs::backup::Job>,
     /// By prefix.
@@ -305,12 +306,12 @@ impl State {
 
     /// The unfinished job of a range.
     pub fn range_job(&self, range_id: RangeId) -> Option<&RangeJob> {
-        self.range_jobs.get(self.range_jobs.binary_search_by_key(&range_id, |it| it.range_id).ok()?)
+        self.range_jobs.get(&range_id)
     }
 
     /// All unfinished jobs, ordered by range id.
     pub fn range_jobs(&self) -> impl Iterator<Item = &RangeJob> {
-        self.range_jobs.iter()
+        self.range_jobs.values()
     }
 
     /// The end of the oracle's committed window.
@@ -495,7 +496,11 @@ impl State {
                 None => self.ranges.remove(RangeId(id_in(key, RANGES)?)),
             },
             _ if key.starts_with(RANGE_JOBS) => {
-                update(&mut self.range_jobs, |it| it.range_id.0, RANGE_JOBS, key, value)?
+                let range_id = RangeId(id_in(key, RANGE_JOBS)?);
+                match value {
+                    Some(json) => self.range_jobs.insert(range_id, read(key, json)?),
+                    None => self.range_jobs.remove(&range_id),
+                };
             }
             _ if key.starts_with(KEYSPACES) => match value {
                 Some(json) => {
