@@ -17,13 +17,13 @@ pub const ALLOWANCE_MAX: Duration = Duration::from_millis(3200);
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub struct Allowance {
+pub struct DistanceAllowance {
     millis: AtomicU64,
     /// Locked for every change of `millis`.
     kept_until: Mutex<Option<Instant>>,
 }
 
-impl Allowance {
+impl DistanceAllowance {
     /// Zero in a cluster without distance.
     pub fn get(&self) -> Duration {
         Duration::from_millis(self.millis.load(Ordering::Relaxed))
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn the_slowest_recent_call_counts() {
-        let (allowance, start) = (Allowance::default(), Instant::now());
+        let (allowance, start) = (DistanceAllowance::default(), Instant::now());
         for (second, took, expected) in
             [(0, 99, 0), (1, 200, 1600), (2, 1, 1600), (3, 900, 3200), (15, 1, 0)]
         {

@@ -2,7 +2,7 @@
 //!
 //! Other modules add the calls themselves to [`Client`].
 
-use crate::allowance::{ALLOWANCE_MAX, Allowance};
+use crate::allowance::{ALLOWANCE_MAX, DistanceAllowance};
 use crate::attempts::{Attempts, TimeShare, deadline_after, preparation_time};
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
@@ -81,7 +81,7 @@ pub(crate) struct Shared {
     pub(crate) endpoints: Endpoints,
     pub(crate) versions: VersionTracker,
     pub(crate) retry_budget: RetryBudget,
-    allowance: Allowance,
+    allowance: DistanceAllowance,
     uses_tls: bool,
     /// Locked for writing while a write fetches a recent version.
     renewal: RwLock<()>,
@@ -177,7 +177,7 @@ impl Client {
         }
         let (versions, retry_budget) = (VersionTracker::default(), RetryBudget::default());
         let uses_tls = credentials.security().is_enabled();
-        let (allowance, renewal) = (Allowance::default(), RwLock::default());
+        let (allowance, renewal) = (DistanceAllowance::default(), RwLock::default());
         let shared =
             Arc::new(Shared { endpoints, versions, retry_budget, allowance, uses_tls, renewal });
         Ok(Self { shared, options, deadline: None, fails_fast: false })

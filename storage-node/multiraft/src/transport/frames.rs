@@ -3,7 +3,7 @@
 use super::metrics;
 use super::queue::{PeerQueue, Queued};
 use super::turns::RangeTurns;
-use super::window::{Allowance, SendWindow};
+use super::window::{FrameLimits, SendWindow};
 use prost::Message as _;
 use rangedb_host::{SystemRandom, fault_point};
 use rangedb_placement_client::GuardedJobs;
@@ -59,13 +59,13 @@ impl FrameSource {
         loop {
             let is_heartbeat_due = queue.take(&mut self.arrived);
             let now = Instant::now();
-            let allowance = self.allowance(now);
+            let limits = self.frame_limits(now);
             let before = self.turns.waiting;
-            let content = self.turns.next_frame(&mut self.arrived, allowance);
+            let content = self.turns.next_frame(&mut self.arrived, limits);
             if self.turns.waiting != before {
                 queue.set_taken(self.turns.waiting);
             }
-            if allowance.piece_bytes == FAULT_PIECE_BYTES && content.is_some() {
+            if limits.piece_bytes == FAULT_PIECE_BYTES && content.is_some() {
                 // Lets further messages arrive, as a narrow link would.
                 tokio::task::yield_now().await;
             }
@@ -76,13 +76,13 @@ impl FrameSource {
         }
     }
 
-    fn allowance(&mut self, now: Instant) -> Allowance {
+    fn frame_limits(&mut self, now: Instant) -> FrameLimits {
         self.window.record_receipt(self.newest_receipt.load(Ordering::Acquire), now);
-        let allowance = self.window.allowance(now);
+        let limits = self.window.frame_limits(now);
         if fault_point!(refuse "a message is cut into pieces") {
-            return Allowance { piece_bytes: FAULT_PIECE_BYTES, ..allowance };
+            return FrameLimits { piece_bytes: FAULT_PIECE_BYTES, ..limits };
         }
-        allowance
+        limits
     }
 
     fn guarded_jobs(&mut self) -> Option<wire::GuardedJobIds> {

@@ -11,7 +11,7 @@
 use super::metrics::{self, dropped};
 use super::pieces::{PARTIAL_MESSAGES_MAX, UnsentPieces};
 use super::queue::{QueueSize, Queued};
-use super::window::{Allowance, PIECE_BYTES_MIN};
+use super::window::{FrameLimits, PIECE_BYTES_MIN};
 use super::wire::encode;
 use super::{Attachment, Outbound};
 use raft::eraftpb::Message;
@@ -47,12 +47,12 @@ impl RangeTurns {
     pub fn next_frame(
         &mut self,
         arrived: &mut Vec<Queued>,
-        allowance: Allowance,
+        limits: FrameLimits,
     ) -> Option<wire::RaftMessages> {
         let (mut frame, target) =
-            (wire::RaftMessages::default(), allowance.piece_bytes.min(FRAME_BYTES));
+            (wire::RaftMessages::default(), limits.piece_bytes.min(FRAME_BYTES));
         let arrived_bytes: usize = arrived.iter().map(Queued::bytes).sum();
-        if self.lanes.is_empty() && arrived_bytes <= target.min(allowance.message_bytes_max) {
+        if self.lanes.is_empty() && arrived_bytes <= target.min(limits.message_bytes_max) {
             arrived.drain(..).for_each(|it| add_to(&mut frame, &it, self.from));
             return (arrived_bytes > 0).then_some(frame);
         }
@@ -63,7 +63,7 @@ impl RangeTurns {
             && frame.piece.is_none()
             && let Some(range) = self.turns.pop_front()
         {
-            match self.take_turn(range, allowance, &mut frame) {
+            match self.take_turn(range, limits, &mut frame) {
                 Some(added) => bytes += added,
                 None => skipped.push(range),
             }
@@ -100,14 +100,14 @@ impl RangeTurns {
     fn take_turn(
         &mut self,
         range: u64,
-        allowance: Allowance,
+        limits: FrameLimits,
         frame: &mut wire::RaftMessages,
     ) -> Option<usize> {
         let first = &self.lanes[&range][0];
-        let bytes = Some(first.bytes()).filter(|it| *it <= allowance.message_bytes_max)?;
+        let bytes = Some(first.bytes()).filter(|it| *it <= limits.message_bytes_max)?;
         // The receiver may drop the pieces of a range, and must not drop a notice.
         let is_notice = matches!(first, Queued::Attachment(Attachment::Notice(_)));
-        if is_notice || (bytes <= allowance.piece_bytes && !self.is_begun(range)) {
+        if is_notice || (bytes <= limits.piece_bytes && !self.is_begun(range)) {
             debug_assert!(!self.is_begun(first.range()), "nothing overtakes a piece of its range");
             self.waiting.remove(bytes);
             add_to(frame, first, self.from);
@@ -122,7 +122,7 @@ impl RangeTurns {
             if *owner != range {
                 return None;
             }
-            frame.piece = Some(unsent.take(range, allowance.piece_bytes));
+            frame.piece = Some(unsent.take(range, limits.piece_bytes));
             begun.take_if(|(_, unsent)| unsent.is_empty());
         }
         self.end_turn(range);
@@ -174,8 +174,9 @@ mod tests {
     use rangedb_service::memory::ByteBudget;
     use rangedb_types::RangeId;
 
-    const WIDE: Allowance = Allowance { piece_bytes: usize::MAX, message_bytes_max: usize::MAX };
-    const NARROW: Allowance = Allowance { piece_bytes: PIECE_BYTES_MIN, ..WIDE };
+    const WIDE: FrameLimits =
+        FrameLimits { piece_bytes: usize::MAX, message_bytes_max: usize::MAX };
+    const NARROW: FrameLimits = FrameLimits { piece_bytes: PIECE_BYTES_MIN, ..WIDE };
 
     fn append(range: u64, index: u64, kib: usize) -> Queued {
         let mut append = Outbound { range_id: RangeId(range), ..append_of(kib << 10) };

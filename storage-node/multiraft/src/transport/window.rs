@@ -31,7 +31,7 @@ const ROUND_TRIP_LIFETIME: Duration = Duration::from_secs(10);
 
 /// What the next frame may contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Allowance {
+pub(super) struct FrameLimits {
     /// A larger message is cut into pieces of this size.
     pub piece_bytes: usize,
     /// A larger message waits.
@@ -98,7 +98,7 @@ impl SendWindow {
     }
 
     /// Small messages may fill a second window, so that they do not wait for the receipts of large ones.
-    pub fn allowance(&mut self, now: Instant) -> Allowance {
+    pub fn frame_limits(&mut self, now: Instant) -> FrameLimits {
         let horizon = self.horizon();
         while self.confirmed.amounts.front().is_some_and(|(at, _)| now - *at > horizon) {
             self.confirmed.pop();
@@ -119,7 +119,7 @@ impl SendWindow {
             0 | 1 => PIECE_BYTES_MIN,
             _ => 0,
         };
-        Allowance { piece_bytes: self.piece_bytes(), message_bytes_max }
+        FrameLimits { piece_bytes: self.piece_bytes(), message_bytes_max }
     }
 
     /// Counts a frame, and returns the receipt that it asks for, or 0. While the window is full every frame asks, so
@@ -167,7 +167,7 @@ mod tests {
         let (mut now, mut busy_until, mut receipts) = (start, start, VecDeque::new());
         let (mut busy, mut longest) = (Duration::ZERO, Duration::ZERO);
         loop {
-            let Allowance { piece_bytes, message_bytes_max } = window.allowance(now);
+            let FrameLimits { piece_bytes, message_bytes_max } = window.frame_limits(now);
             if message_bytes_max == usize::MAX && now - start < Duration::from_secs(60) {
                 let time = Duration::from_nanos(piece_bytes as u64 * 8000 / mbit);
                 (busy, busy_until) = (busy + time, busy_until.max(now) + time);
@@ -200,14 +200,14 @@ mod tests {
         let (mut window, mut now) = (SendWindow::new(7), Instant::now());
         let (mut cut, mut receipts) = (0, 0);
         for _ in 0..300 {
-            cut += usize::from(window.allowance(now).piece_bytes < ENTRY_BYTES);
+            cut += usize::from(window.frame_limits(now).piece_bytes < ENTRY_BYTES);
             let receipt = window.record_frame(ENTRY_BYTES, now);
             receipts += usize::from(receipt != 0);
             window.record_receipt(receipt, now + Duration::from_millis(1));
             now += Duration::from_millis(30);
         }
         assert!(cut < 10 && receipts < 160, "{cut} are cut, {receipts} receipts");
-        let after_pause = window.allowance(now + Duration::from_secs(1));
+        let after_pause = window.frame_limits(now + Duration::from_secs(1));
         assert_eq!(after_pause.piece_bytes, PIECE_BYTES_MIN);
     }
 
@@ -218,10 +218,10 @@ mod tests {
         let receipt = window.record_frame(SMALL_MESSAGE_BYTES_MAX, now);
         for foreign in [0, receipt - 1, receipt + 1] {
             window.record_receipt(foreign, now);
-            assert_eq!(window.allowance(now).message_bytes_max, PIECE_BYTES_MIN);
+            assert_eq!(window.frame_limits(now).message_bytes_max, PIECE_BYTES_MIN);
         }
         assert_eq!(window.record_frame(100, now), receipt);
         window.record_receipt(receipt, now);
-        assert_eq!(window.allowance(now).message_bytes_max, usize::MAX);
+        assert_eq!(window.frame_limits(now).message_bytes_max, usize::MAX);
     }
 }
