@@ -11,7 +11,7 @@ use rangedb_client::{Client, Error};
 use rangedb_etcd::wire::kv_client::KvClient;
 use rangedb_etcd::wire::watch_client::WatchClient;
 use rangedb_etcd::wire::{self, watch_request::RequestUnion};
-use rangedb_tests::memory_cap::MemoryCap;
+use rangedb_tests::control_group::ControlGroup;
 use rangedb_tests::processes::READY_LIMIT;
 use rangedb_tests::server::Server;
 use rangedb_tests::{admin, etcd, full, ports, rounds, usage, wait};
@@ -44,7 +44,7 @@ struct SmallServer {
     etcd: String,
     refusals: AtomicU64,
     /// Dropped after the server.
-    _cap: Option<MemoryCap>,
+    _cap: Option<ControlGroup>,
     _folder: TempDir,
 }
 
@@ -66,7 +66,11 @@ impl SmallServer {
             Server::new(folder.path(), &format!("--cluster-init --etcd-listen {etcd}"))?;
         server.environment.push(("RANGEDB_MEMORY_LIMIT".to_owned(), memory_limit.to_string()));
         server.start()?;
-        let cap = if full() { MemoryCap::apply(server.child()?.id(), memory_limit)? } else { None };
+        let cap = if full() {
+            ControlGroup::cap_memory(server.child()?.id(), memory_limit)?
+        } else {
+            None
+        };
         server.wait_until_ready().await?;
         let client = Client::connect([server.client.clone()]).await?.with_timeout(CALL_LIMIT);
         Ok(Self { server, client, etcd, refusals: AtomicU64::new(0), _cap: cap, _folder: folder })

@@ -51,6 +51,7 @@ mod slow_disk;
 mod slow_syncs;
 mod stale_names;
 mod stalls;
+mod starved;
 mod stopping;
 mod unreachable;
 mod upgrade;
