@@ -59,6 +59,8 @@ pub enum Input {
     Unreachable(ReplicaId),
     SnapshotSent {
         to: ReplicaId,
+        /// The term in which it was begun.
+        term: u64,
         installed: bool,
     },
 }

@@ -39,7 +39,8 @@ pub(super) enum FailureKind {
 #[derive(Debug)]
 struct Attempt {
     range_id: RangeId,
-    in_progress: bool,
+    /// The attempts in progress. After a change of leader, a withdrawn one may end later than the next one begins.
+    running: u32,
     /// No attempt has ended since the last success.
     is_first: bool,
     /// The number of attempts since the last success that failed for another reason than a busy node.
@@ -66,14 +67,14 @@ impl SendAttempts {
     pub(super) fn begin(&self, range_id: RangeId, to: ReplicaId, now: Instant) {
         let mut replicas = self.replicas.lock();
         if let Some(attempt) = replicas.get_mut(&to) {
-            (attempt.in_progress, attempt.at, attempt.started) = (true, now, now);
+            (attempt.running, attempt.at, attempt.started) = (attempt.running + 1, now, now);
             return;
         }
         replicas.retain(|_, attempt| !attempt.is_expired(now));
         if replicas.len() < REPLICAS_MAX {
             let attempt = Attempt {
                 range_id,
-                in_progress: true,
+                running: 1,
                 is_first: true,
                 failures: 0,
                 backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
@@ -117,7 +118,7 @@ impl SendAttempts {
             attempt.failures = attempt.failures.saturating_add(1);
             attempt.longest = attempt.longest.max(now.duration_since(attempt.started));
         }
-        (attempt.in_progress, attempt.at) = (false, now);
+        (attempt.running, attempt.at) = (attempt.running.saturating_sub(1), now);
         reason.clone_into(&mut attempt.reason);
         (attempt.backoff.step().min(longest), is_first)
     }
@@ -149,14 +150,14 @@ impl SendAttempts {
 
 impl Attempt {
     fn is_expired(&self, now: Instant) -> bool {
-        !self.in_progress && now.duration_since(self.at) >= RETENTION
+        self.running == 0 && now.duration_since(self.at) >= RETENTION
     }
 
     /// True if the attempt is in progress and may succeed. An attempt that stalls like those before it would otherwise
     /// be reported as healthy most of the time, and placement would never remove the replica.
     fn is_promising(&self, now: Instant) -> bool {
         let promising_after = self.longest.saturating_mul(2).max(PAUSE_MAX);
-        self.in_progress
+        self.running > 0
             && (self.failures < FAILURES_TOLERATED
                 || now.duration_since(self.at) >= promising_after)
     }
@@ -211,6 +212,20 @@ mod tests {
         attempts.succeeded(TO);
         attempts.begin(RANGE, TO, at(90));
         assert_eq!(failure(90), "");
+    }
+
+    /// Regression: placement removed a new replica whose snapshot was being installed, and gave up the move.
+    #[test]
+    fn a_running_attempt_is_reported_although_another_one_has_ended() {
+        let (attempts, begun) = (SendAttempts::default(), Instant::now());
+        let failure =
+            |seconds| attempts.report_at(begun + Duration::from_secs(seconds))[0].failure.clone();
+        attempts.begin(RANGE, TO, begun);
+        attempts.begin(RANGE, TO, begun);
+        attempts.failed(TO, FailureKind::Failed, "another is being installed", begun);
+        assert_eq!((failure(0), failure(100)), (String::new(), String::new()));
+        attempts.failed(TO, FailureKind::Failed, "stalled", begun);
+        assert_eq!(failure(0), "stalled");
     }
 
     #[test]

@@ -75,6 +75,7 @@ pub enum RaftTask {
     SnapshotSent {
         range_id: RangeId,
         to: ReplicaId,
+        term: u64,
         installed: bool,
     },
     Bootstrap {

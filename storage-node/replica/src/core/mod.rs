@@ -206,7 +206,10 @@ impl Replica {
                 self.handle_applied(position, descriptor, &changes);
             }
             Input::Unreachable(peer) => self.node.report_unreachable(peer.get()),
-            Input::SnapshotSent { to, installed } => {
+            // The result of an earlier leadership must not end the present one's snapshot: Raft would send a second one.
+            Input::SnapshotSent { term, .. }
+                if self.leadership.term.is_some_and(|own| own != term) => {}
+            Input::SnapshotSent { to, installed, .. } => {
                 self.log_retention.snapshots_sending.remove(&to.get());
                 let status =
                     if installed { SnapshotStatus::Finish } else { SnapshotStatus::Failure };

@@ -218,3 +218,17 @@ fn a_follower_keeps_nothing_under_a_leader_that_announces_no_index() {
     }
     assert_eq!(test.kept_entries(test.current), 0);
 }
+
+/// Regression test: a leader that was elected again took the end of its earlier snapshot for that of the present one, and
+/// sent a third.
+#[test]
+fn a_snapshot_of_an_earlier_term_does_not_end_the_present_one() {
+    let mut cluster = Cluster::voters(3);
+    let leader = cluster.elect();
+    let (to, term) = (ReplicaId(1 + leader % 3), cluster.replica(leader).term());
+    cluster.replica(leader).snapshot_sending(to, 1);
+    for (term, is_sending) in [(term - 1, true), (term, false)] {
+        cluster.step(leader, Input::SnapshotSent { to, term, installed: false });
+        assert_eq!(cluster.replica(leader).may_keep_log_for_others(0), is_sending);
+    }
+}

@@ -193,8 +193,8 @@ impl RaftThread {
             RaftTask::Installed { range_id, result } => {
                 self.finish_installation(range_id, result)?
             }
-            RaftTask::SnapshotSent { range_id, to, installed } => {
-                self.step_replica(range_id, Input::SnapshotSent { to, installed }, now);
+            RaftTask::SnapshotSent { range_id, to, term, installed } => {
+                self.step_replica(range_id, Input::SnapshotSent { to, term, installed }, now);
             }
             RaftTask::Bootstrap { descriptor, done } => done(self.bootstrap(descriptor, now)),
             RaftTask::Applied(notices) => self.handle_applied(notices, now),

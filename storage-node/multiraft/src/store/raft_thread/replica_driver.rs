@@ -366,11 +366,11 @@ impl ReplicaDriver {
         sender: &RaftTaskSender,
     ) {
         let range_id = self.core.descriptor().range_id;
-        let to = ReplicaId(message.to);
+        let (to, term) = (ReplicaId(message.to), message.term);
         let index = message.get_snapshot().get_metadata().index;
         let sender = sender.clone();
         let done = move |installed| {
-            sender.send(RaftTask::SnapshotSent { range_id, to, installed });
+            sender.send(RaftTask::SnapshotSent { range_id, to, term, installed });
         };
         let Some(snapshot) = self.core.take_snapshot(index) else {
             done(false);
@@ -380,7 +380,7 @@ impl ReplicaDriver {
         let closed =
             shared.recovery_points.closed_at(range_id, self.handle.closed_timestamps(), index);
         set_closed_timestamp(&mut message, closed);
-        let range = SendingLeader::new(shared, &self.handle, &snapshot.descriptor, message.term);
+        let range = SendingLeader::new(shared, &self.handle, &snapshot.descriptor, term);
         let job = SendJob {
             to_node,
             to_replica: to,
