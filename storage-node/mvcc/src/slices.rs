@@ -130,7 +130,7 @@ mod tests {
     use crate::key::versioned_key;
     use proptest::prelude::*;
     use rangedb_engine::{Durability, EngineKind, EngineSettings, WriteBatch};
-    use rangedb_types::Timestamp;
+    use rangedb_types::{Random as _, SeededRandom, Timestamp};
 
     proptest! {
         #[test]
@@ -152,12 +152,15 @@ mod tests {
         // The samples of a B+tree are exact for values of this size.
         const VALUE_BYTES: usize = 64 << 10;
         let key = |number: u32| format!("a/long/common/prefix/{:05}", number * number).into_bytes();
+        // Incompressible, so that sizes stay the same while RocksDB compresses the flushed file again in the background.
+        let mut random = SeededRandom::new(1);
+        let value: Vec<u8> = (0..VALUE_BYTES).map(|_| random.next_u64().to_le_bytes()[0]).collect();
         for kind in EngineKind::ALL {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("data");
             let engine = rangedb_engine::open(kind, &path, &EngineSettings::default()).unwrap();
             assert_eq!(Slicer::new(&*engine).slices(&Span::all(), 1).unwrap(), [Span::all()]);
-            let (mut batch, value) = (WriteBatch::new(), vec![7; VALUE_BYTES]);
+            let mut batch = WriteBatch::new();
             for number in 0..KEYS {
                 batch.put(Family::Data, &versioned_key(&key(number), Timestamp(1)), &value);
             }

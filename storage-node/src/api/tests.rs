@@ -5,7 +5,7 @@ use futures::StreamExt as _;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_error::Kind;
-use rangedb_types::Timestamp;
+use rangedb_types::{Random as _, SeededRandom, Timestamp};
 use std::collections::HashMap;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -159,9 +159,12 @@ async fn a_scan_returns_a_checksum_in_the_place_of_its_entries() {
 async fn a_page_names_the_slices_of_the_rest_of_its_span_if_that_is_large() {
     let node = TestNode::start();
     let mut gateway = Gateway::connect(&node);
-    let value = "v".repeat(SLICE_BYTES as usize / 4);
+    // Incompressible, so that sizes stay the same while RocksDB compresses the flushed file again in the background.
+    let mut random = SeededRandom::new(1);
+    let value: Bytes = (0..SLICE_BYTES / 4).map(|_| random.next_u64().to_le_bytes()[0]).collect();
     for number in 10..50 {
-        gateway.one(put(&node, &format!("k{number}"), &value)).await;
+        let Operation::Put(put) = put(&node, &format!("k{number}"), "") else { panic!("a put") };
+        gateway.one(Operation::Put(wire::NodePut { value: value.clone(), ..put })).await;
     }
     node.engine.flush().unwrap();
     let mut scanned = async |end: &str, wants_slices| {

@@ -31,6 +31,8 @@ fn empty_node(kind: EngineKind) -> Node {
 fn fill(node: &mut Node, rows: usize) {
     node.put(0..rows, row);
     node.engine.flush().unwrap();
+    // RocksDB would compress the flushed file again in the background, and change its size amid a search.
+    node.engine.compact(&[], &[0xff]).unwrap();
 }
 
 fn assert_builds_are_slices(node: &Node) {

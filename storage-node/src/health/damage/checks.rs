@@ -124,6 +124,8 @@ mod tests {
         let starter = CheckStarter { engine, levels, slice_bytes };
         (0..keys).for_each(|number| put(&starter, Family::Write, &key(number)));
         starter.engine.flush().unwrap();
+        // RocksDB would compress the flushed file again in the background, and change its size amid a search.
+        starter.engine.compact(&[], &[0xff]).unwrap();
         (folder, starter)
     }
 

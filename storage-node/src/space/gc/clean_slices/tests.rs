@@ -42,6 +42,8 @@ impl Node {
         let node = Self { engine: TrackedEngine::new(engine, Arc::clone(&clean)), clean, folder };
         node.apply(&puts(0..keys, 1));
         node.engine.flush().unwrap();
+        // RocksDB would compress the flushed file again in the background, and change its size amid a search.
+        node.engine.compact(&[], &[0xff]).unwrap();
         assert_eq!(node.collect(&Span::all(), 1), (keys as usize, 0));
         node
     }
