@@ -19,6 +19,7 @@ BEYOND_THE_SCHEMA = re.compile(
             "all keys are counted",
             "set only one of the two",
             "name what to delete",
+            "that is not empty, or `(from_first|to_last)_key`",
             "must be smaller than its end",
             "not valid base64url",
             "is written twice",
@@ -36,6 +37,7 @@ BEYOND_THE_SCHEMA = re.compile(
             "belongs to another write",
             # A schema counts characters, not bytes.
             r"has \d+ bytes; a key has",
+            r"the delimiter has \d+ bytes",
             "`description` has a length",
         ]
     )
