@@ -276,6 +276,13 @@ mod tests {
         assert_eq!(read(&text), Ok(expected));
     }
 
+    /// Regression: the first was read as the next integer, and the second as a fraction.
+    #[test]
+    fn a_long_integer_with_a_decimal_point_keeps_its_last_digit() {
+        let numbers: Vec<u64> = from_slice(b"[9007199254740972.0, 4006555990247806.0]").unwrap();
+        assert_eq!(numbers, [9_007_199_254_740_972, 4_006_555_990_247_806]);
+    }
+
     #[test]
     fn a_value_has_one_form() {
         for (text, words) in [
