@@ -110,7 +110,7 @@ impl Port {
                 options,
             });
         }
-        // A closed store has no root, without which nobody could administer the etcd.
+        // A closed store has no root user, which etcd requires for administration.
         if let Err(place) = users.binary_search_by(|user| user.name.as_str().cmp(ROOT)) {
             let (name, options) = (ROOT.to_owned(), UserOptions { no_password: false });
             let roles = vec![name.clone()];
