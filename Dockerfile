@@ -2,7 +2,7 @@
 
 # Needs Rust, g++, make and Bash, and either libclang or apt.
 ARG BUILD_IMAGE=rust:1.100.1-bookworm
-# Any other than scratch brings its own glibc and libstdc++, which must be as new as those of BUILD_IMAGE.
+# Any other than scratch brings its own glibc and libgcc, which must be as new as those of BUILD_IMAGE.
 ARG BASE_IMAGE=scratch
 
 FROM ${BUILD_IMAGE} AS build

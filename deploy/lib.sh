@@ -42,6 +42,8 @@ portable_cargo() ( # MANIFEST COMMAND ARGUMENT…
     [[ $target_dir == /* ]] || absolute_target_dir=$PWD/$target_dir
     if toolchain=$(rustup show active-toolchain 2>/dev/null); then export RUSTUP_TOOLCHAIN=${toolchain%% *}; fi
     if command -v sccache >/dev/null; then export RUSTC_WRAPPER=${RUSTC_WRAPPER-sccache}; fi
+    # Programs contain the C++ library, because that of the compiler may be newer than that of the system.
+    export CXXSTDLIB_STATIC=1
     cd -P .. || exit
     "${CARGO:-cargo}" "$2" --config "$repository/.cargo/portable.toml" --manifest-path "$repository/$1" \
         --target-dir "$absolute_target_dir" "${@:3}"
@@ -52,7 +54,7 @@ require_portable() { # PROGRAM…
     local program dynamic found
     for program; do
         dynamic=$(readelf --dynamic "$program") || die "readelf cannot read $program"
-        found=$(grep -oE 'RPATH|RUNPATH|lib(rocksdb|jemalloc|zstd)\.so' <<<"$dynamic" | paste -sd ' ') || true
+        found=$(grep -oE 'RPATH|RUNPATH|lib(rocksdb|jemalloc|zstd|stdc\+\+)\.so' <<<"$dynamic" | paste -sd ' ') || true
         [ -z "$found" ] || die "$program depends on this machine ($found); build it with deploy/build.sh"
     done
 }

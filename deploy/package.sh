@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Writes the packages to dist/ (or RANGEDB_DIST_DIR): an archive of the programs, a Debian package, the Python wheel
 # and source package, the npm package, the files in the arguments, and their checksums.
-# The programs are fully optimised and contain RocksDB, jemalloc and zstd.
+# The programs are fully optimised and contain RocksDB, jemalloc, zstd and libstdc++.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -30,7 +30,7 @@ copy_documents() {
     rm "$tree/systemd/test.sh"
     {
         echo "The programs contain RocksDB (Apache-2.0), jemalloc (BSD-2-Clause), LZ4 (BSD-2-Clause),"
-        echo "Zstandard (BSD-3-Clause), and these Rust crates:"
+        echo "Zstandard (BSD-3-Clause), libstdc++ (GPL-3.0-or-later WITH GCC-exception-3.1), and these Rust crates:"
         echo
         (cd "$repository" && "${CARGO:-cargo}" tree --locked -p rangedb-cli --edges normal,no-proc-macro \
             --prefix none --format '{p}: {l}') | sed '/^rangedb-/d; s/ (\*)$//' | sort -u

@@ -18,11 +18,11 @@ write_image() { # NAME PROGRAM
     "$repository/deploy/image-archive.sh" "$1:$version" "$2" | gzip -n >"$work/out/image-$1-$version-linux-$(uname -m).tar.gz"
 }
 
-# Prints the versions of glibc and libstdc++ that a program needs, and that Debian 12 does not have.
+# Prints the versions of glibc and libgcc that a program needs, and that Debian 12 does not have.
 versions_beyond_debian_12() { # PROGRAM
     local needed newest_there newest
     needed=$(readelf --version-info --wide "$1") || die "readelf cannot read $1"
-    for newest_there in GLIBC_2.36 GLIBCXX_3.4.30 CXXABI_1.3.13; do
+    for newest_there in GLIBC_2.36 GCC_12.0.0; do
         newest=$(grep -oE "\b${newest_there%_*}_[0-9.]+" <<<"$needed $newest_there" | sort -V | tail -n 1)
         [ "$newest" = "$newest_there" ] || echo "$newest"
     done
