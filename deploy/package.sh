@@ -59,7 +59,7 @@ write_archive() {
 }
 
 write_debian_package() {
-    local root=$work/debian/rangedb depends
+    local root=$work/debian/rangedb depends system
     local units=$root/lib/systemd/system documents=$root/usr/share/doc/rangedb
     mkdir -p "$root"/{DEBIAN,etc/rangedb,usr/lib/sysusers.d,usr/share/rangedb} "$units" "$documents"
     cp -a "$tree"/{bin,share} "$root/usr/"
@@ -79,7 +79,9 @@ write_debian_package() {
     (cd "$root" && find lib usr -type f -print0 | sort -z | xargs -0 md5sum) >"$root/DEBIAN/md5sums"
     # dpkg-shlibdeps wants the layout of a source package.
     touch "$work/debian/control"
-    depends=$(cd "$work" && dpkg-shlibdeps -O "$root"/usr/bin/rangedb-* | sed 's/^shlibs:Depends=//')
+    # A compiler from outside the distribution may put its own libgcc first, which belongs to no package.
+    system=/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)
+    depends=$(cd "$work" && dpkg-shlibdeps -l"$system" -O "$root"/usr/bin/rangedb-* | sed 's/^shlibs:Depends=//')
     sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$(dpkg --print-architecture)/" -e "s/@DEPENDS@/$depends/" \
         -e "s/@SIZE@/$(du -sk "$root" | cut -f1)/" "$repository/deploy/debian/control" >"$root/DEBIAN/control"
     dpkg-deb --root-owner-group -Zxz --build "$root" "$work/out" >/dev/null
