@@ -14,9 +14,11 @@ trap 'rm -rf "$root"' EXIT
 
 # Copies the shared libraries of a program, with the paths where its loader looks for them.
 copy_libraries() { # PROGRAM ROOT
-    local library libraries resolver
+    local loader library libraries resolver
+    loader=$(ldd "$1" | grep -oP '^\s+\K/\S+')
+    # The image has no ld.so.cache, so its loader would not find a library that only the cache names.
+    libraries=$("$loader" --inhibit-cache --list "$1" | grep -o '/[^ ]*' | sort -u)
     # Host names are resolved by libraries that ldd does not list; newer releases of glibc contain them.
-    libraries=$(ldd "$1" | grep -o '/[^ ]*' | sort -u)
     for library in $libraries; do
         cp -L --parents "$library" "$2"
         case $library in
