@@ -33,10 +33,10 @@ stop() { # SIGNAL
     end_process "$scratch" dev "$1" 60
 }
 
-refused() { # COMMAND…
+refused() { # REASON COMMAND…
     local message
-    if message=$(timeout 60 "$@" 2>&1); then die "not refused: $*"; fi
-    [[ $(tail -n 1 <<<"$message") == *"built without RocksDB"* ]] || die "$*: $message"
+    if message=$(timeout 60 "${@:2}" 2>&1); then die "not refused: ${*:2}"; fi
+    [[ $(tail -n 1 <<<"$message") == *"$1"* ]] || die "${*:2}: $message"
 }
 
 for engine in btree memory; do
@@ -47,6 +47,9 @@ for engine in btree memory; do
     [ "$("$program" --endpoints "$endpoint" get greeting)" = "hello $engine" ] || die "$engine has lost a write"
     stop TERM
 done
-refused "${dev[@]}" --data-dir "$scratch/rocksdb"
-refused "$program" migrate "$scratch/btree"
+refused "built without RocksDB" "${dev[@]}" --data-dir "$scratch/rocksdb"
+[[ $("$program" migrate "$scratch/btree") == "nothing to do"* ]] || die "migrate does not accept a folder of btree"
+# The records of this release are converted with RocksDB.
+tar -xzf tests/interface/released/cc3cb9c-dev.tar.gz --no-same-owner -C "$scratch"
+refused "uses RocksDB, and this program was built without it" "$program" migrate "$scratch/dev"
 say "the program without RocksDB serves with btree and memory"
