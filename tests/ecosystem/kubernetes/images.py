@@ -7,7 +7,7 @@ from pathlib import Path
 from box import run, start_docker, wait_for
 
 CHART = Path("/source/deploy/helm/rangedb")
-# The programs of release 0.4.0, and its folder `deploy`.
+# The programs of release 0.4.0, its folder `deploy` and its Dockerfile.
 PREVIOUS = Path("/inputs/previous")
 OPERATOR = Path("/inputs/rangedb-operator")
 

@@ -41,7 +41,7 @@ copy_python_source "$inputs/source"
 if [ -n "${RANGEDB_PREVIOUS_BIN_DIR:-}" ]; then
     mkdir "$inputs/previous"
     add "$RANGEDB_PREVIOUS_BIN_DIR"/rangedb-* "$inputs/previous"
-    git -C "$repository" archive "$previous_release" deploy | tar -x -C "$inputs/previous"
+    git -C "$repository" archive "$previous_release" deploy Dockerfile | tar -x -C "$inputs/previous"
 fi
 [ -z "${RANGEDB_TEST_OPERATOR:-}" ] || add "$RANGEDB_TEST_OPERATOR" "$inputs/rangedb-operator"
 RANGEDB_TEST_INPUTS=$inputs "$box/box.sh" "$2" "${test[@]}" &
