@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # box.sh PROGRAMS COMMAND…: runs a command, such as bash, in a box where it can start container runtimes. Needs root.
 # The box has its own root folder and its own user, network, mount, pid, ipc and uts namespaces. It sees PROGRAMS at
-# /programs, the repository at /source and the programs of tools.sh, all read-only. If RANGEDB_TEST_INPUTS names a
-# folder, the box sees that at /inputs. enter.sh runs further commands in it, given the pid that is printed.
+# /programs, the repository at /source, the installation of `python3` at /python and the programs of tools.sh, all
+# read-only. If RANGEDB_TEST_INPUTS names a folder, the box sees that at /inputs. enter.sh runs further commands in it,
+# given the pid that is printed.
 #
 # Invariants:
 # 1. The box's root is a user without rights on this machine, so the kernel refuses it the machine's sysctls, cgroups
@@ -52,12 +53,16 @@ show() { # FOLDER PATH_IN_THE_BOX
 }
 
 mount_programs() {
-    local folder
+    local folder python
     mount -t overlay -o "lowerdir=$tools/usr:/usr" overlay usr
     show "$tools/conda" /conda
     show "$programs" /programs
     show "$here/../../.." /source
     [ -z "${RANGEDB_TEST_INPUTS:-}" ] || show "$RANGEDB_TEST_INPUTS" /inputs
+    # The client needs a newer Python than that of Debian. It keeps its path, by which it may find its libraries.
+    python=$(realpath "$(python3 -c 'import sys; print(sys.base_prefix)')")
+    [[ $python =~ ^/usr(/|$) ]] || show "$python" "$python"
+    ln -s "$python" python
     for folder in $(ldd "$programs/rangedb-cli" | grep -o '/[^ ]*/' | grep -vE '^/(usr|lib)' | sort -u); do
         show "$folder" "$folder"
     done

@@ -7,7 +7,7 @@ debian=(catatonit conntrack containerd containernetworking-plugins docker-compos
     haproxy iptables runc)
 conda=(coredns docker-compose kubernetes-{client,node,server}'=1.34' kubernetes-helm=4)
 python=(grpcio 'protobuf<8')
-content="${debian[*]}; ${conda[*]}; ${python[*]}"
+content="${debian[*]}; ${conda[*]}; ${python[*]} for $(python3 --version | cut -d. -f1,2)"
 folder=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/containers-$(cksum <<<"$content" | cut -d' ' -f1)
 
 unpack() {
@@ -21,7 +21,7 @@ unpack() {
     for name in debs/*.deb; do dpkg-deb --fsys-tarfile "$name" | tar -x --keep-directory-symlink; done
     for name in ip{,6}tables{,-save,-restore}; do ln -sf xtables-nft-multi "usr/sbin/$name"; done
     micromamba create -q -y -p "$PWD/conda" -c conda-forge "${conda[@]}"
-    "$tools/pip" --python /usr/bin/python3 install --quiet --disable-pip-version-check --target usr/lib/grpc "${python[@]}"
+    "$tools/pip" install --quiet --disable-pip-version-check --target usr/lib/grpc "${python[@]}"
     rm -r debs
     echo "$content" >content
 }

@@ -24,7 +24,7 @@ fi
 
 test=(env PYTHONPATH=/inputs/python:/usr/lib/grpc:/source/tests/ecosystem/containers
     "RANGEDB_TEST_SEED=${RANGEDB_TEST_SEED:-$RANDOM}"
-    /usr/bin/python3 -B -u "/source/tests/ecosystem/kubernetes/$script.py" "${@:3}")
+    /python/bin/python3 -B -u "/source/tests/ecosystem/kubernetes/$script.py" "${@:3}")
 [ -z "${RANGEDB_TEST_BED:-}" ] || exec "$box/enter.sh" "$RANGEDB_TEST_BED" "${test[@]}"
 
 unshare --net --mount unshare --user true || skip "it needs root and user namespaces"
