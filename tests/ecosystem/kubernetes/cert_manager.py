@@ -45,6 +45,7 @@ class CertManager(Background):
         kinds = {"uris": "URI", "dnsNames": "DNS", "ipAddresses": "IP"}
         extensions = {
             "basicConstraints": f"critical,CA:{str(spec.get('isCA', False)).upper()}",
+            "keyUsage": "critical,digitalSignature,keyCertSign" if spec.get("isCA") else "",
             "subjectAltName": ",".join(f"{kind}:{it}" for field, kind in kinds.items() for it in spec.get(field, [])),
             "extendedKeyUsage": ",".join(USAGES[it] for it in spec.get("usages", []) if it in USAGES),
         }
