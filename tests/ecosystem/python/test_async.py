@@ -250,6 +250,25 @@ async def test_a_break_leaves_no_call_open(database, prefix):
 
 
 @in_event_loop
+async def test_failed_calls_do_not_keep_the_connection_of_a_replaced_certificate(database, prefix, request):
+    """A call keeps its connection as long as it exists, and the garbage collector may run much later."""
+
+    def ended_calls():
+        return {it for it in gc.get_objects() if issubclass(type(it), grpc.aio.Call) and it.done()}
+
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    of_other_tests = ended_calls()
+    async with AsyncClient(database.address) as client, client.watch(key=prefix) as changes:
+        # The watch does this when it finds new credentials.
+        changes._stream.cancel()
+        await client.put(prefix, "value")
+        assert (await anext(changes)).value == b"value"
+        while ended_calls() - of_other_tests:
+            await asyncio.sleep(0.05)
+
+
+@in_event_loop
 async def test_leaders_are_observed(database, prefix):
     async with AsyncClient(database.address) as client:
         election = client.elect(prefix)

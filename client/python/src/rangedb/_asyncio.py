@@ -42,6 +42,9 @@ async def _wait_for_call(call: Any, step: Awaitable[Any]) -> Any:
     except asyncio.CancelledError:
         call.cancel()
         raise
+    finally:
+        # An error refers to this frame. A cycle would keep the call, and so the connection of a closed channel.
+        del outcome
 
 
 async def _forward(step: Awaitable[Any], outcome: asyncio.Future[Any]) -> None:
@@ -54,6 +57,8 @@ async def _forward(step: Awaitable[Any], outcome: asyncio.Future[Any]) -> None:
     else:
         if not outcome.done():
             outcome.set_result(result)
+    finally:
+        del outcome
 
 
 class _ThreadTimer:

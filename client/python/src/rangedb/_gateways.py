@@ -216,7 +216,8 @@ class Gateways:
                 self._record_success(started)
                 return response
             except grpc.RpcError as error:
-                failure, cause = classify(error), error
+                # Its traceback would form a cycle with this frame; see `_wait_for_call`.
+                failure, cause = classify(error), error.with_traceback(None)
             except ValueError:
                 # The error of gRPC if another thread has just closed the channel.
                 self._check_usable()
