@@ -221,7 +221,8 @@ impl Recorder<'_> {
     }
 
     /// For a call that has failed. Without faults, it may have waited for `timeout` only for transactions that came in time:
-    /// one of its keys at least was not written by a transaction that began in the second half of the wait.
+    /// one key at least that it writes, or has a condition on, was not written by a transaction that began in the second half
+    /// of the wait.
     pub fn check_not_overtaken(&self, timeout: Duration) {
         let waited = now().saturating_sub(self.began());
         if outcomes_may_be_unknown() || waited < timeout / 2 {
@@ -235,7 +236,7 @@ impl Recorder<'_> {
         let is_late =
             |it: &&Transaction| it.begun > late && matches!(it.outcome, Outcome::Committed(_));
         let taken: BTreeSet<_> = transactions.iter().filter(is_late).flat_map(written).collect();
-        if written(&transactions[self.number]).is_subset(&taken) {
+        if transactions[self.number].ops.iter().all(|op| taken.contains(&key_of(op))) {
             self.fail(format_args!("later transactions have overtaken it for {waited:?}"));
         }
     }
