@@ -55,9 +55,9 @@ check_separate_units() {
     rangedb-cli --timeout 2m admin nodes drain 1 --wait
     rangedb-cli admin nodes remove 1
     check_stays_stopped rangedb-storage-node
+    rangedb-cli logout
     end_process /run node KILL 10
     systemctl stop "${units[@]}"
-    rangedb-cli logout
     rm /var/log/rangedb/audit.log
 }
 
