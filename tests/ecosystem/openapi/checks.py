@@ -17,6 +17,8 @@ BEYOND_THE_SCHEMA = re.compile(
             "use either `key`, or bounds",
             "use either If-Match",
             "all keys are counted",
+            "a read that counts has no",
+            "from `start` to `end` must begin with it",
             "set only one of the two",
             "name what to delete",
             "that is not empty, or `(from_first|to_last)_key`",
